@@ -106,7 +106,7 @@ def test_a_healthy_cluster_is_told_in_few_words() -> None:
     [
         ({"health": "forming", "expected_nodes": 3}, ["2 of 3 nodes have joined"]),
         (
-            {"lost_shards": 2, "inactive_shards": 3, "short_shards": 2},
+            {"health": "unavailable", "lost_shards": 2, "inactive_shards": 3, "short_shards": 2},
             [
                 "2 shards are LOST: no copy is up (zkv-admin map shows who held them)",
                 "all that held them are dead: zkv-admin reset-shards --all-lost creates them anew, empty",

@@ -229,7 +229,7 @@ def test_a_new_start_begins_anew_and_the_end_keeps_the_logs(tmp_path: Path) -> N
     run_dir.release()
     assert sorted(path.name for path in run_dir.path.iterdir()) == ["lock", "server1.log"]
     run_dir.acquire()
-    assert [path.name for path in run_dir.path.iterdir()] == ["lock"]
+    assert sorted(path.name for path in run_dir.path.iterdir()) == ["lock", "server1.log.old"]
     run_dir.release()
 
 

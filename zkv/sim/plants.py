@@ -874,8 +874,8 @@ def rule_34_answers_before_notes(patch: Patch) -> None:
     take = patch.set(Node, "take_notes", None)
 
     def late(self: Node) -> bytes | None:
-        former, self.late = getattr(self, "late", None), take(self)  # type: ignore[attr-defined]
-        return former
+        self.local.notes, self.late = getattr(self, "late", []), self.local.notes  # type: ignore[attr-defined]
+        return take(self)  # type: ignore[no-any-return]
 
     patch.set(Node, "take_notes", late)
 
