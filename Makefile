@@ -64,6 +64,7 @@ bench: $(STAMP) ## Run every experiment, write results/ (about an hour; has a us
 	@$(PY) experiments/memory/cleanup.py
 	@$(PY) experiments/memory/memory.py
 	@$(PY) experiments/memory/overflow.py
+	@$(PY) experiments/memory/compaction.py
 	@$(PY) experiments/latency/scans.py
 	@$(PY) experiments/latency/latency.py
 	@$(PY) experiments/latency/balancing.py

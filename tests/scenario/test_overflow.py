@@ -8,6 +8,7 @@ from tests.scenario.bench import S2, S3, Ask, Bench, S, T
 from zkv.core import operations, wire
 from zkv.core.node.entries import Place
 from zkv.core.node.node import Node
+from zkv.core.node.notes import entries_in
 
 LONG = "x" * 1000
 
@@ -31,7 +32,8 @@ class Disk:
 
     def clean(self, number: int) -> None:
         """Write again what is still needed of a segment, and drop it."""
-        self.node.salvage(self.segments[number][4:])
+        for entries in entries_in([self.segments[number][4:]]):
+            self.node.salvage(entries)
         self.write()
         del self.segments[number]
         self.node.local.overflow.oldest = number + 1

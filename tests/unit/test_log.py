@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import time
 from pathlib import Path
 
 import pytest
@@ -13,6 +12,7 @@ from tests.scenario.bench import Bench
 from zkv.core.node.node import Node
 from zkv.errors import UsageError, ZkvError
 from zkv.net import log
+from zkv.net.cleaning import Cleaner
 from zkv.net.log import Damaged, Log, Shortened
 
 
@@ -20,13 +20,12 @@ def written(path: Path, *notes: bytes, killed: bool = False) -> Log:
     """A log with these notes, closed; or as SIGKILL leaves it, just after them."""
     one = Log(path)
     one.begin(b"summary")
+    extent = (path / "extent").read_bytes()
     for note in notes:
         one.append(note, lambda: b"summary")
-    found = {file: file.read_bytes() for file in path.glob("*.log")}
     one.close()
     if killed:
-        for file, content in found.items():
-            file.write_bytes(content)
+        (path / "extent").write_bytes(extent)
     return one
 
 
@@ -73,7 +72,7 @@ def test_segments_behind_a_torn_record_are_gone(tmp_path: Path, monkeypatch: pyt
     written(tmp_path, b"one", b"two" * 100, b"three", killed=True)
     first, *_, last = sorted(tmp_path.glob("*.log"))
     one = Log(tmp_path)
-    assert one.newest() == int(last.stem) > 1
+    assert one.newest() == (int(last.stem), b"summary")
     one.close()
     content = bytearray(first.read_bytes())
     content[content.index(b"two")] ^= 1
@@ -81,7 +80,7 @@ def test_segments_behind_a_torn_record_are_gone(tmp_path: Path, monkeypatch: pyt
     one = Log(tmp_path)
     with pytest.raises(Shortened):
         list(one.records())
-    assert one.newest() == 1
+    assert one.newest() == (1, b"summary")
     assert [notes for _, _, notes in one.records()] == [b"summary", b"one"]
     one.close()
 
@@ -116,18 +115,49 @@ def test_damage_of_what_was_written_last_is_found_after_a_stop(tmp_path: Path) -
         read(tmp_path)
 
 
-def test_a_quiet_log_says_once_that_all_is_on_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log, "SYNC_S", 0.001)
+def test_zeros_at_the_end_are_cut_off(tmp_path: Path) -> None:
+    """After a power cut a file may have its new length, and not its new content."""
+    written(tmp_path, b"one", killed=True)
+    with last_segment(tmp_path).open("ab") as file:
+        file.write(bytes(4096))
+    assert read(tmp_path) == [b"summary", b"one"]
+
+
+@pytest.mark.parametrize("number", [1, 2, 3])
+@pytest.mark.parametrize("loss", ["the file", "its content", "its last record"])
+def test_what_is_missing_of_a_segment_is_noticed(tmp_path: Path, number: int, loss: str) -> None:
+    for _ in range(3):
+        written(tmp_path, b"one", b"two")
+    file = tmp_path / f"{number:08}.log"
+    if loss == "the file":
+        file.unlink()
+    else:
+        file.write_bytes(file.read_bytes()[: -len(b"two") - 8 if loss == "its last record" else 0])
+    with pytest.raises(Damaged, match=r"is missing|is damaged"):
+        read(tmp_path)
+
+
+def test_a_segment_that_was_hardly_begun_does_no_harm(tmp_path: Path) -> None:
+    written(tmp_path, b"one")
+    (tmp_path / "00000002.log").touch()
     one = Log(tmp_path)
-    one.begin(b"summary")
-    one.append(b"one", lambda: b"summary")
-    sizes = set()
-    for _ in range(100):
-        time.sleep(0.002)  # another thread syncs
-        one.mark()
-        sizes.add(one.size())
+    with pytest.raises(Shortened):
+        list(one.records())
     one.close()
-    assert len(sizes) <= 3, "it grows while nothing happens"
+    written(tmp_path, b"two")
+    assert read(tmp_path) == [b"summary", b"one", b"summary", b"two"]
+
+
+def test_a_new_segment_is_synced_with_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log, "SEGMENT_BYTES", 1)
+    one = Log(tmp_path, durability="disk")
+    one.begin(b"summary")
+    synced = []
+    monkeypatch.setattr(os, "fsync", lambda fd: synced.append(os.fstat(fd).st_ino))
+    for note in (b"one", b"two"):
+        one.append(note, lambda: b"summary")
+    assert tmp_path.stat().st_ino in synced
+    one.close()
 
 
 def test_a_directory_has_one_user(tmp_path: Path) -> None:
@@ -157,9 +187,12 @@ def test_after_a_start_of_the_machine_the_last_moments_may_be_missing(
 ) -> None:
     for durability, whole in (("process", False), ("disk", True)):
         path = tmp_path / durability
-        Log(path, durability=durability).close()
+        one = Log(path, durability=durability)
+        one.begin(b"summary")
+        one.close()
         with monkeypatch.context() as patch:
             patch.setattr(log, "_machine_start", lambda: "later")
+            Log(path).close()  # a start that ends while it reads
             one = Log(path)
             assert one.whole == whole
             one.close()
@@ -201,6 +234,7 @@ def test_a_log_stays_short_and_keeps_everything(tmp_path: Path, monkeypatch: pyt
     node.local.notes = []
     kept = Log(tmp_path)
     kept.begin(node.summary())
+    cleaner = Cleaner(kept, node)
     for turn in range(1500):
         bench.put("P", [f"key{turn % 40}"], [f"{turn} " * 20], watermark=turn)
         if turn % 7 == 0:
@@ -208,23 +242,38 @@ def test_a_log_stays_short_and_keeps_everything(tmp_path: Path, monkeypatch: pyt
         notes = node.take_notes()
         assert notes is not None
         kept.append(notes, node.summary)
-        kept.clean(node)
-    for _ in range(10_000):
-        if not (tmp_path / "00000001.log").exists():
-            break
-        kept.append(node.take_notes() or b"\x90", node.summary)
-        kept.clean(node)
-        time.sleep(0.001)  # another thread syncs
-    else:
-        pytest.fail("nothing was cleaned")
+        cleaner.step(len(notes), 100.0 * turn)
+    while cleaner.is_busy:
+        cleaner.step(0, 0.0)
     kept.close()
+    assert sum(file.stat().st_size for file in tmp_path.glob("*.log")) < 2 * node.local.store.written_bytes() + 20_000
     again = Log(tmp_path)
     other = Node("P", node.boot + 1, "tcp://P:2", disk=True)
-    other.recall(again.records(), 0.0)
+    other.recall(again.records(), 0.0, newest=again.newest())
     again.close()
     assert other.memoir.kept.keys() == {0, 1}
     assert other.local.store.tables == node.local.store.tables
     assert other.local.store.positions == node.local.store.positions
+
+
+def test_a_damaged_segment_is_not_cleaned_away(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log, "SEGMENT_BYTES", 1000)
+    bench = Bench(s="P", t="P")
+    node = bench.node("P")
+    node.local.notes = []
+    kept = Log(tmp_path)
+    kept.begin(node.summary())
+    for _ in range(20):
+        bench.put("P", "key1", "value" * 40)
+        kept.append(node.take_notes() or b"", node.summary)
+    first = tmp_path / "00000001.log"
+    first.write_bytes(first.read_bytes().replace(b"valuevalue", b"valueVALUE", 1))
+    cleaner = Cleaner(kept, node)
+    cleaner.step(0, 0.0)
+    with pytest.raises(Damaged, match="segment 1"):
+        cleaner.step(0, 0.0)
+    kept.close()
+    assert first.exists()
 
 
 def test_a_node_that_starts_again_and_again_remembers_each_thing_once() -> None:

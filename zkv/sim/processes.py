@@ -21,6 +21,7 @@ from zkv.core.client.links import Link
 from zkv.core.manager.effects import Effect, Persist, Probe, Publish, Send
 from zkv.core.node.entries import Place, StoredEntry, expires_ms_of, place_of, stored, version_of
 from zkv.core.node.node import Node
+from zkv.core.node.notes import entries_in
 from zkv.sim.history import Violation
 from zkv.sim.witness import Witness
 
@@ -183,7 +184,7 @@ class NodeProcess(Process):
             whole = name not in world.torn
             world.torn.discard(name)
             written = [(place, 0, notes) for place, notes in enumerate(self.drive)]
-            newest = self.drive.segments[-1] if self.drive.segments else 0
+            newest = next(((place, self.drive[place]) for place in reversed(self.drive.segments)), None)
             self.core.recall(written, self.now_ms(), newest=newest, whole=whole)
             self.drive.segments.append(len(self.drive))
             self.drive.append(self.core.summary())
@@ -243,7 +244,8 @@ class NodeProcess(Process):
         """Write old notes again, one in each turn, and drop the oldest segment when that is done."""
         begin, end = drive.segments[:2]
         if begin + self._cleaned < end:
-            self.core.salvage(drive[begin + self._cleaned])
+            for entries in entries_in([drive[begin + self._cleaned]]):
+                self.core.salvage(entries)
             self._cleaned += 1
             self._done_at = len(drive) + 1 + LOST_NOTES
         elif len(drive) >= self._done_at:

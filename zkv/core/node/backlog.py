@@ -50,7 +50,7 @@ class _Lane:
 class Backlog:
     """All queued work of one node."""
 
-    __slots__ = ("_batches", "_busy", "_bytes", "_clock", "_ends_ms", "_large", "_sizes", "_small")
+    __slots__ = ("_batches", "_busy", "_bytes", "_clock", "_ends_ms", "_large", "_sizes", "_small", "is_held")
 
     def __init__(self) -> None:
         self._batches, self._small, self._large = _Lane(), _Lane(), _Lane()
@@ -61,6 +61,8 @@ class Backlog:
         """Sender -> queued bytes."""
         self._clock: Callable[[], float] = float
         self._ends_ms = 0.0
+        self.is_held = False
+        """Whether batches and large requests have to wait: the host sets it while it cannot write down more."""
 
     def __bool__(self) -> bool:
         return bool(self._busy)
@@ -72,7 +74,7 @@ class Backlog:
     @property
     def has_time(self) -> bool:
         """Whether more work may be begun in this turn."""
-        return self._clock() < self._ends_ms
+        return self._clock() < self._ends_ms and not self.is_held
 
     def keep(self, source: Address, header: wire.Header, frame: bytes) -> bool:
         """Queue a frame. Return False if there is no room for it."""
@@ -97,7 +99,9 @@ class Backlog:
         """Yield the work of this turn: at least one frame, since arriving frames may have used up the turn."""
         before_ms = self._clock()
         while self._busy:
-            lane = min(self._busy, key=_used_ms)
+            lane = self._small if self.is_held else min(self._busy, key=_used_ms)
+            if not lane.queues:
+                return
             yield self._take(lane)
             now_ms = self._clock()
             lane.used_ms += now_ms - before_ms

@@ -29,7 +29,7 @@ from zkv.core.messages import (
 from zkv.core.node.clock import Clock
 from zkv.core.node.history import SYSTEM, History
 from zkv.core.node.leases import Given, Leases
-from zkv.core.node.notes import Forgot, Note, Reached
+from zkv.core.node.notes import Entries, Forgot, Note, Reached
 from zkv.core.node.overflow import Overflow
 from zkv.core.node.sessions import SessionPart, Sessions
 from zkv.core.node.store import Store
@@ -154,11 +154,12 @@ class Local:
             )
         self.history.add(part, size)
 
-    def restore(self, part: WritesPart) -> None:
-        """Apply outcomes from an old part of the log: what else is to be remembered of them follows there."""
-        self.store.apply(part.shards, part.keys, part.versions, part.values, part.expiries)
-        if None in part.values:
-            self._note_deletes(part)
+    def restore(self, note: Entries) -> None:
+        """Take entries from the log."""
+        self.store.replace(note.shards, note.keys, note.versions, note.values, note.expiries)
+        if None in note.values:
+            deletes = [row[:3] for row in zip(*note[:4], strict=True) if row[3] is None]
+            self.tombstones.deleted(self.now_ms, *zip(*deletes, strict=True))
 
     def _note_deletes(self, part: WritesPart) -> None:
         if part.client == SYSTEM:

@@ -10,17 +10,32 @@ entries are still needed, and of these only the newest of each key: `salvage` wr
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Sequence
-from typing import Any, Final
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby, islice
+from typing import Final
 
 from zkv.core.messages import AdoptPart, AnswersPart, FillPart, Join, Remembered, SessionsPart, WritesPart
 from zkv.core.messages import Session as SessionRow
-from zkv.core.node.entries import ABSENT, Entry, expires_ms_of, version_of
+from zkv.core.node.entries import ABSENT, PACKED_MOST, expires_ms_of, version_of
 from zkv.core.node.local import Local
-from zkv.core.node.notes import Began, Forgot, Known, Note, Reached, Spoiled, packed_notes, read_notes
+from zkv.core.node.notes import (
+    AT_ONCE,
+    Began,
+    Entries,
+    Forgot,
+    Known,
+    Note,
+    Reached,
+    Spoiled,
+    Written,
+    packed_notes,
+    read_joined,
+    read_notes,
+)
 from zkv.core.shardmap import Shard, ShardMap
 
+Record = tuple[int, int, bytes]
+"""The notes of a turn in the log: segment, begin, notes."""
 STARTS_KEPT: Final = 16
 """So many earlier starts are named to the manager, besides those that the map names."""
 
@@ -95,10 +110,19 @@ class Memoir:
         )
 
 
+def read_back(written: Iterable[Record], newest: int) -> Iterator[tuple[Sequence[Note], Record]]:
+    """The notes of a log, each with its record. Before segment `newest` records that are too short for a value that
+    could leave memory are read together, and come with the last of them."""
+    for is_short, records in groupby(written, lambda one: one[0] < newest and len(one[2]) < PACKED_MOST):
+        while some := list(islice(records, AT_ONCE if is_short else 1)):
+            segment, _, body = some[-1]
+            yield read_joined([one[2] for one in some]) if segment < newest else read_notes(body), some[-1]
+
+
 def replay(local: Local, note: Note, *, is_old: bool) -> None:
     """Do again what a note says. `is_old`: another summary follows, which has the clients' sessions."""
     match note:
-        case WritesPart() if is_old:
+        case Entries():
             local.restore(note)
         case AnswersPart() | SessionsPart() if is_old:
             pass
@@ -154,30 +178,15 @@ def _sessions(local: Local) -> list[SessionRow]:
     return rows
 
 
-def salvage(local: Local, body: bytes) -> None:
-    """Write down again what an old part of the log has of entries that are still the newest of their keys."""
-    found: dict[int, dict[Any, Entry]] = defaultdict(dict)
-
-    def look(shard: int, key: Any, version: int, value: Any) -> None:
-        entry = local.store.tables[shard].get(key, ABSENT)
-        if version and version_of(entry) == version:
-            found[shard][key] = version, value, expires_ms_of(entry)
-
-    for note in read_notes(body):
-        if isinstance(note, WritesPart):
-            for row in zip(note.shards, note.keys, note.versions, note.values, strict=True):
-                look(*row)
-        elif isinstance(note, FillPart):
-            for key, version, value in zip(note.keys, note.versions, note.values, strict=True):
-                look(note.shard, key, version, value)
-        elif isinstance(note, AdoptPart):
-            for shard, _, rows in note.lacking:
-                for one in rows:
-                    look(shard, one.key, one.version, one.value)
-    assert local.notes is not None
-    for shard, entries in found.items():
-        versions, values, expiries = zip(*entries.values(), strict=True)
-        local.notes.append(FillPart(shard, 0, list(entries), versions, values, expiries))
-
-
-__all__ = ["Memoir", "replay", "salvage", "summary"]
+def salvage(local: Local, old: Iterable[Written]) -> None:
+    """Write those entries of an old part of the log down again that are still the newest of their keys."""
+    tables = local.store.tables
+    alive = [
+        (shard, version, key, value, expires_ms_of(entry))
+        for shard, key, version, value in old
+        if version_of(entry := tables[shard].get(key, ABSENT)) == version
+    ]
+    if alive:
+        assert local.notes is not None
+        shards, versions, keys, values, expiries = zip(*alive, strict=True)
+        local.notes.append(Entries(shards, versions, keys, values, expiries if any(expiries) else None))

@@ -7,12 +7,14 @@ use when the log has grown too long.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, groupby, islice, repeat
+from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from zkv.core import wire
-from zkv.core.messages import FORMS, PARTS, Part
-from zkv.core.records import Number, Numbers, U64s, form_of
+from zkv.core.messages import FORMS, PARTS, AdoptPart, FillPart, Part, WritesPart
+from zkv.core.records import Items, Number, Numbers, U16s, U64s, form_of
 from zkv.core.wire import Malformed
 
 
@@ -52,11 +54,25 @@ class Reached(NamedTuple):
     positions: U64s
 
 
-Note = Part | Began | Known | Forgot | Reached | Spoiled
-NOTES: Final = (*PARTS, Began, Known, Forgot, Reached, Spoiled)
+class Entries(NamedTuple):
+    """Entries that were the newest of their keys at this place of the log. They move no position."""
+
+    shards: U16s
+    versions: U64s
+    keys: Items
+    values: Items
+    expiries: U64s | None
+
+
+Written = tuple[int, Any, int, Any]
+"""Shard, key, version and value."""
+AT_ONCE: Final = 512
+"""Entries that `entries_in` yields together: a millisecond's work."""
+Note = Part | Began | Known | Forgot | Reached | Spoiled | Entries
+NOTES: Final = (*PARTS, Began, Known, Forgot, Reached, Spoiled, Entries)
 """By number, which comes first in each. The first are those of `PARTS`."""
 _NUMBER_OF: Final = {kind: number for number, kind in enumerate(NOTES)}
-FORMS.makers.update(dict.fromkeys((Began, Known, Forgot, Reached, Spoiled), form_of))
+FORMS.makers.update(dict.fromkeys(NOTES[len(PARTS) :], form_of))
 
 
 def packed_notes(notes: Iterable[Note]) -> bytes:
@@ -66,9 +82,46 @@ def packed_notes(notes: Iterable[Note]) -> bytes:
 
 def read_notes(body: bytes) -> Sequence[Note]:
     """The inverse of `packed_notes`. Raises one of `wire.UNPARSABLE`."""
-    notes: list[Any] = []
-    for number, *fields in wire.decode_body(body, 0):
-        if type(number) is not int or not 0 <= number < len(NOTES):
-            raise Malformed(f"there is no note {number}")
-        notes.append(FORMS[NOTES[number]].record_of(fields))
+    return list(map(_note_of, wire.decode_body(body, 0)))
+
+
+def _note_of(packed: list[Any]) -> Note:
+    number, *fields = packed
+    if type(number) is not int or not 0 <= number < len(NOTES):
+        raise Malformed(f"there is no note {number}")
+    note: Note = FORMS[NOTES[number]].record_of(fields)
+    return note
+
+
+def read_joined(bodies: Sequence[bytes]) -> list[Note]:
+    """The notes of many turns, where it does not matter any more who wrote what: writes that follow each other become
+    one `Entries`. So a single write costs hardly more than one of a batch. Raises one of `wire.UNPARSABLE`."""
+    notes: list[Note] = []
+    for number, same in groupby(chain.from_iterable(map(wire.unpack, bodies)), itemgetter(0)):
+        if number != _NUMBER_OF[WritesPart]:
+            notes += map(_note_of, same)
+            continue
+        *_, shards, versions, keys, values, _, expiries = zip(*same, strict=True)
+        until = (one or bytes(len(other)) for one, other in zip(expiries, versions, strict=True))
+        columns = b"".join(shards), b"".join(versions), list(chain(*keys)), list(chain(*values))
+        notes.append(_note_of([_NUMBER_OF[Entries], *columns, b"".join(until) if any(expiries) else None]))
     return notes
+
+
+def written_in(note: Note) -> Iterable[Written]:
+    """The entries in a note."""
+    if isinstance(note, WritesPart | Entries):
+        return zip(note.shards, note.keys, note.versions, note.values, strict=True)
+    if isinstance(note, FillPart):
+        return zip(repeat(note.shard), note.keys, note.versions, note.values)
+    if isinstance(note, AdoptPart):
+        return ((shard, row.key, row.version, row.value) for shard, _, rows in note.lacking for row in rows)
+    return ()
+
+
+def entries_in(bodies: Sequence[bytes]) -> Iterator[list[Written]]:
+    """The entries in the notes of some turns, a few at a time. The first time there are none: it has read the notes."""
+    rows = chain.from_iterable(map(written_in, read_joined(bodies)))
+    yield []
+    while some := list(islice(rows, AT_ONCE)):
+        yield some

@@ -14,12 +14,12 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, Final
+from typing import Final
 
 import xxhash
 
 from zkv.core import wire
-from zkv.core.messages import AdoptPart, FillPart, WritesPart
+from zkv.core.messages import WritesPart
 from zkv.core.node.backlog import Backlog, Waiting
 from zkv.core.node.entries import (
     ABSENT,
@@ -34,7 +34,7 @@ from zkv.core.node.entries import (
     size_of_stored,
     version_of,
 )
-from zkv.core.node.notes import Note
+from zkv.core.node.notes import Note, written_in
 from zkv.core.node.replies import ANSWER_BYTES
 from zkv.core.node.store import Store
 
@@ -88,8 +88,10 @@ class Overflow:
         self.store = store
         self.most_bytes = 0.0
         """Values leave beyond this; 0: none does."""
-        self._was_on = False
+        self.was_on = False
         """Whether some value may have left."""
+        self.lacks_places = False
+        """Whether there are values from before that. They can leave once the host has had them written again."""
         self._held: OrderedDict[Name, bytes] = OrderedDict()
         """Values in memory, least recently used first, each with the entry that takes its place. Some may be gone."""
         self.loose_bytes = 0
@@ -118,7 +120,8 @@ class Overflow:
     def set_limit(self, limit_bytes: int) -> None:
         """Set the node's memory limit; 0: no value leaves."""
         self.most_bytes = SPILL_PART * limit_bytes
-        self._was_on |= limit_bytes > 0
+        self.lacks_places |= limit_bytes > 0 and not self.was_on and self.store.bytes > 0
+        self.was_on |= limit_bytes > 0
 
     @property
     def own_bytes(self) -> int:
@@ -127,11 +130,13 @@ class Overflow:
 
     def placed(self, notes: Iterable[Note], body: bytes, segment: int, begin: int) -> None:
         """Learn where the values of written notes are: `body` lies at `begin` of this segment."""
-        if not self._was_on:
+        if not self.was_on:
             return
         tables, held, at = self.store.tables, self._held, 0
         for note in notes:
-            for shard, key, version, value in _large_values(note):
+            for shard, key, version, value in written_in(note):
+                if not is_large(value):
+                    continue
                 entry = tables[shard].get(key, ABSENT)
                 if version_of(entry) != version:
                     continue
@@ -226,7 +231,7 @@ class Overflow:
     def whole(self, entries: Sequence[StoredEntry]) -> Sequence[StoredEntry] | None:
         """These entries with their values, for somebody who looks at each once. None: some are being read, and the
         caller has to ask again in a later turn."""
-        if not self._was_on:
+        if not self.was_on:
             return entries
         missing = [entry for entry in entries if isinstance(entry, bytes) and place_of(entry) is not None]
         lacking = [entry for entry in missing if entry not in self._aside]
@@ -302,23 +307,6 @@ class Overflow:
                     del self._pinned[name]
         self._begin()
         self.shrink()
-
-
-def _large_values(note: Note) -> Iterator[tuple[int, Any, int, Any]]:
-    """Shard, key, version and value of each entry in a note whose value may leave."""
-    if isinstance(note, WritesPart):
-        for shard, key, version, value in zip(note.shards, note.keys, note.versions, note.values, strict=True):
-            if is_large(value):
-                yield shard, key, version, value
-    elif isinstance(note, FillPart):
-        for key, version, value in zip(note.keys, note.versions, note.values, strict=True):
-            if is_large(value):
-                yield note.shard, key, version, value
-    elif isinstance(note, AdoptPart):
-        for shard, _, rows in note.lacking:
-            for row in rows:
-                if is_large(row.value):
-                    yield shard, row.key, row.version, row.value
 
 
 def _find(packed: bytes, body: bytes, begin: int) -> int:

@@ -32,8 +32,8 @@ from zkv.core.node.entries import (
 from zkv.core.node.expiry import Expiry
 from zkv.core.node.sizes import ENTRY_BYTES, EXPIRY_BYTES, size_of, size_of_all
 
-MEMORY_MORE_BYTES: Final = 140
-"""By how much an entry takes more in memory than in a file."""
+MEMORY_MORE_BYTES: Final = {str: 151, bytes: 134}
+"""By how much an entry takes more in memory than in a file, by the type of its key."""
 
 
 class Store:
@@ -68,6 +68,17 @@ class Store:
         if len(keys) == 1:
             return self._apply_one(shards[0], keys[0], versions[0], values[0], expiries[0] if expiries else 0)
         self.positions.update(zip(shards, versions, strict=True))
+        return self.replace(shards, keys, versions, values, expiries)
+
+    def replace(
+        self,
+        shards: Sequence[int],
+        keys: Sequence[Any],
+        versions: Sequence[int],
+        values: Sequence[Any],
+        expiries: Sequence[int] | None,
+    ) -> int:
+        """The same, but positions stay."""
         tables = map(self.tables.__getitem__, shards)
         fresh: list[Any] = []
         former: list[StoredEntry] = []
@@ -201,7 +212,8 @@ class Store:
 
     def written_bytes(self) -> int:
         """About what the entries take when they are written down."""
-        return max(0, self.bytes - MEMORY_MORE_BYTES * self.count()) + self.away_bytes
+        more = sum(len(table) * MEMORY_MORE_BYTES[type(next(reversed(table)))] for table in self.tables if table)
+        return max(0, self.bytes - more - (EXPIRY_BYTES - 8) * self.expiry.count) + self.away_bytes
 
     def count(self) -> int:
         """Entries held, tombstones included."""

@@ -1,0 +1,138 @@
+"""Does the log stay short under load, how long does cleaning stop a node, and how soon is it read back?
+
+*cleaning*: one node is filled, and then a tenth of its keys is overwritten as fast as two clients can. That is the
+worst case, as all old segments stay alive. The node runs in this process, where each step of cleaning is timed; the
+size of its files is looked at a hundred times a second. *starts*: three nodes with three copies are filled, in batches
+or one key at a time, stopped, and started again.
+
+\b
+    python experiments/memory/compaction.py
+    python experiments/memory/compaction.py --part starts --batch 1      some minutes
+"""
+
+from __future__ import annotations
+
+import multiprocessing
+import sys
+import tempfile
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+import click
+import zmq
+
+sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.measuring import summary
+from experiments.shared.processes import Children, free_ports
+from experiments.shared.record import experiment, record
+from zkv import Client, LocalCluster
+from zkv.core.settings import NodeConfig
+from zkv.net import collecting
+from zkv.net.cleaning import Cleaner
+from zkv.net.clock import now_ms
+from zkv.net.log import SEGMENT_BYTES
+from zkv.net.node import NodeHost
+from zkv.net.places import find_place
+
+KEY_BYTES: Final = 16
+LOADS: Final = ((500_000, 100, 1000), (3000, 100_000, 10))
+"""Keys, bytes of a value, keys in a call."""
+
+
+def write(manager: str, numbers: range, size: int, batch: int, seconds: float = 0.0) -> None:
+    """Put these keys, and then a tenth of them again and again."""
+    value = bytes(size)
+    calls = [numbers[first : first + batch] for first in range(0, len(numbers), batch)]
+    with Client(manager, timeout_s=20) as kv:
+        until_s = None
+        while until_s is None or time.monotonic() < until_s:
+            for call in calls if until_s is None else calls[: len(calls) // 10]:
+                kv.mput({f"{number:0{KEY_BYTES}}": value for number in call})
+            until_s = until_s or time.monotonic() + seconds
+
+
+def writers(manager: str, keys: int, *how: float) -> list[Any]:
+    """Start two processes that write half of the keys each."""
+    new = multiprocessing.get_context("spawn").Process
+    both = [new(target=write, args=(manager, range(half, keys, 2), *how), daemon=True) for half in (0, 1)]
+    for one in both:
+        one.start()
+    return both
+
+
+class Timed(Cleaner):
+    """Notes how long each step takes, and how much of that is processor time."""
+
+    def __init__(self, *given: Any) -> None:
+        super().__init__(*given)
+        self.took_ms: list[float] = []
+        self.cpu_ms: list[float] = []
+
+    def step(self, written_bytes: int, now_ms: float) -> None:
+        was_busy, began_s, began_cpu_s = self.is_busy, time.perf_counter(), time.thread_time()
+        super().step(written_bytes, now_ms)
+        if was_busy:
+            self.cpu_ms.append(1000 * (time.thread_time() - began_cpu_s))
+            self.took_ms.append(1000 * (time.perf_counter() - began_s))
+
+
+def cleaning(keys: int, size: int, batch: int, seconds: float) -> dict[str, Any]:
+    """The figures of one load."""
+    (port,) = free_ports(1)
+    manager, largest, look_ms = f"tcp://127.0.0.1:{port}", 0, 0.0
+    with tempfile.TemporaryDirectory() as home, Children() as children, zmq.Context() as context:
+        options = ["--bind", manager, "--nodes", "1", "--replicas", "1", "--founding", "--in-memory"]
+        children.start_listening("manager", [sys.executable, "-m", "zkv.cli.manager", *options], port)
+        config = NodeConfig(name="server1", manager=manager, data_dir=home)
+        host = NodeHost(config, find_place(config), context)
+        timed = host.cleaner = Timed(host.log, host.core)
+        running = writers(manager, keys, size, batch, seconds)
+        try:
+            while any(one.is_alive() for one in running):
+                host.turn(host.core.next_wake_ms - now_ms())
+                collecting.rest()
+                if now_ms() >= look_ms:
+                    look_ms = now_ms() + 10
+                    with suppress(FileNotFoundError):
+                        largest = max(largest, sum(file.stat().st_size for file in Path(home).iterdir()))
+        finally:
+            host.close()
+    return {
+        "value_bytes": size,
+        "keys": keys,
+        "overwrites_per_s": round((host.core.local.operations - keys) / seconds),
+        "largest_of_live": round((largest - SEGMENT_BYTES) / (keys * (KEY_BYTES + size)), 2),
+        "steps": summary(timed.took_ms),
+        "steps_cpu": summary(timed.cpu_ms),
+        "steps_over_10_ms": sum(took_ms > 10 for took_ms in timed.took_ms),
+    }
+
+
+def start(keys: int, batch: int) -> dict[str, Any]:
+    """How long it takes until all keys are served again."""
+    with tempfile.TemporaryDirectory() as home:
+        with LocalCluster(3, 3, data_dir=home) as cluster:
+            for one in writers(cluster.manager, keys, 100, batch):
+                one.join()
+        began_s = time.monotonic()
+        with LocalCluster(3, 3, data_dir=home) as cluster, cluster.client() as kv:
+            assert kv.count() == keys
+            return {"keys": keys, "batch": batch, "served_s": round(time.monotonic() - began_s, 1)}
+
+
+@experiment(__doc__)
+@click.option("--part", type=click.Choice(["cleaning", "starts"]), default="cleaning", show_default=True)
+@click.option("--seconds", default=20.0, show_default=True, help="cleaning: how long keys are overwritten.")
+@click.option("--keys", default=1_000_000, show_default=True, help="starts: how many.")
+@click.option("--batch", default=1000, show_default=True, help="starts: keys in a call.")
+def main(part: str, seconds: float, keys: int, batch: int) -> None:
+    collecting.begin()
+    for figures in [start(keys, batch)] if part == "starts" else (cleaning(*load, seconds) for load in LOADS):
+        click.echo("\n".join(f"{name.replace('_', ' ')}: {figure}" for name, figure in figures.items()) + "\n")
+        record("compaction", part=part, **figures)
+
+
+if __name__ == "__main__":
+    main()
