@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.process.support import gone, run, succeed
+from tests.process.support import eventually, gone, run, succeed
 from zkv import Client, LocalCluster, ShardUnavailable, ZkvError
 from zkv.errors import SettingError
 from zkv.local.keeping import kept, left_in
@@ -182,3 +182,16 @@ def test_a_value_that_the_disk_has_lost_comes_from_another_node(tmp_path: Path) 
         assert {key: kv.get(key) for key in values} == values
         said = cluster.run_dir.joinpath("server1.log").read_text()
         assert "has lost a value that this node had" in said
+
+
+def test_nothing_is_evicted_while_values_can_leave_memory(tmp_path: Path) -> None:
+    """Neither values from before `overflow` was set, nor those of a batch that is larger than the limit."""
+    with LocalCluster(1, shards=8, data_dir=tmp_path) as cluster, cluster.client() as kv:
+        kv.mput({f"old{number}": bytes(10_000) for number in range(500)})
+    cache = LocalCluster(data_dir=tmp_path, overflow="disk", memory_limit="1MiB", eviction="lru")
+    with cache as cluster, cluster.client() as kv:
+        assert eventually(lambda: cluster.health()["nodes"][0]["away_bytes"] > 4_000_000)
+        kv.mput({f"new{number}": bytes(10_000) for number in range(500)})
+        kv.put("large", bytes(2_000_000))
+        assert kv.count() == 1001
+        assert kv.get("old0") == bytes(10_000)

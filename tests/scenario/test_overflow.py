@@ -19,7 +19,8 @@ class Disk:
     def __init__(self, bench: Bench, pid: str = "P") -> None:
         self.bench = bench
         self.node = bench.node(pid)
-        self.node.local.notes = []
+        self.node.local.notes, self.node.local.has_log = [], True
+        self.node.local.set_limit(None)
         self.segments: dict[int, bytes] = {}
         self.number = 0
 

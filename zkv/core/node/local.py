@@ -44,10 +44,18 @@ class Local:
     """The shared state of one node."""
 
     def __init__(
-        self, name: str, boot: int, settings: ClusterSettings, shard_map: ShardMap, limit_bytes: int | None = None
+        self,
+        name: str,
+        boot: int,
+        settings: ClusterSettings,
+        shard_map: ShardMap,
+        limit_bytes: int | None = None,
+        *,
+        has_log: bool = False,
     ) -> None:
         self.name = name
         self.boot = boot
+        self.has_log = has_log
         self.settings = settings
         self.map = shard_map
         self.now_ms = 0.0
@@ -77,7 +85,7 @@ class Local:
         self.must_tend = True
         """Whether the end of this turn, or of the next, must run the `tend` of all roles before it is due: something
         has happened, or may happen with the next frame."""
-        self.notes: list[Note] | None = None
+        self.notes: list[Note] | None = [] if has_log else None
         """What has to be written down before the frames of this turn leave (SAFETY 34); None: there is no log."""
         self.noted = 0
         """How many turns have had notes."""
@@ -99,7 +107,7 @@ class Local:
     def set_limit(self, limit_bytes: int | None) -> None:
         """Set the memory limit; None: that of the settings."""
         self.limit_bytes = self.settings.memory_limit_bytes if limit_bytes is None else limit_bytes
-        self.overflow.set_limit(self.limit_bytes if self.settings.overflow == "disk" else 0)
+        self.overflow.set_limit(self.limit_bytes if self.settings.overflow == "disk" and self.has_log else 0)
 
     @property
     def cluster_ms(self) -> int:

@@ -21,14 +21,17 @@ from collections import deque
 from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from itertools import islice
 from math import inf
-from typing import Final
+from typing import Any, Final
 
 from zkv.core import wire
-from zkv.core.node.entries import ABSENT, is_tombstone
+from zkv.core.node.entries import ABSENT, AWAY, AWAY_BYTES, Entry, is_large, is_tombstone, size_of_stored, stored
 from zkv.core.node.expiry import Key
 from zkv.core.node.local import Local
+from zkv.core.node.overflow import leaving_bytes
 from zkv.core.node.primary import Primary
+from zkv.core.node.sizes import ENTRY_BYTES, EXPIRY_BYTES, size_of
 from zkv.core.node.tombstones import SPENT_MS
+from zkv.core.operations import Outcome
 
 ROOM_PART: Final = 0.9
 """Part of the limit that a primary's own writes may use up."""
@@ -78,7 +81,31 @@ class Memory:
         """Whether a write may take `more_bytes` more."""
         if not self.limited or more_bytes <= 0:
             return True
-        return not self.local.disk_full and self.local.used_bytes + more_bytes <= self.most_bytes
+        return not self.local.disk_full and self._beyond(self.most_bytes - more_bytes) <= 0
+
+    def _beyond(self, most_bytes: float) -> float:
+        """By how much the entries exceed this, without values that may leave memory, now or in a moment."""
+        local, overflow = self.local, self.local.overflow
+        excess = local.used_bytes - most_bytes
+        if excess <= 0 or not overflow.most_bytes:
+            return excess
+        if overflow.lacks_places:
+            return 0
+        excess -= overflow.loose_bytes + overflow.own_bytes
+        return excess if excess <= 0 else excess - leaving_bytes(local.notes or ())
+
+    def size_of_new(self, key: Key, value: Any, expires_ms: int) -> int:
+        """Memory that an entry would take for good."""
+        leaves = value is AWAY or (self.local.overflow.most_bytes and is_large(value))
+        size = ENTRY_BYTES + size_of(key) + (AWAY_BYTES if leaves else size_of_stored(stored(0, value, expires_ms)))
+        return size + EXPIRY_BYTES if expires_ms else size
+
+    def growth(self, key: Key, entry: Entry, outcome: Outcome) -> int:
+        """How much more room a new entry needs than the old one."""
+        size = self.size_of_new(key, outcome.value, outcome.expires_ms)
+        if entry[0] and not self.local.disk_full:  # on the disk the old one stays for a while
+            return size - self.size_of_new(key, *entry[1:])
+        return 0 if outcome.value is None else size
 
     def note(self, shards: Iterable[int], keys: Sequence[Key]) -> None:
         """Note keys that operations name."""
@@ -94,9 +121,7 @@ class Memory:
         """Make room for writes of `sizes` bytes to `keys` by evicting other entries. Return whether all writes fit."""
         self.evicts = False
         need, most_bytes = sum(sizes), self.most_bytes
-        if self.local.overflow.most_bytes and not self.fits(need):
-            self.local.overflow.shrink(need)
-        if self.fits(need) or self.policy == "none":
+        if self.fits(need) or self.policy == "none" or self.local.disk_full:
             return self.fits(need)
         possible = [size for size in sizes if size <= most_bytes]
         if possible:
@@ -111,7 +136,7 @@ class Memory:
         leaving = self._leaving
         while leaving and leaving[0][0] <= self.local.now_ms - LEAVING_MS:
             leaving.popleft()
-        return self.local.used_bytes + more_bytes - most_bytes - sum(size for _, size in leaving)
+        return self._beyond(most_bytes - more_bytes) - sum(size for _, size in leaving)
 
     def tend(self) -> float:
         """Evict entries in advance. Return when this must run next."""

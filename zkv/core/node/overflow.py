@@ -36,6 +36,7 @@ from zkv.core.node.entries import (
 )
 from zkv.core.node.notes import Note, written_in
 from zkv.core.node.replies import ANSWER_BYTES
+from zkv.core.node.sizes import size_of
 from zkv.core.node.store import Store
 
 SPILL_PART: Final = 0.85
@@ -163,9 +164,9 @@ class Overflow:
         self.loose_bytes += away_bytes(other) - (away_bytes(known) if known is not None else 0)
         self._held[name] = other
 
-    def shrink(self, more_bytes: int = 0) -> None:
-        """Let values leave until there is room for `more_bytes`, or none is left that may."""
-        store, held, most_bytes = self.store, self._held, self.most_bytes - more_bytes
+    def shrink(self) -> None:
+        """Let values leave until there is room, or none is left that may."""
+        store, held, most_bytes = self.store, self._held, self.most_bytes
         pinned: list[tuple[Name, bytes]] = []
         while self.most_bytes and held and store.bytes + HELD_BYTES * len(held) > most_bytes:
             name, other = held.popitem(last=False)
@@ -307,6 +308,11 @@ class Overflow:
                     del self._pinned[name]
         self._begin()
         self.shrink()
+
+
+def leaving_bytes(notes: Iterable[Note]) -> int:
+    """Memory of the values that may leave as soon as these notes are written."""
+    return sum(size_of(value) for note in notes for *_, value in written_in(note) if is_large(value))
 
 
 def _find(packed: bytes, body: bytes, begin: int) -> int:

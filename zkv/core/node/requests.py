@@ -22,7 +22,6 @@ from zkv.core.node.checks import TTL_LIMIT_MS, Request, check_request, too_large
 from zkv.core.node.entries import (
     ABSENT,
     AWAY,
-    AWAY_BYTES,
     TUPLE_BYTES,
     Entry,
     StoredEntry,
@@ -31,7 +30,6 @@ from zkv.core.node.entries import (
     place_of,
     size_of_all_stored,
     size_of_stored,
-    stored,
     versions_of,
 )
 from zkv.core.node.expiring import Expiring
@@ -43,7 +41,7 @@ from zkv.core.node.primary import REPLIES_LIMIT, Primary
 from zkv.core.node.read_leases import ReadLeases
 from zkv.core.node.replies import ANSWER_BYTES, Reply
 from zkv.core.node.sessions import Record, Session, status_of_unknown
-from zkv.core.node.sizes import ENTRY_BYTES, EXPIRY_BYTES, NUMBER_BYTES, size_of, size_of_all
+from zkv.core.node.sizes import ENTRY_BYTES, EXPIRY_BYTES, NUMBER_BYTES, size_of_all
 from zkv.core.node.surveys import Survey, Surveys, asked_of
 from zkv.core.node.walks import Budget, Walks
 from zkv.core.node.watching import Watching
@@ -506,7 +504,7 @@ class Requests:
             if op not in operations.BLIND:
                 reply.seen[position] = version
             if outcome.changes and self.memory.limited:
-                growth = _growth(key, entry, outcome)
+                growth = self.memory.growth(key, entry, outcome)
                 outcome = outcome if self.memory.fits(grown + growth) or growth <= 0 else self._no_room(growth)
                 grown += growth if outcome.changes else 0
             if outcome.changes:
@@ -572,7 +570,7 @@ class Requests:
         values, expiries = values or [None] * len(keys), request.expiries or [0] * len(keys)
         if self.memory.fits(size_of_all(values) + size_of_all(keys) + MOST_BYTES * len(keys)):
             return True
-        return self.memory.make(list(map(_size_of_new, keys, values, expiries)), keys)
+        return self.memory.make(list(map(self.memory.size_of_new, keys, values, expiries)), keys)
 
     def _no_room(self, growth: int) -> Outcome:
         """The outcome of a write that would exceed the memory limit."""
@@ -674,21 +672,6 @@ def _is_unordered(request: Request) -> bool:
     """Whether these are only gets and puts of different keys, so that their order does not matter."""
     ops = request.op
     return isinstance(ops, bytes) and GETS_AND_PUTS.issuperset(ops) and len(set(request.keys)) == len(request.keys)
-
-
-def _growth(key: Any, entry: Entry, outcome: Outcome) -> int:
-    """How much more memory a new entry takes than the old one."""
-    size = _size_of_new(key, outcome.value, outcome.expires_ms)
-    if entry[0]:
-        return size - _size_of_new(key, *entry[1:])
-    return 0 if outcome.value is None else size
-
-
-def _size_of_new(key: Any, value: Any, expires_ms: int) -> int:
-    """Memory that an entry would take."""
-    kept = AWAY_BYTES if value is AWAY else size_of_stored(stored(0, value, expires_ms))
-    size = ENTRY_BYTES + size_of(key) + kept
-    return size + EXPIRY_BYTES if expires_ms else size
 
 
 def _columns_of(outcomes: Sequence[Outcome]) -> tuple[list[Any], list[Any] | None, list[int] | None]:
