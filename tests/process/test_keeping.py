@@ -5,8 +5,10 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+import socket
 import threading
 import time
+from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
@@ -140,7 +142,7 @@ def test_what_is_left_is_served_if_a_disk_is_lost(tmp_path: Path) -> None:
     again = LocalCluster(nodes=2, replicas=1, shards=8, data_dir=tmp_path, start_timeout_s=8.0)
     with again as cluster, cluster.client() as kv:
         assert "lacks_data" in cluster.status()
-        assert "reset-shards" in succeed("admin", "status", "--manager", cluster.manager)
+        assert "on the disks of server2" in succeed("admin", "status", "--manager", cluster.manager)
         found = kv.mget(keys, return_exceptions=True)
     assert found.count(1) > 5
     assert sum(isinstance(one, ShardUnavailable) for one in found) > 5
@@ -190,8 +192,38 @@ def test_nothing_is_evicted_while_values_can_leave_memory(tmp_path: Path) -> Non
         kv.mput({f"old{number}": bytes(10_000) for number in range(500)})
     cache = LocalCluster(data_dir=tmp_path, overflow="disk", memory_limit="1MiB", eviction="lru")
     with cache as cluster, cluster.client() as kv:
-        assert eventually(lambda: cluster.health()["nodes"][0]["away_bytes"] > 4_000_000)
+        eventually(lambda: cluster.health()["nodes"][0]["away_bytes"] > 4_000_000, "values leave")
         kv.mput({f"new{number}": bytes(10_000) for number in range(500)})
         kv.put("large", bytes(2_000_000))
         assert kv.count() == 1001
         assert kv.get("old0") == bytes(10_000)
+
+
+def test_the_next_start_is_as_the_last_one_that_ran(tmp_path: Path) -> None:
+    with LocalCluster(2, 1, shards=8, data_dir=tmp_path, durability="disk", zones=["a", "b"]) as cluster:
+        cluster.add(zone="c", weight=2, memory_limit="1GiB", wait=False)
+        cluster.drain("server1")
+    with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(LaunchError, match="cannot be used"):
+        LocalCluster(4, data_dir=tmp_path, memory_limit="1MiB", port=taken.getsockname()[1])
+    traits = itemgetter("name", "zone", "weight", "limit_bytes", "durability")
+    wanted = [("server2", "b", 1, 0, "disk"), ("server3", "c", 2, 2**30, "disk")]
+    with LocalCluster(data_dir=tmp_path) as cluster:
+        eventually(
+            lambda: [traits(one) for one in cluster.health()["nodes"] if one["state"] == "up"] == wanted,
+            "all as before",
+        )
+    (tmp_path / "plan.json").write_text("")
+    left = left_in(str(tmp_path))
+    assert left is not None
+    assert (left["nodes"], left["replicas"], left["settings"]) == (2, 1, {"shards": 8})
+
+
+def test_a_cluster_starts_without_bad_disks_and_says_so(tmp_path: Path) -> None:
+    with LocalCluster(3, 3, shards=8, data_dir=tmp_path) as cluster, cluster.client() as kv:
+        kv.put("key", "value")
+    (tmp_path / "server1" / "format").write_text("zkv node log 99\n")
+    (tmp_path / "server2" / "00000001.log").write_bytes(b"")
+    with pytest.warns(RuntimeWarning, match=r"server1: .*another version|server2: .*is damaged") as said:
+        cluster = LocalCluster(data_dir=tmp_path)
+    with cluster, cluster.client() as kv:
+        assert (len(said), kv.get("key")) == (2, "value")

@@ -52,6 +52,7 @@ def node(name: str, primaries: int, backups: int, **other: Any) -> dict[str, Any
         "refused": 0,
         "lag_us": 0,
         "durability": "none",
+        "disk": False,
         "log_bytes": 0,
         "away_bytes": 0,
     }

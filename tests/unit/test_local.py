@@ -20,7 +20,7 @@ from zkv.local.backoff import Backoff
 from zkv.local.control import ControlServer, Reply, call
 from zkv.local.loop import Loop
 from zkv.local.nodes import Nodes
-from zkv.local.plan import Autoscale, LaunchError, NotRunning, Plan, node_names, nodes_of_shard_map
+from zkv.local.plan import Autoscale, LaunchError, NotRunning, Plan, Traits, node_names, nodes_of_shard_map
 from zkv.local.ports import reserve
 from zkv.local.rundir import RunDir
 
@@ -121,7 +121,9 @@ def test_a_node_keeps_its_memory_limit_when_it_is_replaced() -> None:
     started: list[tuple[str, str, float, int | None]] = []
     due: list[Any] = []
 
-    def start(name: str, zone: str, weight: float, memory_limit_bytes: int | None) -> Any:
+    def start(name: str, traits: Traits) -> Any:
+        zone, weight, memory_limit_bytes = traits
+        assert weight is not None
         started.append((name, zone, weight, memory_limit_bytes))
         return Started(name)
 

@@ -95,6 +95,13 @@ def _way_back(status: Mapping[str, Any]) -> list[str]:
         return [hope(one["name"] for one in status["awaited"])]
     if status["recovery"]:
         return []
+    held = [node for node in status["nodes"] if node["state"] == "dead" and node["primaries"] + node["backups"]]
+    if names := sorted({node["name"] for node in held if node["disk"]}):
+        return [
+            f"they were on the disks of {', '.join(names)}: start these again (zkv-launch restart NAME); if one runs "
+            "already, its log says why it has not used its data",
+            "only if that is gone for good: zkv-admin reset-shards --all-lost creates them anew, empty",
+        ]
     return ["all that held them are dead: zkv-admin reset-shards --all-lost creates them anew, empty"]
 
 
@@ -276,6 +283,8 @@ def loss_text(map: ShardMap, shards: Sequence[int]) -> str:
     lines = [f"  {spans(numbers)}: held by {names}" for names, numbers in holders.items()]
     part = 100 * len(shards) / len(map.shards)
     what = f"All keys of {counted(len(shards), 'shard')} ({part:.3g} % of all keys) will be lost for ever:"
+    if any(map.members[boot].disk for number in shards for boot in map.shards[number].replicas):
+        lines.append("If a disk still has them, start its node again instead.")
     return "\n".join([what, *lines])
 
 

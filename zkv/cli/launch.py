@@ -25,7 +25,7 @@ from zkv.cli.options import (
     yes_option,
 )
 from zkv.cli.render import counted
-from zkv.core.settings import DEFAULT_MANAGER, ClusterSettings, settings_of, split_endpoint
+from zkv.core.settings import DEFAULT_MANAGER, ClusterSettings, split_endpoint
 from zkv.errors import SettingError
 from zkv.local.plan import MANAGER, Autoscale, LaunchError, Plan, nodes_of_shard_map
 from zkv.local.rundir import RunDir, shown
@@ -236,33 +236,31 @@ def start(
     **settings: Any,
 ) -> None:
     """Start a manager and N storage nodes."""
-    from zkv.local.keeping import left_in
+    from zkv.local.keeping import as_before, left_in
 
-    defaults = {setting.name: setting.default for setting in settings_of(ClusterSettings)}
     given = {name: value for name, value in chosen(ClusterSettings, settings).items() if was_given(context, name)}
     if shard_map is not None:
         shard_map, nodes, replicas = nodes_of_shard_map(shard_map, nodes, replicas)
     kept = None if durability == "none" else str(Path(data_dir or _directory(run_dir).path / "data").absolute())
     left = None if kept is None or fresh else left_in(kept)
-    if left is not None:
-        nodes = left["nodes"] if nodes is None else nodes
-        replicas = left["replicas"] if replicas is None else replicas
-        given = left["settings"] | given
-    nodes = defaults["nodes"] if nodes is None else nodes
+    shape = as_before(
+        left,
+        given,
+        nodes=nodes,
+        replicas=replicas,
+        durability=durability if kept is not None and was_given(context, "durability") else None,
+        zones=tuple(zones.split(",")) if zones else None,
+        weights=_weights(weights) or None,
+    )
     plan = Plan(
         run_dir=str(_directory(run_dir).path),
-        nodes=nodes,
-        replicas=min(defaults["replicas"], nodes) if replicas is None else replicas,
+        **shape,
         port=port,
-        settings={name: value for name, value in given.items() if value != defaults[name]},
         manager_restart=not no_manager_restart,
-        zones=tuple(zones.split(",")) if zones else (),
-        weights=_weights(weights),
         respawn=respawn,
         autoscale=Autoscale.parse(autoscale, hold_s, cooldown_s) if autoscale is not None else None,
         shard_map=shard_map,
         data_dir=kept,
-        durability="process" if kept is None else durability,
         fresh=fresh,
     )
     try:
@@ -299,6 +297,7 @@ def _announce(plan: Plan, status: dict[str, Any], *, detached: bool, goes_on: bo
     lines = [
         f"A cluster of {counted(plan.nodes, 'node')} {copies} is ready.",
         *([_LACKS_DATA] if "lacks_data" in status else []),
+        *(f"Warning: {name}: {why}" for name, why in status.get("warnings", {}).items()),
         "",
         _table(status, with_state=False),
         "",
@@ -308,7 +307,7 @@ def _announce(plan: Plan, status: dict[str, Any], *, detached: bool, goes_on: bo
         "  zkv-admin status",
         "  zkv-launch stop" + ("" if detached else "   (or Ctrl-C here)"),
         "",
-        f"Logs are in {directory}." + _fate(plan, goes_on=goes_on),
+        f"Logs are in {directory}." + _fate(plan, goes_on=goes_on and "lacks_data" not in status),
     ]
     try:
         click.echo("\n".join(lines))
@@ -467,7 +466,10 @@ def stop(yes: bool, run_dir: Path | None) -> None:
         if answer["phase"] == "running" and (held := held_by(answer["status"]["manager"]["endpoint"])):
             ask_first(f"Stop {where}, which holds {held}?", yes=yes)
     _ask(run_dir, do="stop", until_gone=True)
-    click.echo(f"{where} is stopped" + ("" if data_dir is None else "; zkv-launch start gives it back, with its data"))
+    start = "zkv-launch start"
+    if data_dir not in (None, str(_directory(run_dir).path / "data")):
+        start += f" --data-dir {shlex.quote(str(data_dir))}"
+    click.echo(f"{where} is stopped" + ("" if data_dir is None else f"; {start} gives it back, with its data"))
 
 
 @main.command()

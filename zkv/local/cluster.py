@@ -8,18 +8,19 @@ from __future__ import annotations
 
 import os
 import time
+import warnings
 import weakref
 from collections.abc import Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from zkv.core.amounts import as_bytes
 from zkv.errors import SettingError, TimedOut, UsageError
 from zkv.local.background import Background, start_in_background
 from zkv.local.control import call
-from zkv.local.keeping import left_in
-from zkv.local.plan import MANAGER, Autoscale, LaunchError, Plan, node_names, nodes_of_shard_map
+from zkv.local.keeping import as_before, left_in
+from zkv.local.plan import MANAGER, Autoscale, LaunchError, Plan, nodes_of_shard_map
 from zkv.local.rundir import RunDir
 from zkv.net.cuts import Cut
 
@@ -28,11 +29,6 @@ if TYPE_CHECKING:
     from zkv.net.admin import AdminLink
 
 __all__ = ["LocalCluster"]
-
-
-NODES: Final = 5
-REPLICAS: Final = 3
-"""Default number of copies of each key; fewer if there are fewer nodes."""
 
 
 class LocalCluster:
@@ -64,7 +60,7 @@ class LocalCluster:
         weights: Sequence[float] = (),
         memory_limit: int | str | None = None,
         data_dir: str | os.PathLike[str] | None = None,
-        durability: str = "process",
+        durability: str | None = None,
         **settings: int | float | str,
     ) -> None:
         """Start it.
@@ -79,7 +75,7 @@ class LocalCluster:
         the nodes in turn. `memory_limit`: what the entries of each node may take, in bytes or as text: `"256MiB"`.
         `data_dir`: where the data is kept, so that another `LocalCluster` with this directory goes on with it; without
         it the data is in memory only. `durability`: what an acknowledged write survives, if there is a `data_dir`: the
-        end of all processes ("process"), or a power cut of the machine ("disk").
+        end of all processes ("process", the default), or a power cut of the machine ("disk").
         `settings`: any cluster setting by name (docs/SETTINGS.md): `shards=64`, `lease_ms=300`, `eviction="lru"`.
 
         Raises SettingError for settings that contradict each other, LaunchError if the cluster cannot be started.
@@ -92,37 +88,36 @@ class LocalCluster:
         self._run_dir = RunDir(Path(run_dir))
         try:
             kept = None if data_dir is None else os.path.abspath(os.path.expanduser(os.fspath(data_dir)))
-            left = None if kept is None else left_in(kept)
-            if left is not None:
-                nodes = left["nodes"] if nodes is None else nodes
-                replicas = left["replicas"] if replicas is None else replicas
-            nodes = NODES if nodes is None else nodes
-            for name, given in (("nodes", nodes), ("port", port), ("start_timeout_s", start_timeout_s)):
+            if data_dir == "":
+                raise SettingError("data_dir is empty: name a directory, or leave it out")
+            for name, given in (("nodes", nodes or 0), ("port", port), ("start_timeout_s", start_timeout_s)):
                 if not isinstance(given, int | float):
                     raise SettingError(f"{name} is {given!r}, it must be a number")
             if memory_limit is not None:
                 if "memory_limit_bytes" in settings:
                     raise SettingError("memory_limit and memory_limit_bytes mean the same: give one of the two")
                 settings["memory_limit_bytes"] = as_bytes(memory_limit)
-            if left is not None:
-                settings = left["settings"] | settings
             placed: str | None = None
             if shard_map is not None:
                 placed, nodes, replicas = nodes_of_shard_map(os.fspath(shard_map), None, None)
+            shape = as_before(
+                None if kept is None else left_in(kept),
+                settings,
+                nodes=nodes,
+                replicas=replicas,
+                durability=durability,
+                zones=tuple(zones) or None,
+                weights=tuple(weights) or None,
+            )
             plan = Plan(
                 run_dir=str(self._run_dir.path),
-                nodes=nodes,
-                replicas=min(REPLICAS, nodes) if replicas is None else replicas,
+                **shape,
                 port=port,
-                settings=settings,
                 manager_restart=manager_restart,
-                zones=tuple(zones),
-                weights=tuple(weights),
                 respawn=respawn,
                 autoscale=Autoscale(*autoscale) if isinstance(autoscale, tuple) else autoscale,
                 shard_map=placed,
                 data_dir=kept,
-                durability=durability,
                 bound_to_parent=True,
                 ephemeral=self._temporary,
                 start_timeout_s=start_timeout_s,
@@ -137,12 +132,14 @@ class LocalCluster:
             if self._temporary and not self._run_dir.log(MANAGER).exists():  # there are no logs to read
                 self._run_dir.remove()
             raise
-        self._names = node_names(nodes)
+        self._names = [node["name"] for node in background.status["nodes"]]
         self._disturbed = False
         self.launcher_pid: int = background.process.pid
         self.manager: str = background.status["manager"]["endpoint"]
         """Endpoint of the manager. It stays the same when the manager is restarted."""
         self._end = weakref.finalize(self, _end, os.getpid(), background, self._run_dir, self._temporary)
+        for name, why in background.status.get("warnings", {}).items():
+            warnings.warn(f"{name}: {why}", RuntimeWarning, stacklevel=2)
 
     @property
     def run_dir(self) -> Path:

@@ -1,7 +1,7 @@
 """What a cluster leaves in its data directory when it is stopped, and how the next one goes on with it.
 
     lock          locked (flock) by the launcher of the cluster that uses it
-    plan.json     nodes, copies of each key, and other settings
+    plan.json     its nodes, and how it was started
     manager/      the manager's state
     server1/ …    the data of each node
 
@@ -14,41 +14,83 @@ import fcntl
 import json
 import os
 import shutil
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from zkv.core.settings import CHANGEABLE
-from zkv.local.plan import LaunchError, Plan
+from zkv.core.placement.initial import natural_order
+from zkv.core.settings import CHANGEABLE, ClusterSettings
+from zkv.errors import ZkvError
+from zkv.local.plan import LaunchError, Plan, Traits
+from zkv.local.rundir import replace_file
 
 PLAN_FILE: Final = "plan.json"
 _SERVER: Final = "server"
 
 
+REMEMBERED: Final = ("replicas", "settings", "durability", "zones", "weights")
+"""Fields of a plan that stay as they were, unless the next start gives them."""
+
+
 def left_in(data_dir: str) -> dict[str, Any] | None:
-    """The number of nodes, the copies of each key and the settings of the cluster that left its data there. None: there
-    is none."""
-    try:
-        left = json.loads((Path(data_dir) / PLAN_FILE).read_text(encoding="utf-8"))
-        had = {"replicas": left["replicas"], "settings": left["settings"]}
-    except (OSError, ValueError, TypeError, LookupError):
+    """What is `REMEMBERED` of the cluster that left its data there; its "members", each with its `Traits`; and the
+    number of its "nodes". None: there is none."""
+    names = {logs.parent.name for logs in Path(data_dir).glob(f"{_SERVER}*/*.log")}
+    found = {name: Traits() for name in names if name.removeprefix(_SERVER).isdigit()}
+    if not found:
         return None
-    numbers = [
-        int(logs.parent.name.removeprefix(_SERVER))
-        for logs in Path(data_dir).glob(f"{_SERVER}*/*.log")
-        if logs.parent.name.removeprefix(_SERVER).isdigit()
-    ]
-    # Directories may be lost, and nodes may have been added.
-    return {**had, "nodes": max(left.get("nodes", 0), *numbers)} if numbers else None
+    try:
+        told = json.loads((Path(data_dir) / PLAN_FILE).read_text(encoding="utf-8"))
+        left = {name: tuple(told[name]) if isinstance(told[name], list) else told[name] for name in REMEMBERED}
+        found |= {name: Traits(*traits) for name, traits in told["members"].items()}  # directories may be lost
+    except (OSError, ValueError, TypeError, LookupError, AttributeError):
+        left = _known_to(Path(data_dir, name) for name in found)
+    return left | {"members": {name: found[name] for name in sorted(found, key=natural_order)}, "nodes": len(found)}
+
+
+def _known_to(nodes: Iterable[Path]) -> dict[str, Any]:
+    """The settings as the log of one of these nodes has them, if `PLAN_FILE` is lost."""
+    from zkv.core.node.notes import Began, read_notes
+    from zkv.net.log import Log
+
+    for node in nodes:
+        with suppress(ZkvError, ValueError), closing(Log(node)) as log:
+            if (newest := log.newest()) is None:
+                continue
+            usual = ClusterSettings().to_wire()
+            for _, _, body in log.read(newest[0]):
+                for note in read_notes(body):
+                    if isinstance(note, Began) and note.cluster:
+                        special = {name for name, value in note.settings.items() if value != usual[name]}
+                        settings = {name: note.settings[name] for name in special - {"nodes", "replicas"}}
+                        return {"replicas": note.settings["replicas"], "settings": settings}
+    return {"settings": {}}
+
+
+def as_before(left: Mapping[str, Any] | None, settings: Mapping[str, Any], **given: Any) -> dict[str, Any]:
+    """The fields of a plan: as they are given; where that is None as they were `left`; else as usual."""
+    usual = ClusterSettings()
+    had = {name: value for name, value in (left or {}).items() if name != "members"}
+    fields = {"nodes": usual.nodes} | had | {name: value for name, value in given.items() if value is not None}
+    if given.get("replicas") is None:
+        fields["replicas"] = min(had.get("replicas", usual.replicas), fields["nodes"])
+    return fields | {"settings": {**had.get("settings", {}), **settings}}
+
+
+def remember(plan: Plan, members: Mapping[str, Traits]) -> None:
+    """Write down what the next start has to know. Raises OSError."""
+    if plan.data_dir is not None:
+        about = {name: getattr(plan, name) for name in REMEMBERED} | {"members": members}
+        replace_file(Path(plan.data_dir, PLAN_FILE), json.dumps(about))
 
 
 @contextmanager
-def kept(plan: Plan) -> Iterator[bool]:
-    """Have the data directory of a plan for oneself. The block gets whether there is a cluster in it to go on with.
+def kept(plan: Plan) -> Iterator[dict[str, Traits]]:
+    """Have the data directory of a plan for oneself. The block gets the nodes of the cluster that it goes on with.
     Raises LaunchError if the plan does not fit that, or the directory cannot be used."""
     if plan.data_dir is None:
-        yield False
+        yield {}
         return
     data_dir = Path(plan.data_dir)
     lock = -1
@@ -59,13 +101,13 @@ def kept(plan: Plan) -> Iterator[bool]:
             _take(lock, data_dir)
             if plan.fresh:
                 _delete(data_dir)
-            goes_on = _prepared(plan, data_dir)
+            members = _prepared(plan, data_dir)
         except OSError as error:
             raise LaunchError(
                 f"the data directory {data_dir} cannot be used ({error.strerror}): name another with --data-dir",
                 exit_status=2,
             ) from None
-        yield goes_on
+        yield members
     finally:
         if lock >= 0:
             os.close(lock)
@@ -91,24 +133,21 @@ def _delete(data_dir: Path) -> None:
     (data_dir / PLAN_FILE).unlink(missing_ok=True)
 
 
-def _about(plan: Plan) -> str:
-    return json.dumps({"nodes": plan.nodes, "replicas": plan.replicas, "settings": plan.settings}) + "\n"
-
-
-def _prepared(plan: Plan, data_dir: Path) -> bool:
+def _prepared(plan: Plan, data_dir: Path) -> dict[str, Traits]:
     left = left_in(str(data_dir))
     if left is None:
-        (data_dir / PLAN_FILE).write_text(_about(plan), encoding="utf-8")
-        return False
-    given, had = plan.settings, left["settings"]
-    other = sorted(name for name in {**given, **had} if given.get(name) != had.get(name) and name not in CHANGEABLE)
+        return {}
+    given = plan.cluster_settings().to_wire()
+    had = ClusterSettings().to_wire() | left["settings"]
+    other = [name for name in given if given[name] != had[name] and name not in (*CHANGEABLE, "nodes")]
     if left["nodes"] > plan.nodes:
         what = f"{left['nodes']} nodes, and this start has {plan.nodes}"
     elif other:
-        what = ", ".join(f"{name} = {had.get(name, 'default')}" for name in other) + ", and this start has others"
+        what = "; ".join(f"{name} = {had[name]}, and this start has {given[name]}" for name in other)
     else:
-        (data_dir / PLAN_FILE).write_text(_about(plan), encoding="utf-8")
-        return True
+        anew: dict[str, Any] = {"zone": ""} if plan.zones != left.get("zones") else {}
+        anew |= {"weight": None} if plan.weights != left.get("weights") else {}
+        return {name: traits._replace(**anew) for name, traits in left["members"].items()}
     raise LaunchError(
         f"{data_dir} holds the data of a cluster with {what}: leave these options out to go on with it. "
         "(`zkv-admin dump` and `load` take it into a cluster with others; --fresh deletes it.)",
@@ -116,4 +155,4 @@ def _prepared(plan: Plan, data_dir: Path) -> bool:
     )
 
 
-__all__ = ["kept", "left_in"]
+__all__ = ["as_before", "kept", "left_in", "remember"]

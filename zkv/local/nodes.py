@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Final
 
 from zkv.local.backoff import Backoff
 from zkv.local.control import Reply
-from zkv.local.plan import LaunchError, Plan
+from zkv.local.plan import LaunchError, Plan, Traits, node_names
 from zkv.local.processes import Child
 
 __all__ = ["NODES_LIMIT", "Nodes"]
@@ -33,9 +34,7 @@ class _Node:
     """The present process of a node, and what is needed to replace it."""
 
     child: Child
-    zone: str
-    weight: float
-    memory_limit_bytes: int | None
+    traits: Traits
     backoff: Backoff
     due: bool = False
     """Whether it is about to be replaced."""
@@ -66,11 +65,11 @@ class Nodes:
         self,
         plan: Plan,
         *,
-        start: Callable[[str, str, float, int | None], Child],
+        start: Callable[[str, Traits], Child],
         later: Callable[[float, Callable[[], None]], None],
         say: Callable[[str], None],
     ) -> None:
-        """`start(name, zone, weight, memory_limit_bytes)` starts a process, or raises LaunchError; `later` and `say`:
+        """`start(name, traits)` starts a process, or raises LaunchError; `later` and `say`:
         those of the supervisor."""
         self._plan = plan
         self._start = start
@@ -105,22 +104,36 @@ class Nodes:
         started before the error go on."""
         if len(self._nodes) + count > NODES_LIMIT:
             raise LaunchError(f"one launcher keeps {NODES_LIMIT} nodes at most", exit_status=2)
-        names = []
-        for _ in range(count):
-            place = len(self._nodes)
-            name = f"server{place + 1}"
-            where = zone or self._emptiest_zone()
-            heavy = self._plan.weight(place) if weight is None else weight
-            backoff = Backoff(_BACKOFF_S, _BACKOFF_MAX_S, _STEADY_S)
-            child = self._start(name, where, heavy, memory_limit_bytes)
-            self._nodes[name] = _Node(child, where, heavy, memory_limit_bytes, backoff)
-            backoff.started(time.monotonic())
-            names.append(name)
+        free = (name for name in node_names(len(self._nodes) + count) if name not in self._nodes)
+        names = list(free)[:count]
+        for name in names:
+            self._add(name, Traits(zone, weight, memory_limit_bytes))
         return names
+
+    def begin(self, former: Mapping[str, Traits]) -> None:
+        """Start the nodes of the last time, and as many further ones as the plan says. Raises LaunchError."""
+        for name, traits in former.items():
+            self._add(name, traits)
+        self.add(self._plan.nodes - len(former))
+
+    def _add(self, name: str, given: Traits) -> None:
+        weight = self._plan.weight(len(self._nodes)) if given.weight is None else given.weight
+        traits = given._replace(zone=given.zone or self._emptiest_zone(), weight=weight)
+        backoff = Backoff(_BACKOFF_S, _BACKOFF_MAX_S, _STEADY_S)
+        self._nodes[name] = _Node(self._start(name, traits), traits, backoff)
+        backoff.started(time.monotonic())
+
+    def members(self) -> dict[str, Traits]:
+        """The nodes of the next start: all but those that were drained, and have deleted their logs."""
+        return {
+            name: node.traits
+            for name, node in self._nodes.items()
+            if node.state != "left" or any(Path(self._plan.data_dir or "", name).glob("*.log"))
+        }
 
     def _emptiest_zone(self) -> str:
         zones = self._plan.zones
-        there = Counter(node.zone for node in self._nodes.values() if node.state not in ("left", "dead"))
+        there = Counter(node.traits.zone for node in self._nodes.values() if node.state not in ("left", "dead"))
         return min(zones, key=there.__getitem__, default="")  # the first of equals, so zones are used in turn
 
     def answer_when_ready(self, reply: Reply, names: list[str]) -> None:
@@ -160,7 +173,7 @@ class Nodes:
             raise LaunchError(f"there is no {name!r} here: there are {', '.join(self._nodes)}", exit_status=2)
         if node.child.up:
             raise LaunchError(f"{name} runs: end it first, with zkv-launch kill {name}", exit_status=2)
-        node.child = self._start(name, node.zone, node.weight, node.memory_limit_bytes)
+        node.child = self._start(name, node.traits)
         node.due = False
         node.backoff.started(time.monotonic())
 
@@ -169,7 +182,7 @@ class Nodes:
         if not node.due:
             return  # it was started by hand meanwhile
         try:
-            node.child = self._start(name, node.zone, node.weight, node.memory_limit_bytes)
+            node.child = self._start(name, node.traits)
         except LaunchError as error:  # for example because of a limit on processes: go on trying
             self._say(str(error))
             self._later(_BACKOFF_MAX_S, lambda: self._replace(name))

@@ -8,13 +8,13 @@ from __future__ import annotations
 import json
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from zkv.core.placement.layout import LayoutError, parse
 from zkv.core.settings import ClusterSettings, NodeConfig, settings_of
 from zkv.errors import SettingError, ZkvError
 
-__all__ = ["MANAGER", "Autoscale", "LaunchError", "NotRunning", "Plan", "node_names", "nodes_of_shard_map"]
+__all__ = ["MANAGER", "Autoscale", "LaunchError", "NotRunning", "Plan", "Traits", "node_names", "nodes_of_shard_map"]
 
 MANAGER: Final = "manager"
 """The manager's name, beside `server1` … `serverN`."""
@@ -39,6 +39,14 @@ class NotRunning(LaunchError):
 def node_names(nodes: int) -> list[str]:
     """`server1` … `serverN`."""
     return [f"server{number}" for number in range(1, nodes + 1)]
+
+
+class Traits(NamedTuple):
+    """What may differ from node to node. Where nothing is given the plan decides."""
+
+    zone: str = ""
+    weight: float | None = None
+    memory_limit_bytes: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +121,10 @@ class Plan:
         for weight in self.weights:
             NodeConfig(name="server1", weight=weight)  # raises SettingError for a bad weight
         NodeConfig(name="server1", durability=self.durability)
+        if self.data_dir is None and self.durability == "disk":
+            raise SettingError("durability is disk, which needs a directory for the data: give data_dir")
+        if self.data_dir == self.run_dir:
+            raise SettingError(f"data_dir and run_dir are both {self.run_dir}: name two directories")
         if not all(self.zones):
             raise SettingError("zones must not name an empty zone")
         try:

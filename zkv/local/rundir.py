@@ -28,7 +28,7 @@ from zkv.local.plan import LaunchError
 from zkv.local.processes import signal_process, start_time_of
 from zkv.net.found import CLUSTER_FILE, CONTROL_SOCKET, usual_run_dir
 
-__all__ = ["RunDir", "shown"]
+__all__ = ["RunDir", "replace_file", "shown"]
 
 _SWEEP_TIMEOUT_S = 5.0
 _OLD_LOG = ".log.old"
@@ -39,6 +39,15 @@ def shown(path: Path) -> str:
     with contextlib.suppress(ValueError, RuntimeError):
         return f"~/{path.relative_to(Path.home())}"
     return str(path)
+
+
+def replace_file(path: Path, text: str) -> None:
+    """Replace a file at once: a reader sees the old or the new text, never half of it. Raises OSError."""
+    temporary = path.with_name(f"{path.name}.new")
+    fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+    with open(fd, "w", encoding="utf-8") as file:
+        file.write(f"{text}\n")
+    temporary.replace(path)
 
 
 class RunDir:
@@ -107,19 +116,11 @@ class RunDir:
 
     def write(self, cluster: dict[str, Any]) -> None:
         """Replace `cluster.json`."""
-        self._replace(self.cluster_file, json.dumps(cluster, indent=1))
+        replace_file(self.cluster_file, json.dumps(cluster, indent=1))
 
     def write_cuts(self, text: str) -> None:
         """Replace `cuts.json`. Raises OSError."""
-        self._replace(self.cuts_file, text)
-
-    def _replace(self, path: Path, text: str) -> None:
-        """Replace a file at once: a reader sees the old or the new text, never half of it."""
-        temporary = path.with_name(f"{path.name}.new")
-        fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-        with open(fd, "w", encoding="utf-8") as file:
-            file.write(f"{text}\n")
-        temporary.replace(path)
+        replace_file(self.cuts_file, text)
 
     def read(self) -> dict[str, Any]:
         """What `cluster.json` says, or an empty dict."""

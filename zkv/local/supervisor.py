@@ -15,7 +15,7 @@ import signal
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final, Literal
 
@@ -24,17 +24,17 @@ from zkv.local.autoscale import Scaling
 from zkv.local.backoff import Backoff
 from zkv.local.control import ControlServer, Reply
 from zkv.local.journal import Journal, last_line
-from zkv.local.keeping import kept
+from zkv.local.keeping import kept, remember
 from zkv.local.loop import Loop
 from zkv.local.nodes import Nodes
 from zkv.local.partitions import Partitions
-from zkv.local.plan import MANAGER, LaunchError, Plan
+from zkv.local.plan import MANAGER, LaunchError, Plan, Traits
 from zkv.local.ports import HOST, reserve
 from zkv.local.processes import Child, python_command, start_time_of
 from zkv.local.reports import ManagerTalk
 from zkv.local.requests import SIGNALS, handle
 from zkv.local.rundir import RunDir
-from zkv.net.lifeline import BOOT_ID_ENV
+from zkv.net.lifeline import BOOT_ID_ENV, WITHOUT_DATA
 
 __all__ = ["Supervisor"]
 
@@ -68,6 +68,8 @@ class Supervisor:
         """Whether this cluster has the data of an earlier one."""
         self.lacks_data = False
         """Whether shards were not served when the start timed out, as nobody has their data."""
+        self._warnings: dict[str, str] = {}
+        """Node -> why the cluster has started without its data."""
         self._manager: Child | None = None
         self._manager_endpoint = ""
         self._listener: socket.socket | None = None
@@ -104,12 +106,13 @@ class Supervisor:
             # inherited SIGCHLD as ignored could not wait for its children.
             self._loop.on_signals((signal.SIGCHLD,), self._reap_all)
             self._watch_parent(lifeline_fd, parent_pid)
-            self._goes_on = keeping.enter_context(kept(self.plan))
             self._listener = reserve(self.plan.port)
+            former = keeping.enter_context(kept(self.plan))  # after the port: a start that fails deletes nothing
+            self._goes_on = bool(former)
             self._manager_endpoint = f"tcp://{HOST}:{self._listener.getsockname()[1]}"
             control = ControlServer(self._loop, self.run_dir, lambda request, reply: handle(self, request, reply))
             self._start_manager()
-            self.nodes.add(self.plan.nodes)
+            self.nodes.begin(former)
             self._record()
             self.talk = talk = ManagerTalk(post=self._loop.post, on_trouble=self._journal.note)
             self._look()
@@ -194,7 +197,8 @@ class Supervisor:
         self._manager_backoff.started(time.monotonic())
         self._manager = self._start(MANAGER, command, pass_fds=(listen_fd,))
 
-    def _start_node(self, name: str, zone: str, weight: float, memory_limit_bytes: int | None) -> Child:
+    def _start_node(self, name: str, traits: Traits) -> Child:
+        zone, weight, memory_limit_bytes = traits
         boot_id = BOOT_ID_LOW + secrets.randbelow(BOOT_ID_HIGH - BOOT_ID_LOW)
         command = python_command("zkv.cli.node", "--name", name, "--manager", self._manager_endpoint)
         command += ["--bind", f"tcp://{HOST}:0"]
@@ -258,13 +262,18 @@ class Supervisor:
             return
         formed = status["health"] != "forming" and status["inactive_shards"] == 0
         # The manager may know a node whose endpoint has not been read from its pipe yet.
-        if not formed or any(child.endpoint is None for child in self.children()):
+        if not formed or any(child.up and child.endpoint is None for child in self.children()):
             self.later(_LOOK_S, self._look)
             return
         self._journal.note("every shard is served")
         self._begin_to_run()
 
     def _begin_to_run(self) -> None:
+        for node in self.nodes.children() if self._goes_on else ():
+            with suppress(OSError):
+                for line in self.run_dir.log(node.name).read_text(errors="replace").splitlines():
+                    if WITHOUT_DATA in line:
+                        self._warnings[node.name] = line.split(" ", 2)[2]  # without date and time
         self.phase = "running"
         self._changed = True
         self._record()
@@ -307,9 +316,11 @@ class Supervisor:
             self._manager_ended(child, how)
         else:
             self._report(child)
-            if self.phase == "starting":
+            if self.phase == "starting" and not (self._goes_on and any(one.up for one in self.nodes.children())):
                 self._failed_early(child, how)
             else:
+                if self.phase == "starting":  # one bad disk does not keep the others from serving
+                    self._warnings[child.name] = f"it {how} ({last_line(self.run_dir.log(child.name))})"
                 self.nodes.ended(child, how)
         for callback in self._on_death.pop(child.name, []):
             callback(child.name)
@@ -405,14 +416,18 @@ class Supervisor:
         """What runs, as `zkv-launch status --json` prints it. A process that has ended has no pid."""
         manager = self._manager
         manager_up = manager is not None and manager.up
-        return {
-            "manager": {
-                "endpoint": self._manager_endpoint,
-                "pid": manager.pid if manager is not None and manager_up else None,
-                "up": manager_up,
-            },
-            "nodes": self.nodes.rows(),
-        } | ({"lacks_data": True} if self.lacks_data else {})
+        return (
+            {
+                "manager": {
+                    "endpoint": self._manager_endpoint,
+                    "pid": manager.pid if manager is not None and manager_up else None,
+                    "up": manager_up,
+                },
+                "nodes": self.nodes.rows(),
+            }
+            | ({"lacks_data": True} if self.lacks_data else {})
+            | ({"warnings": self._warnings} if self._warnings else {})
+        )
 
     def children(self) -> list[Child]:
         """The nodes and the manager, those that have ended included."""
@@ -496,5 +511,7 @@ class Supervisor:
         }
         try:
             self.run_dir.write(record)
+            if self.phase == "running" or not self._goes_on:
+                remember(self.plan, self.nodes.members())
         except OSError as error:
-            self._journal.note(f"cannot write {self.run_dir.cluster_file.name}: {error.strerror}")
+            self._journal.note(f"cannot write {error.filename or 'what runs'}: {error.strerror}")

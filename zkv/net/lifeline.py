@@ -16,6 +16,8 @@ PARENT_PID_ENV: Final = "ZKV_PARENT_PID"
 """Set by a launcher for its children: the launcher's process id. Other processes do not have it."""
 
 
+WITHOUT_DATA: Final = "this node starts without data"
+"""The launcher shows its user the lines of a node's log that say this."""
 BOOT_ID_ENV: Final = "ZKV_BOOT_ID"
 """Set by a launcher for each node: the boot id, in hex, with which it will report the node's end. It must belong to one
 process only, so it is no option: command lines get copied (SAFETY 2)."""

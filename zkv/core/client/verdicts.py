@@ -67,7 +67,7 @@ def hopeless_shards(shard_map: ShardMap) -> dict[int, str]:
             why[shard] = f"the operator's placement names no holder for shard {shard}; its data is kept"
         elif dead.issuperset(entry.replicas):
             disks = sorted(shard_map.members[boot].name for boot in entry.replicas if boot in kept)
-            rest = f"start {', '.join(disks)} again, whose disk has its keys" if disks else "its keys are lost"
+            rest = f"its keys were on the disks of {', '.join(disks)}" if disks else "its keys are lost"
             why[shard] = f"every node that held shard {shard} is dead; {rest}"
     return why
 

@@ -64,6 +64,7 @@ def status(
                 "refused": held.refused,
                 "lag_us": held.lag_us,
                 "durability": DURABILITIES[min(held.durability, len(DURABILITIES) - 1)],
+                "disk": member.disk,
                 "log_bytes": held.log_bytes,
                 "away_bytes": held.away_bytes,
                 "loose_bytes": held.loose_bytes,
