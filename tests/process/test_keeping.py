@@ -227,3 +227,19 @@ def test_a_cluster_starts_without_bad_disks_and_says_so(tmp_path: Path) -> None:
         cluster = LocalCluster(data_dir=tmp_path)
     with cluster, cluster.client() as kv:
         assert (len(said), kv.get("key")) == (2, "value")
+
+
+def test_a_node_that_comes_back_is_not_sent_what_it_has(tmp_path: Path) -> None:
+    values = {f"key{number}": os.urandom(50_000) for number in range(200)}
+    with LocalCluster(2, 2, shards=8, data_dir=tmp_path, history_bytes=2**16) as cluster, cluster.client() as kv:
+        for key, value in values.items():
+            kv.put(key, value)
+        cluster.kill("server2")
+        values["key1"] = os.urandom(50_000)
+        kv.put("key1", values["key1"])
+        kv.delete("key2")
+        del values["key2"]
+        succeed("launch", "restart", "server2", "--run-dir", str(cluster.run_dir))
+        assert cluster.wait_healthy()["moving"]["fill_bytes"] < 200 * 50_000 / 2
+        cluster.kill("server1")
+        assert {entry.key: entry.value for entry in kv.scan()} == values

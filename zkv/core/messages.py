@@ -780,3 +780,12 @@ class ReadReturn(_Token):
     """The backup has given up its read leases."""
 
     __slots__ = ()
+
+
+@_body(wire.OFFER)
+class Offer(NamedTuple):
+    """A learner has these values from an earlier start: its fill under this epoch may name them instead."""
+
+    shard: Number
+    epoch: Number
+    digests: U64s

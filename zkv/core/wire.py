@@ -86,6 +86,8 @@ READ_RECALL: Final = 42
 READ_RETURN: Final = 43
 # Node -> manager, once more
 RENEW: Final = 44
+# Learner -> primary
+OFFER: Final = 45
 
 KIND_NAMES: Final = {
     value: name
@@ -118,6 +120,7 @@ LONG: Final = frozenset(
         FENCE,
         FENCED,
         READ_GRANT,
+        OFFER,
         FRAGMENT,
     )
 )

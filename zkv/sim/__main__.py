@@ -137,6 +137,7 @@ DISKS_MUST_FIRE: Final = (
     "machines copied",
     "segments dropped",
     "values read from disks",
+    "chunks made of remnants",
 )
 """The same for campaigns in which all nodes end and come back."""
 MANY: Final = 100

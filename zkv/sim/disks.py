@@ -57,8 +57,8 @@ class DiskCampaign(Campaign):
         self.world.supervised = False  # whoever starts the nodes ends with them
         self.logs = self.counters = []  # a machine may take the last moments with it
         self.long = self.world.settings.overflow == "disk"
-        self.world.kept_bytes = self.own.choice((1, 2000, 6000))
         """Whether values are long enough to leave memory."""
+        self.world.kept_bytes = self.own.choice((1, 2000, 6000))
 
     def _adjusted(self, settings: ClusterSettings) -> ClusterSettings:
         settings = replace(settings, on_loss="keep", memory_limit_bytes=0)

@@ -25,7 +25,7 @@ from zkv.core.manager.returns import Returns
 from zkv.core.manager.roster import Roster
 from zkv.core.manager.strangers import Strangers
 from zkv.core.messages import Page
-from zkv.core.node import node, walks
+from zkv.core.node import node, remnants, walks
 from zkv.core.node.alone import Alone
 from zkv.core.node.backup import Backup
 from zkv.core.node.clock import Clock
@@ -866,6 +866,12 @@ def loads_drop_expiries(patch: Patch) -> None:
 def loads_of_void_attempts(patch: Patch) -> None:
     """A load also puts the entries of void attempts."""
     patch.set(Batches, "_counts", lambda self, entries: True)
+
+
+@of_disks
+def rule_20_remnants_taken_for_newer_values(patch: Patch) -> None:
+    """A value from an earlier start stands in for any other of its length."""
+    patch.set(remnants, "digest", lambda version, value: len(value))
 
 
 @of_disks

@@ -206,7 +206,9 @@ class Backup:
         """Take a chunk of a shard that is filled here (SAFETY 21)."""
         shard, local = part.shard, self.local
         if self._current(sender, shard, part.epoch):
-            local.fill(part)
+            whole = local.remnants.completed(part)
+            local.fired["chunks made of remnants"] += whole is not part
+            local.fill(whole)
             if not part.keys:
                 local.sealed(stream)
             local.fired["chunks taken"] += 1

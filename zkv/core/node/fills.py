@@ -30,12 +30,13 @@ from itertools import islice
 from typing import Any, Final
 
 from zkv.core.addresses import MANAGER
-from zkv.core.messages import Filled, FillPart, HistoryPart, Remembered, Session, SessionsPart, packed_parts
+from zkv.core.messages import Filled, FillPart, HistoryPart, Offer, Remembered, Session, SessionsPart, packed_parts
 from zkv.core.node.entries import StoredEntry, away_bytes, columns_of, size_of_stored
 from zkv.core.node.groups import Group
 from zkv.core.node.history import Event
 from zkv.core.node.local import Local
 from zkv.core.node.primary import Primary
+from zkv.core.node.remnants import abridged
 from zkv.core.node.sizes import size_of
 
 CHUNK_BYTES: Final = 64 * 1024
@@ -137,6 +138,14 @@ class Fills:
         self._unreported: dict[int, dict[int, int]] = defaultdict(dict)
         """learner -> shard -> epoch of reports that the manager has not acknowledged."""
         self._reported_ms = float("-inf")
+        self._offers: dict[int, dict[int, set[int]]] = {}
+        """shard -> learner -> digests of the values that it has (`remnants`), under the present epoch."""
+
+    def offered(self, learner: int, offer: Offer) -> None:
+        """Note values that need not be sent."""
+        entry = self.local.map.shards[offer.shard]
+        if entry.epoch == offer.epoch and entry.primary == self.local.boot and learner in entry.learners:
+            self._offers.setdefault(offer.shard, {})[learner] = set(offer.digests)
 
     # --- a turn ----------------------------------------------------------------------------------------------------
 
@@ -332,6 +341,8 @@ class Fills:
         self.local.fill_keys += len(keys)
         epoch = self.local.map.shards[fill.shard].epoch
         versions, values, expiries = columns_of(entries)
+        if offered := self._offers.get(fill.shard, {}).get(fill.learner):
+            values = abridged(versions, values, offered)
         return packed_parts([FillPart(fill.shard, epoch, keys, versions, values, expiries)])
 
     def _choose(self, fill: Fill, table: dict[str | bytes, StoredEntry]) -> list[Any]:
@@ -417,6 +428,8 @@ class Fills:
         A shard may come back to a group that exists for other shards, after its learner has cleared it (SAFETY 20).
         """
         gone = set(shards)
+        for shard in gone:
+            self._offers.pop(shard, None)
         for fill in self.running.values():
             fill.leave(gone)
         for learner, reports in list(self._unreported.items()):

@@ -31,6 +31,7 @@ from zkv.core.node.history import SYSTEM, History
 from zkv.core.node.leases import Given, Leases
 from zkv.core.node.notes import Entries, Forgot, Note, Reached
 from zkv.core.node.overflow import Overflow
+from zkv.core.node.remnants import Remnants
 from zkv.core.node.sessions import SessionPart, Sessions
 from zkv.core.node.store import Store
 from zkv.core.node.streams import InStream, OutStream
@@ -65,6 +66,7 @@ class Local:
         self.store = Store(settings.shards)
         self.sessions = Sessions(settings.session_ttl_ms)
         self.tails = Tails()
+        self.remnants = Remnants()
         self.tombstones = Tombstones(settings.tombstone_ms)
         self.clock = Clock(settings.drift_margin)
         self.history = History(settings.history_bytes)

@@ -85,6 +85,7 @@ class Memoir:
         for shard in self.kept:
             local.store.committed[shard] = 0  # that is known again with the next activation (SAFETY 17)
             local.history.begin(shard, local.store.positions[shard])
+            local.remnants.keep(shard, local.store.tables[shard].values())
 
     def given(self, shards: Sequence[Shard]) -> None:
         """This is the first map that any start has seen: what it gives to a former one is there, and empty."""
