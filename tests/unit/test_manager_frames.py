@@ -100,3 +100,11 @@ def test_a_refusal_does_not_repeat_what_it_refuses(formed: World) -> None:
     answers = [effect.frame for effect in formed.step([(b"q", frame)]) if isinstance(effect, Send)]
     assert answers
     assert max(map(len, answers)) < 2000
+
+
+def test_questions_that_have_queued_up_get_few_maps() -> None:
+    world = World()
+    for kind in (wire.HELLO, wire.MAP_PULL):
+        asked = [(b"q", wire.encode(kind, 0, 2**40 + kind, 0, 0, None))]
+        answers = [one for _ in range(100) for one in world.step(asked) if isinstance(one, Send)]
+        assert sum(one.frame[3] == wire.MAP for one in answers) == 3

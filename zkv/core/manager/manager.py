@@ -63,6 +63,7 @@ from zkv.core.messages import (
     Welcome,
     read,
 )
+from zkv.core.rations import Rations
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, LINE_STEP, TAKEN_MOST, Delta, Shard, ShardMap
 from zkv.core.wire import Header, Malformed
@@ -110,6 +111,9 @@ class Manager:
         """Route -> (target, map version that it knows) of those to whom the map is sent."""
         self._fragments = Fragments()
         """A large map comes in pieces."""
+        self._repeats = Rations(burst=3, every_ms=500.0)
+        """Whoever asks the same again has mostly not received the answer yet. To answer all questions that have queued
+        up would fill a slow link with maps for many seconds."""
         self.log = EventLog(stored.events if stored else ())
         quiet_ms = 0.0 if founding or (stored and stored.map.version) else CLAIM_MS
         self._strangers = Strangers(boot, self.log, quiet_until_ms=now_ms + quiet_ms)
@@ -367,7 +371,8 @@ class Manager:
                     self.recovery.heard(former)  # it works by its map
                 self._welcome(route, boot)
             case wire.HELLO:
-                self._welcome(route, boot, header.map_version)
+                if header.map_version or not self.map.version or self._repeats.take((route, boot), self._now_ms):
+                    self._welcome(route, boot, header.map_version)
             case wire.MAP_PULL:
                 self._send_map(route, boot, header.map_version)
             case wire.MAP:
@@ -564,7 +569,8 @@ class Manager:
         shown = [(route, target, made[make]) for (route, make), target in self._shown.items()]
         answers += [Send(route, self._encode(message, target)) for route, target, message in self._replies + shown]
         for route, (target, known) in self._mapped.items():
-            answers += [Send(route, frame) for frame in self._map_frames(target, known)]
+            if known == self.map.version or self._repeats.take((route, target, known), self._now_ms):
+                answers += [Send(route, frame) for frame in self._map_frames(target, known)]
         return answers
 
     def _encode(self, message: tuple[Any, ...], target: int = 0) -> bytes:
@@ -574,7 +580,9 @@ class Manager:
         """The changes since map version `known`, or the whole map. That is packed once per version, as all nodes may
         ask for it after a change."""
         kind, bodies = wire.MAP_DELTA, self._deltas.since(known)
-        if not bodies:
+        if 0 < known == self.map.version:
+            kind, bodies = wire.MAP, [wire.pack(None)]  # the header says all
+        elif not bodies:
             if self._packed_map[0] != self.map.version:
                 self._packed_map = (self.map.version, wire.pack(self.map.to_wire()))
             kind, bodies = wire.MAP, [self._packed_map[1]]
