@@ -8,7 +8,7 @@ use when the log has grown too long.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, groupby, islice, repeat
+from itertools import chain, groupby, repeat
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
@@ -67,7 +67,8 @@ class Entries(NamedTuple):
 Written = tuple[int, Any, int, Any]
 """Shard, key, version and value."""
 AT_ONCE: Final = 512
-"""Entries that `entries_in` yields together: a millisecond's work."""
+AT_ONCE_BYTES: Final = 256 * 1024
+"""Entries that are handled together."""
 Note = Part | Began | Known | Forgot | Reached | Spoiled | Entries
 NOTES: Final = (*PARTS, Began, Known, Forgot, Reached, Spoiled, Entries)
 """By number, which comes first in each. The first are those of `PARTS`."""
@@ -82,7 +83,7 @@ def packed_notes(notes: Iterable[Note]) -> bytes:
 
 def read_notes(body: bytes) -> Sequence[Note]:
     """The inverse of `packed_notes`. Raises one of `wire.UNPARSABLE`."""
-    return list(map(_note_of, wire.decode_body(body, 0)))
+    return list(map(_note_of, wire.unpack(body)))
 
 
 def _note_of(packed: list[Any]) -> Note:
@@ -120,8 +121,11 @@ def written_in(note: Note) -> Iterable[Written]:
 
 
 def entries_in(bodies: Sequence[bytes]) -> Iterator[list[Written]]:
-    """The entries in the notes of some turns, a few at a time. The first time there are none: it has read the notes."""
-    rows = chain.from_iterable(map(written_in, read_joined(bodies)))
+    """The entries in the notes of some turns, a millisecond's work at a time. At first there are none: reading the
+    notes is a step of its own."""
     yield []
-    while some := list(islice(rows, AT_ONCE)):
-        yield some
+    rows = list(chain.from_iterable(map(written_in, read_joined(bodies))))
+    yield []
+    step = max(1, min(AT_ONCE, len(rows) * AT_ONCE_BYTES // (1 + sum(map(len, bodies)))))
+    for first in range(0, len(rows), step):
+        yield rows[first : first + step]
