@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.scenario.bench import Bench
+from zkv.core.addresses import MANAGER
 from zkv.core.node.node import Node
 from zkv.errors import UsageError, ZkvError
 from zkv.net import log
@@ -299,3 +300,14 @@ def test_a_node_whose_disk_is_nearly_full_refuses_writes_and_nothing_else() -> N
     assert bench.delete("P", "key1").status == "OK"
     bench.node("P").local.disk_full = False
     assert bench.put("P", "key1", "new").status == "OK"
+
+
+def test_a_start_that_never_knew_its_cluster_is_remembered() -> None:
+    """It may have been given shards all the same, which wait for its successor. (Found by the simulator.)"""
+    first, second, third = (Node("P", 2**32 + start, "tcp://P:1", disk=True) for start in range(3))
+    second.recall([(1, 0, first.summary())], 0.0)
+    records = [(2, 0, second.summary())]
+    second.step([(MANAGER, Bench(s="P", t="P")._welcome())], 0.0)
+    third.recall([*records, (2, 1, second.take_notes() or b"")], 0.0)
+    assert third.map.cluster
+    assert third.memoir.formers == {first.boot, second.boot}
