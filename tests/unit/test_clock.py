@@ -7,7 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from zkv.core.manager.clock import ClusterClock
 from zkv.core.node.clock import ASK_MS, SOON_MS, STRAY_MS, Clock
+from zkv.core.settings import ClusterSettings
 
 DRIFT = 0.1
 TRUE_MS = 1_700_000_000_000
@@ -136,3 +138,10 @@ def test_after_a_lost_answer_it_is_asked_again() -> None:
     clock.asked(ASK_MS)
     clock.learn(TRUE_MS + 50_000, 50_000.0)
     assert clock.is_due(50_000.0 + STRAY_MS), "however long it took"
+
+
+def test_a_manager_whose_map_may_be_old_does_not_begin_time_anew() -> None:
+    """All its members may be dead, and others that know the time about to speak. (Found by the simulator.)"""
+    clock = ClusterClock(ClusterSettings(), is_new=False, now_ms=0.0)
+    assert clock.settle(5000.0, 10**12, None) is None
+    assert clock.settle(5000.0, 10**12, ()) is not None

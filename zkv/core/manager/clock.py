@@ -56,9 +56,9 @@ class ClusterClock:
             self._first_heard_ms = now_ms
         self._best_ms = max(self._best_ms, cluster_ms - now_ms)
 
-    def settle(self, now_ms: float, wall_ms: int, living: Collection[int]) -> str | None:
+    def settle(self, now_ms: float, wall_ms: int, living: Collection[int] | None) -> str | None:
         """Determine cluster time if possible. Called in each step, after `heard`. `living`: members that are not proven
-        dead.
+        dead; None: the map may be old, and lack some.
 
         Returns the source of the time, for the log, in the step in which a restarted manager determines it.
         """
@@ -72,7 +72,7 @@ class ClusterClock:
                 return None
             self._offset_ms = self._best_ms
             return "from its members"
-        if now_ms - self._since_ms < self._settings.dead_ms or not self._ignorant.issuperset(living):
+        if now_ms - self._since_ms < self._settings.dead_ms or living is None or not self._ignorant.issuperset(living):
             return None
         self._offset_ms = wall_ms - now_ms
         return "from the wall clock: no member knows it"

@@ -534,7 +534,7 @@ class Manager:
             return  # members may still bring back a lost cluster, and its time
         if not self.clock.is_known:
             living = {boot for boot, member in self.roster.members.items() if member.state != DEAD}
-            source = self.clock.settle(self._now_ms, wall_ms, living)
+            source = self.clock.settle(self._now_ms, wall_ms, living if self.recovery.over else None)
             if source is not None:
                 self.log.add("manager", f"cluster time is known again, {source}")
 
