@@ -18,7 +18,7 @@ from typing import Any, Final
 from zkv.core.settings import ClusterSettings
 from zkv.sim.campaign import Campaign
 from zkv.sim.history import Violation
-from zkv.sim.processes import LOST_NOTES, WALL_MS, ClientProcess, Drive, ManagerProcess
+from zkv.sim.processes import LOST_NOTES, WALL_MS, ClientProcess, Drive, ManagerProcess, Process
 from zkv.sim.world import World
 
 STORM_MS: Final = 6000.0
@@ -40,6 +40,20 @@ class DiskWorld(World):
     """A world whose nodes have disks."""
 
     has_drives = True
+
+    def __init__(self, *given: Any, **named: Any) -> None:
+        self.twins: dict[bytes, int] = {}
+        """Route of a node on a copied machine -> boot id of the original."""
+        super().__init__(*given, **named)
+
+    def take_turn(self, process: Process) -> None:
+        """A copy is heard only while its original is: nobody could tell it from the next start (SAFETY 36)."""
+        if self.twins and isinstance(process, ManagerProcess):
+            detector, soon_ms = process.core.roster._detector, self.settings.suspect_ms / 2
+            lately = {boot for boot, sign_ms in detector._sign_ms.items() if detector.awake_ms - sign_ms < soon_ms}
+            lately = {boot for boot in lately if self.by_boot[boot].alive}
+            process.inbox = [one for one in process.inbox if one[0] not in self.twins or self.twins[one[0]] in lately]
+        super().take_turn(process)
 
     def start_manager(self) -> ManagerProcess:
         manager = super().start_manager()
@@ -87,11 +101,14 @@ class DiskCampaign(Campaign):
         world, roster = self.world, self.world.manager.core.roster
         running = [name for name, process in sorted(world.nodes.items()) if roster.speaks(process.boot)]
         if self.storm and running and world.manager.alive and world.drives is not None:
-            original = world.drives[self.own.choice(running)]
+            name = self.own.choice(running)
+            original = world.drives[name]
             copy = world.drives[TWIN] = Drive()
             copy += original
             copy.segments += original.segments
             world.start_node(TWIN)
+            assert isinstance(world, DiskWorld)
+            world.twins[world.nodes[TWIN].pid.encode()] = world.nodes[name].boot
             world.fired["machines copied"] += 1
             world.clockwork.after(TWIN_MS, self._end_copy)
 
