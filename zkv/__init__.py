@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from zkv.client import AsyncClient, Client, DeleteResult, Entry, Event, Map, PutResult
     from zkv.errors import (
+        AccessDenied,
         ClosedError,
         LockLost,
         ManagerUnreachable,
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
 __version__ = "0.1.0"
 
 __all__ = [
+    "AccessDenied",
     "AdminRefused",
     "AsyncClient",
     "Client",

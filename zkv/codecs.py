@@ -42,7 +42,7 @@ class PickleCodec:
     """Stores any object that can be pickled. **Only for clusters in which you trust every writer.**
 
     A pickle is a program: whoever can write to the cluster can run code in every process that reads it with this codec,
-    and zkv has no authentication. Therefore no client uses it by default. Pickled values can only be read by Python,
+    and zkv does not tell writers apart. So no client uses it by default. Pickled values can only be read by Python,
     with the same modules installed.
 
     >>> from zkv.codecs import PickleCodec

@@ -3,6 +3,7 @@
     ZkvError
     ├── UsageError (also ValueError)   the caller's mistake: a bad key, value, argument; nothing was sent
     │   ├── SettingError               a setting out of its bounds, or at odds with another
+    │   ├── AccessDenied               the secret is missing or wrong, or does not allow this
     │   └── AdminRefused               the manager refuses a request, for example to drain a node
     ├── WrongType (also TypeError)     `incr` of no number, `append` to another type, a raw read of other than bytes
     ├── TooLarge (also ValueError)     a key, a value or a sum exceeds the cluster's limits; nothing was changed
@@ -30,6 +31,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 __all__ = [
+    "AccessDenied",
     "ClosedError",
     "LockLost",
     "ManagerUnreachable",
@@ -92,6 +94,11 @@ class UsageError(ZkvError, ValueError):
 
 class SettingError(UsageError):
     """A setting outside its bounds, or settings that contradict each other. The message names them."""
+
+
+class AccessDenied(UsageError):
+    """The cluster wants a secret and this process has none, or another, or one that does not allow this: a read-only
+    one for a write, a client's for an operator's request. Trying again will not help."""
 
 
 class WrongType(ZkvError, TypeError):

@@ -259,7 +259,11 @@ class NamespacedCluster(Closing):
 
     def _start(self, name: str, module: str, *arguments: str, boot: int = 0) -> str:
         endpoint = f"tcp://{self._network.address_of(name)}:{PORT}"
-        command = ["env", f"{BOOT_ID_ENV}={boot:016x}", *python_command(module, *arguments, f"--bind={endpoint}")]
+        command = [
+            "env",
+            f"{BOOT_ID_ENV}={boot:016x}",
+            *python_command(module, *arguments, f"--bind={endpoint}", "--insecure"),
+        ]
         command = self._network.command(name, command)
         self._processes[name], ready = self._children.start_ready(name, command)
         return ready

@@ -42,6 +42,8 @@ BATCH: Final = 1000
 VALUE: Final = b"x" * 100
 AIMS: Final = {("batches", "process"): 0.85, ("puts", "process"): 0.9, ("gets", "process"): 0.98}
 
+Figures = dict[str, dict[str, float]]
+"""By work and side."""
 Work = Callable[[], int]
 """Does a few operations, and returns how many."""
 
@@ -81,6 +83,26 @@ def rate(work: Work) -> float:
     return done / (time.perf_counter() - began_s)
 
 
+def in_turn(sides: dict[str, dict[str, Work]], rounds: int) -> tuple[Figures, Figures]:
+    """Measure all sides, which take turns. Returns median rates, and median ratios to the first side."""
+    first, *others = order = list(sides)
+    rates: dict[str, dict[str, list[float]]] = {what: {side: [] for side in sides} for what in sides[first]}
+    with progress("measuring", "rounds") as show:
+        for number in range(rounds):
+            for what, found in rates.items():
+                for side in order:
+                    found[side].append(rate(sides[side][what]))
+            order.append(order.pop(0))
+            show(number + 1, rounds)
+    medians: Figures = {
+        what: {side: round(statistics.median(found[side])) for side in sides} for what, found in rates.items()
+    }
+    return medians, {
+        what: {side: round(statistics.median(map(float.__truediv__, found[side], found[first])), 3) for side in others}
+        for what, found in rates.items()
+    }
+
+
 def redis(stack: ExitStack, fsync: str) -> dict[str, Work]:
     """Single puts to one Redis server."""
     from redis import Redis
@@ -113,7 +135,7 @@ def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
 @click.option("--nodes", default=3, show_default=True)
 @click.option("--replicas", default=3, show_default=True)
 def main(rounds: int, nodes: int, replicas: int) -> None:
-    with ExitStack() as stack, progress("measuring", "rounds") as show:
+    with ExitStack() as stack:
         sides: dict[str, dict[str, Work]] = {}
         for kind in KINDS:
             home = stack.enter_context(tempfile.TemporaryDirectory(prefix="zkv-durability-"))
@@ -122,21 +144,7 @@ def main(rounds: int, nodes: int, replicas: int) -> None:
             sides[kind] = works_of(stack.enter_context(cluster.client(timeout_s=20)))
             if not redis_servers.missing():
                 sides[kind] |= redis(stack, FSYNCS[kind])
-        rates: dict[str, dict[str, list[float]]] = {what: {kind: [] for kind in KINDS} for what in sides[MEMORY]}
-        order = list(KINDS)
-        for number in range(rounds):
-            for what, found in rates.items():
-                for kind in order:
-                    found[kind].append(rate(sides[kind][what]))
-            order.append(order.pop(0))
-            show(number + 1, rounds)
-    medians = {what: {kind: round(statistics.median(found[kind])) for kind in KINDS} for what, found in rates.items()}
-    of_memory = {
-        what: {
-            kind: round(statistics.median(map(float.__truediv__, found[kind], found[MEMORY])), 3) for kind in KINDS[1:]
-        }
-        for what, found in rates.items()
-    }
+        medians, of_memory = in_turn(sides, rounds)
     for what, ratios in of_memory.items():
         for kind, ratio in ratios.items():
             aim = AIMS.get((what, kind))

@@ -116,7 +116,7 @@ def test_a_second_manager_is_told_what_to_do(start: Start, tmp_path: Path) -> No
     port = endpoint.rpartition(":")[2]
     for arguments, message in (
         (("--bind", endpoint, "--in-memory"), f"port {port} is taken"),
-        (("--bind", endpoint, "--in-memory"), "`zkv-launch stop` ends a cluster with all its data"),
+        (("--bind", endpoint, "--in-memory"), "`zkv-launch stop` ends a cluster"),
         (("--bind", "tcp://nosuch.invalid:0", "--in-memory"), "nosuch.invalid is no address of this machine"),
         (("--bind", "tcp://127.0.0.1:0", "--state-dir", str(tmp_path)), "in use by another manager"),
     ):
@@ -134,7 +134,11 @@ def test_a_node_that_cannot_be_says_why_and_ends_with_the_status_that_its_help_n
         for arguments, status, why in (
             (("--name", "server1"), 3, f"the name server1 is taken by the node at {node['endpoint']}"),
             (("--name", "server2", "--bind", node["endpoint"]), 2, "is taken: choose another one"),
-            (("--name", "server2", "--bind", "tcp://nosuch.invalid:0"), 2, "is no address of this machine"),
+            (
+                ("--name", "server2", "--bind", "tcp://nosuch.invalid:0", "--insecure"),
+                2,
+                "is no address of this machine",
+            ),
         ):
             done = run("node", *arguments, "--manager", cluster.manager)
             assert done.returncode == status

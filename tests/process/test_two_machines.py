@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import subprocess
+from pathlib import Path
 from typing import Any
 
 import pytest
 from click.testing import CliRunner
 
 from experiments.shared.processes import Children
-from tests.process.support import WAIT_S, eventually
+from tests.process.support import WAIT_S, eventually, succeed
 from zkv import Client
 from zkv.cli.admin import main as admin
 from zkv.local.processes import python_command
@@ -18,13 +19,18 @@ from zkv.net.admin import AdminLink
 pytestmark = pytest.mark.process
 
 
-def test_nodes_are_where_all_others_reach_them(namespaces: Any) -> None:
+def test_nodes_are_where_all_others_reach_them(
+    namespaces: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    secret = str(tmp_path / "secret")
+    succeed("admin", "secret", "new", secret)
+    monkeypatch.setenv("ZKV_SECRET_FILE", secret)
     with namespaces.Network("one", "two") as network, Children() as processes:
         hosts = {name: network.address_of(name) for name in ("one", "two")}
         manager = f"tcp://{hosts['one']}:5550"
 
         def start(where: str, name: str, module: str, *arguments: str) -> tuple[subprocess.Popen[bytes], str]:
-            command = network.command(where, python_command(module, *arguments))
+            command = network.command(where, python_command(module, *arguments, "--secret", secret))
             started: tuple[subprocess.Popen[bytes], str] = processes.start_ready(name, command)
             return started
 

@@ -9,7 +9,7 @@ from msgpack import ExtType
 
 from tests.scenario.bench import S2, S3, Bench, S
 from zkv.core import operations
-from zkv.core.node import requests
+from zkv.core.node import replies
 
 LIMITS = [16, 1024]
 
@@ -62,7 +62,7 @@ def test_nothing_is_evicted_for_what_is_refused() -> None:
 
 
 def test_an_answer_that_would_be_too_long_comes_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(requests, "ANSWER_BYTES", 3500)
+    monkeypatch.setattr(replies, "ANSWER_BYTES", 3500)
     bench = Bench(s="PB", t="PB")
     keys = [f"{S}{number}" for number in range(10)]
     for key in keys:

@@ -246,6 +246,7 @@ def test_rule_26_deadlines_are_told_in_the_nodes_clock() -> None:
 
 
 def test_rule_25_a_refusal_that_nobody_remembers_is_not_definite(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sessions, "TURNED_AWAY_LIMIT", 0)
     monkeypatch.setattr(sessions, "RECORDS_LIMIT", 2)
     bench = Bench(s="PB", t="PB")
     assert [bench.put("P", key, "one").status for key in (S, S2)] == ["OK", "OK"]
@@ -271,3 +272,18 @@ def test_a_condition_that_failed_before_the_rest_was_done_elsewhere_is_looked_at
     third = bench.again(second, "P")
     assert third.statuses == ["OK", "OK", "UNMET"]
     assert third.versions == sorted(third.versions)
+
+
+def test_rule_25_a_write_without_room_for_its_session_is_never_done(monkeypatch: pytest.MonkeyPatch) -> None:
+    bench = Bench(s="PB", t="PB")
+    lost = bench.drop("x", "P", "REQUEST")
+    asked = bench.put("P", S, "one", client="x")
+    bench.heal(lost)
+    with monkeypatch.context() as patch:
+        patch.setattr(sessions, "SESSIONS_LIMIT", 0)
+        bench.replay(bench.lost[-1])
+    assert (asked.status, asked.version) == ("BUSY", 1000), "it says when to come back"
+    assert bench.put("P", S2, "two", client="x").status == "OK"
+    bench.replay(bench.lost[-1])
+    assert bench.held_by("P", S) is None
+    assert bench.again(asked, "P").status == "OK"

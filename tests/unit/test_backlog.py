@@ -50,7 +50,7 @@ def test_a_turn_begins_nothing_after_its_time_and_the_rest_stays_in_its_order() 
 def test_clients_take_turns_however_much_one_of_them_sent() -> None:
     waiting, clock = Backlog(), Clock()
     for sender in (1, 1, 1, 1, 2, 3):
-        waiting.keep(b"", header(sender), LARGE)
+        waiting.keep(b"%d" % sender, header(sender), LARGE)
     assert [sender for _, sender in turn(waiting, clock, 0.0)] == [1, 2, 3, 1, 1, 1]
 
 
@@ -70,7 +70,15 @@ def test_what_waits_is_bounded_for_each_and_for_all(monkeypatch: object) -> None
     waiting = Backlog()
     half = bytes(backlog.SENDER_BYTES // 2 + 1)
     assert waiting.keep(b"", header(1), half)
-    assert not waiting.keep(b"", header(1), half)
+    assert not waiting.keep(b"", header(2), half), "another name on the same connection"
     others = range(2, 2 + backlog.WAITING_BYTES // len(half))
-    assert [waiting.keep(b"", header(sender), half) for sender in others].count(False) == 1
-    assert waiting.keep(b"", header(99), bytes(10)) is True
+    assert [waiting.keep(b"%d" % sender, header(sender), half) for sender in others].count(False) == 2
+    assert waiting.keep(b"peer", header(99, wire.BATCH), half), "clients leave room for replication"
+
+
+def test_who_is_turned_away_learns_when_to_come_back() -> None:
+    waiting, clock = Backlog(), Clock()
+    while waiting.keep(b"", header(1), SMALL):
+        pass
+    turn(waiting, clock, 1.0)
+    assert 400 < waiting.lasting_ms(b"") < 600

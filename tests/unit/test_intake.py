@@ -11,7 +11,8 @@ import zmq
 from zkv.core import wire
 from zkv.core.limits import SHORT_BYTES
 from zkv.net import intake, sockets
-from zkv.net.intake import take_published, take_routed, take_subscriptions
+from zkv.net.connections import Connections
+from zkv.net.intake import Intake
 
 WAIT_MS = 30_000
 
@@ -44,6 +45,10 @@ def ends(make: Make) -> tuple[Socket, Socket]:
     return router, dealer
 
 
+def taker() -> Intake:
+    return Intake(Connections(encrypted=False), keyed=False)
+
+
 def frame_of(size: int, kind: int = wire.REQUEST) -> bytes:
     return wire.encode_header(kind, 1, 2, 0, 0).ljust(size, b"x")
 
@@ -58,7 +63,7 @@ def test_what_a_turn_leaves_stays_in_the_socket(ends: tuple[Socket, Socket], mon
     while len(arrived) < len(sent):
         assert router.poll(WAIT_MS)
         before = len(arrived)
-        take_routed(router, arrived)
+        taker().routed(router, arrived)
         assert len(arrived) - before <= 3
     assert [frame for _, frame in arrived] == sent
 
@@ -74,7 +79,7 @@ def test_who_sends_what_cannot_be_ours_is_ended(ends: tuple[Socket, Socket], par
     dealer.send_multipart(parts)
     assert router.poll(WAIT_MS)
     taken: list[tuple[bytes, bytes]] = []
-    take_routed(router, taken)
+    taker().routed(router, taken)
     assert taken == []
     assert monitor.poll(WAIT_MS)
     monitor.close()
@@ -89,10 +94,10 @@ def test_who_subscribes_to_something_is_ended(make: Make) -> None:
         sockets.connect(socket, endpoint)
     stranger.subscribe(b"weather")
     while not monitor.poll(1):
-        take_subscriptions(publisher)
+        taker().subscriptions(publisher)
     monitor.close()
     arrived: list[tuple[bytes, bytes]] = []
     while not arrived:
         publisher.send(b"map")
-        take_published(ours, arrived, 1)
+        taker().published(ours, arrived, 1)
     assert arrived == [(b"", b"map")]

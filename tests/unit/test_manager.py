@@ -257,6 +257,9 @@ def test_status() -> None:
         "away_bytes": 0,
         "loose_bytes": 0,
         "fetched": 0,
+        "disk": False,
+        "secrets": 0,
+        "rejected": {},
         "boot": f"{boot_of('A'):016x}",
     }
     assert status["memory"] == {"bytes": 6, "limit_bytes": 0, "over": [], "largest": "A", "fits_after_loss": None}

@@ -61,7 +61,7 @@ def test_a_body_of_anything_changes_nothing(formed: World, kind: int, body: Any)
 def test_absurd_loads_end_no_manager_that_adds_them_up(formed: World) -> None:
     """Each number fits in 64 bits, but their sum does not. It could not be packed into the answer to STATUS_PULL."""
     for number in (2**64 - 1, 2**63, COUNT_MOST + 1, COUNT_MOST):
-        numbers = [number] * len(Load._fields)
+        numbers = [*[number] * (len(Load._fields) - 1), {"noise": number - 1}]
         formed.step([formed.frame(wire.HEARTBEAT, name, numbers) for name in "ABC"])
         formed.step([(b"q", wire.encode(wire.STATUS_PULL, CLUSTER, 2**40, 0, 0, None))])
     assert formed.manager.roster.load[boot_of("A")].keys == COUNT_MOST

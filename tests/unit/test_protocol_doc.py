@@ -204,7 +204,9 @@ def test_statuses() -> None:
 
 def test_refusals() -> None:
     rows = {int(row[0]): row[1] for row in table("refusals")}
-    assert rows == {getattr(wire, name): name for name in ("BAD_REQUEST", "WRONG_BOOT", "WRONG_CLUSTER", "NO_STATE")}
+    assert rows == {
+        getattr(wire, name): name for name in ("BAD_REQUEST", "WRONG_BOOT", "WRONG_CLUSTER", "NO_STATE", "FORBIDDEN")
+    }
 
 
 def test_parts() -> None:

@@ -64,7 +64,7 @@ def test_one_client_may_have_so_many_batches_open() -> None:
     for batch in range(RECORDS_LIMIT):
         sessions.remember(1, batch, 0, None, [0], [1], 0.0)
     session = sessions.open(1, 0, 0.0)
-    assert status_of_unknown(session, RECORDS_LIMIT) == wire.MAYBE
+    assert status_of_unknown(session, RECORDS_LIMIT) == wire.BUSY
     assert status_of_unknown(session, RECORDS_LIMIT - 1) == wire.OK, "it is one of those it has"
 
 
@@ -76,7 +76,7 @@ def test_a_client_has_so_many_operations_outstanding(monkeypatch: pytest.MonkeyP
         session = sessions.open(7, 0, 0.0)
         assert status_of_unknown(session, batch) == wire.OK
         sessions.remember(7, batch, 0, None, [0, 0], [batch, batch], 0.0)
-    assert status_of_unknown(session, 5) == wire.MAYBE
+    assert status_of_unknown(session, 5) == wire.BUSY
     sessions.open(7, 3, 0.0)
     assert status_of_unknown(session, 5) == wire.OK
     assert session.count == 4

@@ -133,12 +133,12 @@ def test_a_manager_has_one_place_for_its_state() -> None:
 
 def test_no_variable_means_two_things() -> None:
     seen = [
-        setting.env
+        (setting.env, setting.help)
         for cls in (ClusterSettings, ManagerConfig, NodeConfig)
         for setting in settings_of(cls)
         if setting.env
     ]
-    assert len(seen) == len(set(seen))
+    assert len(dict(seen)) == len(set(seen))
 
 
 def test_identity_is_not_inherited() -> None:

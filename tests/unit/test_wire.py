@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import struct
+import tracemalloc
 from typing import Any
 
 import pytest
@@ -28,12 +29,12 @@ def test_a_frame_comes_back_as_it_went(
 
 def test_the_header_is_what_the_protocol_says() -> None:
     frame = wire.encode(wire.ACK, 1, 2, 3, 4, None)
-    assert frame == b"zk\x07\x1f" + struct.pack("<QQQQ", 1, 2, 3, 4) + b"\xc0"
+    assert frame == b"zk\x08\x1f" + struct.pack("<QQQQ", 1, 2, 3, 4) + b"\xc0"
 
 
 @pytest.mark.parametrize(
     "frame",
-    [b"", b"zk", b"zk\x07\x1f" + bytes(31), b"xx\x03\x1f" + bytes(32), b"zk\x02\x1f" + bytes(32)],
+    [b"", b"zk", b"zk\x08\x1f" + bytes(31), b"xx\x03\x1f" + bytes(32), b"zk\x02\x1f" + bytes(32)],
     ids=["empty", "magic alone", "one byte short", "not ours", "another version"],
 )
 def test_what_is_no_header_is_malformed(frame: bytes) -> None:
@@ -90,3 +91,21 @@ def test_every_kind_has_a_number_of_its_own() -> None:
     assert len(set(wire.KIND_NAMES.values())) == len(wire.KIND_NAMES)
     assert wire.KIND_NAMES[wire.BATCH] == "BATCH"
     assert frozenset((wire.OK, wire.UNMET, wire.EXPIRED, wire.MAYBE)).isdisjoint(wire.DEFINITE)
+
+
+@pytest.mark.parametrize("kind", [wire.REQUEST, wire.BATCH])
+def test_arrays_that_are_only_announced_take_no_memory(kind: int) -> None:
+    frame = wire.encode_header(kind, 1, 2, 0, 0) + b"\xdc\x30\x00" * 5000
+    tracemalloc.start()
+    try:
+        with pytest.raises(wire.Malformed):
+            wire.decode_body(frame)
+        assert tracemalloc.get_traced_memory()[1] < 10**6
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize("body", [[[[1]] * 600], [[{1: 2}] * 600], [[1] * 16_385], [1] * 600])
+def test_what_a_client_sends_is_bounded_in_depth_and_count(body: object) -> None:
+    with pytest.raises(wire.Malformed):
+        wire.decode_body(wire.encode(wire.REQUEST, 1, 2, 0, 0, body))

@@ -14,8 +14,18 @@ import click
 
 from zkv import __version__
 from zkv.cli.dump import dump, load
-from zkv.cli.options import CONTEXT, EXIT_INTERRUPTED, MANAGER_HELP, Commands, ask_first, manager_of, yes_option
+from zkv.cli.options import (
+    CONTEXT,
+    EXIT_INTERRUPTED,
+    MANAGER_HELP,
+    SECRET_OPTION,
+    Commands,
+    ask_first,
+    manager_of,
+    yes_option,
+)
 from zkv.cli.render import as_json, byte_count, counted
+from zkv.cli.secret import secret
 from zkv.errors import ManagerUnreachable, UsageError
 
 if TYPE_CHECKING:
@@ -34,13 +44,14 @@ Examples:
   zkv-admin advise                     whether nodes should be added, or can go
   zkv-admin declare-dead server3       a silent node has ended for good, which nobody can prove
   zkv-admin dump backup.zkv            all keys into a file, from which any cluster can load them
+  zkv-admin secret new cluster.secret  the one file that closes a cluster
   zkv-admin status --json              everything for programs
   zkv-admin status --manager tcp://10.0.0.1:5550
 
 Each command has --help with examples of its own.
 
 Exit status: 0 if the manager answered, whatever it said; 2 wrong usage, or something that the manager
-refuses; 3 no manager answered; 130 interrupted.
+refuses; 3 no manager answered; 77 the secret is missing, wrong, or a client's; 130 interrupted.
 """
 EVENTS_SHOWN: Final = 8
 """Number of events that `status --watch` shows on a terminal."""
@@ -63,6 +74,7 @@ def _common(command: Any, *, timeout_s: float = 5.0) -> Any:
             show_envvar=True,
             help="How long to wait for an answer.",
         ),
+        click.option("--secret", **SECRET_OPTION),
         click.option("--manager", metavar="ENDPOINT", envvar="ZKV_MANAGER", show_envvar=True, help=MANAGER_HELP),
     ):
         command = option(command)
@@ -496,6 +508,7 @@ def declare_dead(manager: str | None, timeout: float, json_: bool, nodes: tuple[
 main.add_command(_patient(dump))
 main.add_command(_patient(load))
 
+main.add_command(secret)
 
 if __name__ == "__main__":
     main()

@@ -21,7 +21,7 @@ from zkv.cli.ending import ended_by_signals
 from zkv.cli.options import CONTEXT, EXIT_TIMED_OUT, EXIT_UNAVAILABLE, Commands, Failure
 from zkv.cli.render import as_json, counted
 from zkv.cli.session import Session, common_options, read_option
-from zkv.errors import ZkvError
+from zkv.errors import AccessDenied, ZkvError
 
 if TYPE_CHECKING:
     from zkv.bench.clients import Plan, Show
@@ -233,6 +233,8 @@ def _clear(kv: Client, workload: Workload, quiet: bool) -> None:
     try:
         with _shown("deleting", "keys", quiet) as show:
             clear(kv, workload, show)
+    except AccessDenied:
+        pass  # so none was written
     except ZkvError as error:
         prefix = shlex.quote(workload.prefix)
         click.echo(f"keys are left, `zkv-client flush {prefix}` deletes them: {error}", err=True)

@@ -68,7 +68,7 @@ def remarks(status: Mapping[str, Any]) -> list[str]:
     lines += [f"{name} is being drained: {counted(left, 'copy', 'copies')} left" for name, left in copies.items()]
     if status["resets"]:
         lines.append(f"{_shards(status['resets'])} created anew, empty, since the cluster formed")
-    lines += _memory(status) + _disk(status)
+    lines += _memory(status) + _disk(status) + _access(status)
     if status["layout"]:
         lines += _layout(status["layout"])
     return lines
@@ -132,6 +132,20 @@ def _disk(status: Mapping[str, Any]) -> list[str]:
     line = f"on disk: {byte_count(size)}; "
     line += "some nodes keep NOTHING there" if "none" in kept else f"acknowledged writes survive {_SURVIVED[weakest]}"
     return [line + (f"; {byte_count(away)} of values are only there, not in memory" if away else "")]
+
+
+def _access(status: Mapping[str, Any]) -> list[str]:
+    """Whether the cluster is closed, and what its running processes have rejected."""
+    nodes, lines = [node for node in status["nodes"] if node["state"] == "up"], []
+    if status["secrets"]:
+        ours, living = status["secrets"], [node for node in status["nodes"] if node["state"] != "dead"]
+        others = ", ".join(node["name"] for node in living if node["secrets"] != ours)
+        lacking = f"the manager has the secrets {ours:08x}, and has NOT heard that of {others}"
+        lines.append(f"closed; {lacking}" if others else f"closed; all have the secrets {ours:08x}")
+    rejected = sum((Counter(one["rejected"]) for one in (status, *nodes)), Counter[str]())
+    if rejected:
+        lines.append("rejected: " + ", ".join(f"{as_text(kind)} {count}" for kind, count in rejected.most_common(8)))
+    return lines
 
 
 def _of_limit(node: Mapping[str, Any]) -> str:

@@ -25,7 +25,7 @@ from zkv.cli.options import (
     yes_option,
 )
 from zkv.cli.render import counted
-from zkv.core.settings import DEFAULT_MANAGER, ClusterSettings, split_endpoint
+from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV, ClusterSettings, split_endpoint
 from zkv.errors import SettingError
 from zkv.local.plan import MANAGER, Autoscale, LaunchError, Plan, nodes_of_shard_map
 from zkv.local.rundir import RunDir, shown
@@ -68,6 +68,10 @@ def _directory(run_dir: Path | None) -> RunDir:
     return RunDir(run_dir or Path(usual_run_dir()))
 
 
+def _secret_of(run_dir: Path | None) -> str:
+    return str(_directory(run_dir).read().get("secret", ""))
+
+
 def _ask(run_dir: Path | None, *, until_gone: bool = False, **request: Any) -> dict[str, Any]:
     from zkv.local.control import call
 
@@ -99,6 +103,7 @@ Examples:
   zkv-launch start --nodes 6 --rep 3 --zones rack1,rack2,rack3      no two copies of a key in one rack
   zkv-launch start --nodes 3 --rep 2 --autoscale 3:8                nodes come and go with the load
   zkv-launch start --shard-map launch/shardmaps/three.json          the file says who holds what
+  zkv-launch start --secure                                         closed to other users of this machine
   zkv-launch start --on-loss reset --loss-grace 5                   for a cache
   zkv-launch start --memory-limit 256MiB --eviction lru             each node makes room by itself
   zkv-launch start --memory-limit 256MiB --overflow disk            values beyond it are on the disk only
@@ -210,7 +215,16 @@ Nothing outlives the launcher: Ctrl-C, `zkv-launch stop` and even SIGKILL of the
     help="What an acknowledged write survives. process: the end of all processes, and a second later a power cut. "
     "disk: a power cut of everything at once. none: it is in memory only.",
 )
-@click.option("--fresh", is_flag=True, help="Begin anew, and delete what an earlier cluster has left.")
+@click.option(
+    "--secure/--no-secure",
+    default=None,
+    help="Encrypt all connections, and let in only those who have the cluster's secret, which is made for it.  "
+    "[default: as the last cluster in its data directory; without one, not]",
+)
+@click.option(
+    "--secret", metavar="FILE", envvar=SECRET_ENV, show_envvar=True, help="The same with a secret that you have made."
+)
+@click.option("--fresh", is_flag=True, help="Begin anew, and delete the data of an earlier cluster.")
 @_run_dir_option
 @setting_options(ClusterSettings, skip=("nodes", "replicas"))
 @click.pass_context
@@ -231,6 +245,8 @@ def start(
     shard_map: str | None,
     data_dir: str | None,
     durability: str,
+    secure: bool | None,
+    secret: str | None,
     fresh: bool,
     run_dir: Path | None,
     **settings: Any,
@@ -242,12 +258,15 @@ def start(
     if shard_map is not None:
         shard_map, nodes, replicas = nodes_of_shard_map(shard_map, nodes, replicas)
     kept = None if durability == "none" else str(Path(data_dir or _directory(run_dir).path / "data").absolute())
-    left = None if kept is None or fresh else left_in(kept)
+    former = None if kept is None else left_in(kept)
+    left = None if fresh else former
     shape = as_before(
-        left,
+        left or {name: value for name, value in (former or {}).items() if name in ("secure", "secret")},
         given,
         nodes=nodes,
         replicas=replicas,
+        secure=secure,
+        secret=secret,
         durability=durability if kept is not None and was_given(context, "durability") else None,
         zones=tuple(zones.split(",")) if zones else None,
         weights=_weights(weights) or None,
@@ -309,6 +328,9 @@ def _announce(plan: Plan, status: dict[str, Any], *, detached: bool, goes_on: bo
         "",
         f"Logs are in {directory}." + _fate(plan, goes_on=goes_on and "lacks_data" not in status),
     ]
+    if plan.secure:
+        lines.append(f"It is closed by {shown(Path(plan.secret_file))}, which your own commands and programs find.")
+        lines.append("For others: zkv-admin secret client FILE")
     try:
         click.echo("\n".join(lines))
     except OSError:
@@ -435,7 +457,7 @@ def _await_rest(run_dir: Path | None, names: list[str], *, quiet: bool) -> str:
     bar = nullcontext(lambda done, total: None) if quiet else progress(label, "copies")
     health, total = "", 0
     try:
-        with AdminLink(manager, timeout_s=30.0) as link, bar as show:
+        with AdminLink(manager, timeout_s=30.0, secret=_secret_of(run_dir)) as link, bar as show:
             for status in settling(link, lambda: _ask(run_dir, do="status")["status"]["nodes"]):
                 share = {} if status["layout"] else shares(status)
                 held = {node["name"]: node["primaries"] + node["backups"] for node in status["nodes"]}
@@ -463,7 +485,9 @@ def stop(yes: bool, run_dir: Path | None) -> None:
     data_dir = _directory(run_dir).read().get("data_dir")
     if not yes and data_dir is None and sys.stdin.isatty():
         answer = _ask(run_dir, do="status")
-        if answer["phase"] == "running" and (held := held_by(answer["status"]["manager"]["endpoint"])):
+        if answer["phase"] == "running" and (
+            held := held_by(answer["status"]["manager"]["endpoint"], _secret_of(run_dir))
+        ):
             ask_first(f"Stop {where}, which holds {held}?", yes=yes)
     _ask(run_dir, do="stop", until_gone=True)
     start = "zkv-launch start"

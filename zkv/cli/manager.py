@@ -15,7 +15,7 @@ Examples:
 
   zkv-manager --state-dir state --nodes 5 --replicas 3
       A durable manager on tcp://127.0.0.1:5550 for five nodes, three copies each.
-  zkv-manager --state-dir state --bind tcp://0.0.0.0:5550
+  zkv-manager --state-dir state --bind tcp://0.0.0.0:5550 --secret cluster.secret
       For nodes and clients on other machines, at any address of this one.
   zkv-manager --in-memory --nodes 1 --replicas 1 --bind tcp://127.0.0.1:0
       For an experiment, on any free port; the log says which.

@@ -15,11 +15,11 @@ Examples:
 
   zkv-node --name server1
       Joins the manager on tcp://127.0.0.1:5550, listens on any free port.
-  zkv-node --name server2 --manager tcp://10.0.0.1:5550 --zone rack2
+  zkv-node --name server2 --manager tcp://10.0.0.1:5550 --secret cluster.secret --zone rack2
       On another machine, at the address by which that reaches the manager; copies of a shard are kept in
       different zones.
   zkv-node --name server2 --manager tcp://10.0.0.1:5550 --bind tcp://0.0.0.0:5560 --advertise tcp://10.0.0.2:7000
-      In a container whose port 5560 others know as port 7000 of its host.
+      In a container whose port 5560 others know as port 7000 of its host (with ZKV_SECRET_FILE).
   zkv-node --name server3 --memory-limit 4GiB
       Its entries may take so much, whatever the cluster's settings say of the others.
 
@@ -27,7 +27,7 @@ A node keeps its data in memory and starts empty, as a new member. With --data-d
 its next start has them again.
 
 Exit status: 0 after SIGTERM or SIGINT, and when it was drained; 2 for wrong settings or a port that is taken;
-3 if the manager does not let it in, as where another node has its name.
+3 if the manager does not let it in, as where another node has its name; 77 for a missing or wrong secret.
 """
 
 

@@ -6,7 +6,8 @@ status. With ZKV_DEBUG=1 the traceback is shown.
 
 Exit statuses, the same for all commands: 0 done; 1 the key does not exist; 2 wrong usage; 3 nobody can serve
 this now; 4 the deadline passed; 5 a condition did not hold; 6 the stored value does not allow the operation; 70 a
-bug in zkv; 75 and 76 a lock could not be taken, or was lost; 130 interrupted; 141 nobody reads the output.
+bug in zkv; 75 and 76 a lock could not be taken, or was lost; 77 the secret is missing, wrong, or does not allow this;
+130 interrupted; 141 nobody reads the output.
 """
 
 from __future__ import annotations
@@ -24,9 +25,10 @@ import click
 from click.core import ParameterSource
 
 from zkv.core.amounts import exact_size, parse_size
-from zkv.core.settings import DEFAULT_MANAGER, Setting, check_connectable, settings_of
+from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV, Setting, check_connectable, settings_of
 from zkv.errors import (
     AGAIN,
+    AccessDenied,
     LockLost,
     ManagerUnreachable,
     SettingError,
@@ -50,6 +52,7 @@ __all__ = [
     "EXIT_USAGE",
     "EXIT_VALUE",
     "MANAGER_HELP",
+    "SECRET_OPTION",
     "Command",
     "Commands",
     "Failure",
@@ -71,6 +74,7 @@ EXIT_VALUE: Final = 6
 EXIT_INTERNAL: Final = 70
 EXIT_NOT_LOCKED: Final = 75
 EXIT_LOCK_LOST: Final = 76
+EXIT_DENIED: Final = 77
 EXIT_INTERRUPTED: Final = 130
 EXIT_UNREAD: Final = 141
 """As if SIGPIPE had ended the process."""
@@ -126,6 +130,8 @@ def failure_of(error: Exception) -> Failure:
             text += ": start a cluster with `zkv-launch start`, or name the manager of another with "
             text += "--manager or ZKV_MANAGER" + AGAIN * rest.endswith(AGAIN)
         return Failure(text, EXIT_UNAVAILABLE)
+    if isinstance(error, AccessDenied):
+        return Failure(str(error), EXIT_DENIED)
     if isinstance(error, UsageError):
         return Failure(_in_words_of_the_command(str(error)), EXIT_USAGE)
     if isinstance(error, Unavailable):
@@ -147,7 +153,7 @@ def failure_of(error: Exception) -> Failure:
 
 
 # Names of settings in error messages: any word with underscores; other words only before a value or in a comparison.
-_NAMED: Final = re.compile(r"\b[a-z]+(?:_[a-z]+)+\b|\b[a-z]+(?= (?:is|must|[<>]=?) )|(?<=[<>]= )[a-z]+")
+_NAMED: Final = re.compile(r"\b[a-z]+(?:_[a-z]+)+\b|\b(?!secret )[a-z]+(?= (?:is|must|[<>]=?) )|(?<=[<>]= )[a-z]+")
 
 
 def _in_words_of_the_command(message: str) -> str:
@@ -171,6 +177,25 @@ def manager_of(named: str | None) -> str:
     manager = named or find_manager()
     check_connectable("manager", manager)
     return manager
+
+
+def _export_secret(ctx: click.Context, _: click.Parameter, path: str | None) -> None:
+    """While the command runs the flag is in the environment, for all its clients and the processes that it starts."""
+    if path is not None:
+        former = os.environ.get(SECRET_ENV)
+        os.environ[SECRET_ENV] = path and os.path.abspath(os.path.expanduser(path))
+        ctx.call_on_close(
+            lambda: os.environ.pop(SECRET_ENV) if former is None else os.environ.update({SECRET_ENV: former})
+        )
+
+
+SECRET_OPTION: Final[dict[str, Any]] = {
+    "metavar": "FILE",
+    "callback": _export_secret,
+    "expose_value": False,
+    "help": f"The cluster's secret.  [env var: {SECRET_ENV}; default: that of the cluster in the run directory]",
+}
+"""What `--secret` is, for commands that connect to a cluster."""
 
 
 class Command(click.Command):
@@ -238,13 +263,13 @@ def ask_first(question: str, *, yes: bool) -> None:
         raise click.exceptions.Exit(EXIT_INTERRUPTED)
 
 
-def held_by(manager: str) -> str:
+def held_by(manager: str, secret: str | None = None) -> str:
     """What the cluster of this manager holds, for the question of `ask_first`: "12 keys", or "" if there are none."""
     from zkv.cli.render import counted
     from zkv.client import Client
 
     try:
-        with Client(manager, subscribe=False) as kv:
+        with Client(manager, subscribe=False, secret=secret) as kv:
             keys = kv.count() + kv.count(b"")
     except ZkvError:
         return "an unknown number of keys"  # no node answers, but some may still hold keys

@@ -16,7 +16,7 @@ from typing import Any, Final, NoReturn, TypeVar
 
 import click
 
-from zkv.cli.options import EXIT_CONDITION, EXIT_MISSING, MANAGER_HELP, Command, manager_of
+from zkv.cli.options import EXIT_CONDITION, EXIT_MISSING, MANAGER_HELP, SECRET_OPTION, Command, manager_of
 from zkv.cli.render import as_json, as_raw, as_text
 from zkv.errors import ZkvError
 
@@ -58,6 +58,7 @@ def common_options() -> list[click.Parameter]:
     """The options that may stand before or after the name of the operation."""
     return [
         click.Option(["--manager"], metavar="ENDPOINT", envvar="ZKV_MANAGER", show_envvar=True, help=MANAGER_HELP),
+        click.Option(["--secret"], **SECRET_OPTION),
         click.Option(
             ["--timeout"],
             type=click.FloatRange(min=0, min_open=True),

@@ -9,6 +9,7 @@ from zkv.core import operations, wire
 from zkv.core.amounts import exact_size
 from zkv.core.client.calls import (
     ABSENT,
+    DENIED,
     GONE,
     HELPLESS,
     NOT_FORMED,
@@ -21,6 +22,7 @@ from zkv.core.client.calls import (
 )
 from zkv.core.shardmap import ShardMap
 from zkv.errors import (
+    AccessDenied,
     ManagerUnreachable,
     NotFormed,
     OutOfMemory,
@@ -51,6 +53,8 @@ def error_of(failure: Failure, manager: str) -> ZkvError:
         kind = Unavailable
     elif failure.kind == UNAVAILABLE:
         kind = ShardUnavailable
+    elif failure.kind == DENIED:
+        kind = AccessDenied
     elif failure.kind == REFUSED:
         kind = UsageError
     return kind(failure.text, outcome_unknown=doubt, **where)  # type: ignore[arg-type]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import warnings
 from collections import Counter
@@ -14,7 +15,8 @@ from zkv.client.arguments import ack_level, read_op
 from zkv.core.client.client import ClientCore
 from zkv.core.settings import DEFAULT_MANAGER, ClusterSettings, split_endpoint
 from zkv.errors import SettingError, UsageError
-from zkv.net.found import find_manager
+from zkv.net.found import find_manager, find_secret
+from zkv.net.secret import CLIENT, READER, checked_secret, read_secrets
 from zkv.net.sharing import ClientHost, User
 from zkv.values import RAW, TYPED, Encoding, Typed, encoding_of
 
@@ -47,12 +49,15 @@ class Configured:
         codec: an object with `encode(value) -> bytes` and `decode(data) -> value`, for values that zkv has no type for;
             see `zkv.codecs`.
         subscribe: listen to changes of the shard map. Without it the client asks the manager if a node does not answer.
+        secret: the file with the cluster's secret (docs/SECURITY.md). None: that of the environment variable
+            ZKV_SECRET_FILE; else that of the cluster in the run directory, if this is the one. "": no secret.
 
     `read`, `ack` and `timeout_s` can also be given with each call. Nothing is sent before the first call, and the
     manager is needed only for the shard map.
 
     Raises (all calls):
         UsageError: a key, value or argument that zkv does not take; nothing was sent.
+        AccessDenied: the secret is missing or wrong, or cannot write.
         ManagerUnreachable, NotFormed: no shard map within the deadline.
         ShardUnavailable: every copy of a key's shard is gone or silent.
         TimedOut: the deadline passed.
@@ -72,7 +77,10 @@ class Configured:
         raw: bool = False,
         codec: Codec | None = None,
         subscribe: bool = True,
+        secret: str | os.PathLike[str] | None = None,
     ) -> None:
+        self._given_secret = None if secret is None else checked_secret(secret)
+        self._secret = self._given_secret or ""
         self._is_named = manager is not None
         self.manager = DEFAULT_MANAGER if manager is None else _checked_manager(manager)
         self.timeout_s = checked_timeout(timeout_s)
@@ -90,7 +98,14 @@ class Configured:
         """What the connection had sent before this client used it."""
 
     def _connection_options(self) -> dict[str, Any]:
-        return {"subscribe": self._subscribe, "hedging": self._hedge, "sticky": self._sticky}
+        role = READER if self._secret and read_secrets(self._secret)[0].role == READER else CLIENT
+        return {
+            "subscribe": self._subscribe,
+            "hedging": self._hedge,
+            "sticky": self._sticky,
+            "secret": self._secret,
+            "role": role,
+        }
 
     def _is_usable(self, connection: ClientHost) -> bool:
         """Whether this client can keep its connection."""
@@ -99,12 +114,14 @@ class Configured:
         return bool(connection.map.version) or not self._look_for_cluster()
 
     def _look_for_cluster(self) -> bool:
-        """Look for the manager again if the program named none: a cluster may have been started since. Returns whether
-        it is another one. Raises UsageError, ManagerUnreachable."""
-        if self._is_named:
-            return False
-        former, self.manager = self.manager, _checked_manager(find_manager())
-        return self.manager != former
+        """Look again for manager and secret if the program named none: a cluster may have been started since. Returns
+        whether it is another one. Raises UsageError, ManagerUnreachable."""
+        former = self.manager, self._secret
+        if not self._is_named:
+            self.manager = _checked_manager(find_manager())
+        if self._given_secret is None:
+            self._secret = find_secret(self.manager) or self._secret  # it never goes on with an open cluster
+        return (self.manager, self._secret) != former
 
     def _leave(self) -> None:
         self._user.leave()
@@ -124,6 +141,7 @@ class Configured:
             "raw": self._codec is RAW,
             "codec": self._given_codec,
             "subscribe": self._subscribe,
+            "secret": self._secret or self._given_secret,
         }
         return partial(type(self), self.manager, self.timeout_s, **options), ()
 

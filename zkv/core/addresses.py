@@ -9,3 +9,16 @@ Address = int | bytes
 MANAGER: Final = 0
 PUBLISH: Final = 1
 """The broadcasts: heartbeats of nodes; for nodes and clients, changes of the map."""
+
+
+class ClientRoute(bytes):
+    """The route of a connection that was made with a client's key: it opens nothing but data (`access`). Plain routes
+    are those of members, or of anybody where a cluster has no secret."""
+
+    __slots__ = ()
+
+
+class ReaderRoute(ClientRoute):
+    """The same with a key that cannot write."""
+
+    __slots__ = ()

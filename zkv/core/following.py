@@ -67,11 +67,13 @@ class Follower:
     """Follows the shard map for one process. `ask` sends a MAP_PULL; `least_ms`: shortest pause between two to the same
     address."""
 
-    __slots__ = ("_ask", "_deltas", "pulls")
+    __slots__ = ("_ask", "_deltas", "_packed", "pulls")
 
     def __init__(self, ask: Callable[[Address], None], least_ms: float) -> None:
         self._ask = ask
         self._deltas = RecentDeltas()
+        self._packed: tuple[ShardMap, bytes] | None = None
+        """The map that was sent last: packing it takes a millisecond, and anybody may ask."""
         self.pulls = Pulls(least_ms)
 
     def pull(self, sources: Iterable[Address], now_ms: float) -> None:
@@ -117,7 +119,9 @@ class Follower:
         lacking = self._deltas.since(asked_by.map_version)
         if lacking:
             return [(wire.MAP_DELTA, body) for body in lacking]
-        return [(wire.MAP, wire.pack(known.to_wire()))]
+        if self._packed is None or self._packed[0] is not known:
+            self._packed = known, wire.pack(known.to_wire())
+        return [(wire.MAP, self._packed[1])]
 
 
 __all__ = ["Follower", "News", "Pulls"]

@@ -1,6 +1,6 @@
 """Limits on what one peer may cost a process, whoever it is and whatever it sends.
 
-Peers are not authenticated, and most harm is done by mistake: by a program of another protocol, a client that was
+Even a peer with a secret may do harm, and most is done by mistake: by a program of another protocol, a client that was
 stopped in the middle, or a network that loses data. So each limit holds for one connection, unless it says otherwise,
 and is checked before data is copied. docs/SETTINGS.md lists them, and docs/PROTOCOL.md those of single requests.
 """
@@ -35,6 +35,12 @@ ANSWERS_BYTES: Final = 64 * MIB
 
 TURN_BYTES: Final = 8 * MIB
 """What a process takes from one socket in a turn, unless one frame is longer. Copying it takes some milliseconds."""
+TURN_FRAMES: Final = 1000
+"""The same in frames, so that a busy socket cannot starve the others."""
+SHARE_FRAMES: Final = 16
+"""The same for one connection to a node."""
+AHEAD_FRAMES: Final = 256
+"""Questions that a client with a secret may have under way. Ours have eight."""
 NODE_FRAMES: Final = 64
 """Frames of one connection that may wait at a node. Beyond it the sender waits."""
 MANAGER_FRAMES: Final = 256
@@ -45,8 +51,22 @@ HEARTBEAT_BYTES: Final = 4 * KIB
 SUBSCRIPTION_BYTES: Final = 64
 SUBSCRIPTIONS: Final = 16
 """Subscriptions of one connection that may wait. Our subscribers send one, for everything."""
-
-
+HANDSHAKE_BYTES: Final = 512
+"""Longest frame of an encrypted handshake."""
+STRANGER_BYTES: Final = 4 * KIB
+"""What a connection may send before its handshake is over."""
+AHEAD_BYTES: Final = 24 * MIB
+"""What may wait of a client's connection, or of a message that does not end. Our clients have 16 MiB under way."""
+BEHIND_BYTES: Final = 256 * MIB
+"""By how much a process may grow while frames wait all the time, before it lets no further client in."""
+OFFENCES: Final = 32
+"""Malformed or forbidden frames in a second."""
+WAITING_FRAMES: Final = 1024
+"""Requests that wait for their turn at a node."""
+NEW_SESSIONS: Final = 4
+"""Client ids under which a connection may begin to write; then one more each second. Ours use one."""
+CONNECTIONS: Final = 10_000
+"""Of one process, if it has so many descriptors."""
 DESCRIPTORS: Final = 256
 """File descriptors that a node or manager keeps free for itself. Connections may use the others."""
 
@@ -62,8 +82,8 @@ class Limit(NamedTuple):
 
 TABLE: Final = (
     Limit("A frame, unless it speaks of many shards, members or keys", SHORT_BYTES, "bytes", "the connection ends"),
-    Limit("Frames that wait at a node", NODE_FRAMES, "", "the sender waits"),
-    Limit("Frames that wait at the manager", MANAGER_FRAMES, "", "the sender waits"),
+    Limit("Frames that wait at a node without a secret", NODE_FRAMES, "", "the sender waits"),
+    Limit("The same at the manager", MANAGER_FRAMES, "", "the sender waits"),
     Limit("What is taken in one turn", TURN_BYTES, "bytes", "the rest waits for the next"),
     Limit("A request in pieces", REQUEST_BYTES, "bytes", "it is dropped"),
     Limit("Any other frame in pieces", TRANSFER_BYTES, "bytes", "it is dropped"),
@@ -74,5 +94,15 @@ TABLE: Final = (
     Limit("The same of all connections", UNREAD_ALL_BYTES, "bytes", "each has to show it sixteen times sooner"),
     Limit("Long answers that wait", ANSWERS_BYTES, "bytes", "they are dropped"),
     Limit("Short answers that wait", ANSWERS, "", "they are dropped"),
+    Limit("Requests that wait for their turn", WAITING_FRAMES, "", "BUSY, with a time to come back"),
+    Limit("New client ids at once, then one a second", NEW_SESSIONS, "", "BUSY, with a time to come back"),
+    Limit("Malformed or forbidden frames in a second", OFFENCES, "", "the connection ends"),
+    Limit("What comes before a handshake is over", STRANGER_BYTES, "bytes", "the connection ends"),
+    Limit(
+        "What waits of a client with a secret, or of a message without end", AHEAD_BYTES, "bytes", "the connection ends"
+    ),
+    Limit("Questions of such a client that wait to be read", AHEAD_FRAMES, "", "the connection ends"),
+    Limit("What waits of all connections", BEHIND_BYTES, "bytes", "new clients are told to come back"),
+    Limit("Connections of one process", CONNECTIONS, "", "those without handshake end; clients' keys are refused"),
     Limit("Descriptors that connections leave free", DESCRIPTORS, "", "the newest connection ends"),
 )

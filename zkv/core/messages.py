@@ -18,13 +18,16 @@ from zkv.core import wire
 from zkv.core.operations import GET
 from zkv.core.records import (
     Codec,
+    Counts,
     Flag,
     Form,
     Items,
+    Keys,
     Number,
     Numbers,
     Octets,
     Real,
+    Table,
     Text,
     U8s,
     U16s,
@@ -172,7 +175,7 @@ class HelloAck(NamedTuple):
 class Welcome(NamedTuple):
     """The manager's answer to HELLO and JOIN."""
 
-    settings: dict[str, Any]
+    settings: Table
     heartbeat_endpoint: Text
     map_endpoint: Text
     manager_boot: Number
@@ -191,7 +194,7 @@ class Request(NamedTuple):
     op: int | bytes
     indices: U16s | None
     shards: U16s
-    keys: Items
+    keys: Keys
     values: Items | None
     ack: Annotated[int, number_to(wire.ACK_PRIMARY)]
     operands: U64s | None
@@ -207,6 +210,7 @@ class Reply(NamedTuple):
     node_ms: Real
     statuses: U8s | None
     versions: U64s
+    """Of an operation that is BUSY: after how many milliseconds to try again."""
     values: Items | None
 
 
@@ -265,6 +269,8 @@ def single_get(body: Any) -> tuple[int, int, float, int, Any] | None:
     Raises one of `wire.UNPARSABLE`."""
     request, attempt, _, _, deadline_ms, op, indices, shards, keys, _, _, _, _ = body
     if op != GET or indices is not None or type(request) is not int or type(attempt) is not int:
+        return None
+    if type(deadline_ms) not in (int, float) or type(keys) is not list:
         return None
     return request, attempt, deadline_ms, wire.ONE_U16.unpack(shards)[0], keys[0]
 
@@ -328,7 +334,7 @@ class Join(NamedTuple):
     stack: _Name = 0
     member: Flag = False
     lives: Flag = False
-    settings: dict[str, Any] | None = None
+    settings: Table | None = None
     disk: Flag | None = None
     """Whether its data outlives it."""
     formers: Numbers | None = None
@@ -387,6 +393,10 @@ class Load(NamedTuple):
     """Part of `bytes` that may leave memory, as it is on the disk as well."""
     fetched: _Count = 0
     """Values read from the disk, counted."""
+    secrets: _Count = 0
+    """Fingerprint of the secrets that it uses; 0: none."""
+    rejected: Counts | None = None
+    """What it did not take, counted by kind."""
 
 
 @_body(wire.REST, nil)
@@ -443,7 +453,7 @@ class Admin(NamedTuple):
     """An operator's request."""
 
     verb: Text
-    arguments: dict[str, Any]
+    arguments: Table
 
 
 @_body(wire.ADMIN_REPLY)
@@ -484,7 +494,7 @@ class StatusPull(NamedTuple):
 class Status(NamedTuple):
     """The status of the cluster."""
 
-    report: dict[str, Any]
+    report: Table
 
 
 # --- node and node (section 11) -------------------------------------------------------------------------------------
@@ -530,7 +540,7 @@ class WritesPart(NamedTuple):
     """Place of each operation in the client's batch; None: 0…n-1."""
     shards: U16s
     versions: U64s
-    keys: Items
+    keys: Keys
     values: Items
     """None: a delete."""
     results: Items | None = None
@@ -575,7 +585,7 @@ class DropPart(NamedTuple):
 
     shards: U16s
     versions: U64s
-    keys: Items
+    keys: Keys
 
 
 class FillPart(NamedTuple):
@@ -583,7 +593,7 @@ class FillPart(NamedTuple):
 
     shard: Number
     epoch: Number
-    keys: Items
+    keys: Keys
     versions: U64s
     values: Items
     expiries: U64s
@@ -627,7 +637,7 @@ class HistoryPart(NamedTuple):
     """The shard of each event."""
     versions: U64s
     kinds: U8s
-    keys: Items
+    keys: Keys
     values: Items
     expiries: U64s
 

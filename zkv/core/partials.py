@@ -11,7 +11,8 @@ from __future__ import annotations
 from typing import Final
 
 from zkv.core import wire
-from zkv.core.addresses import Address
+from zkv.core.access import ONLY_DATA, Forbidden
+from zkv.core.addresses import Address, ClientRoute
 from zkv.core.limits import PARTIAL_BYTES, PARTIAL_MS, REQUEST_BYTES, TRANSFER_BYTES
 from zkv.core.messages import Fragment, FragmentAck
 from zkv.core.wire import FRAGMENT_BYTES, Malformed
@@ -55,13 +56,15 @@ class Partials:
         if index == 0 and (partial is None or (partial.sender, partial.number) != (sender, number)):
             if partial is not None and partial.sender == sender and number < partial.number:
                 return None  # a late duplicate, of a frame before this one
-            _check_beginning(piece, count)
+            _check_beginning(source, piece, count)
             self.forget(source)
             partial = _Partial(sender, number, count)
         elif partial is None or (partial.sender, partial.number, partial.count) != (sender, number, count):
             return None
         if index != len(partial.pieces):
             return None  # a piece before this one was lost, or this one is a duplicate
+        if index and len(piece) > len(partial.pieces[0]):
+            raise Malformed("a piece that is longer than the first")
         self.by_source.pop(source, None)
         self.by_source[source] = partial
         partial.pieces.append(piece)
@@ -69,7 +72,8 @@ class Partials:
         partial.bytes += len(piece)
         self._bytes += len(piece)
         while self._bytes > PARTIAL_BYTES:
-            self.forget(next(iter(self.by_source)))
+            clients = (one for one in self.by_source if isinstance(one, ClientRoute))
+            self.forget(next(clients, next(iter(self.by_source))))
         if len(partial.pieces) < count:
             return FragmentAck(number, index + 1), None
         self.forget(source)
@@ -98,10 +102,12 @@ class Partials:
         return float("inf")
 
 
-def _check_beginning(piece: bytes, count: int) -> None:
+def _check_beginning(source: Address, piece: bytes, count: int) -> None:
     """Check by its first piece what the whole frame will be."""
     kind = wire.decode_header(piece).kind
     if kind not in wire.LONG or kind == wire.FRAGMENT:
         raise Malformed(f"a frame of kind {kind} does not come in pieces")
+    if kind != wire.REQUEST and isinstance(source, ClientRoute):
+        raise Forbidden(ONLY_DATA)
     if kind == wire.REQUEST and (count - 1) * len(piece) > REQUEST_BYTES:
         raise Malformed("a request that is longer than any value may be")

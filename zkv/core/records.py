@@ -40,11 +40,20 @@ Flag = Annotated[bool, Codec(test="type({0}) is bool")]
 Octets = Annotated[bytes, Codec(test="type({0}) is bytes")]
 Numbers = Annotated[Sequence[int], Codec(list, lambda item: [wire.number(one) for one in _listed(item)])]
 """An array of numbers."""
+Table = Annotated[dict[str, Any], Codec(test="type({0}) is dict")]
+"""Names with values that their reader checks."""
+Counts = Annotated[
+    dict[str, int],
+    Codec(
+        test="type({0}) is dict and all(type(k) is str and type(n) is int and 0 <= n < 2**50 for k, n in {0}.items())"
+    ),
+]
 U8s = Annotated[bytes, Codec(bytes, test="type({0}) is bytes", is_column=True)]
 U16s = Annotated[Sequence[int], Codec(wire.pack_u16, wire.unpack_u16, is_column=True)]
 U64s = Annotated[Sequence[int], Codec(wire.pack_u64, wire.unpack_u64, is_column=True)]
 Items = Annotated[Sequence[Any], Codec(test="type({0}) is list", is_column=True)]
-"""A column of any objects: keys, values."""
+"""A column of any objects."""
+Keys = Annotated[Sequence[Any], Codec(test="type({0}) is list and are_keys(map(type, {0}))", is_column=True)]
 
 
 class Form(NamedTuple):
@@ -59,6 +68,7 @@ def form_of(record: type[tuple[Any, ...]], apart: Collection[str] = ()) -> Form:
     """Compile the functions of a record that is sent as an array. `apart`: columns that have a length of their own."""
     hints = get_type_hints(record, include_extras=True)
     scope: dict[str, Any] = {"new": tuple.__new__, "record": record, "listed": _listed, "refuse": _refuse}
+    scope["are_keys"] = frozenset((str, bytes)).issuperset
     packed: list[str] = []
     steps: list[str] = []
     columns: dict[bool, list[tuple[bool, str]]] = {False: [], True: []}

@@ -168,7 +168,7 @@ def join_endpoint(host: str, port: int) -> str:
 
 def is_loopback(endpoint: str) -> bool:
     """Whether `endpoint` is a loopback address, to which no other machine can connect."""
-    return endpoint.startswith(("tcp://127.", "tcp://localhost:", "tcp://[::1]:"))
+    return re.fullmatch(r"tcp://(127(\.\d+){3}|localhost|\[::1\]):\d+", endpoint) is not None
 
 
 class _Relation(NamedTuple):
@@ -398,6 +398,15 @@ CHANGEABLE: Final = frozenset(
 """Settings that a cluster may get anew when its manager starts: members with different ones do no harm."""
 
 
+SECRET_ENV: Final = "ZKV_SECRET_FILE"
+_SECRET: Final = (
+    "File with the cluster's secret, as `zkv-admin secret new` makes it: all connections are encrypted, and need it."
+)
+_INSECURE: Final = (
+    "Listen on other addresses than loopback without a secret. Whoever reaches them can read and delete everything."
+)
+
+
 @dataclass(frozen=True, slots=True)
 class NodeConfig:
     """Settings of one storage node, given at its start."""
@@ -449,6 +458,8 @@ class NodeConfig:
         choices=("process", "disk"),
         env="ZKV_NODE_DURABILITY",
     )
+    secret: str | None = _setting(_SECRET, None, env=SECRET_ENV)
+    insecure: bool = _setting(_INSECURE, False)
     ready_fd: int | None = _setting(
         "Inherited pipe; one line with the endpoint is written to it once the node listens.", None, low=0, env=None
     )
@@ -507,6 +518,8 @@ class ManagerConfig:
         low=0,
         env=None,
     )
+    secret: str | None = _setting(_SECRET, None, env=SECRET_ENV)
+    insecure: bool = _setting(_INSECURE, False)
     ready_fd: int | None = _setting(
         "Inherited pipe; one line with the endpoint is written to it once the manager listens.", None, low=0, env=None
     )

@@ -15,6 +15,7 @@ import struct
 import sys
 from array import array
 from collections.abc import Callable, Iterable
+from itertools import islice
 from typing import Any, Final, NamedTuple
 
 import msgpack
@@ -25,7 +26,7 @@ _Packer: Final = msgpack.Packer
 _unpackb: Final = msgpack.unpackb
 
 MAGIC: Final = b"zk"
-PROTOCOL: Final = 7
+PROTOCOL: Final = 8
 
 HEADER: Final = struct.Struct("<2sBBQQQQ")
 """magic, protocol version, kind, cluster id, sender (boot or client id), target boot id (0: anyone), map version."""
@@ -196,6 +197,7 @@ BAD_REQUEST: Final = 1
 WRONG_BOOT: Final = 2
 WRONG_CLUSTER: Final = 3
 NO_STATE: Final = 4
+FORBIDDEN: Final = 5
 
 
 REASON_CHARS: Final = 500
@@ -256,16 +258,61 @@ def decode_header(frame: bytes) -> Header:
     return new_tuple(Header, (kind, cluster, sender, target, map_version))
 
 
+_FLAT: Final = frozenset((HELLO, MAP_PULL, REQUEST, ACCUSE, FRAGMENT, FRAGMENT_ACK))
+"""What clients may send. These bodies have no maps, and arrays two deep at most."""
+_FLAT_ITEMS: Final = (16, 16_384)
+"""Most items of an array in them, by depth."""
+_HARMLESS_BYTES: Final = 512
+"""So short a frame cannot cost much, whatever it says."""
+_ARRAYS: Final = frozenset((*range(0x90, 0xA0), 0xDC, 0xDD))
+
+
 def decode_body(frame: bytes, offset: int = HEADER.size) -> Any:
     """The MessagePack body that starts at `offset`; raises `Malformed`.
 
-    MessagePack refuses lengths beyond that of the frame: a short frame cannot claim a large array.
+    MessagePack makes room for an array before it reads it, and bounds only each single one by the length of the frame:
+    a thousand nested ones that never end take gigabytes. So a long body is first skipped, which shows that all it
+    announces is there; that of a client is read level by level.
     """
-    body = frame[offset:] if len(frame) <= SHORT_BYTES else memoryview(frame)[offset:]  # a short copy takes less time
     try:
-        return _unpackb(body, strict_map_key=False)
-    except (TypeError, ValueError, OverflowError, msgpack.exceptions.UnpackException, RecursionError) as error:
+        if len(frame) <= _HARMLESS_BYTES:
+            return _unpackb(frame[offset:], strict_map_key=False)
+        body, size = memoryview(frame)[offset:], len(frame) - offset
+        reader = msgpack.Unpacker(read_size=size, max_buffer_size=size, max_array_len=0, max_map_len=0)
+        reader.feed(body)
+        if frame[3] not in _FLAT:
+            reader.skip()
+            return _unpackb(body, strict_map_key=False)
+        found = _flat(reader, body, 0)
+        if reader.tell() < size:
+            raise ValueError("something follows on it")
+        return found
+    except (*UNPARSABLE, msgpack.exceptions.UnpackException, RecursionError) as error:
         raise Malformed(f"the body does not parse: {error}") from error
+
+
+def _flat(reader: msgpack.Unpacker, body: memoryview, depth: int) -> Any:
+    """The next item. The reader itself takes no array and no map that has items."""
+    if body[reader.tell()] not in _ARRAYS:
+        return reader.unpack()
+    count = reader.read_array_header()
+    if count > _FLAT_ITEMS[depth]:
+        raise ValueError(f"an array has {count} items, and may have {_FLAT_ITEMS[depth]}")
+    items = list(islice(reader, count)) if depth else [_flat(reader, body, 1) for _ in range(count)]
+    if len(items) < count:
+        raise ValueError("it ends within an array")
+    return items
+
+
+def first_number(frame: bytes) -> int:
+    """The number with which a body begins, whatever follows on it; raises `Malformed`."""
+    reader = msgpack.Unpacker(max_buffer_size=16)
+    reader.feed(frame[HEADER.size : HEADER.size + 16])
+    try:
+        reader.read_array_header()
+        return number(reader.unpack())
+    except (ValueError, msgpack.exceptions.UnpackException) as error:
+        raise Malformed("the body begins with no number") from error
 
 
 def may_be_frame(head: bytes | memoryview, size: int) -> bool:

@@ -61,6 +61,8 @@ class LocalCluster:
         memory_limit: int | str | None = None,
         data_dir: str | os.PathLike[str] | None = None,
         durability: str | None = None,
+        secure: bool | None = None,
+        secret: str | os.PathLike[str] | None = None,
         **settings: int | float | str,
     ) -> None:
         """Start it.
@@ -76,6 +78,8 @@ class LocalCluster:
         `data_dir`: where the data is kept, so that another `LocalCluster` with this directory goes on with it; without
         it the data is in memory only. `durability`: what an acknowledged write survives, if there is a `data_dir`: the
         end of all processes ("process", the default), or a power cut of the machine ("disk").
+        `secure`: encrypt all connections, and let in only those who have its secret (docs/SECURITY.md). It makes one,
+        unless `secret` names a file.
         `settings`: any cluster setting by name (docs/SETTINGS.md): `shards=64`, `lease_ms=300`, `eviction="lru"`.
 
         Raises SettingError for settings that contradict each other, LaunchError if the cluster cannot be started.
@@ -106,6 +110,8 @@ class LocalCluster:
                 nodes=nodes,
                 replicas=replicas,
                 durability=durability,
+                secure=secure,
+                secret=secret,
                 zones=tuple(zones) or None,
                 weights=tuple(weights) or None,
             )
@@ -137,6 +143,8 @@ class LocalCluster:
         self.launcher_pid: int = background.process.pid
         self.manager: str = background.status["manager"]["endpoint"]
         """Endpoint of the manager. It stays the same when the manager is restarted."""
+        self.secret: str = plan.secret_file
+        """The file with its secret; "" if it has none."""
         self._end = weakref.finalize(self, _end, os.getpid(), background, self._run_dir, self._temporary)
         for name, why in background.status.get("warnings", {}).items():
             warnings.warn(f"{name}: {why}", RuntimeWarning, stacklevel=2)
@@ -165,6 +173,7 @@ class LocalCluster:
         cluster is not garbage-collected."""
         from zkv.client import Client
 
+        options.setdefault("secret", self.secret)
         client = Client(self.manager, **options)
         client._origin = self
         return client
@@ -338,7 +347,7 @@ class LocalCluster:
 
         if not self._end.alive:
             raise LaunchError("this cluster has been closed")
-        return AdminLink(self.manager, timeout_s=10.0)  # long enough for a restart of the manager
+        return AdminLink(self.manager, timeout_s=10.0, secret=self.secret)  # long enough for a restart of the manager
 
     def _wait(self, timeout_s: float, *, healthy: bool) -> dict[str, Any]:
         from zkv.net.waiting import settling

@@ -2,6 +2,7 @@
 
     lock          locked (flock) by the launcher of the cluster that uses it
     plan.json     its nodes, and how it was started
+    secret        if the launcher has made one
     manager/      the manager's state
     server1/ …    the data of each node
 
@@ -21,7 +22,7 @@ from typing import Any, Final
 
 from zkv.core.placement.initial import natural_order
 from zkv.core.settings import CHANGEABLE, ClusterSettings
-from zkv.errors import ZkvError
+from zkv.errors import SettingError, ZkvError
 from zkv.local.plan import LaunchError, Plan, Traits
 from zkv.local.rundir import replace_file
 
@@ -29,7 +30,7 @@ PLAN_FILE: Final = "plan.json"
 _SERVER: Final = "server"
 
 
-REMEMBERED: Final = ("replicas", "settings", "durability", "zones", "weights")
+REMEMBERED: Final = ("replicas", "settings", "durability", "zones", "weights", "secure", "secret")
 """Fields of a plan that stay as they were, unless the next start gives them."""
 
 
@@ -45,7 +46,7 @@ def left_in(data_dir: str) -> dict[str, Any] | None:
         left = {name: tuple(told[name]) if isinstance(told[name], list) else told[name] for name in REMEMBERED}
         found |= {name: Traits(*traits) for name, traits in told["members"].items()}  # directories may be lost
     except (OSError, ValueError, TypeError, LookupError, AttributeError):
-        left = _known_to(Path(data_dir, name) for name in found)
+        left = _known_to(Path(data_dir, name) for name in found) | {"secure": Path(data_dir, "secret").exists()}
     return left | {"members": {name: found[name] for name in sorted(found, key=natural_order)}, "nodes": len(found)}
 
 
@@ -73,6 +74,16 @@ def as_before(left: Mapping[str, Any] | None, settings: Mapping[str, Any], **giv
     usual = ClusterSettings()
     had = {name: value for name, value in (left or {}).items() if name != "members"}
     fields = {"nodes": usual.nodes} | had | {name: value for name, value in given.items() if value is not None}
+    if not isinstance(given.get("secure"), bool | None):
+        raise SettingError("secure must be True or False: a file is named with secret=")
+    if given.get("secret") and given.get("secure") is False:
+        raise SettingError("a secret was named for a cluster that should be open: leave out one of the two")
+    if given.get("secret"):
+        from zkv.net.secret import checked_secret
+
+        fields |= {"secure": True, "secret": checked_secret(given["secret"], of_member=True)}
+    elif not fields.get("secure"):
+        fields["secret"] = ""
     if given.get("replicas") is None:
         fields["replicas"] = min(had.get("replicas", usual.replicas), fields["nodes"])
     return fields | {"settings": {**had.get("settings", {}), **settings}}

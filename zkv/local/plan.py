@@ -103,6 +103,10 @@ class Plan:
     with the cluster."""
     durability: str = "process"
     """That of all nodes, where there is a data directory."""
+    secure: bool = False
+    """Whether connections are encrypted, and need a secret."""
+    secret: str = ""
+    """Absolute path of its file; "": the launcher makes one."""
     fresh: bool = False
     """Whether to delete what is there, instead of going on with it."""
     bound_to_parent: bool = False
@@ -149,6 +153,11 @@ class Plan:
             raise SettingError(f"nodes is {self.nodes}, and autoscale is {bounds.low}:{bounds.high}: start within it")
         if self.shard_map is not None:
             raise SettingError("autoscale is given, and shard_map is, too, which says what nodes there are: choose one")
+
+    @property
+    def secret_file(self) -> str:
+        """The file with the cluster's secret; "": it has none."""
+        return (self.secret or str(Path(self.data_dir or self.run_dir, "secret"))) if self.secure else ""
 
     def weight(self, place: int) -> float:
         """The weight of the node at `place`, counted from 0."""

@@ -34,8 +34,11 @@ class _Errand(NamedTuple):
 class ManagerTalk:
     """Sends the requests. To be called from the launcher's loop: all methods but `close` return at once."""
 
-    def __init__(self, *, post: Callable[[Callable[[], None]], None], on_trouble: Callable[[str], None]) -> None:
+    def __init__(
+        self, *, post: Callable[[Callable[[], None]], None], on_trouble: Callable[[str], None], secret: str = ""
+    ) -> None:
         """`post(callback)` has the loop call `callback`; `on_trouble(message)` is called from the thread."""
+        self._secret = secret
         self._post = post
         self._on_trouble = on_trouble
         self._changed = threading.Condition()
@@ -88,10 +91,14 @@ class ManagerTalk:
             while (turn := self._next(linked)) is not None:
                 endpoint, generation, errand = turn
                 if generation != linked or link is None:
-                    # A new link for a new manager: the old one would reconnect, too, but later.
+                    # A new connection for a new manager: the old one would reconnect, too, but later.
                     if link is not None:
                         link.close()
-                    link, linked = AdminLink(endpoint, timeout_s=_TRY_TIMEOUT_S), generation
+                        link.connect()
+                    link, linked = (
+                        link or AdminLink(endpoint, timeout_s=_TRY_TIMEOUT_S, secret=self._secret),
+                        generation,
+                    )
                 if errand is not None and not self._do(link, errand):
                     linked = 0
         except Exception as error:  # noqa: BLE001  # the launcher goes on without (deaths are found by silence), and says so

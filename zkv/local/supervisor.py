@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, Final, Literal
 
 from zkv.core.settings import BOOT_ID_HIGH, BOOT_ID_LOW, split_endpoint
+from zkv.errors import SettingError
 from zkv.local.autoscale import Scaling
 from zkv.local.backoff import Backoff
 from zkv.local.control import ControlServer, Reply
@@ -109,12 +110,16 @@ class Supervisor:
             self._listener = reserve(self.plan.port)
             former = keeping.enter_context(kept(self.plan))  # after the port: a start that fails deletes nothing
             self._goes_on = bool(former)
+            if self.plan.secure:
+                self._provide_secret()
             self._manager_endpoint = f"tcp://{HOST}:{self._listener.getsockname()[1]}"
             control = ControlServer(self._loop, self.run_dir, lambda request, reply: handle(self, request, reply))
             self._start_manager()
             self.nodes.begin(former)
             self._record()
-            self.talk = talk = ManagerTalk(post=self._loop.post, on_trouble=self._journal.note)
+            self.talk = talk = ManagerTalk(
+                secret=self.plan.secret_file, post=self._loop.post, on_trouble=self._journal.note
+            )
             self._look()
             self._loop.later(self.plan.start_timeout_s, self._start_timed_out)
             while not self._finished():
@@ -179,6 +184,16 @@ class Supervisor:
 
     # --- starting --------------------------------------------------------------------------------------------------
 
+    def _provide_secret(self) -> None:
+        from zkv.net.secret import Secret, read_secrets, write_secrets
+
+        try:
+            if not self.plan.secret and not os.path.exists(self.plan.secret_file):
+                write_secrets(self.plan.secret_file, [Secret.new()], replace=False)
+            read_secrets(self.plan.secret_file, of_member=True)
+        except SettingError as error:
+            raise LaunchError(str(error), exit_status=2) from None
+
     def _listen_no_more(self) -> None:
         """Close the manager's port, so that connections are refused, and a manager started by hand can use it."""
         if self._listener is not None:
@@ -227,7 +242,7 @@ class Supervisor:
             child = Child(
                 self._loop,
                 name,
-                command,
+                [*command, "--secret", self.plan.secret_file] if self.plan.secure else command,
                 log=self.run_dir.log(name),
                 on_ready=self._child_ready,
                 on_exit=self._child_ended,
@@ -505,6 +520,7 @@ class Supervisor:
             "supervisor": {"pid": os.getpid(), "start_time": start_time_of(os.getpid())},
             "phase": self.phase,
             "replicas": self.plan.replicas,
+            "secret": self.plan.secret_file,
             "data_dir": self.plan.data_dir,
             "manager": manager.record() | {"endpoint": self._manager_endpoint} if manager is not None else None,
             "nodes": [node.record() for node in self.nodes.children()],

@@ -17,6 +17,7 @@ from typing import Any, Final, Self, TypeVar
 import zmq
 
 from zkv.core import wire
+from zkv.core.client.presence import Denial
 from zkv.core.messages import (
     KIND_OF,
     Admin,
@@ -34,13 +35,17 @@ from zkv.core.messages import (
 )
 from zkv.core.settings import BOOT_ID_HIGH, BOOT_ID_LOW
 from zkv.core.shardmap import ShardMap
-from zkv.errors import ManagerUnreachable, ProtocolError, UsageError, unreachable
+from zkv.errors import AccessDenied, ManagerUnreachable, ProtocolError, UsageError, unreachable
 from zkv.net import sockets
-from zkv.net.knocking import absence
+from zkv.net.found import find_secret
+from zkv.net.knocking import FULL, look_at
+from zkv.net.secret import MEMBER, Keyring
 
 T = TypeVar("T")
 M = TypeVar("M", bound=tuple[Any, ...])
 
+_KNOCK_S: Final = 0.1
+"""How long a connection may take before the reason is looked for."""
 _TRY_S: Final = 0.5
 """Time after which a request is sent again. It doubles each time, because the manager may just be slow."""
 
@@ -52,15 +57,25 @@ class AdminRefused(UsageError):
 class AdminLink:
     """A connection to one manager. Not for use by several threads; a context manager."""
 
-    def __init__(self, endpoint: str, timeout_s: float = 2.0, *, absent_s: float | None = None) -> None:
+    def __init__(
+        self, endpoint: str, timeout_s: float = 2.0, *, absent_s: float | None = None, secret: str | None = None
+    ) -> None:
         """`timeout_s`: how long each call may take. `absent_s`: a call without a connection fails after this time if it
-        is certain that nobody listens. Connects in the background. Raises UsageError for a bad endpoint."""
+        is certain that nobody listens. `secret`: its file, as with `Client`. Connects in the background. Raises
+        UsageError for a bad endpoint or file; all calls raise AccessDenied."""
         self._endpoint = endpoint
         self._timeout_s = timeout_s
         self._absent_s = timeout_s if absent_s is None else min(absent_s, timeout_s)
+        secret = find_secret(endpoint) if secret is None else secret
+        self._keyring = Keyring(secret, MEMBER) if secret else None
+        self.connect()
+
+    def connect(self) -> None:
+        """Make a new connection, after `close`."""
+        endpoint, self._keys = self._endpoint, self._keyring.candidates()[0] if self._keyring else None
         self._socket = sockets.dealer(sockets.process_context())
         try:
-            sockets.connect(self._socket, endpoint)
+            sockets.connect(self._socket, endpoint, self._keys)
         except zmq.ZMQError as error:
             self.close()
             raise ManagerUnreachable(f"{endpoint} cannot be connected to: {error}") from error
@@ -159,6 +174,16 @@ class AdminLink:
         """The manager's answer. Raises ManagerUnreachable, ProtocolError."""
         return _parsed(partial(read, answer), self._exchange(question, KIND_OF[answer]))
 
+    def _absence(self) -> str | None:
+        """Why nobody answers, if that is certain. Connects anew if other keys fit. Raises AccessDenied."""
+        why, keys = look_at(self._endpoint, self._keyring)
+        if isinstance(why, Denial) or why == FULL or keys not in (None, self._keys):
+            self.close()  # after a refusal ZeroMQ would not try again
+            self.connect()
+        if isinstance(why, Denial):
+            raise AccessDenied(why, endpoint=self._endpoint)
+        return why
+
     def _exchange(self, question: tuple[Any, ...], answer: int) -> bytes:
         """The reply of kind `answer` to `question`."""
         # A random id, which no process and no other request has.
@@ -170,10 +195,9 @@ class AdminLink:
         trouble = ""
         while (rest_s := deadline - time.monotonic()) > 0:
             # IMMEDIATE: writable means connected.
-            if not self._socket.poll(_ms(min(rest_s, look - time.monotonic())), zmq.POLLOUT):
-                if absence(self._endpoint) is not None:
+            if not self._socket.poll(_ms(min(rest_s, _KNOCK_S)), zmq.POLLOUT):
+                if self._absence() is not None and time.monotonic() >= look:
                     break
-                look = deadline
                 continue
             try:
                 sockets.send(self._socket, frame, sockets.NOW)
@@ -193,13 +217,15 @@ class AdminLink:
                     continue
                 if header.kind == wire.REFUSED:
                     _, code, text = read(Refused, reply)
+                    if code == wire.FORBIDDEN:
+                        raise AccessDenied(text, endpoint=self._endpoint)
                     if code == wire.NO_STATE:
                         trouble = text  # this may pass: the request is repeated
                         continue
                     raise ProtocolError(f"the manager at {self._endpoint} refuses: {text}")
                 if header.kind == answer:
                     return reply
-        why = trouble or absence(self._endpoint) or f"whatever listens there has said nothing for {self._timeout_s:g} s"
+        why = trouble or self._absence() or f"whatever listens there has said nothing for {self._timeout_s:g} s"
         raise unreachable(self._endpoint, why)
 
 

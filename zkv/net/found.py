@@ -4,6 +4,8 @@
     2. the cluster that `zkv-launch` runs in the run directory: that of ZKV_RUN_DIR, else ~/.zkv/default
     3. the manager at tcp://127.0.0.1:5550, where one listens unless told otherwise
 
+The secret is that of ZKV_SECRET_FILE; else that of the cluster in the run directory, if this is the one that is meant.
+
 `zkv-client` is a new process for each operation, so nothing is imported here that takes time, not even pathlib.
 """
 
@@ -16,10 +18,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
 
-from zkv.core.settings import DEFAULT_MANAGER
+from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV
 from zkv.errors import ManagerUnreachable, ZkvError
 
-__all__ = ["CLUSTER_FILE", "CONTROL_SOCKET", "address_of", "find_manager", "usual_run_dir"]
+__all__ = ["CLUSTER_FILE", "CONTROL_SOCKET", "address_of", "find_manager", "find_secret", "usual_run_dir"]
 
 CLUSTER_FILE: Final = "cluster.json"
 CONTROL_SOCKET: Final = "control.sock"
@@ -42,8 +44,24 @@ def find_manager() -> str:
     found = _manager_in(usual_run_dir())
     if found is None and os.environ.get("ZKV_RUN_DIR"):
         where = f"{usual_run_dir()}, which ZKV_RUN_DIR names"
-        raise ManagerUnreachable(f"no cluster runs in {where}: start a cluster there")
+        error = ManagerUnreachable(f"no cluster runs in {where}: start a cluster there")
+        error.certain = True
+        raise error
     return found or DEFAULT_MANAGER
+
+
+def find_secret(manager: str) -> str:
+    """Return the file with the secret for this manager; "": there is none."""
+    if named := os.environ.get(SECRET_ENV):
+        return os.path.abspath(os.path.expanduser(named))
+    with (
+        suppress(OSError, ValueError, TypeError, KeyError),
+        open(os.path.join(usual_run_dir(), CLUSTER_FILE), "rb") as file,
+    ):
+        cluster = json.load(file)
+        if cluster["secret"] and _manager_in(usual_run_dir()) == manager.replace("//localhost:", "//127.0.0.1:"):
+            return str(cluster["secret"])
+    return ""
 
 
 def _manager_in(run_dir: str) -> str | None:

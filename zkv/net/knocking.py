@@ -2,7 +2,8 @@
 
 ZeroMQ itself never reports it: it just tries again. So if an answer is missing, an ordinary connection is made to the
 same port, in a thread of its own, because looking up a name blocks. A ZeroMQ peer sends a greeting at once. One that
-sends nothing may be stopped, so silence proves nothing.
+sends nothing may be stopped, so silence proves nothing. The greeting says whether it encrypts; which of our secrets
+it takes, only a handshake shows.
 """
 
 from __future__ import annotations
@@ -11,11 +12,20 @@ import _thread
 import errno
 import os
 import socket
+import time
 from collections.abc import Callable
-from typing import Final
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, NamedTuple
 
+import zmq
+
+from zkv.core.client.presence import Denial
 from zkv.core.settings import split_endpoint
 from zkv.errors import NOBODY
+from zkv.net import sockets
+
+if TYPE_CHECKING:
+    from zkv.net.secret import Keyring, Keys
 
 CONNECT_S: Final = 1.0
 GREETING_S: Final = 0.1
@@ -24,14 +34,72 @@ GREETING: Final = b"\xff"
 """The first byte from every peer that speaks ZMTP 2 or later."""
 WORD: Final = b"PING\r\n\r\n"
 _NO_WAY: Final = frozenset((errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EADDRNOTAVAIL))
+_SIGNATURE: Final = GREETING + bytes(8) + b"\x7f\x03"
+"""Enough of our own greeting to get the rest of the peer's."""
+_MECHANISM: Final = slice(11, 16)
+"""Of a greeting without its first byte."""
+FULL_STATUS: Final = 500
+"""Of a handshake with a good key for which there is no room."""
+FULL: Final = "it has no room for another client: try again in a second, or close clients that nobody needs"
+DOUBT_S: Final = 0.05
+"""Pause before secrets are tried once more: a process that is just ending breaks handshakes, too."""
+_ENDS: Final = (
+    zmq.EVENT_HANDSHAKE_SUCCEEDED
+    | zmq.EVENT_HANDSHAKE_FAILED_AUTH
+    | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
+    | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+    | zmq.EVENT_CONNECT_RETRIED
+)
 
 
-def absence(endpoint: str) -> str | None:
-    """Return why it is certain that no process of zkv listens there now; None: one may."""
+class Finding(NamedTuple):
+    """What is at an endpoint."""
+
+    why: str | None = None
+    """Why it is certain that nobody answers there now, perhaps a `Denial`; None: somebody may."""
+    keys: Keys | None = None
+    """The keys that open it, if that was found out."""
+
+
+def look_at(endpoint: str, keyring: Keyring | None) -> Finding:
+    """Find out whether a process of zkv listens there, and would let us in."""
+    why = _absence(endpoint, keyring)
+    if why is not None or keyring is None:
+        return Finding(why)
+    trouble = keyring.refresh()
+    for pause_s in (0, DOUBT_S, DOUBT_S):
+        time.sleep(pause_s)
+        for keys in keyring.candidates():
+            event, status = _shake_hands(endpoint, keys)
+            if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
+                keyring.fitting = keys
+                return Finding(keys=keys)
+            if status == FULL_STATUS and event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
+                return Finding(FULL)
+            if event in (0, zmq.EVENT_CONNECT_RETRIED):
+                return Finding(_absence(endpoint, keyring))
+    reason = trouble or "it belongs to another cluster, or was exchanged for a new one"
+    return Finding(Denial(f"{endpoint} does not take the secret in {keyring.path}: {reason}"))
+
+
+def _shake_hands(endpoint: str, keys: Keys) -> tuple[int, int]:
+    """How a handshake ends: ZeroMQ's event and its value; 0: not in time."""
+    with suppress(zmq.ZMQError), sockets.dealer(sockets.process_context()) as dealer:
+        events = sockets.monitor(dealer, _ENDS)
+        try:
+            sockets.connect(dealer, endpoint, keys)
+            if events.poll(int(2000 * CONNECT_S)):
+                return sockets.event_of(events)
+        finally:
+            sockets.unmonitor(dealer, events)
+    return 0, 0
+
+
+def _absence(endpoint: str, keyring: Keyring | None) -> str | None:
     host, port = split_endpoint(endpoint)
     try:
         with socket.create_connection((host, port), CONNECT_S) as connection:
-            return _stranger(connection)
+            return _stranger(connection, endpoint, keyring)
     except socket.gaierror as error:
         return f"the name {host} cannot be looked up ({error.strerror})"
     except ConnectionRefusedError:
@@ -42,7 +110,7 @@ def absence(endpoint: str) -> str | None:
         return f"there is no way to that address ({os.strerror(error.errno)})" if error.errno in _NO_WAY else None
 
 
-def _stranger(connection: socket.socket) -> str | None:
+def _stranger(connection: socket.socket, endpoint: str, keyring: Keyring | None) -> str | None:
     """Return why the other end cannot be zkv; None: it may be."""
     connection.settimeout(GREETING_S)
     for word in (b"", WORD):
@@ -53,16 +121,37 @@ def _stranger(connection: socket.socket) -> str | None:
             continue
         if not said:
             return "whatever listens there ends connections at once"
-        return None if said == GREETING else "what listens there is another program than zkv"
+        if said != GREETING:
+            return "what listens there is another program than zkv"
+        return _mismatch(endpoint, keyring, None if word else connection)
     return None
 
 
-def knock(endpoint: str, tell: Callable[[str | None], None]) -> None:
-    """Call `absence` in a new thread, which passes the result to `tell`."""
+def _mismatch(endpoint: str, keyring: Keyring | None, connection: socket.socket | None) -> Denial | None:
+    """Say so if only one side has a secret. `connection`: one on which the first byte was read, and nothing sent."""
+    if connection is None:
+        with socket.create_connection(split_endpoint(endpoint), CONNECT_S) as fresh:
+            fresh.recv(1)
+            return _mismatch(endpoint, keyring, fresh)
+    connection.settimeout(CONNECT_S)
+    connection.sendall(_SIGNATURE)
+    with connection.makefile("rb") as stream:
+        mechanism = stream.read(_MECHANISM.stop)[_MECHANISM]
+    if mechanism == b"CURVE" and keyring is None:
+        return Denial(f"{endpoint} wants a secret: name its file with --secret, ZKV_SECRET_FILE or Client(secret=…)")
+    if mechanism == b"NULL\0" and keyring is not None:
+        return Denial(
+            f"{endpoint} has no secret, so it cannot be the cluster of {keyring.path}: give it to both, or to neither"
+        )
+    return None
+
+
+def knock(endpoint: str, keyring: Keyring | None, tell: Callable[[Finding], None]) -> None:
+    """Call `look_at` in a new thread, which passes the result to `tell`."""
 
     def look() -> None:
         try:
-            tell(absence(endpoint))
+            tell(look_at(endpoint, keyring))
         except RuntimeError:
             pass  # the caller's loop is closed
 
@@ -72,4 +161,4 @@ def knock(endpoint: str, tell: Callable[[str | None], None]) -> None:
         pass  # no thread can be started, or the interpreter ends: `tell` is not called
 
 
-__all__ = ["absence", "knock"]
+__all__ = ["Finding", "knock", "look_at"]

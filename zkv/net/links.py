@@ -10,24 +10,31 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Final
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
 
 import zmq
 
 from zkv.core import wire
 from zkv.core.addresses import MANAGER, PUBLISH, Address
-from zkv.core.limits import TURN_BYTES
+from zkv.core.client.presence import Denial
+from zkv.core.limits import TURN_BYTES, TURN_FRAMES
 from zkv.core.settings import join_endpoint, split_endpoint
 from zkv.errors import SettingError
 from zkv.net import sockets
-from zkv.net.intake import DRAIN_FRAMES
 from zkv.net.poller import BROKEN, READABLE, WRITABLE, Poller, has_frames
+
+if TYPE_CHECKING:
+    from zkv.net.knocking import Finding
+    from zkv.net.secret import Keyring, Keys
 
 Context = zmq.Context[zmq.Socket[bytes]]
 Socket = zmq.Socket[bytes]
 
 MOMENT_MS: Final = 3
 """How long `ask` waits."""
+OVERTAKEN: Final = 4
+"""A link that so many handshakes have got ahead of has given up."""
 OUTBOX_FRAMES: Final = 256
 OUTBOX_BYTES: Final = 16 * 1024 * 1024
 QUESTIONS: Final = frozenset((wire.HELLO, wire.LEASE, wire.READ_LEASE, wire.MAP_PULL))
@@ -38,9 +45,14 @@ ones would be answered too late to be of use, and fill the outbox."""
 class _Link:
     """One DEALER, and the frames that wait for its connection."""
 
-    __slots__ = ("bytes", "endpoint", "outbox", "socket")
+    __slots__ = ("bytes", "endpoint", "keys", "outbox", "overtaken", "socket", "was_missed")
 
-    def __init__(self, socket: Socket, endpoint: str) -> None:
+    def __init__(self, socket: Socket, endpoint: str, keys: Keys | None) -> None:
+        self.keys = keys
+        self.overtaken = 0
+        """Handshakes that have succeeded while it had no connection."""
+        self.was_missed = False
+        """Whether its peer was absent at the last look."""
         self.socket = socket
         self.endpoint = endpoint
         self.outbox: deque[bytes] = deque()
@@ -50,7 +62,10 @@ class _Link:
 class Links:
     """All DEALERs of one host, and its subscription to the shard map. `watchful`: notice connections that break."""
 
-    def __init__(self, context: Context, manager: str, *, watchful: bool = False) -> None:
+    def __init__(
+        self, context: Context, manager: str, keyring: Keyring | None = None, *, watchful: bool = False
+    ) -> None:
+        self.keyring = keyring
         self.context = context
         self._manager = manager
         self._watchful = watchful
@@ -65,30 +80,50 @@ class Links:
     def open(self, address: int, endpoint: str) -> None:
         """Connect to a peer. Raises zmq.ZMQError for an invalid endpoint."""
         known = self._links.get(address)
-        if known is not None and known.endpoint == endpoint:
-            return
+        if known is None or known.endpoint != endpoint:
+            self._open(address, endpoint, self.keyring.candidates()[0] if self.keyring else None)
+
+    def _open(self, address: int, endpoint: str, keys: Keys | None) -> None:
         socket = sockets.dealer(self.context)
         try:
-            sockets.connect(socket, endpoint)
+            sockets.connect(socket, endpoint, keys)
         except zmq.ZMQError:
             socket.close()
             raise
         self.close_link(address)
-        self._links[address] = _Link(socket, endpoint)
+        self._links[address] = _Link(socket, endpoint, keys)
         self._addresses[socket] = address
         self.poller.register(socket, paired=self._watchful)
 
-    def hurry(self, address: int) -> None:
-        """The peer listens again: if frames wait for a connection, make a new one now, before ZeroMQ's next attempt."""
+    def found(self, address: int, finding: Finding) -> bool:
+        """Take the result of a knock. If the peer wants other keys, or is there again, connect anew: ZeroMQ would do so
+        only after a while, and after a refusal never. Returns whether it did. Raises zmq.ZMQError."""
         link = self._links.get(address)
-        if link is not None and link.outbox:
-            endpoint, link.endpoint = link.endpoint, ""  # so that `open` makes a new link
-            try:
-                self.open(address, endpoint)
-            finally:
-                link.endpoint = endpoint
-            for frame in link.outbox:
-                self.send(address, frame)
+        if link is None:
+            return False
+        was_missed, link.was_missed = link.was_missed, finding.why is not None
+        if self._is_connected(link):
+            return False
+        if link.was_missed:
+            if isinstance(finding.why, Denial):
+                with suppress(zmq.ZMQError):
+                    link.socket.disconnect(link.endpoint)  # ZeroMQ would go on, ten times a second
+            return False
+        link.overtaken += finding.keys is not None
+        if not (was_missed or finding.keys not in (None, link.keys) or link.overtaken >= OVERTAKEN):
+            return False  # it may still be connecting, on a slow network
+        self._open(address, link.endpoint, finding.keys or link.keys)
+        for frame in link.outbox:
+            self.send(address, frame)
+        return True
+
+    def unconnected(self) -> list[tuple[int, str]]:
+        """Address and endpoint of the links that have no connection."""
+        return [(address, link.endpoint) for address, link in self._links.items() if not self._is_connected(link)]
+
+    def _is_connected(self, link: _Link) -> bool:
+        self.poller.used(link.socket)
+        return bool(zmq.zmq_poll([(link.socket, WRITABLE)], 0))
 
     def is_open(self, address: int) -> bool:
         """Whether there is a link to `address`."""
@@ -114,23 +149,24 @@ class Links:
             self._addresses.pop(link.socket, None)
             link.socket.close()
 
-    def beside_manager(self, endpoint: str) -> str:
-        """Replace the host of the manager's `endpoint` by the one at which this process reaches the manager. A manager
-        that listens on all its addresses, or behind a forwarder, does not know that host. An invalid endpoint is
-        returned as it is."""
+    def connect_beside_manager(self, socket: Socket, endpoint: str) -> None:
+        """Connect to another port of the manager, with the host and the keys by which this process reaches it. A
+        manager that listens on all its addresses, or behind a forwarder, does not know that host.
+
+        Raises zmq.ZMQError, and closes the socket then.
+        """
+        with suppress(SettingError):  # ZeroMQ says what is wrong with it
+            endpoint = join_endpoint(split_endpoint(self._manager)[0], split_endpoint(endpoint)[1])
         try:
-            return join_endpoint(split_endpoint(self._manager)[0], split_endpoint(endpoint)[1])
-        except SettingError:
-            return endpoint
+            sockets.connect(socket, endpoint, self._links[MANAGER].keys)
+        except zmq.ZMQError:
+            socket.close()
+            raise
 
     def subscribe(self, endpoint: str) -> None:
         """Listen to the manager's broadcasts at `endpoint`, on a new socket. Raises zmq.ZMQError."""
         subscriber = sockets.subscriber(self.context)
-        try:
-            sockets.connect(subscriber, self.beside_manager(endpoint))
-        except zmq.ZMQError:
-            subscriber.close()
-            raise
+        self.connect_beside_manager(subscriber, endpoint)
         self.unsubscribe()
         self._subscriber = subscriber
         self._addresses[self._subscriber] = PUBLISH
@@ -212,7 +248,7 @@ class Links:
             if event & READABLE:
                 receive, left_bytes = socket.recv, TURN_BYTES
                 try:
-                    for taken in range(DRAIN_FRAMES):
+                    for taken in range(TURN_FRAMES):
                         frame = receive(sockets.NOW)
                         frames.append((address, frame))
                         left_bytes -= len(frame)

@@ -12,21 +12,22 @@ import logging
 import os
 import secrets
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 import zmq
 
-from zkv.core.limits import HEARTBEAT_BYTES
+from zkv.core.limits import HEARTBEAT_BYTES, MANAGER_FRAMES
 from zkv.core.manager.effects import Effect, Event, Persist, Probe, Publish, Send
 from zkv.core.manager.manager import Manager
 from zkv.core.settings import BOOT_ID_HIGH, BOOT_ID_LOW, ManagerConfig, split_endpoint
 from zkv.errors import SettingError
 from zkv.net import sockets
 from zkv.net.clock import now_ms
-from zkv.net.descriptors import Door, raise_limit
-from zkv.net.intake import take_published, take_routed, take_subscriptions
+from zkv.net.descriptors import raise_limit
+from zkv.net.gate import Gate
 from zkv.net.layoutfile import LayoutFile
 from zkv.net.lifeline import parent_is_gone
 from zkv.net.probes import Probes
@@ -70,7 +71,7 @@ def run(config: ManagerConfig) -> None:
                     host.close()
             logger.error("%s: nothing of the cluster changes until there is room", trouble)
             why = f"{trouble}: make room there; until then nodes serve without it"
-            explain(config.bind, config.listen_fd, why, termination, pause_s)
+            explain(config, why, termination, pause_s)
             pause_s = min(2 * pause_s, STRANDED_MAX_S)
 
 
@@ -79,6 +80,7 @@ class _Host:
 
     def __init__(self, config: ManagerConfig) -> None:
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        self._gate = Gate(self._context, config)
         self._state: State | None = None
         self._probes = Probes()
         try:
@@ -92,16 +94,15 @@ class _Host:
         self._heartbeats = sockets.subscriber(self._context, HEARTBEAT_BYTES)
         self._maps = sockets.publisher(self._context, zmq.XPUB)
         # The port comes first: it gives the clearest error to an operator who starts a second manager by mistake.
-        self.endpoint = endpoint = _bind_router(self._router, config.bind, config.listen_fd)
+        self.endpoint = endpoint = _bind_router(self._gate, self._router, config.bind, config.listen_fd)
         self._state = _file_state(config.state_dir) if config.state_dir else MemoryState()
         host = endpoint[: endpoint.rindex(":")]
         # The ports of the last start, if they are free: then the nodes' sockets reconnect by themselves.
         heartbeat_port, map_port = self._state.ports() or (0, 0)
-        heartbeat_endpoint = _bind(self._heartbeats, host, heartbeat_port)
-        map_endpoint = _bind(self._maps, host, map_port)
+        heartbeat_endpoint = _bind(partial(self._gate.bind, self._heartbeats, for_clients=False), host, heartbeat_port)
+        map_endpoint = _bind(partial(self._gate.bind, self._maps), host, map_port)
         ports = split_endpoint(heartbeat_endpoint)[1], split_endpoint(map_endpoint)[1]
         self._state.keep_ports(*ports)
-        self._door = Door(split_endpoint(endpoint)[1], *ports)
         stored = self._state.load()
         if stored is not None and config.amend:
             self._state.amend(stored.settings.amended(config.cluster))
@@ -130,17 +131,21 @@ class _Host:
 
     def serve(self, termination: Termination) -> None:
         """Take turns until a signal comes."""
-        manager = self._manager
+        manager, gate = self._manager, self._gate
         now = now_ms()
         while not termination.asked and not parent_is_gone():
-            timeout_ms = 0.0 if self._probes.waiting else max(0.0, manager.next_wake_ms - now)
+            timeout_ms = (
+                0.0 if self._probes.waiting else max(0.0, min(manager.next_wake_ms, gate.connections.due_ms) - now)
+            )
             ready = self._wait(termination.fd, timeout_ms)
             frames: list[tuple[bytes, bytes]] = []
-            take_routed(self._router, frames, DRAIN_LIMIT)
-            take_published(self._heartbeats, frames, DRAIN_LIMIT)
-            take_subscriptions(self._maps)
+            gate.admit()
+            gate.intake.routed(self._router, frames, DRAIN_LIMIT, MANAGER_FRAMES)
+            gate.intake.published(self._heartbeats, frames, DRAIN_LIMIT)
+            gate.intake.subscriptions(self._maps)
             now = now_ms()
-            self._door.tend(now)
+            gate.tend(manager.rejections, now)
+            manager.secrets = gate.fingerprint
             layout = self._file.changed(now) if self._file is not None else None
             if self._file is not None:
                 manager.placement.trouble = self._file.trouble
@@ -152,6 +157,7 @@ class _Host:
         """Wait until anything is ready; returns the plain descriptors that are."""
         poller = zmq.Poller()
         poller.register(self._router, zmq.POLLIN)
+        poller.register(self._gate.asking, zmq.POLLIN)
         poller.register(self._maps, zmq.POLLIN)
         if not self._manager.rest.resting:  # at rest, heartbeats can wait until the next beacon is due
             poller.register(self._heartbeats, zmq.POLLIN)
@@ -199,6 +205,7 @@ class _Host:
     def close(self) -> None:
         """Stop listening, then release the state."""
         self._probes.close()
+        self._gate.close()
         self._context.destroy(linger=0)
         if self._state is not None:
             self._state.close()
@@ -214,26 +221,25 @@ def _file_state(directory: str) -> FileState:
         return FileState(directory)
 
 
-def _bind_router(socket: zmq.Socket[bytes], endpoint: str, listen_fd: int | None) -> str:
+def _bind_router(gate: Gate, socket: zmq.Socket[bytes], endpoint: str, listen_fd: int | None) -> str:
     try:
-        return sockets.bind(socket, endpoint, listen_fd)
+        return gate.bind(socket, endpoint, listen_fd)
     except zmq.ZMQError as error:
         _, port = split_endpoint(endpoint)
         if error.errno == zmq.EADDRINUSE:
             raise SettingError(
                 f"port {port} is taken, perhaps by the manager of another cluster: choose another port (`--bind "
-                "tcp://127.0.0.1:PORT`; 0 takes any free one), or end what has it (`zkv-launch stop` ends a cluster "
-                "with all its data)"
+                "tcp://127.0.0.1:PORT`; 0 takes any free one), or end what has it (`zkv-launch stop` ends a cluster)"
             ) from error
         raise SettingError(f"cannot listen on {endpoint}: {sockets.why_unbound(endpoint, error)}") from error
 
 
-def _bind(socket: zmq.Socket[bytes], host: str, port: int) -> str:
+def _bind(bind: Callable[[str], str], host: str, port: int) -> str:
     """Bind on `port` of `host` (tcp://HOST), or on any free one if it is taken."""
     try:
-        return sockets.bind(socket, f"{host}:{port}")
+        return bind(f"{host}:{port}")
     except zmq.ZMQError:
-        return sockets.bind(socket, f"{host}:0")
+        return bind(f"{host}:0")
 
 
 def _random_id() -> int:

@@ -29,8 +29,9 @@ from zkv.errors import Unavailable, UsageError
 from zkv.net import sockets
 from zkv.net.clock import now_ms
 from zkv.net.descriptors import SCARCE
-from zkv.net.knocking import knock
+from zkv.net.knocking import Finding, knock
 from zkv.net.links import Links
+from zkv.net.secret import CLIENT, Keyring
 
 MANY_CALLS: Final = 4
 """So many callers, or more, are served better by turns for all than one by one."""
@@ -73,8 +74,10 @@ class User:
 class ClientHost:
     """The core of a client with its sockets. It lasts as long as the core's cluster exists and it has users."""
 
-    def __init__(self, manager: str, *, subscribe: bool, hedging: bool, sticky: bool) -> None:
-        self.links = Links(sockets.process_context(), manager, watchful=True)
+    def __init__(
+        self, manager: str, *, subscribe: bool, hedging: bool, sticky: bool, secret: str = "", role: str = CLIENT
+    ) -> None:
+        self.links = Links(sockets.process_context(), manager, Keyring(secret, role) if secret else None, watchful=True)
         random_source = random.SystemRandom()
         self.core = ClientCore(
             random_source.randrange(2**32, 2**63),
@@ -96,10 +99,8 @@ class ClientHost:
         self.crowded = False
         """Whether the last step ended many calls. Their callers mostly begin the next ones together: then the first had
         better wait for the others than go alone, and divide them."""
-        self._knocked: deque[tuple[int, str | None, float]] = deque()
-        """Results of `knock`: (peer, why nobody is there, when this was found)."""
-        self._missed: set[int] = set()
-        """Peers that were absent at the last check: ZeroMQ waits a while before it tries them again."""
+        self._knocked: deque[tuple[int, Finding, float]] = deque()
+        """Results of `knock`: (peer, what was found, when)."""
         _hosts.add(self)
 
     def admit(self, user: User) -> bool:
@@ -141,21 +142,18 @@ class ClientHost:
             for peer in self.links.broken:
                 core.disconnected(peer)
             self.links.broken.clear()
-        hurried: list[int] = []
+        findings: list[tuple[int, Finding]] = []
         time_ms = now_ms()
         while self._knocked:
-            peer, why, when_ms = self._knocked.popleft()
+            peer, finding, when_ms = self._knocked.popleft()
             if time_ms - when_ms <= FRESH_MS:
-                core.knocked(peer, why)
-                if why is not None:
-                    self._missed.add(peer)
-                elif peer in self._missed:  # others may still be connecting, on a slow network
-                    self._missed.discard(peer)
-                    hurried.append(peer)
+                core.knocked(peer, finding.why)
+                findings.append((peer, finding))
         out = core.step(frames, time_ms)
         try:
-            for peer in hurried:
-                self.links.hurry(peer)
+            for peer, finding in findings:
+                if self.links.found(peer, finding) and peer == MANAGER:
+                    self._listening_to = ""
             self._send(out)
         except zmq.ZMQError as error:
             if error.errno not in SCARCE:
@@ -165,16 +163,20 @@ class ClientHost:
             for peer in core.presence.knocks:
                 member = core.map.members.get(peer)
                 if member is not None or peer == MANAGER:
-                    knock(self._manager if member is None else member.endpoint, partial(self._answered_knock, peer))
+                    knock(
+                        self._manager if member is None else member.endpoint,
+                        self.links.keyring,
+                        partial(self._answered_knock, peer),
+                    )
             core.presence.knocks.clear()
         if core.gone:
             self.condemned = True
         self.crowded = len(core.finished) >= MANY_CALLS
         return time_ms
 
-    def _answered_knock(self, peer: int, why: str | None) -> None:
+    def _answered_knock(self, peer: int, finding: Finding) -> None:
         """Called by another thread."""
-        self._knocked.append((peer, why, now_ms()))
+        self._knocked.append((peer, finding, now_ms()))
         self.rouse()
 
     def look_at(self, call: Call) -> None:

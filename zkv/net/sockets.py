@@ -14,15 +14,27 @@ from __future__ import annotations
 
 import errno
 import os
-from typing import Final
+import struct
+from typing import TYPE_CHECKING, Final
 
 import zmq
 
 from zkv.core.fragments import UNCUT_PIECES
-from zkv.core.limits import ANSWERS, KIB, MANAGER_FRAMES, NODE_FRAMES, SUBSCRIPTION_BYTES, SUBSCRIPTIONS
+from zkv.core.limits import (
+    ANSWERS,
+    HANDSHAKE_BYTES,
+    KIB,
+    MANAGER_FRAMES,
+    NODE_FRAMES,
+    SUBSCRIPTION_BYTES,
+    SUBSCRIPTIONS,
+)
 from zkv.core.settings import split_endpoint
 from zkv.core.wire import FRAGMENT_BYTES
 from zkv.net.descriptors import check_spare
+
+if TYPE_CHECKING:
+    from zkv.net.secret import Keys
 
 MESSAGE_LIMIT_BYTES: Final = 4 * 1024 * 1024
 """Longest frame that a DEALER or a SUB takes; a longer one ends the connection. A map of 65,536 shards has 1.6 MiB."""
@@ -42,6 +54,8 @@ _TCP_MAXRT_MS = 3000
 _CONNECT_MS = 2000
 """Several such round trips. This hardly delays the next connection after a network failure, because TCP itself tries
 again after a second."""
+_BACKLOG = 4096
+"""Connections that wait to be accepted. One more would lose its first packet, and a second."""
 _RECONNECT_MS = 100
 _RECONNECT_MAX_MS = 1000
 
@@ -156,11 +170,60 @@ def why_unbound(endpoint: str, error: zmq.ZMQError) -> str:
     return os.strerror(error.errno or 0)
 
 
-def connect(socket: zmq.Socket[bytes], endpoint: str) -> None:
+def connect(socket: zmq.Socket[bytes], endpoint: str, keys: Keys | None = None) -> None:
     """Start to connect; ZeroMQ keeps trying. Raises zmq.ZMQError for an invalid endpoint."""
     if endpoint.startswith("tcp://["):
         socket.set(zmq.IPV6, 1)
+    if keys is not None:
+        secure(socket, keys)
     socket.connect(endpoint)
+
+
+def secure(socket: zmq.Socket[bytes], keys: Keys, domain: bytes = b"") -> None:
+    """Encrypt the connections of the next `bind` or `connect`. A listener has a `domain`, for `zkv.net.gate`: without
+    one ZeroMQ would let in whoever knows its public key."""
+    socket.set(zmq.MAXMSGSIZE, max(int(socket.get(zmq.MAXMSGSIZE)), HANDSHAKE_BYTES))
+    socket.set(zmq.CURVE_PUBLICKEY, keys.own.public)
+    socket.set(zmq.CURVE_SECRETKEY, keys.own.private)
+    if keys.listener is not None:
+        socket.set(zmq.CURVE_SERVERKEY, keys.listener)
+    else:
+        assert domain
+        # libzmq 4.3.5 aborts the process if a peer that it has held up has sent a PING, and then breaks its connection.
+        # So nobody is held up: `zkv.net.connections` ends those who are too far ahead.
+        socket.set(zmq.RCVHWM, 0)
+        socket.set(zmq.CURVE_SERVER, 1)
+        socket.set(zmq.ZAP_DOMAIN, domain)
+        socket.set(zmq.ZAP_ENFORCE_DOMAIN, 1)
+
+
+def monitor(socket: zmq.Socket[bytes], events: int) -> zmq.Socket[bytes]:
+    """A socket at which these events of another arrive."""
+    address = f"inproc://events-{os.urandom(8).hex()}"
+    watcher = _socket(socket.context, zmq.PAIR, takes=0)  # if it were full, ZeroMQ's thread would stand still
+    socket.monitor(address, events)
+    watcher.connect(address)
+    return watcher
+
+
+def unmonitor(socket: zmq.Socket[bytes], watcher: zmq.Socket[bytes]) -> None:
+    """Close a `monitor`, in the order in which no event can wait for it."""
+    socket.monitor(None, 0)
+    watcher.close()
+
+
+def event_of(watcher: zmq.Socket[bytes]) -> tuple[int, int]:
+    """The next event at a `monitor`, and its value."""
+    event: tuple[int, int] = struct.unpack("=HI", watcher.recv())
+    watcher.recv()
+    return event
+
+
+def authenticator(context: zmq.Context[zmq.Socket[bytes]]) -> zmq.Socket[bytes]:
+    """The socket at which ZeroMQ asks whether a key is let in (ZAP, its RFC 27)."""
+    socket = _socket(context, zmq.ROUTER)
+    socket.bind("inproc://zeromq.zap.01")
+    return socket
 
 
 def _socket(
@@ -176,6 +239,7 @@ def _socket(
     check_spare(SOCKET_DESCRIPTORS)
     socket: zmq.Socket[bytes] = context.socket(kind)
     socket.set(zmq.LINGER, 0)
+    socket.set(zmq.BACKLOG, _BACKLOG)
     socket.set(zmq.SNDHWM, sends)
     socket.set(zmq.RCVHWM, takes)
     socket.set(zmq.MAXMSGSIZE, limit_bytes)

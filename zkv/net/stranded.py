@@ -16,7 +16,9 @@ import zmq
 
 from zkv.core import wire
 from zkv.core.messages import Refused, encode
+from zkv.core.settings import ManagerConfig
 from zkv.net import sockets
+from zkv.net.gate import Gate
 from zkv.net.signals import Termination
 
 logger = logging.getLogger("zkv.manager")
@@ -24,20 +26,24 @@ logger = logging.getLogger("zkv.manager")
 ASKING: Final = frozenset((wire.HELLO, wire.STATUS_PULL, wire.MAP_PULL, wire.ADMIN))
 
 
-def explain(endpoint: str, listen_fd: int | None, why: str, termination: Termination, seconds: float) -> None:
-    """Answer requests at the manager's `endpoint` with `why`, for so many `seconds` or until a signal comes."""
+def explain(config: ManagerConfig, why: str, termination: Termination, seconds: float) -> None:
+    """Answer requests at the manager's endpoint with `why`, for so many `seconds` or until a signal comes."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+    gate = Gate(context, config)
     try:
         router = sockets.manager_router(context)
-        sockets.bind(router, endpoint, listen_fd)
+        gate.bind(router, config.bind, config.listen_fd)
         poller = zmq.Poller()
         poller.register(router, zmq.POLLIN)
+        poller.register(gate.asking, zmq.POLLIN)
         poller.register(termination.fd, zmq.POLLIN)
         ends_s = time.monotonic() + seconds
         while not termination.asked and (left_s := ends_s - time.monotonic()) > 0:
             if any(ready is router for ready, _ in poller.poll(int(1000 * left_s) + 1)):
                 _answer(router, why)
+            gate.admit()
     finally:
+        gate.close()
         context.destroy(linger=0)
 
 

@@ -48,14 +48,15 @@ class Usage:
     def _measure_memory(self, busy_permille: int) -> None:
         self._load = Load(
             busy_permille=busy_permille,
-            rss_bytes=_rss_bytes(),
+            rss_bytes=rss_bytes(),
             free_bytes=_free_bytes(),
             durability=self._durability,
             log_bytes=self._log_bytes(),
         )
 
 
-def _rss_bytes() -> int:
+def rss_bytes() -> int:
+    """The memory of this process; 0: not known."""
     try:
         with open("/proc/self/statm") as statm:
             return int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")

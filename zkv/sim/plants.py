@@ -904,4 +904,16 @@ def rule_37_not_the_furthest(patch: Patch) -> None:
     patch.edit(Returns, "regain", "max(back.values())", "min(back.values())")
 
 
+@plant
+def rule_38_the_manager_believes_clients(patch: Patch) -> None:
+    """A proof of death counts from anybody."""
+    patch.edit(Manager, "_receive", "isinstance(route, ClientRoute)", "False")
+
+
+@plant
+def rule_38_nodes_believe_clients(patch: Patch) -> None:
+    """Whoever names the boot id of a member is taken for it."""
+    patch.edit(Node, "_receive", "isinstance(source, ClientRoute)", "False")
+
+
 __all__ = ["NEED_DISKS", "NEED_DUMPS", "PLANTS", "planted"]

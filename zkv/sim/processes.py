@@ -22,6 +22,7 @@ from zkv.core.manager.effects import Effect, Persist, Probe, Publish, Send
 from zkv.core.node.entries import Place, StoredEntry, expires_ms_of, place_of, stored, version_of
 from zkv.core.node.node import Node
 from zkv.core.node.notes import entries_in
+from zkv.sim import forger
 from zkv.sim.history import Violation
 from zkv.sim.witness import Witness
 
@@ -199,7 +200,12 @@ class NodeProcess(Process):
         self.core.found(found)
         if self.core.local.overflow.most_bytes:
             self.core.local.overflow.most_bytes = self.world.kept_bytes
-        out = self.core.step(self.drain(), now_ms, clock)
+        frames = self.drain()
+        if self._turns % forger.EVERY == 0 and not self.world.work_ms:  # there each frame takes time
+            frames += forger.for_node(self.core)
+        out = self.core.step(frames, now_ms, clock)
+        if any(address is forger.ROUTE for address, _ in out):
+            raise Violation(f"{self.pid} grants a lease to a client (SAFETY 38)")
         if self.drive is not None:
             self._use(self.drive)
         die_at = len(out)
@@ -312,7 +318,10 @@ class ManagerProcess(Process):
         probes, self.probes = self.probes, []
         frames = [(source if isinstance(source, bytes) else b"", frame) for source, frame in self.drain()]
         wall_ms = self.wall_ms + int(self.world.clockwork.now_ms - self.born_ms)
+        if self._turns % forger.EVERY == 0:
+            frames += forger.for_manager(self.core.map)
         effects = self.core.step(frames, self.now_ms(), probes, wall_ms)
+        effects = [one for one in effects if not (isinstance(one, Send) and one.route == forger.ROUTE)]
         die_at = len(effects) + 1
         if self.crash_in_effects and any(isinstance(effect, Persist) for effect in effects):
             die_at = self.world.rng.randrange(len(effects) + 1)

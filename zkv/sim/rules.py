@@ -47,6 +47,7 @@ SITUATIONS: Final[dict[int, tuple[str, ...]]] = {
     35: ("full stops", "nodes back with data"),
     36: ("machines copied",),
     37: ("machines that ended",),
+    38: ("forbidden frames",),
 }
 """Number of the rule -> its situations, as `World.fired` names them."""
 

@@ -18,11 +18,11 @@ from zkv.core.addresses import MANAGER, Address
 from zkv.core.client import verdicts
 from zkv.core.client.alone import Alone
 from zkv.core.client.batches import Batch, Try
-from zkv.core.client.calls import ABSENT, GONE, TIMED_OUT, UNAVAILABLE, Call, Failure
+from zkv.core.client.calls import ABSENT, DENIED, GONE, REFUSED, TIMED_OUT, UNAVAILABLE, Call, Failure
 from zkv.core.client.common import Common
 from zkv.core.client.contact import ACCUSE_AFTER_MS, CONTACT_MAX_MS, PULL_MS, Contact
 from zkv.core.client.ending import Ending
-from zkv.core.client.presence import Presence
+from zkv.core.client.presence import Denial, Presence
 from zkv.core.client.retrying import BACKOFF_MAX_MS
 from zkv.core.client.routing import Routing
 from zkv.core.client.sending import Sending
@@ -263,10 +263,16 @@ class ClientCore:
         """End all calls at once if no peer is left that could answer them."""
         why = self.presence.absent.get(MANAGER)
         if why is not None and not self.map.version:
-            self.give_up(ABSENT, why)
+            self.give_up(DENIED if isinstance(why, Denial) else ABSENT, why)
+        elif self.presence.denial is not None:
+            self.give_up(DENIED, self.presence.denial)
         elif (why := self.contact.why_deserted()) is not None:
             self.gone = True
-            self.give_up(GONE, f"nobody of the cluster is there any more (its manager: {why})")
+            denials = [one for one in self.presence.absent.values() if isinstance(one, Denial)]
+            if denials:
+                self.give_up(DENIED, denials[0])
+            else:
+                self.give_up(GONE, f"nobody of the cluster is there any more (its manager: {why})")
         self.presence.look(self.common.now_ms)
 
     def disconnected(self, peer: int) -> None:
@@ -282,6 +288,8 @@ class ClientCore:
         """The host calls this after it knocked on a peer. `why`: why the peer is gone; None: it may be there."""
         self.common.must_tend = True
         self.presence.knocked(peer, why)
+        if isinstance(why, Denial) and peer != MANAGER:
+            self.contact.pull_map()
 
     # --- frames ----------------------------------------------------------------------------------------------------
 
@@ -370,6 +378,8 @@ class ClientCore:
         again = [index for index in again if batch.left is None or index in batch.left]
         if again and current.op in operations.REPLICA_READS:
             self.routing.retry(batch, again)  # ask the primary at once: for replica reads this is normal, and no retry
+        elif again and wire.BUSY in statuses:
+            self.sending.again(batch, again, versions[statuses.index(wire.BUSY)], goes_on=wire.OK in statuses)
         elif again:
             self.sending.again(batch, again)
 
@@ -383,9 +393,11 @@ class ClientCore:
             self.sending.lose(source, BACKOFF_MAX_MS)
         elif code == wire.NO_STATE and source == MANAGER and not self.map.version:
             self.give_up(ABSENT, text)
-        elif code == wire.BAD_REQUEST and link is not None and (one := link.asked(request)) is not None:
+        elif (
+            code in (wire.BAD_REQUEST, wire.FORBIDDEN) and link is not None and (one := link.asked(request)) is not None
+        ):
             link.answered(request)
-            self.ending.refuse(one.batch, one.still_open(), text)
+            self.ending.refuse(one.batch, one.still_open(), text, DENIED if code == wire.FORBIDDEN else REFUSED)
 
     def _on_hello_ack(self, source: Address, header: wire.Header, frame: bytes) -> None:
         sent_ms, node_ms, _ = read(HelloAck, frame)
@@ -401,7 +413,8 @@ class ClientCore:
     # --- the map ---------------------------------------------------------------------------------------------------
 
     def _on_welcome(self, source: Address, header: wire.Header, frame: bytes) -> None:
-        self.contact.welcomed(read(Welcome, frame).map_endpoint)
+        if source == MANAGER:
+            self.contact.welcomed(read(Welcome, frame).map_endpoint)
 
     def _on_beacon(self, source: Address, header: wire.Header, frame: bytes) -> None:
         if header.map_version > self.map.version:

@@ -68,10 +68,10 @@ class Ending:
             call.open = 0
             self.common.finished.append(call)
 
-    def refuse(self, batch: Batch, indices: Sequence[int], text: str) -> None:
+    def refuse(self, batch: Batch, indices: Sequence[int], text: str, kind: str = REFUSED) -> None:
         """End operations that a node has refused for ever. (Another try of them may have been done all the same.)"""
         doubt = verdicts.in_doubt(batch, self._under_way((batch,)))
-        self._end(batch, indices, [self._failure(REFUSED, text, batch, index, index in doubt) for index in indices])
+        self._end(batch, indices, [self._failure(kind, text, batch, index, index in doubt) for index in indices])
 
     def forget(self, kind: str, text: str, batch: Batch, index: int, *, unknown: bool) -> None:
         """End an operation whose result cannot be found out any more."""

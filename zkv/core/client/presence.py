@@ -12,6 +12,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
+from zkv.core.addresses import MANAGER
+
 KNOCK_MS: Final = 10.0
 """How long an answer may take before the host knocks on the peer."""
 KNOCK_AGAIN_MS: Final = 250.0
@@ -21,16 +23,24 @@ REPLACED_MS: Final = 10_000.0
 port of a dead node mostly refuses connections, and a silent node may only have been stopped for a moment."""
 
 
+class Denial(str):
+    """A reason why a peer will not answer: it is there, but its secret is not ours."""
+
+    __slots__ = ()
+
+
 class Presence:
     """What is known of peers that owe an answer, by address."""
 
-    __slots__ = ("_knock_ms", "_suspects", "absent", "knocks", "owing")
+    __slots__ = ("_knock_ms", "_suspects", "absent", "denial", "knocks", "owing")
 
     def __init__(self) -> None:
         self.owing: dict[int, float] = {}
         """Peer -> since when it has owed an answer."""
         self.absent: dict[int, str] = {}
         """Peer -> why it is certainly gone: the end of a sentence."""
+        self.denial: Denial | None = None
+        """Of a node that has denied us twice. Once may be a stranger on the port of one that the map soon drops."""
         self.knocks: list[int] = []
         """Peers that the host is to knock on now."""
         self._knock_ms: dict[int, float] = {}
@@ -53,7 +63,8 @@ class Presence:
         """Note that a peer is there."""
         if self.owing.pop(peer, None) is not None:
             self._knock_ms.pop(peer, None)
-            self.absent.pop(peer, None)
+            if self.absent.pop(peer, None) == self.denial:
+                self.denial = None
             self._suspects -= {peer}
 
     def keep_only(self, peers: Collection[int]) -> None:
@@ -65,6 +76,8 @@ class Presence:
         """Note what the host found: why the peer is gone; None: it may be there."""
         if peer not in self.owing:
             return  # it has answered meanwhile
+        if isinstance(why, Denial) and peer != MANAGER and self.absent.get(peer) == why:
+            self.denial = why
         if why is None:
             self.absent.pop(peer, None)
         else:
@@ -87,6 +100,7 @@ class Presence:
     def begin_anew(self) -> None:
         """Forget who owes an answer, after all calls were given up."""
         self._suspects = frozenset(self.absent)
+        self.denial = None
         self.owing.clear()
         self.absent.clear()
         self._knock_ms.clear()

@@ -13,15 +13,18 @@ from typing import Final
 BACKOFF_MS: Final = 4.0
 """Pause before a definitely refused operation is tried again; doubled with each, with jitter, up to the maximum."""
 BACKOFF_MAX_MS: Final = 100.0
+HINT_MAX_MS: Final = 500.0
+"""The longest pause that a busy node can ask for: its shards may have moved by then."""
 RETRY_SHARE: Final = 0.2
 """Retries that a first try earns."""
 RETRIES_PER_S: Final = 50.0
 RETRY_BURST: Final = 100.0
 
 
-def pause_ms(attempt: int, rng: random.Random) -> float:
+def pause_ms(attempt: int, rng: random.Random, hint_ms: float = 0) -> float:
     """How long to wait after a try that was refused."""
-    return min(BACKOFF_MS * 2.0 ** min(attempt - 1, 10), BACKOFF_MAX_MS) * rng.uniform(0.5, 1.0)
+    own_ms = min(BACKOFF_MS * 2.0 ** min(attempt - 1, 10), BACKOFF_MAX_MS)
+    return max(own_ms, 2 * min(hint_ms, HINT_MAX_MS)) * rng.uniform(0.5, 1.0)
 
 
 class RetryBudget:

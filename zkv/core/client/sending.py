@@ -215,9 +215,12 @@ class Sending:
                     due_ms.append(silent_ms)
         return min(due_ms, default=float("inf"))
 
-    def again(self, batch: Batch, indices: Sequence[int]) -> None:
-        """Try operations again after a pause, because they were refused, definitely or not."""
-        self._waiting.append((self.common.now_ms + pause_ms(batch.attempt, self._rng), batch, indices, False))
+    def again(self, batch: Batch, indices: Sequence[int], hint_ms: float = 0, *, goes_on: bool = False) -> None:
+        """Try operations again after a pause, because they were refused, definitely or not. `hint_ms`: how long
+        the node has asked for. `goes_on`: it has done a part, so the pause does not grow."""
+        self._waiting.append(
+            (self.common.now_ms + pause_ms(1 if goes_on else batch.attempt, self._rng, hint_ms), batch, indices, False)
+        )
 
     def _try_again(self) -> None:
         """Send what is due and still open again, within the budget."""

@@ -24,6 +24,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from zkv.core import messages, wire
+from zkv.core.access import CLIENT_TO_MANAGER, Rejections, check_client, code_of
+from zkv.core.addresses import ClientRoute
 from zkv.core.beginnings import COUNTER_WORN, first_epoch
 from zkv.core.deltas import RecentDeltas
 from zkv.core.fragments import Fragments
@@ -114,6 +116,9 @@ class Manager:
         self._repeats = Rations(burst=3, every_ms=500.0)
         """Whoever asks the same again has mostly not received the answer yet. To answer all questions that have queued
         up would fill a slow link with maps for many seconds."""
+        self.rejections = Rejections()
+        self.secrets = 0
+        """As in `Load`. The host sets it."""
         self.log = EventLog(stored.events if stored else ())
         quiet_ms = 0.0 if founding or (stored and stored.map.version) else CLAIM_MS
         self._strangers = Strangers(boot, self.log, quiet_until_ms=now_ms + quiet_ms)
@@ -305,6 +310,8 @@ class Manager:
             "reading": self.returns.reading(self.roster.awake_ms),
             "unreachable": self.roster.unreachable(),
             "awaited": [{"name": one.name, "boot": f"{one.boot:016x}", "endpoint": one.endpoint} for one in awaited],
+            "secrets": self.secrets,
+            "rejected": dict(self.rejections.counts),
             "visitors": self._strangers.visitors(self._now_ms),
         }
 
@@ -331,23 +338,36 @@ class Manager:
     # --- frames ----------------------------------------------------------------------------------------------------
 
     def _receive(self, route: bytes, frame: bytes) -> None:
+        header = None
         try:
+            if isinstance(route, ClientRoute):
+                header = wire.decode_header(frame)
+                self._serve_client(route, header, frame)
+                return
             received = self._fragments.receive(route, frame, self._now_ms)
-        except wire.UNPARSABLE:
-            return
-        if received is None:
-            return
-        header, frame = received
-        try:
+            if received is None:
+                return
+            header, frame = received
             first_contact = header.cluster == 0 and header.kind in _FIRST_CONTACT
             if header.cluster != self.map.cluster and not first_contact:
                 self._meet_stranger(route, header, frame)
             elif self._meet(route, header):
                 self._dispatch(route, header, frame)
         except Refusal as refusal:
+            assert header is not None
             self._refuse(route, header, refusal.code, refusal.text)
         except wire.UNPARSABLE as error:
-            self._refuse(route, header, wire.BAD_REQUEST, str(error))
+            self.rejections.add(route, frame, self._now_ms)
+            if header is not None:
+                self._refuse(route, header, code_of(error), str(error))
+
+    def _serve_client(self, route: bytes, header: Header, frame: bytes) -> None:
+        """Answer who has a client's key, and believe nothing: neither a newer map nor a complaint (SAFETY 38)."""
+        check_client(header, CLIENT_TO_MANAGER, self.roster.members)
+        if header.cluster not in (0, self.map.cluster):
+            self._meet_stranger(route, header, frame)
+        elif header.kind != wire.ACCUSE:
+            self._dispatch(route, header, frame)
 
     def _dispatch(self, route: bytes, header: Header, frame: bytes) -> None:
         boot = header.sender
@@ -407,7 +427,7 @@ class Manager:
                 self._reply(route, boot, self._administer(read(Admin, frame)))
             case _:
                 name = wire.KIND_NAMES.get(header.kind, str(header.kind))
-                raise Refusal(wire.BAD_REQUEST, f"a manager does not take {name}")
+                raise Malformed(f"a manager does not take {name}")
 
     # --- nodes with another map ------------------------------------------------------------------------------------
 

@@ -69,6 +69,8 @@ def status(
                 "away_bytes": held.away_bytes,
                 "loose_bytes": held.loose_bytes,
                 "fetched": held.fetched,
+                "secrets": held.secrets,
+                "rejected": held.rejected or {},
                 "boot": f"{member.boot:016x}",
             }
         )

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any
 
 from zkv.core import messages, operations, wire
-from zkv.core.addresses import Address
+from zkv.core.addresses import Address, ClientRoute, ReaderRoute
 from zkv.core.messages import Ack, WritesPart, read
 from zkv.core.node.backup import Backup
 from zkv.core.node.checks import TTL_LIMIT_MS
@@ -76,6 +76,8 @@ class Alone:
             or magic != wire.MAGIC
         ):
             return False
+        if kind != wire.REQUEST and isinstance(source, ClientRoute):
+            return False
         way = self._ways.get(kind)
         return way is not None and way(source, sender, frame)
 
@@ -90,7 +92,7 @@ class Alone:
             asked = messages.request_of(body) if get is None else None
         except wire.UNPARSABLE:
             return False
-        if client == SYSTEM:
+        if client == SYSTEM or client in self.local.map.members:
             return False
         done = self.show(source, *get) if get is not None else asked is not None and self.write(source, client, asked)
         if not done:
@@ -140,6 +142,8 @@ class Alone:
             or type(value) in (list, dict)
             or (value is None and op in operations.TAKES_VALUE)
             or session is None
+            or type(source) is ReaderRoute
+            or (client, batch) in local.sessions.turned_away
             or batch in session.records
             or batch < asked.watermark
             or status_of_unknown(session, batch)
@@ -183,7 +187,7 @@ class Alone:
         if found is None or stream is None or stream.refused or sender in self.backup.distrusted:
             return False
         seq, committed, part = found
-        if seq != stream.received + 1:
+        if seq != stream.received + 1 or part.shards[0] >= len(self.primary.bases):
             return False
         stream.accept(seq)
         self.backup.follow(source, sender, seq, committed, part)
@@ -197,7 +201,7 @@ class Alone:
         except wire.UNPARSABLE:
             return False
         stream = self.local.outgoing.get(peer)
-        if stream is None or gap or refusals or stream.is_held:
+        if stream is None or source != peer or gap or refusals or stream.is_held:
             return False
         self.contact.answered(peer, self.local.now_ms)
         if stream.acknowledge(received, self.local.now_ms):

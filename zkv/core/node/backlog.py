@@ -8,6 +8,7 @@ While a turn has time left, nothing is queued.
 There are three *lanes*: batches of peers, small requests and large ones. While all are busy, each gets the same time.
 So a small request does not wait for the large ones before it, nor a batch for clients' requests (start-time fair
 queueing: Goyal et al., SIGCOMM 1996). Within a lane senders take turns, and each sender's frames keep their order.
+The sender of a request is its connection, whatever names it gives itself.
 """
 
 from __future__ import annotations
@@ -18,13 +19,16 @@ from typing import Final, NamedTuple
 
 from zkv.core import wire
 from zkv.core.addresses import Address
+from zkv.core.limits import WAITING_FRAMES
 
 TURN_MS: Final = 5.0
 """A turn that has taken this long begins no more work. The end of the turn costs about a thirtieth of it."""
 SENDER_BYTES: Final = 64 * 1024 * 1024
 """Maximum bytes queued for one sender; a single frame may be longer. A peer's stream may have as much in flight."""
 WAITING_BYTES: Final = 512 * 1024 * 1024
-"""Maximum bytes queued in total."""
+"""Maximum bytes queued in total. Requests leave `SENDER_BYTES` of it to batches."""
+FRAME_BYTES: Final = 400
+"""What a queued frame takes besides its own bytes."""
 
 
 class Waiting(NamedTuple):
@@ -38,11 +42,13 @@ class Waiting(NamedTuple):
 class _Lane:
     """The queues of one lane."""
 
-    __slots__ = ("queues", "used_ms")
+    __slots__ = ("last_ms", "queues", "used_ms")
 
     def __init__(self) -> None:
-        self.queues: dict[int, deque[Waiting]] = {}
+        self.queues: dict[Address, deque[Waiting]] = {}
         """Sender -> its queue. The sender whose turn is next comes first."""
+        self.last_ms = 0.0
+        """What its last frame took."""
         self.used_ms = 0.0
         """Time spent on this lane. `keep` raises it after the lane was idle."""
 
@@ -57,7 +63,7 @@ class Backlog:
         self._busy: list[_Lane] = []
         """Lanes with queued frames."""
         self._bytes = 0
-        self._sizes: dict[int, int] = {}
+        self._sizes: dict[Address, int] = {}
         """Sender -> queued bytes."""
         self._clock: Callable[[], float] = float
         self._ends_ms = 0.0
@@ -78,13 +84,18 @@ class Backlog:
 
     def keep(self, source: Address, header: wire.Header, frame: bytes) -> bool:
         """Queue a frame. Return False if there is no room for it."""
-        sender, size = header.sender, len(frame)
+        is_batch = header.kind == wire.BATCH
+        sender, size = header.sender if is_batch else source, len(frame) + FRAME_BYTES
+        lane = self._batches if is_batch else self._small if len(frame) <= wire.SMALL_BYTES else self._large
         waiting = self._sizes.get(sender, 0)
         if self._bytes + size > WAITING_BYTES or (waiting and waiting + size > SENDER_BYTES):
             return False
+        if not is_batch and (
+            self._bytes > WAITING_BYTES - SENDER_BYTES or len(lane.queues.get(sender, ())) >= WAITING_FRAMES
+        ):
+            return False
         self._sizes[sender] = waiting + size
         self._bytes += size
-        lane = self._batches if header.kind == wire.BATCH else self._small if size <= wire.SMALL_BYTES else self._large
         if not lane.queues:
             if self._busy:  # an idle lane saves up no time
                 lane.used_ms = max(lane.used_ms, min(other.used_ms for other in self._busy))
@@ -95,6 +106,11 @@ class Backlog:
         queue.append(Waiting(source, header, frame))
         return True
 
+    def lasting_ms(self, source: Address) -> int:
+        """About how long it takes until half of the requests are done that wait for this connection."""
+        lanes = self._small, self._large
+        return 1 + int(sum(len(lane.queues.get(source, ())) * len(lane.queues) * lane.last_ms for lane in lanes) / 2)
+
     def due(self) -> Iterator[Waiting]:
         """Yield the work of this turn: at least one frame, since arriving frames may have used up the turn."""
         before_ms = self._clock()
@@ -104,7 +120,8 @@ class Backlog:
                 return
             yield self._take(lane)
             now_ms = self._clock()
-            lane.used_ms += now_ms - before_ms
+            lane.last_ms = now_ms - before_ms
+            lane.used_ms += lane.last_ms
             before_ms = now_ms
             if now_ms >= self._ends_ms:
                 return
@@ -117,7 +134,7 @@ class Backlog:
             lane.queues[sender] = queue  # behind the others
         elif not lane.queues:
             self._busy.remove(lane)
-        size = len(one.frame)
+        size = len(one.frame) + FRAME_BYTES
         self._bytes -= size
         self._sizes[sender] -= size
         if not self._sizes[sender]:

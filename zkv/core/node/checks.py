@@ -80,8 +80,6 @@ def check_request(settings: ClusterSettings, request: Request, shards: Sequence[
         raise Malformed("a scan has cursors, a watch versions to begin with, and a survey says what it is to bring")
     if op == operations.SCAN and not all(type(value) is int and 0 <= value < 2**63 for value in values or (None,)):
         raise Malformed("a scan names its walk by a number")
-    if not set(map(type, keys)) <= {str, bytes}:
-        raise Malformed("a key is neither str nor bytes")
     # The first key shows whether the client hashes as nodes do. To check all would cost more than executing them.
     strays = op not in operations.OF_SHARDS and shard_of(keys[0], settings.shards) != shards[0]
     if max(shards) >= settings.shards or strays:

@@ -13,6 +13,7 @@ from collections.abc import Set as AbstractSet
 from typing import Any
 
 from zkv.core import wire
+from zkv.core.access import Rejections
 from zkv.core.addresses import PUBLISH, Address
 from zkv.core.messages import (
     KIND_OF,
@@ -32,6 +33,7 @@ from zkv.core.node.leases import Given, Leases
 from zkv.core.node.notes import Entries, Forgot, Note, Reached
 from zkv.core.node.overflow import Overflow
 from zkv.core.node.remnants import Remnants
+from zkv.core.node.replies import TURN_ANSWERS_BYTES, Reply
 from zkv.core.node.sessions import SessionPart, Sessions
 from zkv.core.node.store import Store
 from zkv.core.node.streams import InStream, OutStream
@@ -84,6 +86,8 @@ class Local:
         self.incoming: dict[int, InStream] = {}
         self.out: list[tuple[Address, bytes]] = []
         """Frames to send at the end of the step, in order."""
+        self.answered_bytes = 0
+        """Of the long replies in it."""
         self.must_tend = True
         """Whether the end of this turn, or of the next, must run the `tend` of all roles before it is due: something
         has happened, or may happen with the next frame."""
@@ -95,6 +99,9 @@ class Local:
         """The notes of so many turns are on the disk. The host sets it."""
         self.must_sync = False
         """Whether somebody waits for the notes of this turn to be there. The host resets it."""
+        self.rejections = Rejections()
+        self.secrets = 0
+        """As in `Load`. The host sets it."""
         self.usage = Load()
         """What only the host can measure. It sets this before a turn."""
         self.operations = 0
@@ -140,6 +147,8 @@ class Local:
             away_bytes=self.store.away_bytes,
             loose_bytes=self.overflow.loose_bytes,
             fetched=self.overflow.fetched,
+            secrets=self.secrets,
+            rejected=dict(self.rejections.counts) or None,
         )
 
     def apply(self, part: WritesPart) -> None:
@@ -275,6 +284,16 @@ class Local:
         target = 0 if isinstance(to, bytes) else to if to > PUBLISH else self.manager_boot
         header = wire.encode_header(kind, self.map.cluster, self.boot, target, self.map.version)
         self.out.append((to, header + packed))
+
+    def answer(self, reply: Reply) -> None:
+        """Queue a REPLY, with as many of its values as there is room for."""
+        if self.answered_bytes > TURN_ANSWERS_BYTES and (reply.values or reply.entries):
+            reply.withhold()
+        reply.cut()
+        body = reply.body(self.now_ms)
+        if len(body) > wire.SMALL_BYTES:
+            self.answered_bytes += len(body)
+        self.send_packed(reply.route, wire.REPLY, body)
 
     def stream_to(self, peer: int) -> OutStream:
         """The outgoing stream to `peer`."""

@@ -89,7 +89,7 @@ class Primary:
         answered = reply.answered() if reply.statuses is not None else reply.shards
         if self.covers(answered) and not (reply.writes and self.is_thin(answered)):
             self.unleased.pop(reply, None)
-            self.local.send_packed(reply.route, wire.REPLY, reply.body(self.local.now_ms))
+            self.local.answer(reply)
         else:
             self.unleased[reply] = None
 

@@ -116,7 +116,7 @@ class ReadLeases:
                 local.fired["stale reads" if stale else "replica reads"] += 1
             else:
                 reply.set_status(position, wire.MOVED)
-        local.send_packed(reply.route, wire.REPLY, reply.body(local.now_ms))
+        local.answer(reply)
 
     def holds(self, shard: int) -> bool:
         """Whether this node's copy of `shard` is in sync, by the map that it knows."""

@@ -12,10 +12,14 @@ from typing import Any, Final
 
 from zkv.core import messages, wire
 from zkv.core.messages import packed
-from zkv.core.node.entries import ABSENT, StoredEntry, halves, packed_values
+from zkv.core.node.entries import ABSENT, StoredEntry, halves, packed_values, size_of_all_stored, size_of_stored
 
 ANSWER_BYTES: Final = 8 * 1024 * 1024
 """Maximum bytes of an answer to gets, unless a single value is larger: a longer one would delay leases."""
+TURN_ANSWERS_BYTES: Final = 4 * ANSWER_BYTES
+"""The same for all answers of a turn: thousands may wait for the commit of one large value."""
+BUSY_MS: Final = 2
+"""When to try again after BUSY, where nothing better is known: most queues move with the next acknowledgement."""
 _ARRAY_OF_ONE: Final = b"\x91"
 
 
@@ -25,6 +29,7 @@ class Reply:
     __slots__ = (
         "attempt",
         "blocked",
+        "busy_ms",
         "deadline_ms",
         "entries",
         "pending",
@@ -57,6 +62,7 @@ class Reply:
         """Position -> version of the former state that the operation's answer reveals."""
         self.statuses: bytearray | None = None
         """Status of each operation; None while all are OK."""
+        self.busy_ms = BUSY_MS
         self.pending = 0
         """Number of groups whose commit it waits for."""
         self.blocked: set[int] = set()
@@ -65,7 +71,12 @@ class Reply:
     def body(self, now_ms: float) -> bytes:
         """The MessagePack body of the REPLY."""
         statuses = None if self.statuses is None else bytes(self.statuses)
-        body = packed(messages.Reply(self.request, self.attempt, int(now_ms), statuses, self.versions, self.values))
+        versions = self.versions
+        if statuses is not None and wire.BUSY in statuses:
+            versions = [
+                self.busy_ms if one == wire.BUSY else version for one, version in zip(statuses, versions, strict=True)
+            ]
+        body = packed(messages.Reply(self.request, self.attempt, int(now_ms), statuses, versions, self.values))
         # If entries replace the values, the body ends with nil, a single byte.
         assert self.entries is None or self.values is None
         return body if self.entries is None else body[:-1] + packed_values(self.entries)
@@ -81,6 +92,23 @@ class Reply:
                 self.values[position] = None
             if self.entries is not None:
                 self.entries[position] = ABSENT
+
+    def cut(self) -> None:
+        """Leave out values beyond `ANSWER_BYTES`, but never the first. The client has to ask for them again."""
+        if self.entries is None or size_of_all_stored(self.entries) <= ANSWER_BYTES:
+            return
+        size = 0
+        for place, entry in enumerate(self.entries):
+            if entry is not ABSENT:
+                before, size = size, size + size_of_stored(entry)
+                if before and size > ANSWER_BYTES:
+                    self.set_status(place, wire.BUSY)
+
+    def withhold(self) -> None:
+        """Show nothing: the client has to ask again."""
+        count = len(self.versions)
+        self.statuses = bytearray((wire.MAYBE if self.writes else wire.BUSY,)) * count
+        self.versions, self.values, self.entries = [0] * count, None, None
 
     def demote(self, shards: set[int]) -> None:
         """Answer MAYBE for operations on `shards`, which this node has lost. They no longer wait for anything here."""

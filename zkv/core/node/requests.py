@@ -15,7 +15,9 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from zkv.core import messages, operations, wire
-from zkv.core.addresses import Address
+from zkv.core.access import ONLY_READS
+from zkv.core.addresses import Address, ReaderRoute
+from zkv.core.limits import NEW_SESSIONS
 from zkv.core.messages import AnswersPart, Page, Told, WritesPart, read
 from zkv.core.node.backlog import Waiting
 from zkv.core.node.checks import TTL_LIMIT_MS, Request, check_request, too_large
@@ -28,8 +30,6 @@ from zkv.core.node.entries import (
     is_tombstone,
     opened,
     place_of,
-    size_of_all_stored,
-    size_of_stored,
     versions_of,
 )
 from zkv.core.node.expiring import Expiring
@@ -41,11 +41,12 @@ from zkv.core.node.primary import REPLIES_LIMIT, Primary
 from zkv.core.node.read_leases import ReadLeases
 from zkv.core.node.replies import ANSWER_BYTES, Reply
 from zkv.core.node.sessions import Record, Session, status_of_unknown
-from zkv.core.node.sizes import ENTRY_BYTES, EXPIRY_BYTES, NUMBER_BYTES, size_of_all
+from zkv.core.node.sizes import ENTRY_BYTES, EXPIRY_BYTES, NUMBER_BYTES, size_of, size_of_all
 from zkv.core.node.surveys import Survey, Surveys, asked_of
 from zkv.core.node.walks import Budget, Walks
 from zkv.core.node.watching import Watching
 from zkv.core.operations import Asked, Outcome
+from zkv.core.rations import Rations
 from zkv.core.wire import Malformed
 
 _NEWEST: Final = 2**64
@@ -55,6 +56,8 @@ TURN_BYTES: Final = 4 * 1024 * 1024
 """After this many bytes of requests, batches are sent before the turn ends: none may be too long for the queues."""
 MOST_BYTES: Final = ENTRY_BYTES + TUPLE_BYTES + NUMBER_BYTES + EXPIRY_BYTES
 """Maximum memory of an entry, besides its key and its value."""
+SESSION_MS: Final = 1000
+"""When a client may ask again for which there is no session."""
 OVERTAKEN_BYTES: Final = 256 * 1024
 """Up to this size, values that a request has read and then overwritten are remembered for its retries."""
 
@@ -79,6 +82,7 @@ class Requests:
         self.watching = watching
         self.walks = Walks(local)
         self._taken_bytes = 0
+        self._newcomers = Rations(NEW_SESSIONS, SESSION_MS)
         self.parking = Parking(local, primary, self._take_up)
         self.surveys = Surveys(self.walks, primary, expiring, self.parking)
         self._default_ack = wire.ACK_LEVELS[local.settings.ack]
@@ -91,10 +95,10 @@ class Requests:
             self.local.fired["malformed frames"] += 1  # the client's error, only found later
 
     def handle(
-        self, source: Address, header: wire.Header, frame: bytes, *, may_wait: bool = True, has_room: bool = True
+        self, source: Address, header: wire.Header, frame: bytes, *, may_wait: bool = True, busy_ms: int = 0
     ) -> None:
-        """Handle one REQUEST: execute it, refuse it, or let it wait if it `may_wait`. Without `has_room` it is refused.
-        Raises `Malformed`."""
+        """Handle one REQUEST: execute it, refuse it, or let it wait if it `may_wait`. `busy_ms`: how long there
+        will be no room for it. Raises `Malformed`."""
         asked = read(messages.Request, frame)
         local = self.local
         number, attempt, batch, watermark, deadline_ms, op = asked[:6]
@@ -104,6 +108,10 @@ class Requests:
             header.sender, header.map_version, batch, watermark, op, asked.indices, keys, values, operands, expiries
         )
         check_request(local.settings, request, shards)
+        if type(source) is ReaderRoute and request.writes:
+            local.rejections.counts["read-only"] += 1  # an honest mistake, which does not cost the connection
+            local.send(source, messages.Refused(number, wire.FORBIDDEN, ONLY_READS))
+            return
         refused = too_large(local.settings, request, len(frame))
         if refused:
             # So that nothing is evicted for them.
@@ -119,7 +127,8 @@ class Requests:
             local.fired["deadlines too far away"] += 1
             self._refuse(reply, wire.FAR)
             return
-        if not has_room:
+        if busy_ms:
+            reply.busy_ms = busy_ms
             self._turn_away(reply, request)
             return
         if local.store.away_bytes and self._waits_for_values(source, header, frame, request, shards):
@@ -185,7 +194,7 @@ class Requests:
         A copy that still waits somewhere will not be executed."""
         status = wire.BUSY
         if reply.writes:
-            session, unknown = self._admit(request.client, request.batch, request.watermark, reply.attempt)
+            session, unknown = self._admit(request, reply)
             if unknown == wire.MAYBE:
                 status = wire.MAYBE
             elif session is not None and unknown == wire.OK:
@@ -196,7 +205,7 @@ class Requests:
         """Refuse all operations of a request with one status."""
         count = len(reply.shards)
         reply.versions, reply.statuses = [0] * count, bytearray((status,)) * count
-        self.local.send_packed(reply.route, wire.REPLY, reply.body(self.local.now_ms))
+        self.local.answer(reply)
 
     def _expiries(self, ttls: Sequence[int]) -> list[int] | None:
         """Convert times to live to points in cluster time. Raises Malformed."""
@@ -225,7 +234,7 @@ class Requests:
         session: Session | None = None
         unknown = wire.OK
         if reply.writes:
-            session, unknown = self._admit(request.client, request.batch, request.watermark, reply.attempt)
+            session, unknown = self._admit(request, reply)
         record = session.records.get(request.batch) if session is not None else None
         whole = (
             local.now_ms < self.primary.covered_until_ms
@@ -259,8 +268,8 @@ class Requests:
             )
         elif whole and op == operations.GET:
             self._show(reply, request)
-            if local.store.bytes > ANSWER_BYTES or local.store.away_bytes:
-                _cut(reply)
+            if local.store.away_bytes:
+                _leave_away(reply)
         elif whole and op == operations.DELETE and self._deletes(waits, reply, request):
             pass
         elif whole and roomy and _is_unordered(request):
@@ -288,26 +297,31 @@ class Requests:
             self._depend(waits, reply.shards, enumerate(reply.versions))
         self.primary.hold(reply, waits)
 
-    def _admit(self, client: int, batch: int, watermark: int, attempt: int) -> tuple[Session | None, int]:
+    def _admit(self, request: Request, reply: Reply) -> tuple[Session | None, int]:
         """Return the client's session, and why an operation that it does not know is refused, or OK (SAFETY 24).
 
         Nothing of a duplicate is executed: the first copy's refusals were definite. The duplicate's own refusals are
         not: the first copy may have been executed, and wait for its commit (SAFETY 25).
         """
-        sessions = self.local.sessions
-        if not sessions.has_room(client):
-            return None, wire.MAYBE  # this refusal is not remembered, and a duplicate may find room
-        session = sessions.open(client, watermark, self.local.now_ms)
-        if self._was_answered(client, batch, attempt):
+        sessions, client, batch, now_ms = self.local.sessions, request.client, request.batch, self.local.now_ms
+        session = None
+        if sessions.find(client) or (sessions.has_room(client) and self._newcomers.take(reply.route, now_ms)):
+            session = sessions.open(client, request.watermark, now_ms)
+        if self._was_answered(client, batch, reply.attempt):
             self.local.fired["duplicate requests"] += 1
             return session, wire.MAYBE
-        return session, status_of_unknown(session, batch)
+        status = wire.BUSY if session is None else status_of_unknown(session, batch)
+        if status == wire.BUSY:
+            reply.busy_ms = SESSION_MS if session is None else reply.busy_ms
+            status = sessions.turn_away(client, batch, reply.attempt, reply.deadline_ms)
+        return session, status
 
     def _was_answered(self, client: int, batch: int, attempt: int) -> bool:
         """Whether this try of a batch, or a later one, was handled before."""
         session = self.local.sessions.find(client)
         record = session.records.get(batch) if session is not None else None
-        return record is not None and attempt <= record.attempt
+        refused = self.local.sessions.turned_away.get((client, batch))
+        return (record is not None and attempt <= record.attempt) or (refused is not None and attempt <= refused[0])
 
     def _choose(self, reply: Reply, request: Request, record: Record | None, unknown: int) -> list[int]:
         """Return the positions that may be executed. The others get their status, or the result of an earlier try."""
@@ -479,7 +493,7 @@ class Requests:
         versions: list[int] = []
         outcomes: list[Outcome] = []
         fresh: dict[Any, Entry] = {}
-        grown = 0
+        grown = handled = 0
         busy: set[int] = set()
         """Shards on which an operation was refused as BUSY. Later ones on them are refused, too, to keep the order."""
         failed: list[tuple[int, int]] = []
@@ -494,10 +508,13 @@ class Requests:
                 continue
             entry = self._entry(shard, key, fresh)
             version = entry[0]
-            if entry[1] is AWAY and op in operations.OF_VALUES:  # too many requests wait for the disk
-                reply.set_status(position, wire.BUSY)
-                busy.add(shard)
-                continue
+            if op in operations.OF_VALUES:
+                # Too many requests wait for the disk; or a few bytes have each cost a copy of a long value.
+                if entry[1] is AWAY or handled > ANSWER_BYTES:
+                    reply.set_status(position, wire.BUSY)
+                    busy.add(shard)
+                    continue
+                handled += size_of(entry[1])
             until_ms = expiries[position] if expiries else 0
             asked = Asked(given[position] if given else None, operand, until_ms, limit_bytes, cluster_ms)
             outcome = operations.EVALUATIONS[op](*entry, asked)
@@ -524,6 +541,7 @@ class Requests:
                     failed.append((position, outcome.status))
                 else:
                     busy.add(shard)
+        self._taken_bytes += handled
         if failed:
             self._remember_failures(reply, request, failed)
         if done:
@@ -645,20 +663,6 @@ class Requests:
                     counter = version - base
                     if counter > waits.get(group, 0):
                         waits[group] = counter
-
-
-def _cut(reply: Reply) -> None:
-    """Cut a reply to `ANSWER_BYTES`. The client has to ask for the rest again."""
-    entries = reply.entries
-    assert entries is not None
-    _leave_away(reply)
-    if size_of_all_stored(entries) <= ANSWER_BYTES:
-        return
-    left = ANSWER_BYTES
-    for place, entry in enumerate(entries):
-        left -= size_of_stored(entry)
-        if left < 0 and place:
-            reply.set_status(place, wire.BUSY)
 
 
 def _leave_away(reply: Reply) -> None:

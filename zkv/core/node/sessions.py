@@ -28,6 +28,7 @@ OPERATIONS_LIMIT: Final = 2**20
 """Operations in these batches: some 40 MB."""
 SESSIONS_LIMIT: Final = 100_000
 """Clients remembered. A further one is turned away until an older one has been silent for long enough."""
+TURNED_AWAY_LIMIT: Final = 16_384
 RESULTS_BYTES: Final = 64 * 1024 * 1024
 """Memory of results besides versions (counters, former values). Beyond it the oldest are dropped: their writes are
 known to be done, but not what they returned."""
@@ -182,11 +183,14 @@ class Session:
 class Sessions:
     """All sessions of one node. Ordered by last use, so that expiry looks only at what expires."""
 
-    __slots__ = ("_bulky", "_bulky_bytes", "_bulky_most", "_table", "ttl_ms")
+    __slots__ = ("_bulky", "_bulky_bytes", "_bulky_most", "_table", "ttl_ms", "turned_away")
 
     def __init__(self, ttl_ms: float) -> None:
         self.ttl_ms = ttl_ms
         self._table: dict[int, Session] = {}
+        self.turned_away: dict[tuple[int, int], tuple[int, float]] = {}
+        """(client, batch) -> (its newest try, until when) of writes that were refused without a record: a duplicate of
+        such a try must not find room (SAFETY 25)."""
         self._bulky: deque[tuple[int, int]] = deque()
         """(client, batch) of records with results, oldest first; some may be forgotten by now."""
         self._bulky_bytes = 0
@@ -211,6 +215,14 @@ class Sessions:
     def has_room(self, client: int) -> bool:
         """Whether `client` has a session or may get one. If one were dropped early, a retry could be executed twice."""
         return len(self._table) < SESSIONS_LIMIT or client in self._table
+
+    def turn_away(self, client: int, batch: int, attempt: int, deadline_ms: float) -> int:
+        """Note a try for which there is no room. Return its status: if it cannot be noted a duplicate may be done."""
+        known = self.turned_away.get((client, batch))
+        if known is None and len(self.turned_away) >= TURNED_AWAY_LIMIT:
+            return wire.MAYBE
+        self.turned_away[client, batch] = attempt, max(deadline_ms, known[1] if known else 0)
+        return wire.BUSY
 
     def find(self, client: int) -> Session | None:
         """The session of `client` if there is one."""
@@ -300,6 +312,7 @@ class Sessions:
 
     def expire(self, now_ms: float) -> None:
         """Forget clients that have been silent for `ttl_ms`, and pack the records of those that are silent."""
+        self.turned_away = {name: one for name, one in self.turned_away.items() if one[1] >= now_ms}
         for client, session in list(self._table.items()):
             silent_ms = now_ms - session.seen_ms
             if silent_ms < min(SILENT_MS, self.ttl_ms):
@@ -315,5 +328,5 @@ def status_of_unknown(session: Session, batch: int) -> int:
     if batch < session.watermark:
         return wire.EXPIRED
     if batch not in session.records and (len(session.records) >= RECORDS_LIMIT or session.count >= OPERATIONS_LIMIT):
-        return wire.MAYBE  # this refusal is not remembered, and a duplicate may find room
+        return wire.BUSY
     return wire.OK

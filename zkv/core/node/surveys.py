@@ -62,6 +62,8 @@ class Survey(Reply):
 
 def asked_of(modes: Sequence[int], values: Sequence[Any], shards: int) -> list[list[int]]:
     """The shards that each survey of a request asks for. Raises Malformed."""
+    if max(map(len, values)) > shards * wire.ONE_U16.size:
+        raise Malformed("a survey names each shard once")
     asked = list(map(wire.unpack_u16, values))
     if not MODES.issuperset(modes) or not all(asked) or max(map(max, asked)) >= shards:
         raise Malformed("a survey brings keys, entries or their number, of shards that there are")

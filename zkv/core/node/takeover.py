@@ -171,7 +171,7 @@ class Takeovers:
                 takeover.wait.discard(sender)
 
     def tail(self, sender: int, tail: Tail) -> None:
-        """Take a member's position and tail. Raises Malformed if the tail is empty though its position is beyond ours.
+        """Take a member's position and tail. Raises Malformed if no tail leads from one position to the other.
 
         Questions are repeated, so an answer may come after the activation and name entries made since. It is ignored.
         """
@@ -179,8 +179,13 @@ class Takeovers:
         if takeover is None or takeover.epoch != tail.epoch or sender not in takeover.lacking:
             return
         _check_tail(tail)
-        if not tail.rows and tail.position > self.local.store.positions[tail.shard]:
+        own = self.local.store.positions[tail.shard]
+        if not tail.rows and tail.position > own:
             raise Malformed("a tail does not reach its position")
+        if tail.position < own and not any(
+            row.version == own for row in self.local.tails_of((tail.shard,))[tail.shard]
+        ):
+            raise Malformed("a member in sync says that it lacks what is committed")
         takeover.lacking.discard(sender)
         takeover.positions[sender] = tail.position
         takeover.rows[sender] = tail.rows

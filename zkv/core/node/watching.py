@@ -180,4 +180,4 @@ class Watching:
                 versions[place] = max(versions[place], bases[shard] + group.committed)
         if not any(values):
             reply.values = None
-        local.send_packed(reply.route, wire.REPLY, reply.body(local.now_ms))
+        local.answer(reply)

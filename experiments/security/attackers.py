@@ -1,0 +1,241 @@
+"""What hostile or broken peers do to a closed cluster; `attacks.py` runs each as a process until it is killed.
+
+They know the protocol, the ports, the cluster's id and the boot ids. They speak to one node and the manager of a
+cluster on this machine. An attacker prints LET_IN if it gets what its key should not open.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import sys
+import time
+from collections import deque
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from itertools import count, cycle
+from typing import Any, Final, NamedTuple
+
+import zmq
+
+from zkv import Client
+from zkv.core import messages, operations, wire
+from zkv.core.settings import is_loopback, split_endpoint
+from zkv.net import sockets
+from zkv.net.clock import now_ms
+from zkv.net.descriptors import raise_limit
+from zkv.net.links import Socket
+from zkv.net.secret import CLIENT, READER, Keys, Secret, read_secrets
+
+LET_IN: Final = "let in"
+SOMEBODY: Final = 2**40
+CURVE_GREETING: Final = (b"\xff" + bytes(8) + b"\x7f\x03\x01CURVE").ljust(64, b"\0")
+
+
+class Target(NamedTuple):
+    """What an attacker knows."""
+
+    manager: str
+    node: str
+    secret: str
+    cluster: int
+    map_version: int
+    boot: int
+    peer: int
+    """Boot ids: of the node, and of another."""
+    large: tuple[str, int]
+    small: tuple[str, int]
+    """Keys of the node with their shards: one has a megabyte. Nobody may change them."""
+
+    def keys(self, role: str = CLIENT) -> Keys:
+        return read_secrets(self.secret)[0].connecting(role)
+
+    def frame(self, message: tuple[Any, ...], sender: int = SOMEBODY) -> bytes:
+        return messages.encode(message, self.cluster, sender, 0, self.map_version)
+
+    def request(self, op: int, name: tuple[str, int], sender: int = SOMEBODY) -> bytes:
+        columns = [name[1]], [name[0]], None if op == operations.GET else ["forged"]
+        return self.frame(messages.Request(1, 1, 1, 0, now_ms() + 60_000, op, None, *columns, 0, None, None), sender)
+
+
+def dial(endpoint: str, keys: Keys | None) -> Socket:
+    """A connection that holds up its sender when the other side is slow."""
+    dealer = sockets.dealer(sockets.process_context())
+    dealer.set(zmq.SNDHWM, 100)
+    dealer.set(zmq.RCVHWM, 100)
+    sockets.connect(dealer, endpoint, keys)
+    return dealer
+
+
+def pour(dealers: list[Socket], frames: Iterable[bytes], *, may_get: bool = True) -> None:
+    """Send frames as fast as they are taken. Unless it `may_get` answers, any but a refusal is a success."""
+    for frame in frames:
+        for dealer in dealers:
+            if dealer.poll(10, zmq.POLLOUT):
+                with suppress(zmq.Again):
+                    dealer.send(frame, zmq.NOBLOCK)
+            with suppress(zmq.Again):
+                while answer := dealer.recv(zmq.NOBLOCK):
+                    if answer[3] != wire.REFUSED and not may_get:
+                        print(LET_IN, flush=True)
+
+
+def wrong_keys(target: Target) -> None:
+    """Handshakes in a loop: without a secret, with another, with only the public key, and as ZeroMQ 2 did them."""
+    other = Secret.new().connecting(CLIENT)
+    hello = target.frame(messages.Hello(0))
+    for keys in cycle((None, other, other._replace(listener=target.keys().listener))):
+        for endpoint in (target.node, target.manager):
+            with dial(endpoint, keys) as dealer:
+                if dealer.poll(5, zmq.POLLOUT):
+                    print(LET_IN, flush=True)
+            with suppress(OSError), socket.create_connection(split_endpoint(endpoint), 1) as old:
+                old.sendall(b"\x01\x00" + bytes((1 + len(hello), 0)) + hello)
+                if wire.MAGIC in old.recv(4096) + old.recv(4096):
+                    print(LET_IN, flush=True)
+
+
+def _hold(target: Target, words: bytes) -> None:
+    """Have 2,000 connections that have said this. The node ends each after three seconds, so they are renewed."""
+    held: deque[socket.socket] = deque()
+    while True:
+        with suppress(OSError):
+            held.append(socket.create_connection(split_endpoint(target.node), 1))
+            held[-1].sendall(words)
+        if len(held) > 2000:
+            held.popleft().close()
+            time.sleep(0.001)
+
+
+def half_open(target: Target) -> None:
+    """2,000 connections that never end their handshake."""
+    _hold(target, CURVE_GREETING)
+
+
+def fat_handshakes(target: Target) -> None:
+    """The same, each with all but the last byte of a megabyte."""
+    _hold(target, CURVE_GREETING + b"\x06" + (2**20).to_bytes(8) + bytes(2**20 - 1))
+
+
+def forged_frames(target: Target) -> None:
+    """With a client's key: proofs of death, drains, joins, leases, batches, in its own name and in a member's."""
+    write = messages.WritesPart(SOMEBODY, 1, 0, None, [target.small[1]], [2**62], [target.small[0]], ["forged"])
+    head = wire.encode_header(wire.BATCH, target.cluster, target.peer, 0, target.map_version)
+    batch = head + wire.STREAM.pack(1, 0) + messages.packed_parts([write])
+    forged = (
+        messages.Dead([target.boot]),
+        messages.Admin("drain", {"name": "server1", "force": True}),
+        messages.Join("intruder", "tcp://127.0.0.1:9"),
+        messages.Accuse([target.boot]),
+        messages.StatusPull(),
+        messages.Lease(1, 0),
+        messages.Fragment(1, 0, 2, batch),
+    )
+    frames = [batch, *(target.frame(one, sender) for one in forged for sender in (SOMEBODY, target.peer))]
+    pour([dial(target.node, target.keys()), dial(target.manager, target.keys())], cycle(frames), may_get=False)
+
+
+def writing_reader(target: Target) -> None:
+    """With a read-only key: every kind of write."""
+    frames = [target.request(op, target.small) for op in operations.WRITES]
+    pour([dial(target.node, target.keys(READER))], cycle(frames), may_get=False)
+
+
+def malformed_frames(target: Target) -> None:
+    """With a client's key: noise, and arrays that announce gigabytes."""
+    head = wire.encode_header(wire.REQUEST, target.cluster, SOMEBODY, 0, target.map_version)
+    frames = [os.urandom(100), head + os.urandom(100), head + b"\xdd\x00\x01\x00\x00" * 20_000]
+    pour([dial(target.node, target.keys()), dial(target.manager, target.keys())], cycle(frames), may_get=False)
+
+
+def endless_message(target: Target) -> None:
+    """With a client's key: a message of gigabytes, in parts."""
+    part = zmq.Frame(bytes(2**20))
+    with dial(target.node, target.keys()) as dealer:
+        while True:
+            with suppress(zmq.Again):
+                dealer.send_multipart([part] * 4000, copy=False)
+            time.sleep(0.1)
+
+
+def countless_parts(target: Target) -> None:
+    """With a client's key: messages of 450,000 empty parts, which stay just below the bound."""
+    while True:
+        with dial(target.node, target.keys()) as dealer, suppress(zmq.Again):
+            dealer.send_multipart([b""] * 450_000)
+            time.sleep(0.5)
+
+
+def pinging_flood(target: Target) -> None:
+    """With a client's key: a flood with ZeroMQ's own heartbeats in it, and then a broken connection."""
+    hello = target.frame(messages.Hello(0))
+    for endpoint in cycle((target.node, target.manager)):
+        with sockets.dealer(sockets.process_context()) as dealer:
+            dealer.set(zmq.HEARTBEAT_IVL, 1)
+            dealer.set(zmq.HEARTBEAT_TIMEOUT, 60_000)
+            sockets.connect(dealer, endpoint, target.keys())
+            for _ in range(20_000):
+                dealer.send(hello)
+
+
+def flood(target: Target) -> None:
+    """With a client's key: requests and questions for the map as fast as it can, each under another name."""
+
+    def frames() -> Iterable[bytes]:
+        for sender in count(SOMEBODY):
+            yield target.request(operations.PUT_IF_ABSENT, target.small, sender)
+            yield target.request(operations.GET, target.small, sender)
+            yield messages.encode(messages.MapPull(), 0, sender, 0, 0)
+
+    pour([dial(target.node, target.keys())], frames())
+
+
+def greeting_flood(target: Target) -> None:
+    """With a client's key: the same with greetings of the manager, each of which asks for the whole map."""
+    pour(
+        [dial(target.manager, target.keys())],
+        (messages.encode(messages.Hello(0), 0, one, 0, 0) for one in count(SOMEBODY)),
+    )
+
+
+def deaf_reader(target: Target) -> None:
+    """With a client's key: asks for a megabyte a thousand times a second, and reads nothing."""
+    with dial(target.node, target.keys()) as dealer:
+        while True:
+            dealer.send(target.request(operations.GET, target.large))
+            time.sleep(0.001)
+
+
+def connecting_loop(target: Target) -> None:
+    """With a client's key: a new client for each write."""
+    while True:
+        with Client(target.manager, secret=target.secret) as kv:
+            kv.put(target.small[0], "forged", if_absent=True)
+
+
+ATTACKERS: Final[dict[str, Callable[[Target], None]]] = {
+    one.__name__: one
+    for one in (
+        wrong_keys,
+        half_open,
+        fat_handshakes,
+        forged_frames,
+        writing_reader,
+        malformed_frames,
+        endless_message,
+        countless_parts,
+        pinging_flood,
+        flood,
+        greeting_flood,
+        deaf_reader,
+        connecting_loop,
+    )
+}
+
+if __name__ == "__main__":
+    given = Target(*json.loads(sys.argv[2]))
+    assert all(map(is_loopback, (given.manager, given.node)))
+    raise_limit()
+    print("begins", flush=True)
+    ATTACKERS[sys.argv[1]](given)

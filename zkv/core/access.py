@@ -1,0 +1,70 @@
+"""Who may send what, and what becomes of those who send something else (SAFETY 38).
+
+The host knows with which key a connection was made, and says so by the type of its route. With a client's key a frame
+counts only if it asks for data or for the map, and does not claim to be a member's. Between nodes a frame counts only
+if it names this cluster and comes from a boot id in the map; an answer, only on the connection to that very member.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Container
+from typing import Final
+
+from zkv.core import wire
+from zkv.core.addresses import Address
+from zkv.core.limits import OFFENCES
+from zkv.core.rations import Rations
+from zkv.core.shardmap import ShardMap
+
+CLIENT_TO_MANAGER: Final = frozenset((wire.HELLO, wire.MAP_PULL, wire.ACCUSE))
+CLIENT_TO_NODE: Final = frozenset((wire.HELLO, wire.MAP_PULL, wire.REQUEST, wire.FRAGMENT, wire.FRAGMENT_ACK))
+QUESTIONS_OF_PEERS: Final = frozenset(
+    (wire.BATCH, wire.LEASE, wire.TAIL_PULL, wire.FENCE, wire.READ_LEASE, wire.READ_RECALL, wire.OFFER)
+)
+ANSWERS_OF_PEERS: Final = frozenset((wire.ACK, wire.GRANT, wire.TAILS, wire.FENCED, wire.READ_GRANT, wire.READ_RETURN))
+OF_PEERS: Final = QUESTIONS_OF_PEERS | ANSWERS_OF_PEERS
+
+ONLY_DATA: Final = "this secret is a client's, and opens nothing but data: use that of the cluster's members"
+ONLY_READS: Final = "this secret is read-only: `zkv-admin secret client FILE` makes one that can write"
+NOISE: Final = "noise"
+"""The kind of what is no frame at all."""
+
+
+class Forbidden(wire.Malformed):
+    """A frame that its sender may not send."""
+
+
+def check_client(header: wire.Header, kinds: Container[int], members: Container[int]) -> None:
+    """Raise `Forbidden` unless a client may send this."""
+    if header.kind not in kinds or header.sender in members:
+        raise Forbidden(ONLY_DATA)
+
+
+def is_of_peer(source: Address, header: wire.Header, shard_map: ShardMap) -> bool:
+    """Whether a frame of `OF_PEERS` comes from another node of this map."""
+    is_member = header.cluster == shard_map.cluster and header.sender in shard_map.members
+    return is_member and (header.kind in QUESTIONS_OF_PEERS or source == header.sender)
+
+
+def code_of(error: Exception) -> int:
+    """The code of the REFUSED that tells of this error."""
+    return wire.FORBIDDEN if isinstance(error, Forbidden) else wire.BAD_REQUEST
+
+
+class Rejections:
+    """What one process did not take."""
+
+    def __init__(self) -> None:
+        self.counts: Counter[str] = Counter()
+        """Frames by their kind; the host adds handshakes and connections."""
+        self.offenders: set[bytes] = set()
+        """Routes whose connections the host is to end. It takes them out."""
+        self._patience = Rations(OFFENCES, every_ms=1000 / OFFENCES)
+
+    def add(self, source: Address, frame: bytes, now_ms: float) -> None:
+        """Count a frame that is malformed or forbidden."""
+        is_frame = len(frame) >= wire.HEADER.size and frame.startswith(wire.MAGIC)
+        self.counts[wire.KIND_NAMES.get(frame[3], NOISE) if is_frame else NOISE] += 1
+        if isinstance(source, bytes) and not self._patience.take(source, now_ms):
+            self.offenders.add(source)
