@@ -9,17 +9,19 @@ SHELL := /bin/bash
 VENV := .venv
 PY := $(VENV)/bin/python
 STAMP := $(VENV)/.installed
+INSTALL := $(PY) -m pip install -qq --disable-pip-version-check --constraint constraints.txt
 PYTHON ?=
 PYTEST ?=
 FULL ?=
 SEEDS ?=
 MINUTES ?= 10
+FRAMES ?= 1000000
 JOBS ?= 2
 PAGE ?= docs/REPORT.md
 # Thousands of processes are started here; without bytecode each compiles zkv anew, which takes it as long as to start.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test traces prove release bench figures report site pdf format lint settings reference clean
+.PHONY: help demo test traces prove fuzz lock audit release bench figures report site pdf format lint settings reference clean
 
 help: ## Show the targets
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' Makefile
@@ -37,11 +39,24 @@ traces: $(STAMP) ## Run the four traces: print each command and what came back, 
 prove: $(STAMP) ## Simulate as many seeds as you give it time for, and report (MINUTES=10 or SEEDS=5000; JOBS=2)
 	@$(PY) -m zkv.sim $(if $(SEEDS),--seeds $(SEEDS),--minutes $(MINUTES)) --first-seed $$(date +%s)00 --dumps 10 --disks 10 --jobs $(JOBS)
 
+fuzz: $(STAMP) ## Give each decoder and core a million changed frames (FRAMES=1000000; ten minutes)
+	@$(INSTALL) atheris
+	@$(PY) -m tests.fuzz --frames $(FRAMES) --jobs $(JOBS)
+
+lock: $(STAMP) ## Write constraints.txt anew: the versions with which zkv is developed
+	@$(INSTALL) uv
+	@$(PY) -m uv pip compile --quiet --upgrade --universal --python-version 3.11 --extra dev --no-annotate \
+	    --custom-compile-command 'make lock' --output-file constraints.txt setup.py
+
+audit: $(STAMP) ## Look for known vulnerabilities in these versions (asks pypi.org)
+	@$(INSTALL) pip-audit
+	@$(PY) -m pip_audit --strict --no-deps --disable-pip --requirement constraints.txt
+
 release: $(STAMP) ## Build dist/, and try it in empty environments (PYTHONS="3.11 3.14"; else all that are here)
 	@$(PY) launch/release.py $(PYTHONS)
 
 bench: $(STAMP) ## Run every experiment, write results/ (about an hour; has a use for redis-server)
-	@$(PY) -m pip install -qq --disable-pip-version-check --editable '.[experiments]'
+	@$(INSTALL) --editable '.[experiments]'
 	@$(PY) experiments/speed/throughput.py
 	@$(PY) experiments/speed/throughput.py --part rounds
 	@$(PY) experiments/failures/failover.py
@@ -53,6 +68,8 @@ bench: $(STAMP) ## Run every experiment, write results/ (about an hour; has a us
 	@$(PY) experiments/failures/acknowledgement.py
 	@$(PY) experiments/failures/stops.py
 	@$(PY) experiments/speed/durability.py
+	@$(PY) experiments/security/encryption.py
+	@$(PY) experiments/security/attacks.py
 	@$(PY) experiments/elasticity/elasticity.py
 	@$(PY) experiments/elasticity/planning.py
 	@$(PY) experiments/elasticity/large.py
@@ -78,7 +95,7 @@ bench: $(STAMP) ## Run every experiment, write results/ (about an hour; has a us
 	@$(PY) experiments/notebooks/run.py
 
 figures: $(STAMP) ## Draw results/figures/ from results/ and run the notebooks (no experiment is run)
-	@$(PY) -m pip install -qq --disable-pip-version-check --editable '.[experiments]'
+	@$(INSTALL) --editable '.[experiments]'
 	@$(PY) experiments/notebooks/figures.py
 	@$(PY) experiments/notebooks/run.py
 
@@ -112,7 +129,7 @@ clean: ## Remove the environment and what the tools left behind
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # Made anew whenever what the package needs has changed.
-$(STAMP): setup.cfg pyproject.toml
+$(STAMP): setup.cfg pyproject.toml constraints.txt
 	@python="$(PYTHON)"; \
 	if [ -z "$$python" ]; then \
 	    for name in python3 python3.14 python3.13 python3.12 python3.11 python; do \
@@ -132,11 +149,11 @@ $(STAMP): setup.cfg pyproject.toml
 	        echo "could not make $(VENV); on Debian and Ubuntu: apt install python3-venv" >&2; exit 1; }; \
 	fi
 	@echo "installing zkv and its tools into $(VENV)"
-	@$(PY) -m pip install -qq --disable-pip-version-check --editable '.[dev]'
+	@$(INSTALL) --editable '.[dev]'
 	@touch $@
 
 # Apart from the target that needs it, so that a site is made without internet once its tools are here.
 $(VENV)/.docs: $(STAMP)
 	@echo "installing what makes the site and the PDF into $(VENV)"
-	@$(PY) -m pip install -qq --disable-pip-version-check --editable '.[docs]'
+	@$(INSTALL) --editable '.[docs]'
 	@touch $@

@@ -13,6 +13,7 @@ import random
 import struct
 import traceback
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -21,11 +22,12 @@ import msgpack
 from tests.scenario.town import Town
 from zkv.core import operations, wire
 from zkv.core.client.calls import Call
+from zkv.core.client.client import ClientCore
 from zkv.core.manager.effects import Event, Persist
 from zkv.core.manager.manager import Manager
 from zkv.core.shardmap import ShardMap
 from zkv.net.state import FileState
-from zkv.sim.processes import ClientProcess, ManagerProcess, NodeProcess, Process
+from zkv.sim.processes import ClientProcess, Process
 
 NUMBERS = [
     0,
@@ -64,6 +66,8 @@ ODD: list[Any] = [
     {1: []},
     [None] * 3,
     msgpack.ExtType(1, b"\xc0"),
+    msgpack.Timestamp(1),
+    {0: "k1"},
 ]
 COLUMN = [0, 1, 2**32, 1 << 40, 2 << 40, 3 << 41, 2**63, 2**64 - 1]
 LONGEST = 300_000
@@ -96,7 +100,7 @@ class Mutants:
             case "field":
                 fields = list(wire.HEADER.unpack_from(frame))
                 place = rng.randrange(2, 7)
-                fields[place] = rng.randrange(45) if place == 2 else rng.choice([0, 1, 2**63, 2**64 - 1, STRANGER])
+                fields[place] = rng.randrange(48) if place == 2 else rng.choice([0, 1, 2**63, 2**64 - 1, STRANGER])
                 return wire.HEADER.pack(*fields) + frame[size:]
         return self.with_another_body(frame)
 
@@ -108,22 +112,14 @@ class Mutants:
 
     def with_another_body(self, frame: bytes) -> bytes:
         """`frame`, with fields, items or columns of its body changed."""
-        rng, size = self.rng, wire.HEADER.size
-        start = size + wire.STREAM.size * (frame[3] == wire.BATCH)
+        rng, start = self.rng, body_start(frame)
         body = wire.decode_body(frame, start)
         for _ in range(rng.choice((1, 1, 1, 2, 4))):
-            body = self._change_at(body, rng.choice(_places(body)))
+            body = change_at(body, rng.choice(places(body)), self._changed)
         try:
             return frame[:start] + wire.pack(body)
         except (OverflowError, ValueError, TypeError):  # MessagePack cannot encode it
             return frame[:start]
-
-    def _change_at(self, body: Any, place: tuple[Any, ...]) -> Any:
-        if not place:
-            return self._changed(body)
-        body = copy.copy(body)
-        body[place[0]] = self._change_at(body[place[0]], place[1:])
-        return body
 
     def _changed(self, item: Any) -> Any:
         rng = self.rng
@@ -136,13 +132,27 @@ class Mutants:
             return rng.choice((item[:at] + number + item[at + 8 :], item[:at], item[:-1], item + item[:8]))
         if type(item) is int and rng.random() < 0.5:
             return item + rng.choice((-1, 1, 1000, 2**32, 2**40))
-        return rng.choice(NUMBERS if type(item) in (int, float) else ODD)
+        return rng.choice(NUMBERS if type(item) in (int, float) and rng.random() < 0.7 else ODD)
 
 
-def _places(body: Any) -> list[tuple[Any, ...]]:
+def body_start(frame: bytes) -> int:
+    """Where the MessagePack of a frame begins."""
+    return wire.HEADER.size + wire.STREAM.size * (frame[3] == wire.BATCH)
+
+
+def change_at(body: Any, place: tuple[Any, ...], change: Callable[[Any], Any]) -> Any:
+    """A copy of a body in which the item at one of its `places` is changed."""
+    if not place:
+        return change(body)
+    body = copy.copy(body)
+    body[place[0]] = change_at(body[place[0]], place[1:], change)
+    return body
+
+
+def places(body: Any) -> list[tuple[Any, ...]]:
     """The paths to all items in a body, including the body itself."""
     inner = enumerate(body[:40]) if isinstance(body, list) else body.items() if isinstance(body, dict) else ()
-    return [(), *((key, *place) for key, item in inner for place in _places(item))]
+    return [(), *((key, *place) for key, item in inner for place in places(item))]
 
 
 class Shaken(Town):
@@ -183,7 +193,7 @@ class Shaken(Town):
                 inbox.append((b"q", self.mutants.newer_map(core.map)))
             self.tried[kind] += len(inbox)
             try:
-                self._step(process, core, inbox, now_ms)
+                step(core, inbox, now_ms, rng, self.state)
             except Exception as error:  # noqa: BLE001  # that none comes is what is tried out
                 ours = [one for one in traceback.extract_tb(error.__traceback__) if "/zkv/" in one.filename]
                 where = f"{kind}: {type(error).__name__} in {ours[-1].filename.split('/zkv/')[-1]}:{ours[-1].lineno}"
@@ -191,23 +201,26 @@ class Shaken(Town):
                 return
             now_ms += rng.choice((0.1, 1.0, 30.0, 150.0, 1100.0))
 
-    def _step(self, process: Process, core: Any, inbox: list[tuple[Any, bytes]], now_ms: float) -> None:
-        rng = self.mutants.rng
-        if isinstance(process, ManagerProcess):
-            frames = [(source if isinstance(source, bytes) else b"", frame) for source, frame in inbox]
-            effects = core.step(frames, now_ms, (), 10**12 + int(now_ms))
-            if self.state is not None:
-                for effect in effects:
-                    if isinstance(effect, Persist):
-                        self.state.persist(effect)
-                    elif isinstance(effect, Event):
-                        self.state.record([effect])
-            return
-        if isinstance(process, ClientProcess):
-            # Some effects of the frames only show when the client has something to send.
-            key, op = f"k{rng.randrange(20)}", rng.choice((operations.PUT, operations.GET, operations.GET_ANY))
-            core.submit(Call(op, [key], ["v"] if op == operations.PUT else None, now_ms, now_ms + 3000.0))
-        core.step(inbox, now_ms)
+
+def step(
+    core: Any, inbox: list[tuple[Any, bytes]], now_ms: float, rng: random.Random, state: FileState | None = None
+) -> None:
+    """Give any core a turn."""
+    if isinstance(core, Manager):
+        frames = [(source if isinstance(source, bytes) else b"", frame) for source, frame in inbox]
+        effects = core.step(frames, now_ms, (), 10**12 + int(now_ms))
+        if state is not None:
+            for effect in effects:
+                if isinstance(effect, Persist):
+                    state.persist(effect)
+                elif isinstance(effect, Event):
+                    state.record([effect])
+        return
+    if isinstance(core, ClientCore):
+        # Some effects of the frames only show when the client has something to send.
+        key, op = f"k{rng.randrange(20)}", rng.choice((operations.PUT, operations.GET, operations.GET_ANY))
+        core.submit(Call(op, [key], ["v"] if op == operations.PUT else None, now_ms, now_ms + 3000.0))
+    core.step(inbox, now_ms)
 
 
 def live_through(town: Shaken) -> None:
@@ -235,7 +248,7 @@ def _ask_all(town: Shaken, client: ClientProcess, keys: list[str]) -> None:
     """Submit every kind of operation, and wait for the answers. They are not checked."""
     count, shards = len(keys), list(range(town.settings.shards))
     numbers = [1] * count
-    places = {"operands": [0] * len(shards), "shards": shards}
+    of_shards = {"operands": [0] * len(shards), "shards": shards}
     packed = [wire.pack_u16(shards)]
     asked: list[tuple[int | bytes, list[str], list[Any] | None, dict[str, Any]]] = [
         (operations.GET_ANY, keys, None, {}),
@@ -247,9 +260,9 @@ def _ask_all(town: Shaken, client: ClientProcess, keys: list[str]) -> None:
         (bytes((operations.PUT, operations.GET)), keys[:2], ["v", None], {}),
         (operations.TTL, keys, None, {}),
         (operations.DELETE, keys[:3], None, {}),
-        (operations.SCAN, [""] * len(shards), [4 | wire.SCAN_ENTRIES] * len(shards), places),
+        (operations.SCAN, [""] * len(shards), [4 | wire.SCAN_ENTRIES] * len(shards), of_shards),
         (operations.SURVEY, [""], packed, {"operands": [wire.SCAN_KEYS], "shards": shards[:1]}),
-        (operations.WATCH, [""] * len(shards), None, places),
+        (operations.WATCH, [""] * len(shards), None, of_shards),
     ]
     now_ms = client.now_ms()
     calls = [
@@ -258,6 +271,3 @@ def _ask_all(town: Shaken, client: ClientProcess, keys: list[str]) -> None:
     ]
     client.wake_in(0.0)
     assert town.until(lambda: all(call.done for call in calls))
-
-
-__all__ = ["Mutants", "NodeProcess", "Shaken", "live_through"]
