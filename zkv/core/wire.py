@@ -278,6 +278,8 @@ def decode_body(frame: bytes, offset: int = HEADER.size) -> Any:
         if len(frame) <= _HARMLESS_BYTES:
             return _unpackb(frame[offset:], strict_map_key=False)
         body, size = memoryview(frame)[offset:], len(frame) - offset
+        if frame[3] == REPLY:  # of a node that was asked; a copy would cost a fifth of the time of a long get
+            return _unpackb(body, max_array_len=_FLAT_ITEMS[1], max_map_len=0)
         reader = msgpack.Unpacker(read_size=size, max_buffer_size=size, max_array_len=0, max_map_len=0)
         reader.feed(body)
         if frame[3] not in _FLAT:
