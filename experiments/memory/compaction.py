@@ -62,20 +62,26 @@ def writers(manager: str, keys: int, *how: float) -> list[Any]:
     return both
 
 
+def queued_s() -> float:
+    """How long this thread has waited for a processor so far."""
+    return int(Path("/proc/thread-self/schedstat").read_bytes().split()[1]) / 1e9
+
+
 class Timed(Cleaner):
-    """Notes how long each step takes, and how much of that is processor time."""
+    """Notes how long each step takes, and how long without waits for a free processor."""
 
     def __init__(self, *given: Any) -> None:
         super().__init__(*given)
         self.took_ms: list[float] = []
-        self.cpu_ms: list[float] = []
+        self.own_ms: list[float] = []
 
     def step(self, written_bytes: int, now_ms: float) -> None:
-        was_busy, began_s, began_cpu_s = self.is_busy, time.perf_counter(), time.thread_time()
+        was_busy, began_s, before_s = self.is_busy, time.perf_counter(), queued_s()
         super().step(written_bytes, now_ms)
         if was_busy:
-            self.cpu_ms.append(1000 * (time.thread_time() - began_cpu_s))
+            waited_s = queued_s() - before_s
             self.took_ms.append(1000 * (time.perf_counter() - began_s))
+            self.own_ms.append(self.took_ms[-1] - 1000 * waited_s)
 
 
 def cleaning(keys: int, size: int, batch: int, seconds: float) -> dict[str, Any]:
@@ -105,7 +111,8 @@ def cleaning(keys: int, size: int, batch: int, seconds: float) -> dict[str, Any]
         "overwrites_per_s": round((host.core.local.operations - keys) / seconds),
         "largest_of_live": round((largest - SEGMENT_BYTES) / (keys * (KEY_BYTES + size)), 2),
         "steps": summary(timed.took_ms),
-        "steps_cpu": summary(timed.cpu_ms),
+        "steps_own": summary(timed.own_ms),
+        "steps_count": len(timed.took_ms),
         "steps_over_10_ms": sum(took_ms > 10 for took_ms in timed.took_ms),
     }
 

@@ -37,6 +37,12 @@ def read(path: Path) -> list[bytes]:
     return found
 
 
+def finish(cleaner: Cleaner) -> None:
+    cleaner.step(0, float("inf"))
+    while cleaner.is_busy:
+        cleaner.step(0, 0.0)
+
+
 def last_segment(path: Path) -> Path:
     return max(path.glob("*.log"))
 
@@ -244,8 +250,7 @@ def test_a_log_stays_short_and_keeps_everything(tmp_path: Path, monkeypatch: pyt
         assert notes is not None
         kept.append(notes, node.summary)
         cleaner.step(len(notes), 100.0 * turn)
-    while cleaner.is_busy:
-        cleaner.step(0, 0.0)
+    finish(cleaner)
     kept.close()
     assert sum(file.stat().st_size for file in tmp_path.glob("*.log")) < 2 * node.local.store.written_bytes() + 20_000
     again = Log(tmp_path)
@@ -270,9 +275,8 @@ def test_a_damaged_segment_is_not_cleaned_away(tmp_path: Path, monkeypatch: pyte
     first = tmp_path / "00000001.log"
     first.write_bytes(first.read_bytes().replace(b"valuevalue", b"valueVALUE", 1))
     cleaner = Cleaner(kept, node)
-    cleaner.step(0, 0.0)
     with pytest.raises(Damaged, match="segment 1"):
-        cleaner.step(0, 0.0)
+        finish(cleaner)
     kept.close()
     assert first.exists()
 

@@ -90,6 +90,10 @@ class Cleaner:
             if not log.segments:
                 log.roll(core.summary())
             number, size = log.segments[0]
+            fetching = log.prefetch(number)
+            while fetching.is_alive():
+                fetching.join(STEP_S / 4)
+                yield
             for bodies in self._gathered(number, size):
                 for entries in entries_in(bodies):
                     core.salvage(entries)

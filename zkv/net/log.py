@@ -208,6 +208,19 @@ class Log:
                 end = begin + length
         return end
 
+    def prefetch(self, number: int) -> threading.Thread:
+        """Have a thread bring a segment into the page cache, so that `read` need not wait for the disk."""
+
+        def fetch() -> None:
+            with suppress(OSError), self._file(number).open("rb", buffering=0) as file:
+                piece = bytearray(SEGMENT_BYTES // 8)
+                while file.readinto(piece):
+                    pass
+
+        thread = threading.Thread(target=fetch, name="log-prefetch", daemon=True)
+        thread.start()
+        return thread
+
     def _file(self, number: int) -> Path:
         return self.path / segment_name(number)
 
