@@ -24,7 +24,6 @@ from zkv.core.manager.manager import Manager
 from zkv.core.manager.returns import Returns
 from zkv.core.manager.roster import Roster
 from zkv.core.manager.strangers import Strangers
-from zkv.core.messages import Page
 from zkv.core.node import node, remnants, walks
 from zkv.core.node.alone import Alone
 from zkv.core.node.backup import Backup
@@ -555,17 +554,21 @@ def rule_24_batches_of_one_call_not_in_order(patch: Patch) -> None:
 
 @plant
 def scans_by_place(patch: Patch) -> None:
-    """A page of keys ends at a position in the table, and the next begins there."""
+    """A page ends at a position in the table, and the next begins there."""
 
     former = patch.set(Walk, "page", None)
 
-    def page(self: Walk, table: dict[Any, Any], cursor: int, cluster_ms: int, *most: int) -> tuple[Page, int]:
-        if self.mode != wire.SCAN_KEYS:
-            page, looked = former(self, table, cursor, cluster_ms, *most)
-            return page, looked
+    def page(self: Walk, table: dict[Any, Any], cursor: int, cluster_ms: int, *most: Any) -> Any:
+        if self.mode == wire.SCAN_FROZEN:
+            return former(self, table, cursor, cluster_ms, *most)
         keys = [key for key, entry in table.items() if is_there(entry, cluster_ms)]
         last = cursor + walks.PAGE_KEYS
-        return Page(keys[cursor:last], next=last if last < len(keys) else None), len(keys)
+        return (
+            keys[cursor:last],
+            [table[key] for key in keys[cursor:last]],
+            last if last < len(keys) else None,
+            len(keys),
+        )
 
     patch.set(Walk, "page", page)
 
