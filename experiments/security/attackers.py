@@ -172,6 +172,7 @@ def pinging_flood(target: Target) -> None:
     hello = target.frame(messages.Hello(0))
     for endpoint in cycle((target.node, target.manager)):
         with sockets.dealer(sockets.process_context()) as dealer:
+            dealer.set(zmq.RCVHWM, 0)  # or libzmq would abort this process, too
             dealer.set(zmq.HEARTBEAT_IVL, 1)
             dealer.set(zmq.HEARTBEAT_TIMEOUT, 60_000)
             sockets.connect(dealer, endpoint, target.keys())
