@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import signal
+import sys
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType
@@ -11,6 +13,7 @@ from typing import Final, NoReturn
 import click
 
 _ENDING: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_AGAIN_S: Final = 0.05
 
 
 class _Ended(KeyboardInterrupt):
@@ -33,6 +36,20 @@ def ended_by_signals(remark: Callable[[], str] = str) -> Iterator[None]:
             signal.signal(each, signal.SIG_IGN)
         raise _Ended(number)
 
+    def swallowed(unraisable: sys.UnraisableHookArgs) -> None:
+        """The signal has met a finalizer, from which no exception gets out: send it again when that is over."""
+        if not isinstance(unraisable.exc_value, _Ended):
+            hook(unraisable)
+            return
+        for each in former:
+            signal.signal(each, end)
+        again.append(
+            threading.Timer(_AGAIN_S, signal.pthread_kill, (threading.get_ident(), unraisable.exc_value.number))
+        )
+        again[-1].start()
+
+    again: list[threading.Timer] = []
+    hook, sys.unraisablehook = sys.unraisablehook, swallowed
     # Signals that are ignored, for example by nohup, stay ignored.
     former = {each: found for each in _ENDING if (found := signal.getsignal(each)) is not signal.SIG_IGN}
     try:
@@ -43,6 +60,9 @@ def ended_by_signals(remark: Callable[[], str] = str) -> Iterator[None]:
         click.echo(": ".join(filter(None, ("interrupted", remark()))), err=True)
         raise click.exceptions.Exit(128 + ended.number) from None
     finally:
+        sys.unraisablehook = hook
+        for timer in again:
+            timer.cancel()
         for each, handler in former.items():
             signal.signal(each, handler)
 

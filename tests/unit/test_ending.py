@@ -1,0 +1,26 @@
+"""Commands that a signal ends."""
+
+from __future__ import annotations
+
+import signal
+import time
+
+import click
+import pytest
+
+from zkv.cli.ending import ended_by_signals
+
+
+def test_a_signal_that_meets_a_finalizer_is_not_lost() -> None:
+    class Garbage:
+        def __del__(self) -> None:
+            signal.raise_signal(signal.SIGTERM)
+
+    def command() -> None:
+        with ended_by_signals():
+            Garbage()
+            time.sleep(30)
+
+    with pytest.raises(click.exceptions.Exit) as ended:
+        command()
+    assert ended.value.exit_code == 128 + signal.SIGTERM
