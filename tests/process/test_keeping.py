@@ -164,7 +164,10 @@ def test_a_cluster_holds_more_than_its_memory(tmp_path: Path) -> None:
         assert {entry.key: entry.value for entry in kv.scan("key1")} == {
             f"key{number}": value(number) for number in (1, *range(10, 20), *range(100, 200))
         }
-        assert all(node["bytes"] < 4 * 2**20 < 15 * 10**6 < node["away_bytes"] for node in cluster.health()["nodes"])
+        eventually(  # the manager knows what the last heartbeats said
+            lambda: all(one["bytes"] < 4 * 2**20 < 15 * 10**6 < one["away_bytes"] for one in cluster.health()["nodes"]),
+            "values have left memory",
+        )
     with LocalCluster(2, 2, **how) as cluster, cluster.client(timeout_s=20) as kv:
         found = kv.mget([f"key{number}" for number in range(200)])
         assert [found[number] for number in (0, 8, 199)] == [value(0), None, value(199)]

@@ -117,7 +117,10 @@ def test_a_second_manager_is_told_what_to_do(start: Start, tmp_path: Path) -> No
     for arguments, message in (
         (("--bind", endpoint, "--in-memory"), f"port {port} is taken"),
         (("--bind", endpoint, "--in-memory"), "`zkv-launch stop` ends a cluster"),
-        (("--bind", "tcp://nosuch.invalid:0", "--in-memory"), "nosuch.invalid is no address of this machine"),
+        (
+            ("--bind", "tcp://nosuch.invalid:0", "--in-memory", "--insecure"),
+            "nosuch.invalid is no address of this machine",
+        ),
         (("--bind", "tcp://127.0.0.1:0", "--state-dir", str(tmp_path)), "in use by another manager"),
     ):
         process, nothing = start(*arguments)
