@@ -23,10 +23,9 @@ from tests.scenario.town import Town
 from zkv.core import operations, wire
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
-from zkv.core.manager.effects import Event, Persist
 from zkv.core.manager.manager import Manager
+from zkv.core.manager.pages import Book
 from zkv.core.shardmap import ShardMap
-from zkv.net.state import FileState
 from zkv.sim.processes import ClientProcess, Process
 
 NUMBERS = [
@@ -158,11 +157,11 @@ def places(body: Any) -> list[tuple[Any, ...]]:
 class Shaken(Town):
     """A simulated cluster that tries out changed frames before turns. `often`: before which part of the turns."""
 
-    def __init__(self, seed: int, often: float, state: FileState | None = None) -> None:
+    def __init__(self, seed: int, often: float, state: Book | None = None) -> None:
         self.mutants = Mutants(random.Random(seed))
         self.often = often
         self.state = state
-        """If given, what the copies of the manager decide is also written to disk, which must not fail either."""
+        """If given, what the copies of the manager decide is also made into pages, which must not fail either."""
         self.tried: Counter[str] = Counter()
         """Number of frames that were tried out, by the kind of process."""
         self.broken: dict[str, str] = {}
@@ -183,7 +182,7 @@ class Shaken(Town):
             return  # it is in the middle of a walk over its keys, which cannot be copied
         kind, rng, now_ms = type(process).__name__, self.mutants.rng, process.now_ms()
         if self.state is not None:
-            self.state._stored = self.disk  # each copy goes on from what the town's manager has made durable
+            self.state.stored = self.disk  # each copy goes on from what the town's manager has made durable
         for turn in range(10):
             inbox = list(process.inbox)
             if turn:
@@ -203,18 +202,14 @@ class Shaken(Town):
 
 
 def step(
-    core: Any, inbox: list[tuple[Any, bytes]], now_ms: float, rng: random.Random, state: FileState | None = None
+    core: Any, inbox: list[tuple[Any, bytes]], now_ms: float, rng: random.Random, state: Book | None = None
 ) -> None:
     """Give any core a turn."""
     if isinstance(core, Manager):
         frames = [(source if isinstance(source, bytes) else b"", frame) for source, frame in inbox]
         effects = core.step(frames, now_ms, (), 10**12 + int(now_ms))
         if state is not None:
-            for effect in effects:
-                if isinstance(effect, Persist):
-                    state.persist(effect)
-                elif isinstance(effect, Event):
-                    state.record([effect])
+            state.write(effects)
         return
     if isinstance(core, ClientCore):
         # Some effects of the frames only show when the client has something to send.

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import time
-from pathlib import Path
 
 import pytest
 
 from tests.sim.mutants import Shaken, live_through
-from zkv.net.state import FileState
+from zkv.core.manager.pages import Book
 
 LONG_S = 120.0
 
 
-def shake(seed: int, often: float, state: FileState | None = None) -> Shaken:
+def shake(seed: int, often: float, state: Book | None = None) -> Shaken:
     town = Shaken(seed, often, state)
     live_through(town)
     assert not town.broken, "\n".join(town.broken.values())
@@ -26,8 +25,8 @@ def test_no_frame_ends_a_core() -> None:
 
 
 @pytest.mark.slow
-def test_no_frame_ends_a_core_for_long(tmp_path: Path) -> None:
+def test_no_frame_ends_a_core_for_long() -> None:
     ends_s, seed = time.monotonic() + LONG_S, 1000
     while time.monotonic() < ends_s:
-        shake(seed, 1.0, FileState(tmp_path / str(seed)))
+        shake(seed, 1.0, Book({}))
         seed += 1

@@ -11,7 +11,15 @@ from collections import Counter
 from collections.abc import Sequence
 from itertools import count
 
-from zkv.sim.__main__ import DISKS_MUST_FIRE, DUMPS_MUST_FIRE, MUST_FIRE, never_fired, run_seed, run_seeds
+from zkv.sim.__main__ import (
+    DISKS_MUST_FIRE,
+    DUMPS_MUST_FIRE,
+    MUST_FIRE,
+    STANDBYS_MUST_FIRE,
+    never_fired,
+    run_seed,
+    run_seeds,
+)
 from zkv.sim.rules import SITUATIONS, exercised
 
 SEEDS = (*range(1, 20), 33, 58, 99)
@@ -23,19 +31,20 @@ DISKS_SEEDS = (1, 2, 3, 4, 5)
 """The same for runs in which all nodes end and come back."""
 OF_DISKS = (34, 35, 36, 37)
 """The rules that only matter there."""
+OF_STANDBYS = (39, 40)
 MORE = range(1000, 1200)
 """Further seeds, run only as long as something is missing."""
 AT_ONCE = 8
 
 
-def fired_in(seeds: Sequence[int], kinds: Sequence[str], *, dumps: bool = False, disks: int = 0) -> Counter[str]:
+def fired_in(seeds: Sequence[int], kinds: Sequence[str], **mix: int) -> Counter[str]:
     """Run these seeds, and more until each of `kinds` has happened; none may fail."""
     fired: Counter[str] = Counter()
-    options = "--dumps " if dumps else "--disks " if disks else ""
     for some in (seeds, *(MORE[first : first + AT_ONCE] for first in range(0, len(MORE), AT_ONCE))):
-        for outcome in run_seeds(some, os.cpu_count() or 1, dumps=dumps, disks=disks):
+        for outcome in run_seeds(some, os.cpu_count() or 1, **mix):
             assert outcome.failure is None, (
-                f"seed {outcome.seed}: {outcome.failure}\nreplay: python -m zkv.sim {options}--seed {outcome.seed}"
+                f"seed {outcome.seed}: {outcome.failure}\n"
+                f"replay: python -m zkv.sim{outcome.options} --seed {outcome.seed}"
             )
             fired.update(outcome.fired)
         if not never_fired(fired, kinds):
@@ -46,7 +55,7 @@ def fired_in(seeds: Sequence[int], kinds: Sequence[str], *, dumps: bool = False,
 def test_many_seeds() -> None:
     fired = fired_in(SEEDS, MUST_FIRE)
     assert fired["operations"] > 500 * len(SEEDS)
-    assert exercised(fired) == [rule for rule in SITUATIONS if rule not in OF_DISKS]
+    assert exercised(fired) == [rule for rule in SITUATIONS if rule not in (*OF_DISKS, *OF_STANDBYS)]
 
 
 def test_many_seeds_with_dumps_and_loads() -> None:
@@ -56,6 +65,10 @@ def test_many_seeds_with_dumps_and_loads() -> None:
 def test_many_seeds_in_which_everything_ends_and_comes_back() -> None:
     fired = fired_in(DISKS_SEEDS, DISKS_MUST_FIRE, disks=1)
     assert set(OF_DISKS) <= set(exercised(fired))
+
+
+def test_many_seeds_with_several_managers() -> None:
+    assert set(OF_STANDBYS) <= set(exercised(fired_in(range(1, 7), STANDBYS_MUST_FIRE, standbys=1)))
 
 
 def test_a_seed_is_one_run() -> None:

@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-import sqlite3
 import subprocess
 import sys
-from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from zkv.core.manager import pages
 from zkv.core.manager.effects import Event, Persist, Stored
 from zkv.core.manager.events import KEPT
+from zkv.core.manager.pages import Book
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, UP, Delta, Member, Shard, ShardMap
 from zkv.errors import SettingError, UsageError, ZkvError
-from zkv.net.state import FILE_NAME, FileState, MemoryState, State
+from zkv.net.registers.sqlite import FILE_NAME, Sqlite
 
 SETTINGS = ClusterSettings(nodes=2, replicas=2, shards=2, lease_ms=500)
 A, B, C = (Member(2**62 + n, name, f"tcp://h:{n}", "", 1.5, UP) for n, name in enumerate("ABC"))
@@ -26,25 +28,26 @@ CHANGE = Persist(
 )
 
 
-@pytest.fixture(params=["file", "memory"])
-def state(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[State]:
-    made: State = FileState(tmp_path) if request.param == "file" else MemoryState()
-    yield made
-    made.close()
+def write(register: Sqlite, *effects: Persist | Event) -> Stored | None:
+    version, found = register.read()
+    book = Book(found)
+    assert register.swap(version, book.write(effects)) == version + 1
+    return book.stored
+
+
+def stored_in(directory: Path) -> Stored | None:
+    with closing(Sqlite(directory)) as register:
+        return Book(register.read()[1]).stored
 
 
 def test_what_is_written_comes_back(tmp_path: Path) -> None:
-    state = FileState(tmp_path / "made" / "for it")
-    assert state.load() is None
-    for persist in (CREATE, FORM, CHANGE):
-        state.persist(persist)
-    state.keep_ports(5, 6)
-    kept = state.load()
-    state.close()
-    state = FileState(tmp_path / "made" / "for it")
-    assert state.load() == kept
-    assert state.ports() == (5, 6)
-    state.close()
+    directory = tmp_path / "made" / "for it"
+    assert stored_in(directory) is None
+    with closing(Sqlite(directory)) as register:
+        for persist in (CREATE, FORM, CHANGE):
+            kept = write(register, persist)
+        assert register.swap(2, {"cluster": b"of an old version"}) is None
+    assert stored_in(directory) == kept
     assert kept is not None
     assert kept.map.shards[1].wait == (A.boot,)
     assert C.boot not in kept.map.members
@@ -62,63 +65,72 @@ def test_what_is_written_comes_back(tmp_path: Path) -> None:
         pytest.param(Persist(Delta(2**63 - 5, 2, 3, {0: Shard(1, 3, (A.boot,))})), id="a change without an epoch"),
     ],
 )
-def test_nothing_goes_back(state: State, wrong: Persist) -> None:
-    for persist in (CREATE, FORM, CHANGE):
-        state.persist(persist)
-    kept = state.load()
+def test_nothing_goes_back(wrong: Persist) -> None:
+    book = Book({})
+    book.write((CREATE, FORM, CHANGE))
+    kept = book.stored
     with pytest.raises(ZkvError, match="does not take this change"):
-        state.persist(wrong)
-    assert state.load() == kept
+        book.write([wrong])
+    assert book.stored == kept
+
+
+def test_the_largest_state_fits_one_transaction_and_a_change_writes_little_of_it() -> None:
+    book, cluster = Book({}), 2**63 - 5
+    create = Persist(None, Stored(cluster, replace(SETTINGS, shards=65536), ShardMap.empty(cluster)))
+    form = Persist(Delta(cluster, 0, 1, dict.fromkeys(range(65536), Shard(1, 1, (A.boot, B.boot))), (A, B, C)))
+    written = book.write([create, form, *(Event("join", "", {}, number) for number in range(1, 2 * KEPT))])
+    assert len(written) < 128
+    changed = book.write([Persist(Delta(cluster, 1, 2, {5000: Shard(2, 2, (B.boot,))}))])
+    assert changed.keys() == {"cluster", "shards/4"}
+    found = Book(written | changed).stored
+    assert found is not None
+    assert replace(found, events=()) == book.stored
 
 
 def test_placement_resets_and_events_come_back(tmp_path: Path) -> None:
-    state = FileState(tmp_path)
-    state.persist(CREATE)
-    state.record([Event("manager", "starts", {"boot": "a"}, 1, 7)])
-    state.persist(FORM._replace(layout="{}"))
-    state.persist(Persist(Delta(2**63 - 5, 1, 2, {1: Shard(2, 2, (C.boot,), born=2)})))
-    state.persist(Persist(None, layout="[]", factors={"A": 0.75, "B": 1.25}))
-    state.persist(Persist(None, filled={0: frozenset((C.boot,))}))
-    state.record([Event("join", f"node {number}", {}, number) for number in range(2, KEPT + 10)])
-    state.close()
-    state = FileState(tmp_path)
-    kept = state.load()
-    state.close()
+    with closing(Sqlite(tmp_path)) as register:
+        write(register, CREATE, Event("manager", "starts", {"boot": "a"}, 1, 7))
+        write(register, FORM._replace(layout="{}"))
+        write(register, Persist(Delta(2**63 - 5, 1, 2, {1: Shard(2, 2, (C.boot,), born=2)})))
+        write(register, Persist(None, layout="[]", factors={"A": 0.75, "B": 1.25}))
+        write(register, Persist(None, filled={0: frozenset((C.boot,))}))
+        for numbers in (range(2, KEPT + 305), range(KEPT + 305, KEPT + 310)):
+            write(register, *(Event("join", f"node {number}", {}, number) for number in numbers))
+    kept = stored_in(tmp_path)
     assert kept is not None
     assert (kept.layout, kept.resets, kept.map.shards[1].born) == ("[]", 1, 2)
     assert kept.factors == {"A": 0.75, "B": 1.25}
-    assert len(kept.events) == KEPT
-    assert kept.events[-1] == Event("join", f"node {KEPT + 9}", {}, KEPT + 9)
+    assert [event.number for event in kept.events] == [*range(310, KEPT + 310)]
+    assert kept.filled == {0: {C.boot}}
+    assert kept.events[-1] == Event("join", f"node {KEPT + 309}", {}, KEPT + 309)
 
 
-def test_nothing_comes_before_the_cluster(state: State) -> None:
+def test_nothing_comes_before_the_cluster() -> None:
     with pytest.raises(ZkvError, match="no cluster yet"):
-        state.persist(FORM)
+        Book({}).write([FORM])
 
 
 def test_one_manager_at_a_time(tmp_path: Path) -> None:
-    state = FileState(tmp_path)
-    other = f"from zkv.net.state import FileState; FileState({str(tmp_path)!r})"
+    state = Sqlite(tmp_path)
+    other = f"from zkv.net.registers.sqlite import Sqlite; Sqlite({str(tmp_path)!r})"
     done = subprocess.run([sys.executable, "-c", other], capture_output=True, text=True, check=False)
     assert "is in use by another manager" in done.stderr
     with pytest.raises(SettingError, match="is in use by another manager"):
-        FileState(tmp_path)
-    state.persist(CREATE)
+        Sqlite(tmp_path)
+    write(state, CREATE)
     state.close()
-    FileState(tmp_path).close()
+    Sqlite(tmp_path).close()
 
 
 def test_the_lock_ends_with_its_process_and_the_last_change_stays(tmp_path: Path) -> None:
     killed = (
         f"import os, runpy, signal; names = runpy.run_path({__file__!r}); "
-        f"state = names['FileState']({str(tmp_path)!r}); "
-        "state.persist(names['CREATE']); state.persist(names['FORM']); os.kill(os.getpid(), signal.SIGKILL)"
+        f"state = names['Sqlite']({str(tmp_path)!r}); "
+        "names['write'](state, names['CREATE'], names['FORM']); os.kill(os.getpid(), signal.SIGKILL)"
     )
     done = subprocess.run([sys.executable, "-c", killed], capture_output=True, text=True, check=False)
     assert done.returncode == -9, done.stderr
-    state = FileState(tmp_path)
-    kept = state.load()
-    state.close()
+    kept = stored_in(tmp_path)
     assert kept is not None
     assert kept.map.version == 1
 
@@ -127,18 +139,17 @@ def test_a_file_that_is_no_state_is_named(tmp_path: Path) -> None:
     path = tmp_path / FILE_NAME
     path.write_bytes(b"not a database" * 100)
     with pytest.raises(UsageError, match=f"{FILE_NAME} is not the state of a zkv manager"):
-        FileState(tmp_path)
+        Sqlite(tmp_path)
     path.unlink()
-    FileState(tmp_path).close()
-    with sqlite3.connect(path) as db:
-        db.execute("UPDATE meta SET value = '99' WHERE key = 'format'")
-    db.close()
+    with closing(Sqlite(tmp_path)) as register, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(pages, "FORMAT", 99)
+        write(register, CREATE)
     with pytest.raises(UsageError, match="has format 99"):
-        FileState(tmp_path)
+        Sqlite(tmp_path)
 
 
 def test_a_directory_that_cannot_be_is_named(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     for place in (tmp_path / "file", tmp_path / "file" / "state"):
         with pytest.raises(UsageError, match="cannot be used: there is a file in its place; name another"):
-            FileState(place)
+            Sqlite(place)

@@ -17,6 +17,9 @@ Examples:
       A durable manager on tcp://127.0.0.1:5550 for five nodes, three copies each.
   zkv-manager --state-dir state --bind tcp://0.0.0.0:5550 --secret cluster.secret
       For nodes and clients on other machines, at any address of this one.
+  zkv-manager --state etcd://e1:2379,e2:2379,e3:2379/shop --bind tcp://0.0.0.0:5550 --secret cluster.secret
+      The same on several machines: one of them leads, and another takes over when it fails. ETCDCTL_USER,
+      ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY mean what they do to etcdctl.
   zkv-manager --in-memory --nodes 1 --replicas 1 --bind tcp://127.0.0.1:0
       For an experiment, on any free port; the log says which.
 

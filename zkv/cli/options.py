@@ -25,7 +25,7 @@ import click
 from click.core import ParameterSource
 
 from zkv.core.amounts import exact_size, parse_size
-from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV, Setting, check_connectable, settings_of
+from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV, Setting, check_managers, settings_of
 from zkv.errors import (
     AGAIN,
     AccessDenied,
@@ -82,7 +82,8 @@ EXIT_UNREAD: Final = 141
 CONTEXT: Final = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
 
 MANAGER_HELP: Final = (
-    f"The cluster's manager.  [default: that of the cluster in ZKV_RUN_DIR or ~/.zkv/default, else {DEFAULT_MANAGER}]"
+    "The cluster's manager; several with commas.  "
+    f"[default: that of the cluster in ZKV_RUN_DIR or ~/.zkv/default, else {DEFAULT_MANAGER}]"
 )
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -175,7 +176,7 @@ def manager_of(named: str | None) -> str:
     from zkv.net.found import find_manager
 
     manager = named or find_manager()
-    check_connectable("manager", manager)
+    check_managers(manager)
     return manager
 
 

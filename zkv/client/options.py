@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from zkv.client.arguments import ack_level, read_op
 from zkv.core.client.client import ClientCore
-from zkv.core.settings import DEFAULT_MANAGER, ClusterSettings, split_endpoint
+from zkv.core.settings import DEFAULT_MANAGER, ClusterSettings, managers_in, split_endpoint
 from zkv.errors import SettingError, UsageError
 from zkv.net.found import find_manager, find_secret
 from zkv.net.secret import CLIENT, READER, checked_secret, read_secrets
@@ -183,7 +183,8 @@ def documented(intro: str) -> str:
 def _checked_manager(manager: str) -> str:
     """Return the endpoint. Raises UsageError if it is invalid."""
     try:
-        split_endpoint(manager)
+        for endpoint in managers_in(manager):
+            split_endpoint(endpoint)
     except (SettingError, AttributeError, TypeError):
         raise UsageError(
             f"{manager!r} is not an endpoint: write tcp://HOST:PORT, for example {DEFAULT_MANAGER}"

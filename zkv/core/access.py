@@ -17,7 +17,7 @@ from zkv.core.limits import OFFENCES
 from zkv.core.rations import Rations
 from zkv.core.shardmap import ShardMap
 
-CLIENT_TO_MANAGER: Final = frozenset((wire.HELLO, wire.MAP_PULL, wire.ACCUSE))
+CLIENT_TO_MANAGER: Final = frozenset((wire.HELLO, wire.MAP_PULL, wire.ACCUSE, wire.LEADER_PULL))
 CLIENT_TO_NODE: Final = frozenset((wire.HELLO, wire.MAP_PULL, wire.REQUEST, wire.FRAGMENT, wire.FRAGMENT_ACK))
 QUESTIONS_OF_PEERS: Final = frozenset(
     (wire.BATCH, wire.LEASE, wire.TAIL_PULL, wire.FENCE, wire.READ_LEASE, wire.READ_RECALL, wire.OFFER)

@@ -29,6 +29,7 @@ from zkv.core.records import (
     Real,
     Table,
     Text,
+    Texts,
     U8s,
     U16s,
     U64s,
@@ -144,6 +145,21 @@ class Rest(NamedTuple):
 
     manager_boot: Number
     lasting_ms: Annotated[float, Codec(read=partial(wire.real, most=COUNT_MOST))]
+
+
+@_body(wire.LEADER_PULL, nil)
+class LeaderPull(NamedTuple):
+    """Asks a manager whether it leads."""
+
+
+@_body(wire.LEADER)
+class Leader(NamedTuple):
+    """The answer, and all that a standby says."""
+
+    leads: Flag
+    managers: Texts = ()
+    trouble: Text = ""
+    """Why its register does not answer."""
 
 
 @_body(wire.MAP_PULL, nil)

@@ -40,6 +40,7 @@ Flag = Annotated[bool, Codec(test="type({0}) is bool")]
 Octets = Annotated[bytes, Codec(test="type({0}) is bytes")]
 Numbers = Annotated[Sequence[int], Codec(list, lambda item: [wire.number(one) for one in _listed(item)])]
 """An array of numbers."""
+Texts = Annotated[Sequence[str], Codec(list, lambda item: [wire.text(one) for one in _listed(item)])]
 Table = Annotated[dict[str, Any], Codec(test="type({0}) is dict")]
 """Names with values that their reader checks."""
 Counts = Annotated[

@@ -33,6 +33,8 @@ __all__ = [
     "Setting",
     "SettingError",
     "check_connectable",
+    "check_managers",
+    "managers_in",
     "is_loopback",
     "join_endpoint",
     "settings_of",
@@ -413,7 +415,8 @@ class NodeConfig:
 
     name: str = _setting("The node's name, unique in the cluster: server1.", env="ZKV_NODE_NAME")
     manager: str = _setting(
-        "Endpoint of the manager. `zkv-node` looks for it as all commands do: see README.md.", DEFAULT_MANAGER
+        "Endpoint of the manager; several with commas. `zkv-node` looks for it as all commands do: see README.md.",
+        DEFAULT_MANAGER,
     )
     bind: str | None = _setting(
         "Endpoint to listen on; port 0 takes any free one. If not given: the address by which this machine reaches its "
@@ -476,7 +479,7 @@ class NodeConfig:
             )
         if not self.zone.isprintable() or len(self.zone.split()) > 1 or self.zone != self.zone.strip():
             raise SettingError(f"zone is {self.zone!r}, it must be one word")
-        check_connectable("manager", self.manager)
+        check_managers(self.manager)
         if self.bind is not None:
             split_endpoint(self.bind, "bind")
         if self.advertise is not None:
@@ -488,7 +491,21 @@ class ManagerConfig:
     """Settings of the manager, given at its start. `cluster` is used only if the state holds no cluster yet."""
 
     bind: str = _setting("Endpoint to listen on; port 0 takes any free one.", DEFAULT_MANAGER, env="ZKV_MANAGER_BIND")
-    state_dir: str | None = _setting("Directory of the manager's durable state.", None, env="ZKV_MANAGER_STATE_DIR")
+    advertise: str | None = _setting(
+        "Endpoint at which others find this one of several managers. If not given: the one bound, or for 0.0.0.0 "
+        "this machine's name.",
+        None,
+        env="ZKV_MANAGER_ADVERTISE",
+    )
+    state: str | None = _setting(
+        "Where the state is kept: sqlite:DIRECTORY for one manager; etcd://HOST:PORT,HOST:PORT/NAME (with TLS "
+        "etcds://) for several, of which one leads.",
+        None,
+        env="ZKV_MANAGER_STATE",
+    )
+    state_dir: str | None = _setting(
+        "Directory of the manager's durable state: short for sqlite:DIRECTORY.", None, env="ZKV_MANAGER_STATE_DIR"
+    )
     in_memory: bool = _setting(
         "Keep the state in memory instead: the next manager has to learn it from the nodes.",
         False,
@@ -534,8 +551,12 @@ class ManagerConfig:
         split_endpoint(self.bind, "bind")
         if self.in_memory and self.state_dir is not None:
             raise SettingError(f"state_dir is {self.state_dir} and in_memory is true: give one of the two")
-        if not self.in_memory and not self.state_dir:
+        if self.state is not None and (self.in_memory or self.state_dir is not None):
+            raise SettingError("state is given, and so is state_dir or in_memory: give one of them")
+        if not (self.in_memory or self.state_dir or self.state):
             raise SettingError("neither state_dir nor in_memory is given: say where the manager keeps its state")
+        if self.advertise is not None:
+            check_connectable("advertise", self.advertise)
 
 
 def _check_bounds(config: ClusterSettings | NodeConfig | ManagerConfig) -> None:
@@ -548,6 +569,18 @@ def check_connectable(name: str, endpoint: str) -> None:
     host, port = split_endpoint(endpoint, name)
     if port == 0 or host in WILDCARDS:
         raise SettingError(f"{name} is {endpoint}, which cannot be connected to: name a host and a port")
+
+
+def managers_in(text: str) -> list[str]:
+    """`tcp://A:1,tcp://B:2` or `tcp://A:1,B:2` -> their endpoints, unchecked."""
+    first, *others = map(str.strip, text.split(","))
+    return list(dict.fromkeys([first, *(one if "://" in one else f"tcp://{one}" for one in others)]))
+
+
+def check_managers(text: str) -> None:
+    """Raise SettingError unless this names one manager or several."""
+    for endpoint in managers_in(text):
+        check_connectable("manager", endpoint)
 
 
 def to_markdown() -> str:

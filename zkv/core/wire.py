@@ -89,6 +89,9 @@ READ_RETURN: Final = 43
 RENEW: Final = 44
 # Learner -> primary
 OFFER: Final = 45
+# Anyone <-> one of several managers
+LEADER_PULL: Final = 46
+LEADER: Final = 47
 
 KIND_NAMES: Final = {
     value: name
@@ -122,6 +125,7 @@ LONG: Final = frozenset(
         FENCED,
         READ_GRANT,
         OFFER,
+        LEADER,
         FRAGMENT,
     )
 )

@@ -7,7 +7,6 @@ delay, not an error.
 
 from __future__ import annotations
 
-import secrets
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -17,6 +16,7 @@ from typing import Any, Final, Self, TypeVar
 import zmq
 
 from zkv.core import wire
+from zkv.core.addresses import MANAGER, Address
 from zkv.core.client.presence import Denial
 from zkv.core.messages import (
     KIND_OF,
@@ -33,12 +33,13 @@ from zkv.core.messages import (
     encode,
     read,
 )
-from zkv.core.settings import BOOT_ID_HIGH, BOOT_ID_LOW
 from zkv.core.shardmap import ShardMap
 from zkv.errors import AccessDenied, ManagerUnreachable, ProtocolError, UsageError, unreachable
 from zkv.net import sockets
 from zkv.net.found import find_secret
 from zkv.net.knocking import FULL, look_at
+from zkv.net.lifeline import random_id
+from zkv.net.links import Links
 from zkv.net.secret import MEMBER, Keyring
 
 T = TypeVar("T")
@@ -55,7 +56,8 @@ class AdminRefused(UsageError):
 
 
 class AdminLink:
-    """A connection to one manager. Not for use by several threads; a context manager."""
+    """A connection to the manager, or to the one of several that leads. Not for use by several threads; a context
+    manager."""
 
     def __init__(
         self, endpoint: str, timeout_s: float = 2.0, *, absent_s: float | None = None, secret: str | None = None
@@ -63,7 +65,7 @@ class AdminLink:
         """`timeout_s`: how long each call may take. `absent_s`: a call without a connection fails after this time if it
         is certain that nobody listens. `secret`: its file, as with `Client`. Connects in the background. Raises
         UsageError for a bad endpoint or file; all calls raise AccessDenied."""
-        self._endpoint = endpoint
+        self._endpoint = self._managers = endpoint
         self._timeout_s = timeout_s
         self._absent_s = timeout_s if absent_s is None else min(absent_s, timeout_s)
         secret = find_secret(endpoint) if secret is None else secret
@@ -72,13 +74,11 @@ class AdminLink:
 
     def connect(self) -> None:
         """Make a new connection, after `close`."""
-        endpoint, self._keys = self._endpoint, self._keyring.candidates()[0] if self._keyring else None
-        self._socket = sockets.dealer(sockets.process_context())
+        self._keys = self._keyring.candidates()[0] if self._keyring else None
         try:
-            sockets.connect(self._socket, endpoint, self._keys)
+            self._links = Links(sockets.process_context(), self._managers, self._keyring)
         except zmq.ZMQError as error:
-            self.close()
-            raise ManagerUnreachable(f"{endpoint} cannot be connected to: {error}") from error
+            raise ManagerUnreachable(f"{self._endpoint} cannot be connected to: {error}") from error
 
     def status(self) -> dict[str, Any]:
         """The cluster as the manager sees it: what `zkv-admin status --json` prints.
@@ -160,7 +160,8 @@ class AdminLink:
 
     def close(self) -> None:
         """Close the connection. Idempotent."""
-        self._socket.close()
+        self._managers = self._links.managers
+        self._links.close()
 
     def __enter__(self) -> Self:
         return self
@@ -176,7 +177,7 @@ class AdminLink:
 
     def _absence(self) -> str | None:
         """Why nobody answers, if that is certain. Connects anew if other keys fit. Raises AccessDenied."""
-        why, keys = look_at(self._endpoint, self._keyring)
+        why, keys = look_at(self._links.managers, self._keyring)
         if isinstance(why, Denial) or why == FULL or keys not in (None, self._keys):
             self.close()  # after a refusal ZeroMQ would not try again
             self.connect()
@@ -187,46 +188,57 @@ class AdminLink:
     def _exchange(self, question: tuple[Any, ...], answer: int) -> bytes:
         """The reply of kind `answer` to `question`."""
         # A random id, which no process and no other request has.
-        sender = BOOT_ID_LOW + secrets.randbelow(BOOT_ID_HIGH - BOOT_ID_LOW)
+        sender = random_id()
         frame = encode(question, 0, sender, 0, 0)
         look = time.monotonic() + self._absent_s
         deadline = time.monotonic() + self._timeout_s
-        try_s = _TRY_S
-        trouble = ""
-        while (rest_s := deadline - time.monotonic()) > 0:
-            # IMMEDIATE: writable means connected.
-            if not self._socket.poll(_ms(min(rest_s, _KNOCK_S)), zmq.POLLOUT):
-                if self._absence() is not None and time.monotonic() >= look:
-                    break
-                continue
-            try:
-                sockets.send(self._socket, frame, sockets.NOW)
-            except zmq.Again:
-                continue
-            patience = min(deadline, time.monotonic() + try_s)
-            try_s *= 2
-            while (rest_s := patience - time.monotonic()) > 0:
-                if not self._socket.poll(_ms(rest_s), zmq.POLLIN):
-                    break
-                reply = self._socket.recv_multipart()[-1]
-                try:
-                    header = wire.decode_header(reply)
-                except wire.Malformed:
-                    continue
-                if header.target != sender:
-                    continue
-                if header.kind == wire.REFUSED:
-                    _, code, text = read(Refused, reply)
-                    if code == wire.FORBIDDEN:
-                        raise AccessDenied(text, endpoint=self._endpoint)
-                    if code == wire.NO_STATE:
-                        trouble = text  # this may pass: the request is repeated
-                        continue
-                    raise ProtocolError(f"the manager at {self._endpoint} refuses: {text}")
-                if header.kind == answer:
-                    return reply
-        why = trouble or self._absence() or f"whatever listens there has said nothing for {self._timeout_s:g} s"
-        raise unreachable(self._endpoint, why)
+        try_s, again, trouble = _TRY_S, 0.0, ""
+        knock = time.monotonic() + _KNOCK_S
+        try:
+            while (now := time.monotonic()) < deadline:
+                if now >= knock and self._links.unconnected():
+                    if self._absence() is not None and time.monotonic() >= look:
+                        break
+                    try_s, again, knock = _TRY_S, 0.0, time.monotonic() + _KNOCK_S
+                links = self._links
+                if now >= again or links.moved:
+                    links.drop_waiting(lambda address: address == MANAGER)
+                    links.send(MANAGER, frame)
+                    links.moved, again, try_s = False, now + try_s, 2 * try_s
+                links.seek()
+                stood_by = bool(links.leaders.trouble)
+                replies: list[tuple[Address, bytes]] = []
+                links.drain(links.poller.poll(_ms(min(deadline - now, _KNOCK_S))), replies)
+                if stood_by and not links.leaders.trouble:
+                    again = 0.0
+                for _, reply in replies:
+                    kind = _kind_for(sender, reply)
+                    if kind == answer:
+                        return reply
+                    if kind == wire.REFUSED:
+                        trouble = self._passing(read(Refused, reply))
+        finally:
+            self._links.drop_waiting(lambda _: True)  # or the next call would send what this one has given up
+        why = trouble or self._links.leaders.trouble or self._absence()
+        raise unreachable(self._endpoint, why or f"whatever listens there has said nothing for {self._timeout_s:g} s")
+
+    def _passing(self, refused: Refused) -> str:
+        """The reason of a refusal that may pass. Raises for any other."""
+        _, code, text = refused
+        if code == wire.FORBIDDEN:
+            raise AccessDenied(text, endpoint=self._endpoint)
+        if code != wire.NO_STATE:
+            raise ProtocolError(f"the manager at {self._endpoint} refuses: {text}")
+        return text
+
+
+def _kind_for(target: int, frame: bytes) -> int | None:
+    """The kind of a frame, if it is meant for `target`."""
+    try:
+        header = wire.decode_header(frame)
+    except wire.Malformed:
+        return None
+    return header.kind if header.target == target else None
 
 
 def _ms(duration_s: float) -> int:

@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
 
-from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV
+from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV, managers_in
 from zkv.errors import ManagerUnreachable, ZkvError
 
 __all__ = ["CLUSTER_FILE", "CONTROL_SOCKET", "address_of", "find_manager", "find_secret", "usual_run_dir"]
@@ -59,7 +59,8 @@ def find_secret(manager: str) -> str:
         open(os.path.join(usual_run_dir(), CLUSTER_FILE), "rb") as file,
     ):
         cluster = json.load(file)
-        if cluster["secret"] and _manager_in(usual_run_dir()) == manager.replace("//localhost:", "//127.0.0.1:"):
+        meant = set(managers_in(manager.replace("//localhost:", "//127.0.0.1:")))
+        if cluster["secret"] and meant.intersection(managers_in(_manager_in(usual_run_dir()) or "")):
             return str(cluster["secret"])
     return ""
 

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import zmq
 
 from zkv.core.client.presence import Denial
-from zkv.core.settings import split_endpoint
+from zkv.core.settings import managers_in, split_endpoint
 from zkv.errors import NOBODY
 from zkv.net import sockets
 
@@ -62,7 +62,16 @@ class Finding(NamedTuple):
 
 
 def look_at(endpoint: str, keyring: Keyring | None) -> Finding:
-    """Find out whether a process of zkv listens there, and would let us in."""
+    """Find out whether a process of zkv listens there, and would let us in. Of several managers one is enough."""
+    findings = []
+    for one in managers_in(endpoint):
+        findings.append(_look_at(one, keyring))
+        if findings[-1].why is None:
+            return findings[-1]
+    return next((finding for finding in findings if isinstance(finding.why, Denial)), findings[0])
+
+
+def _look_at(endpoint: str, keyring: Keyring | None) -> Finding:
     why = _absence(endpoint, keyring)
     if why is not None or keyring is None:
         return Finding(why)

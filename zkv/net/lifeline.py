@@ -36,7 +36,12 @@ _PARENT_PID: Final = _number_in(PARENT_PID_ENV, 10)
 def new_boot_id() -> int:
     """Return this process's boot id: the one from its launcher, or a random one."""
     given = _number_in(BOOT_ID_ENV, 16)
-    return given if BOOT_ID_LOW <= given <= BOOT_ID_HIGH else random.SystemRandom().randrange(BOOT_ID_LOW, BOOT_ID_HIGH)
+    return given if BOOT_ID_LOW <= given <= BOOT_ID_HIGH else random_id()
+
+
+def random_id() -> int:
+    """An id that no other process or cluster has."""
+    return random.SystemRandom().randrange(BOOT_ID_LOW, BOOT_ID_HIGH)
 
 
 def parent_is_gone() -> bool:

@@ -4,6 +4,9 @@ A core names its peers by address: a member's boot id, the manager, or an opaque
 member and one for the manager. Frames for a link that is still connecting wait in a small bounded outbox here, because
 ZeroMQ refuses them (IMMEDIATE is set). So a first request is sent as soon as the connection is established. Frames name
 the boot id of their receiver, so a later start of the node refuses them.
+
+A core knows of one manager only. Where there are several, *scouts* ask them who leads (`zkv.core.leaders`): links with
+negative addresses, of which the right one becomes the link to the manager.
 """
 
 from __future__ import annotations
@@ -18,10 +21,12 @@ import zmq
 from zkv.core import wire
 from zkv.core.addresses import MANAGER, PUBLISH, Address
 from zkv.core.client.presence import Denial
+from zkv.core.leaders import Leaders
 from zkv.core.limits import TURN_BYTES, TURN_FRAMES
-from zkv.core.settings import join_endpoint, split_endpoint
+from zkv.core.settings import join_endpoint, managers_in, split_endpoint
 from zkv.errors import SettingError
 from zkv.net import sockets
+from zkv.net.clock import now_ms
 from zkv.net.poller import BROKEN, READABLE, WRITABLE, Poller, has_frames
 
 if TYPE_CHECKING:
@@ -35,9 +40,11 @@ MOMENT_MS: Final = 3
 """How long `ask` waits."""
 OVERTAKEN: Final = 4
 """A link that so many handshakes have got ahead of has given up."""
+SCOUT_MS: Final = 3000.0
+"""A scout without a connection is replaced after this time: ZeroMQ gives up after a refusal."""
 OUTBOX_FRAMES: Final = 256
 OUTBOX_BYTES: Final = 16 * 1024 * 1024
-QUESTIONS: Final = frozenset((wire.HELLO, wire.LEASE, wire.READ_LEASE, wire.MAP_PULL))
+QUESTIONS: Final = frozenset((wire.HELLO, wire.LEASE, wire.READ_LEASE, wire.MAP_PULL, wire.LEADER_PULL))
 """Requests that are repeated until they are answered: only the newest of each kind waits for a connection. The older
 ones would be answered too late to be of use, and fill the outbox."""
 
@@ -67,7 +74,11 @@ class Links:
     ) -> None:
         self.keyring = keyring
         self.context = context
-        self._manager = manager
+        self.leaders = Leaders(managers_in(manager))
+        self.moved = False
+        """Whether the manager is another one now. The host tells its core, and resets this."""
+        self._scouts: dict[str, int] = {}
+        self._scouts_until_ms = 0.0
         self._watchful = watchful
         self.poller = Poller()
         self._links: dict[int, _Link] = {}
@@ -75,7 +86,7 @@ class Links:
         self._subscriber: Socket | None = None
         self.broken: list[int] = []
         """Peers whose connections the last `drain` found broken."""
-        self.open(MANAGER, manager)
+        self.open(MANAGER, self.leaders.current)
 
     def open(self, address: int, endpoint: str) -> None:
         """Connect to a peer. Raises zmq.ZMQError for an invalid endpoint."""
@@ -119,7 +130,51 @@ class Links:
 
     def unconnected(self) -> list[tuple[int, str]]:
         """Address and endpoint of the links that have no connection."""
-        return [(address, link.endpoint) for address, link in self._links.items() if not self._is_connected(link)]
+        found = [(one, link.endpoint) for one, link in self._links.items() if one > 0 and not self._is_connected(link)]
+        if not any(self._is_connected(link) for address, link in self._links.items() if address <= MANAGER):
+            found.append((MANAGER, self.managers))
+        return found
+
+    @property
+    def managers(self) -> str:
+        """All managers that are known, with commas."""
+        return ",".join(self.leaders.known)
+
+    def seek(self, sent: bytes | None = None) -> None:
+        """Look for the leader, if there is reason to. `sent`: a frame for the manager."""
+        time_ms = now_ms()
+        questions = self.leaders.questions(time_ms, sent)
+        if not questions:
+            return
+        keys = self.keyring.candidates()[0] if self.keyring else None
+        if renews := time_ms >= self._scouts_until_ms:
+            self._scouts_until_ms = time_ms + SCOUT_MS
+        for endpoint, question in questions:
+            is_current = endpoint == self.leaders.current
+            address = MANAGER if is_current else self._scouts.setdefault(endpoint, -1 - len(self._scouts))
+            link = self._links.get(address)
+            if link is None or ((link.keys != keys or (renews and not is_current)) and not self._is_connected(link)):
+                with suppress(zmq.ZMQError):
+                    self._open(address, endpoint, keys)
+            self.send(address, question)
+
+    def _hear_managers(self, arrived: list[tuple[Address, bytes]], frames: list[tuple[Address, bytes]]) -> None:
+        """Add to `frames` what is for the core, and follow the leader."""
+        leaders, former, time_ms = self.leaders, self.leaders.current, now_ms()
+        endpoints: dict[Address, str] = {address: endpoint for endpoint, address in self._scouts.items()}
+        known = len(leaders.known)
+        frames += [one for one in arrived if leaders.receive(endpoints.get(one[0], former), one[1], time_ms)]
+        if leaders.current != former:
+            self.unsubscribe()
+            self.close_link(MANAGER)
+            self._links[MANAGER] = link = self._links.pop(self._scouts[leaders.current])
+            self._addresses[link.socket] = MANAGER
+            self.moved = True
+        if not leaders.is_searching(time_ms):
+            while self._scouts:
+                self.close_link(self._scouts.popitem()[1])
+        elif len(leaders.known) > known:
+            self.seek()
 
     def _is_connected(self, link: _Link) -> bool:
         self.poller.used(link.socket)
@@ -131,7 +186,7 @@ class Links:
 
     def keep_only(self, members: set[int]) -> None:
         """Close the links to nodes that are not in `members`."""
-        for address in [address for address in self._links if address != MANAGER and address not in members]:
+        for address in [address for address in self._links if address > MANAGER and address not in members]:
             self.close_link(address)
 
     def drop_waiting(self, chosen: Callable[[int], bool]) -> None:
@@ -156,7 +211,7 @@ class Links:
         Raises zmq.ZMQError, and closes the socket then.
         """
         with suppress(SettingError):  # ZeroMQ says what is wrong with it
-            endpoint = join_endpoint(split_endpoint(self._manager)[0], split_endpoint(endpoint)[1])
+            endpoint = join_endpoint(split_endpoint(self.leaders.current)[0], split_endpoint(endpoint)[1])
         try:
             sockets.connect(socket, endpoint, self._links[MANAGER].keys)
         except zmq.ZMQError:
@@ -182,6 +237,8 @@ class Links:
 
     def send(self, address: int, frame: bytes) -> None:
         """Send a frame, or keep it until the link is connected. If the outbox is full the frame is dropped."""
+        if address == MANAGER:
+            self.seek(frame)
         link = self._links.get(address)
         if link is None:
             return
@@ -237,25 +294,28 @@ class Links:
     def drain(self, events: list[tuple[Socket, int]], frames: list[tuple[Address, bytes]]) -> None:
         """Add the frames that wait on the links' sockets among `events`, as (address, frame)."""
         self.broken.clear()
+        of_managers: list[tuple[Address, bytes]] = []
         for socket, event in events:
             address = self._addresses.get(socket)
             if address is None:
                 continue
-            if event & BROKEN:
+            if event & BROKEN and address >= MANAGER:
                 self.broken.append(address)
             if event & WRITABLE:
                 self._flush(self._links[address])
             if event & READABLE:
-                receive, left_bytes = socket.recv, TURN_BYTES
+                receive, left_bytes, into = socket.recv, TURN_BYTES, frames if address > PUBLISH else of_managers
                 try:
                     for taken in range(TURN_FRAMES):
                         frame = receive(sockets.NOW)
-                        frames.append((address, frame))
+                        into.append((address, frame))
                         left_bytes -= len(frame)
                         if left_bytes <= 0 or (not taken and not has_frames(socket)):
                             break
                 except zmq.Again:
                     pass
+        if of_managers:
+            self._hear_managers(of_managers, frames)
 
     def close(self) -> None:
         """Close every socket."""

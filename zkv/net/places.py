@@ -9,9 +9,10 @@ from __future__ import annotations
 import ipaddress
 import logging
 import time
+from contextlib import suppress
 from typing import Final, NamedTuple
 
-from zkv.core.settings import WILDCARDS, NodeConfig, is_loopback, join_endpoint, split_endpoint
+from zkv.core.settings import WILDCARDS, NodeConfig, is_loopback, join_endpoint, managers_in, split_endpoint
 from zkv.errors import SettingError
 from zkv.net.addresses import Route, is_local, route_to
 
@@ -84,7 +85,11 @@ def place_of(config: NodeConfig) -> Place:
 
 
 def _route(manager: str) -> Route:
-    return route_to(split_endpoint(manager)[0])
+    *others, last = (split_endpoint(endpoint)[0] for endpoint in managers_in(manager))
+    for host in others:
+        with suppress(OSError):
+            return route_to(host)
+    return route_to(last)
 
 
 def _outward(route: Route) -> str:

@@ -91,7 +91,6 @@ class ClientHost:
         from which this one was forked."""
         self.ending = False
         """Whether it takes no new users."""
-        self._manager = manager
         self._subscribe = subscribe
         self._listening_to = ""
         self.map = self.core.map
@@ -142,6 +141,9 @@ class ClientHost:
             for peer in self.links.broken:
                 core.disconnected(peer)
             self.links.broken.clear()
+        if self.links.moved:
+            self.links.moved, self._listening_to = False, ""
+            core.contact.moved()
         findings: list[tuple[int, Finding]] = []
         time_ms = now_ms()
         while self._knocked:
@@ -164,7 +166,7 @@ class ClientHost:
                 member = core.map.members.get(peer)
                 if member is not None or peer == MANAGER:
                     knock(
-                        self._manager if member is None else member.endpoint,
+                        self.links.managers if member is None else member.endpoint,
                         self.links.keyring,
                         partial(self._answered_knock, peer),
                     )

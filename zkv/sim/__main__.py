@@ -7,6 +7,7 @@
     python -m zkv.sim --plant rule-15-no-wait --seeds 200        with a planted bug, which must be caught
     python -m zkv.sim --dumps --seeds 300 --jobs 2               the cluster is dumped and loaded all the while
     python -m zkv.sim --disks --seeds 300 --jobs 2               all nodes end at once, and come back with their disks
+    python -m zkv.sim --standbys --seeds 300 --jobs 2            several managers, on a register that times out
     python -m zkv.sim --hunt --seeds 300                         after how many seeds is each planted bug caught?
     python -m zkv.sim --seeds 200 --cover 30                     which thirty of these meet every rare situation?
 
@@ -27,7 +28,7 @@ import sys
 import time
 import traceback
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ProcessPoolExecutor, wait
 from contextlib import contextmanager, nullcontext
 from itertools import count, islice, takewhile
@@ -46,9 +47,10 @@ from zkv.sim.disks import DiskCampaign
 from zkv.sim.faults import FAULTS
 from zkv.sim.hunt import cover as covering
 from zkv.sim.hunt import hunt
-from zkv.sim.plants import NEED_DISKS, NEED_DUMPS, planted
+from zkv.sim.plants import NEEDS, planted
 from zkv.sim.processes import asked
 from zkv.sim.rules import SITUATIONS, exercised
+from zkv.sim.standbys import StandbyCampaign
 from zkv.sim.unseen import PLANTS
 from zkv.sim.witness import WENT_ALONE
 
@@ -140,6 +142,24 @@ DISKS_MUST_FIRE: Final = (
     "chunks made of remnants",
 )
 """The same for campaigns in which all nodes end and come back."""
+STANDBYS_MUST_FIRE: Final = (*SITUATIONS[39], *SITUATIONS[40], "leaders cut off", "managers stopped between effects")
+
+
+class Variant(NamedTuple):
+    """A kind of campaign."""
+
+    campaign: Callable[[int], Campaign]
+    must_fire: Sequence[str]
+    remainder: int = 0
+    """Where one of so many seeds is of this kind: which one."""
+
+
+VARIANTS: Final = {
+    "": Variant(Campaign, MUST_FIRE),
+    "dumps": Variant(DumpCampaign, MUST_FIRE + DUMPS_MUST_FIRE),
+    "disks": Variant(DiskCampaign, DISKS_MUST_FIRE, 6),
+    "standbys": Variant(StandbyCampaign, STANDBYS_MUST_FIRE, 3),
+}
 MANY: Final = 100
 """So many seeds meet every kind of event."""
 HOUR_MS: Final = 3_600_000
@@ -162,14 +182,10 @@ class Outcome(NamedTuple):
     failure: str | None
 
 
-def run_seed(seed: int, plant: str | None = None, *, dumps: bool | None = None, disks: bool = False) -> Outcome:
-    """Run one seed, with a planted bug if one is named. `dumps`: with dumps and loads; None: if the bug needs them.
-    `disks`: all nodes end and come back."""
-    if dumps is None:
-        dumps, disks = plant in NEED_DUMPS, disks or plant in NEED_DISKS
-    campaign, options = (DumpCampaign, " --dumps") if dumps else (Campaign, "")
-    if disks:
-        campaign, options = DiskCampaign, " --disks"
+def run_seed(seed: int, plant: str | None = None, variant: str = "") -> Outcome:
+    """Run one seed, with a planted bug if one is named. `variant`: of `VARIANTS`; "": what the bug needs."""
+    variant = variant or NEEDS.get(plant or "", "")
+    campaign, options = VARIANTS[variant].campaign, f" --{variant}" if variant else ""
     gc.disable()  # saves a sixth of the time; the whole run is garbage when it is over
     try:
         with planted(plant) if plant else nullcontext():
@@ -184,35 +200,29 @@ def run_seed(seed: int, plant: str | None = None, *, dumps: bool | None = None, 
     return Outcome(seed, world.fired, world.history.count(), world.clockwork.now_ms, options, None)
 
 
-def _guarded(seed: int, plant: str | None, dumps: bool | None, disks: bool = False) -> Outcome:
+def _guarded(seed: int, plant: str | None, variant: str) -> Outcome:
     def too_long(number: int, frame: Any) -> None:
         raise AssertionError(f"the seed did not end within {SEED_LIMIT_S} s")
 
     signal.signal(signal.SIGPROF, too_long)
     signal.setitimer(signal.ITIMER_PROF, SEED_LIMIT_S)
     try:
-        return run_seed(seed, plant, dumps=dumps, disks=disks)
+        return run_seed(seed, plant, variant)
     finally:
         signal.setitimer(signal.ITIMER_PROF, 0)
 
 
-def has_disks(seed: int, disks: int) -> bool:
-    """Whether a seed has full stops, if one in so many has. (Not the same that have dumps.)"""
-    return disks > 0 and seed % disks == 6 % disks
+def variant_of(seed: int, mix: Mapping[str, int]) -> str:
+    """`mix`: variant -> one of how many seeds is of that kind; 0: none."""
+    return next((name for name, n in sorted(mix.items()) if n and (seed - VARIANTS[name].remainder) % n == 0), "")
 
 
 def run_seeds(
-    numbers: Iterable[int],
-    jobs: int,
-    plant: str | None = None,
-    *,
-    dumps: int = 0,
-    disks: int = 0,
-    over: Callable[[], bool] = lambda: False,
+    numbers: Iterable[int], jobs: int, plant: str | None = None, over: Callable[[], bool] = bool, /, **mix: int
 ) -> Iterator[Outcome]:
-    """Run many seeds on `jobs` processes; outcomes in the order of the seeds. `dumps`, `disks`: one of so many seeds
-    has dumps and loads, or full stops; 0: none. `over`: whether to leave out those that are not done."""
-    each = ((seed, plant, seed % dumps == 0 if dumps else None, has_disks(seed, disks)) for seed in numbers)
+    """Run many seeds on `jobs` processes; outcomes in the order of the seeds. `over`: whether to leave out those that
+    are not done. `mix`: see `variant_of`."""
+    each = ((seed, plant, variant_of(seed, mix)) for seed in numbers)
     if jobs == 1:
         yield from (_guarded(*one) for one in takewhile(lambda _: not over(), each))
         return
@@ -287,6 +297,7 @@ def _in_one_of(name: str, what: str) -> Callable[[Callable[..., None]], Callable
 @click.option("--plant", type=click.Choice(sorted(PLANTS)), help="A bug to plant; the run must catch it.")
 @_in_one_of("--dumps", "Dump and load the cluster all the while")
 @_in_one_of("--disks", "All nodes end at once, and come back with what is on their disks")
+@_in_one_of("--standbys", "Several managers share a register, which times out and answers late")
 @click.option("--first-only", is_flag=True, help="Stop at the first violation.")
 @click.option("--cover", type=int, help="Name so many of the seeds that together meet everything.")
 @click.option("--hunt", "hunting", is_flag=True, help="Run each planted bug until it is caught, for --seeds at most.")
@@ -299,19 +310,18 @@ def main(
     minutes: float | None,
     jobs: int,
     plant: str | None,
-    dumps: int,
-    disks: int,
     first_only: bool,
     cover: int | None,
     hunting: bool,
     plants: str | None,
     as_json: bool,
+    **mix: int,
 ) -> None:
     if minutes is not None and (hunting or seeds is not None or seed is not None):
         raise click.UsageError("choose one of --minutes, --seeds, --seed and --hunt")
     if hunting:
         chosen = plants.split(",") if plants else sorted(PLANTS)
-        _hunt(chosen, first_seed, seeds or MANY, dumps, disks, as_json=as_json)
+        _hunt(chosen, first_seed, seeds or MANY, mix, as_json=as_json)
     if seed is not None:
         first_seed, seeds = seed, 1
     met: dict[int, list[str]] = {}
@@ -323,7 +333,7 @@ def main(
             return stopped() or time.monotonic() >= until_s
 
         def outcomes() -> Iterator[Outcome]:
-            for outcome in run_seeds(limited, jobs, plant, dumps=dumps, disks=disks, over=over):
+            for outcome in run_seeds(limited, jobs, plant, over, **mix):
                 met[outcome.seed] = [kind for kind, number in outcome.fired.items() if number]
                 yield outcome
                 show(len(met))
@@ -336,7 +346,7 @@ def main(
 
         figures = {"first_seed": first_seed, **summary(outcomes())}
     # A run of many must have met every kind of event.
-    kinds = MUST_FIRE + DUMPS_MUST_FIRE if dumps == 1 else DISKS_MUST_FIRE if disks == 1 else MUST_FIRE
+    kinds = VARIANTS[next((name for name in mix if mix[name] == 1), "")].must_fire
     missing = never_fired(Counter(figures["fired"]), kinds) if len(met) >= MANY and not figures["violations"] else []
     if as_json:
         click.echo(json.dumps(figures | {"never_fired": missing}))
@@ -380,14 +390,14 @@ def _tell(figures: dict[str, Any], missing: Sequence[str]) -> None:
     )
 
 
-def _hunt(plants: Sequence[str], first_seed: int, seeds: int, dumps: int, disks: int, *, as_json: bool) -> None:
+def _hunt(plants: Sequence[str], first_seed: int, seeds: int, mix: Mapping[str, int], *, as_json: bool) -> None:
     unknown = [name for name in plants if name not in PLANTS]
     if unknown:
         raise click.BadParameter(f"there is no plant {unknown[0]!r}; see zkv/sim/plants.py", param_hint="--plants")
     lost = 0
 
     def run(seed: int, plant: str) -> Outcome:
-        return _guarded(seed, plant, seed % dumps == 0 if dumps else None, has_disks(seed, disks))
+        return _guarded(seed, plant, variant_of(seed, mix))
 
     for catch in hunt(plants, first_seed, seeds, run):
         lost += catch.seed is None

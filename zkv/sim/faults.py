@@ -90,6 +90,8 @@ FAULTS: Final = (
     "managers with an old state",
     "managers without a state",
     "second managers",
+    "leaders cut off",
+    "register time-outs",
 )
 """The counters of what is done to the cluster."""
 WAITS_MS: Final = 1500.0

@@ -20,7 +20,9 @@ from zkv.core.client.routing import Routing
 from zkv.core.manager import losses, reconfigure
 from zkv.core.manager.clock import ClusterClock
 from zkv.core.manager.effects import Persist, Publish
+from zkv.core.manager.election import Election
 from zkv.core.manager.manager import Manager
+from zkv.core.manager.office import Office
 from zkv.core.manager.returns import Returns
 from zkv.core.manager.roster import Roster
 from zkv.core.manager.strangers import Strangers
@@ -104,22 +106,19 @@ def plant(function: Plant) -> Plant:
     return function
 
 
-NEED_DISKS: Final[set[str]] = set()
-"""Those that only a run with full stops meets."""
-NEED_DUMPS: Final[set[str]] = set()
-"""Plants that only a campaign with dumps and loads can catch."""
+NEEDS: Final[dict[str, str]] = {}
+"""Plant -> the only kind of campaign that can catch it."""
 
 
-def of_dumps(function: Plant) -> Plant:
-    """Register a plant that concerns dumps or loads."""
-    NEED_DUMPS.add(function.__name__.replace("_", "-"))
-    return plant(function)
+def _needing(variant: str) -> Callable[[Plant], Plant]:
+    def register(function: Plant) -> Plant:
+        NEEDS[function.__name__.replace("_", "-")] = variant
+        return plant(function)
+
+    return register
 
 
-def of_disks(function: Plant) -> Plant:
-    """Register a plant that concerns nodes which come back with their data."""
-    NEED_DISKS.add(function.__name__.replace("_", "-"))
-    return plant(function)
+of_dumps, of_disks, of_standbys = map(_needing, ("dumps", "disks", "standbys"))
 
 
 @contextmanager
@@ -919,4 +918,28 @@ def rule_38_nodes_believe_clients(patch: Patch) -> None:
     patch.edit(Node, "_receive", "isinstance(source, ClientRoute)", "False")
 
 
-__all__ = ["NEED_DISKS", "NEED_DUMPS", "PLANTS", "planted"]
+@of_standbys
+def rule_39_a_refused_swap_is_repeated(patch: Patch) -> None:
+    """A leader whose swap is refused reads the new version, and tries again with that, whoever leads by then."""
+    patch.edit(Election, "_see", "not (self.leads and is_same)", "not self.leads")
+
+
+@of_standbys
+def rule_39_claims_on_an_earlier_reading(patch: Patch) -> None:
+    """A standby takes over with the pages that it has read a while ago."""
+    patch.edit(Election, "_as_standby", "if self._is_whole else", "if self._is_whole or self.pages else")
+
+
+@of_standbys
+def rule_39_told_before_it_is_durable(patch: Patch) -> None:
+    """What the leader says does not wait for the register."""
+    patch.edit(Office, "_release", " and self._held[0][0] <= self.election.durable", "")
+
+
+@of_standbys
+def rule_40_unanswered_counts_as_done(patch: Patch) -> None:
+    """If the head still names this leader, its swap is taken to have succeeded."""
+    patch.edit(Election, "_see", "(self._boot, self._writing.head.serial)", "(self._boot, head.serial)")
+
+
+__all__ = ["NEEDS", "PLANTS", "planted"]

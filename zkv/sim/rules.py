@@ -48,6 +48,8 @@ SITUATIONS: Final[dict[int, tuple[str, ...]]] = {
     36: ("machines copied",),
     37: ("machines that ended",),
     38: ("forbidden frames",),
+    39: ("leaders deposed", "changes of former leaders refused"),
+    40: ("swaps done without an answer",),
 }
 """Number of the rule -> its situations, as `World.fired` names them."""
 

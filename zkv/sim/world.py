@@ -200,7 +200,7 @@ class World:
             return
         if self.manager.alive:
             frame = encode(Dead([process.boot]), 0, 1, 0, 0)
-            self.network.send("supervisor", MANAGER_PID, (b"supervisor", frame))
+            self.network.send("supervisor", self.manager.pid, (b"supervisor", frame))
         self.clockwork.after(200.0, lambda: self._report_dead(process))
 
     def may_crash(self, name: str) -> bool:
@@ -240,7 +240,7 @@ class World:
         """Send an operator's command to the manager, and ignore the answer."""
         if self.manager.alive:
             frame = encode(Admin(verb, arguments), 0, 1, 0, 0)
-            self.network.send("operator", MANAGER_PID, (b"operator", frame))
+            self.network.send("operator", self.manager.pid, (b"operator", frame))
 
     # --- frames ----------------------------------------------------------------------------------------------------
 
@@ -251,7 +251,7 @@ class World:
             # An answer from a ROUTER arrives at the DEALER of that link, under the sender's address.
             self.network.send(process.pid, address.decode(), (process.boot, frame))
         elif address == PUBLISH:
-            self.network.send(process.pid, self._manager_of(process), (b"", frame))
+            self.network.send(process.pid, self._manager_of(process, frame), (b"", frame))
         else:
             self._dial(process, address, frame)
 
@@ -266,11 +266,11 @@ class World:
 
     def _dial(self, process: Process, address: int, frame: bytes) -> None:
         peer = self.by_boot.get(address)
-        target = self._manager_of(process) if address == MANAGER else peer.pid if peer is not None else None
+        target = self._manager_of(process, frame) if address == MANAGER else peer.pid if peer is not None else None
         if target is not None:
             self.network.send(process.pid, target, (process.pid.encode(), frame))
 
-    def _manager_of(self, process: Process) -> str:
+    def _manager_of(self, process: Process, frame: bytes) -> str:
         return RIVAL_PID if process.pid == self.misled else MANAGER_PID
 
     def broadcast(self, frame: bytes) -> None:
@@ -286,7 +286,7 @@ class World:
     def probe(self, manager: ManagerProcess, boot: int) -> None:
         """Have the manager try to connect to a node: only the port of a dead process refuses, or a forwarder's."""
         process = self.by_boot.get(boot)
-        link = (MANAGER_PID, process.pid if process else "")
+        link = (manager.pid, process.pid if process else "")
 
         def answer() -> None:
             refuses = process is not None and (self.forwarded or not process.alive)
@@ -302,11 +302,15 @@ class World:
 
         def answer() -> None:
             if (client.pid, process.pid) not in self.network.cut:
-                alive = self.manager.alive if peer == MANAGER else process.alive
+                alive = self.has_manager() if peer == MANAGER else process.alive
                 client.knocked.append((peer, None if alive else "nothing listens there"))
                 client.wake_in(0.0)
 
         self.clockwork.after(self.rng.uniform(*PROBE_MS), answer)
+
+    def has_manager(self) -> bool:
+        """Whether a manager's port is open."""
+        return self.manager.alive
 
     def reset(self, one: str, other: str) -> None:
         """The connection between two processes breaks."""

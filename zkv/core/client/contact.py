@@ -71,6 +71,11 @@ class Contact:
                 self._knocked_ms = self.common.now_ms
             self._greet(MANAGER)
 
+    def moved(self) -> None:
+        """The host has turned to another manager: ask that one for its map, and where it publishes."""
+        self.map_endpoint = ""
+        self._greet(MANAGER)
+
     def greet_manager_ms(self) -> float:
         """Return when the manager is to be greeted again. Each greeting may be answered with a whole map, so the
         interval grows while the first answer is missing."""

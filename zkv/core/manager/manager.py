@@ -70,7 +70,9 @@ from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, LINE_STEP, TAKEN_MOST, Delta, Shard, ShardMap
 from zkv.core.wire import Header, Malformed
 
-_FIRST_CONTACT: Final = frozenset((wire.JOIN, wire.HELLO, wire.MAP_PULL, wire.STATUS_PULL, wire.DEAD, wire.ADMIN))
+_FIRST_CONTACT: Final = frozenset(
+    (wire.JOIN, wire.HELLO, wire.MAP_PULL, wire.STATUS_PULL, wire.DEAD, wire.ADMIN, wire.LEADER_PULL)
+)
 """Messages that a sender may send before it knows the cluster's id."""
 
 
@@ -89,12 +91,14 @@ class Manager:
         layout_file: str | None = None,
         *,
         founding: bool = False,
+        elected: str = "",
     ) -> None:
         """`stored`: the state left by the previous manager process. Its settings and cluster id override the arguments.
 
         `heartbeat_endpoint`, `map_endpoint`: where nodes send heartbeats to, and where they subscribe to the map.
         `layout_file`: name of the operator's placement file, for messages; None if there is none. `founding`: if
-        nothing is stored, form a new cluster, even if nodes of another one ask to join.
+        nothing is stored, form a new cluster, even if nodes of another one ask to join. `elected`: its
+        endpoint, if it is one of several (`office`).
         """
         self.boot = boot
         self._endpoints = (heartbeat_endpoint, map_endpoint)
@@ -102,6 +106,7 @@ class Manager:
         self._is_new = True
         """Whether no step has been taken yet."""
         self._founding = founding
+        self._elected = elected
         self._beyond = 0
         """Newest version of a map that was replaced by a member's map."""
         self._replies: list[tuple[bytes, int, tuple[Any, ...]]] = []
@@ -131,7 +136,7 @@ class Manager:
         self.map = stored.map
         self.resets = stored.resets
         self.clock = ClusterClock(self.settings, is_new=self._create is not None and not adopted, now_ms=now_ms)
-        self.roster = Roster(self.settings, self.map, self.log, now_ms)
+        self.roster = Roster(self.settings, self.map, self.log, now_ms, awaited=bool(self._elected))
         self.recovery = Recovery(self.map, adopted=adopted)
         self.rest = Rest(self.settings, now_ms)
         self.steering = Steering(self.settings)
@@ -195,7 +200,8 @@ class Manager:
         self.log.wall_ms = wall_ms
         if self._is_new:
             self._is_new = False
-            self.log.add("manager", f"the manager starts with map {self.map.version}", boot=f"{self.boot:016x}")
+            begins = f"at {self._elected} takes the lead" if self._elected else "starts"
+            self.log.add("manager", f"the manager {begins} with map {self.map.version}", boot=f"{self.boot:016x}")
         roster.tick(now_ms)
         for boot, refused in probes:
             if refused:
@@ -313,7 +319,7 @@ class Manager:
             "secrets": self.secrets,
             "rejected": dict(self.rejections.counts),
             "visitors": self._strangers.visitors(self._now_ms),
-        }
+        } | ({"leader": self._elected} if self._elected else {})
 
     def survey(self) -> Survey:
         """The cluster's health, with counts of shards."""
@@ -393,6 +399,8 @@ class Manager:
             case wire.HELLO:
                 if header.map_version or not self.map.version or self._repeats.take((route, boot), self._now_ms):
                     self._welcome(route, boot, header.map_version)
+            case wire.LEADER_PULL:
+                self._reply(route, boot, messages.Leader(leads=True))
             case wire.MAP_PULL:
                 self._send_map(route, boot, header.map_version)
             case wire.MAP:

@@ -24,7 +24,7 @@ CHORES_MS: Final = 1000.0
 """While the cluster rests the manager runs its periodic tasks at this interval."""
 BEAT_MAX_MS: Final = 500.0
 """Longest interval of beacons at rest: nodes must not take the manager for lost."""
-PEACEFUL: Final = frozenset((wire.HEARTBEAT, wire.HELLO, wire.MAP_PULL, wire.STATUS_PULL, wire.ADMIN))
+PEACEFUL: Final = frozenset((wire.HEARTBEAT, wire.HELLO, wire.MAP_PULL, wire.STATUS_PULL, wire.ADMIN, wire.LEADER_PULL))
 """Messages to the manager that do not end the rest. (What follows from an operator's request ends it.)"""
 
 

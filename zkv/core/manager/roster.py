@@ -71,7 +71,10 @@ class Verdict(NamedTuple):
 class Roster:
     """The members and their states. The manager copies `members` into the next version of the map."""
 
-    def __init__(self, settings: ClusterSettings, map: ShardMap, log: EventLog, now_ms: float) -> None:
+    def __init__(
+        self, settings: ClusterSettings, map: ShardMap, log: EventLog, now_ms: float, *, awaited: bool = False
+    ) -> None:
+        """`awaited`: whether the members are connected already, as they have looked for a leader."""
         self._settings = settings
         self._log = log
         self.members: dict[int, Member] = dict(map.members)
@@ -107,7 +110,7 @@ class Roster:
         for boot, member in self.members.items():
             self._since_ms[boot] = 0.0
             if member.state != DEAD:
-                self._detector.watch(boot, RECONNECT_MS)
+                self._detector.watch(boot, settings.suspect_ms / 2 if awaited else RECONNECT_MS)
 
     @property
     def next_wake_ms(self) -> float:

@@ -132,6 +132,12 @@ class Contact:
         """Tell the manager soon what this node has."""
         self._introduces = True
 
+    def moved(self, local: Local) -> None:
+        """The host has turned to another manager: join there at once."""
+        self.heartbeat_endpoint = self.map_endpoint = ""
+        self._introduces = local.must_tend = True
+        self._join_ms = float("-inf")
+
     def _introduction(self, local: Local, *, lives: bool) -> Join:
         """Return the JOIN to send. A node that has a map adds the settings, for a manager that has lost its state.
         `lives`: this node runs, although the map says that it is dead."""

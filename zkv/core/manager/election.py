@@ -1,0 +1,213 @@
+"""Decides which of several managers leads, by nothing but reads and swaps of one register (pure; SAFETY 39, 40).
+
+The register has a version, and a swap replaces pages only if that is still the version which its sender knows. One
+page, the *head*, names the leader. A manager claims the lead by a swap on the version at which it has read everything.
+So it begins with all that its predecessors have written, and their later swaps fail. No clock has a part in this.
+
+Clocks only say when to claim. The leader swaps a few times a second, also without a change. A standby that sees the
+same head for a while, by its own clock, takes over (as Patroni does).
+
+A swap without an answer may have been done, or may yet be. So the head is read again: its serial number says which.
+Until it shows that swap the same pages are sent again, and of all these tries one at most can succeed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import inf
+from typing import Final, NamedTuple
+
+from zkv.core import wire
+from zkv.core.leaders import MANAGERS_MOST
+from zkv.core.manager.pages import Damaged, Pages
+from zkv.core.records import Number, Texts, form_of
+
+HEAD: Final = "head"
+PULSES: Final = 4
+LOOKS: Final = 10
+"""Swaps of the leader, and reads of a standby, within the time after which that takes over."""
+PLEA_PART: Final = 0.7
+"""Part of that time after which it does so if most nodes look for a leader. They have waited before they began to."""
+REREAD_MS: Final = 2000.0
+"""A standby reads a state that keeps changing no more often."""
+
+
+class Head(NamedTuple):
+    """The page that every swap replaces."""
+
+    leader: Number = 0
+    serial: Number = 0
+    """Counts the swaps of leaders."""
+    changed: Number = 0
+    """That of the last one which changed other pages."""
+    managers: Texts = ()
+    """Where managers listen, the one that came last first."""
+
+
+_FORM: Final = form_of(Head)
+
+
+class Read(NamedTuple):
+    """Read the head, or all pages, as they are at one moment."""
+
+    whole: bool
+
+
+class Swap(NamedTuple):
+    """Replace these pages if the register has this version."""
+
+    version: int
+    pages: Pages
+
+
+class Answer(NamedTuple):
+    """What came of a `Read` or a `Swap`."""
+
+    version: int | None = None
+    """The register's version then; None: the swap was refused, or nothing is known."""
+    pages: Pages = {}  # noqa: RUF012  # never changed
+    trouble: str = ""
+    """Why nothing is known."""
+
+
+class _Write(NamedTuple):
+    head: Head
+    pages: Pages
+    writes: int
+    """So many calls of `write` are durable with it."""
+    began_ms: float
+
+
+def head_of(pages: Pages) -> Head:
+    """Raises Damaged."""
+    try:
+        return _FORM.record_of(wire.unpack(pages[HEAD])) if HEAD in pages else Head()
+    except wire.UNPARSABLE as error:
+        raise Damaged(f"its head does not parse ({error!r})") from error
+
+
+class Election:
+    """One manager's part. The host carries out each `request`, and brings one `answer` for it, before the next."""
+
+    def __init__(self, boot: int, endpoint: str, takeover_ms: float) -> None:
+        self._boot = boot
+        self._endpoint = endpoint
+        self.takeover_ms = takeover_ms
+        self.leads = False
+        self.head = Head()
+        self.pages: Pages = {}
+        """As they were last read as a whole. A new leader begins with these."""
+        self.trouble = ""
+        """Why the register did not answer the last request."""
+        self.writes = self.durable = 0
+        """Calls of `write`, and how many of them the register has."""
+        self._version: int | None = None
+        """None: to be read before the next swap."""
+        self._asked: Read | Swap | None = None
+        self._due_ms = -inf
+        self._waiting: dict[str, bytes] = {}
+        self._writing: _Write | None = None
+        self._confirmed_ms = -inf
+        """When the last swap that has succeeded was first sent."""
+        self._same_head_ms = self._same_leader_ms = inf
+        """Since when all reads have shown this head, and this leader."""
+        self._asked_ms = self._whole_ms = -inf
+        self._is_whole = False
+        """Whether `pages` are those of `_version`."""
+        self._has_enlisted = False
+
+    @property
+    def next_wake_ms(self) -> float:
+        """When `request` has another one."""
+        return inf if self._asked is not None else self._due_ms
+
+    def is_confirmed(self, now_ms: float) -> bool:
+        """Whether it leads, and has pulsed so lately that no standby has lost patience."""
+        return self.leads and now_ms - self._confirmed_ms < self.takeover_ms
+
+    def write(self, pages: Pages) -> None:
+        """Have these pages replaced. Only while it leads."""
+        self._waiting |= pages
+        self.writes += 1
+        if not self.trouble:
+            self._due_ms = -inf
+
+    def request(self, now_ms: float, missed_ms: float = inf) -> Read | Swap | None:
+        """What to ask the register now. `missed_ms`: since when most nodes have looked for a leader."""
+        if now_ms < self.next_wake_ms:
+            return None
+        self._asked = self._as_leader(now_ms) if self.leads else self._as_standby(now_ms, missed_ms)
+        if self._asked is not None:
+            self._asked_ms = now_ms
+        return self._asked
+
+    def answer(self, answer: Answer, now_ms: float) -> None:
+        """Take the answer to the last request. Raises Damaged."""
+        asked, self._asked = self._asked, None
+        self._version, self.trouble, self._is_whole = answer.version, answer.trouble, False
+        self._due_ms = now_ms
+        if answer.trouble:
+            self._same_head_ms = self._same_leader_ms = inf  # the leader may be as helpless
+            self._due_ms = self._asked_ms + self.takeover_ms / LOOKS
+        elif isinstance(asked, Read):
+            self._see(head_of(answer.pages), now_ms)
+            if asked.whole:
+                self.pages, self._is_whole, self._whole_ms = answer.pages, True, now_ms
+        elif asked is not None and answer.version is not None:
+            self.head, self._has_enlisted = head_of(asked.pages), True
+            if self._writing is not None:
+                self._written(self._writing)
+
+    def _see(self, head: Head, now_ms: float) -> None:
+        former, self.head = self.head, head
+        is_same = (head.leader, head.serial) == (former.leader, former.serial)
+        self._same_head_ms = min(self._same_head_ms, now_ms) if is_same else now_ms
+        self._same_leader_ms = min(self._same_leader_ms, now_ms) if head.leader == former.leader else now_ms
+        if self.leads and self._writing and (head.leader, head.serial) == (self._boot, self._writing.head.serial):
+            self._written(self._writing)
+        elif not (self.leads and is_same):
+            self._stand_by()
+
+    def _stand_by(self) -> None:
+        self.leads, self._writing, self._waiting, self.writes = False, None, {}, self.durable
+
+    def _written(self, write: _Write) -> None:
+        self.leads, self._writing = True, None
+        self.durable, self._confirmed_ms = write.writes, write.began_ms
+        if not self._waiting:
+            self._due_ms = write.began_ms + self.takeover_ms / PULSES
+
+    def _as_leader(self, now_ms: float) -> Read | Swap:
+        if self._version is None:
+            return Read(whole=False)
+        if self._writing is None:
+            serial = self.head.serial + 1
+            head = Head(self._boot, serial, serial if self._waiting else self.head.changed)
+            self._writing, self._waiting = _Write(head, self._waiting, self.writes, now_ms), {}
+        return self._swap(self._writing.head, self._writing.pages)
+
+    def _as_standby(self, now_ms: float, missed_ms: float) -> Read | Swap | None:
+        if self._version is None:
+            is_old = head_of(self.pages).changed != self.head.changed
+            return Read(whole=is_old and now_ms - self._whole_ms >= REREAD_MS)
+        if self._is_vacant(missed_ms):
+            return self._as_leader(now_ms) if self._is_whole else Read(whole=True)
+        if not self._has_enlisted and self._endpoint not in self.head.managers:
+            return self._swap(self.head, {})
+        self._version, self._due_ms = None, self._asked_ms + self.takeover_ms / LOOKS
+        return None
+
+    def _is_vacant(self, missed_ms: float) -> bool:
+        """As of when the last read was sent: its answer may have waited while this process was stopped."""
+        return (
+            self.head.leader in (0, self._boot)
+            or self._asked_ms - self._same_head_ms >= self.takeover_ms
+            or self._asked_ms - max(missed_ms, self._same_leader_ms) >= PLEA_PART * self.takeover_ms
+        )
+
+    def _swap(self, head: Head, pages: Pages) -> Swap:
+        assert self._version is not None
+        managers: Sequence[str] = self.head.managers
+        if self._endpoint not in managers:
+            managers = [self._endpoint, *managers][:MANAGERS_MOST]
+        return Swap(self._version, {**pages, HEAD: wire.pack(_FORM.fields_of(head._replace(managers=managers)))})

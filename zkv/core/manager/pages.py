@@ -1,0 +1,135 @@
+"""The manager's durable state as named pages of bytes, of which a change rewrites few (pure).
+
+    cluster      its id and settings, the map's version, and what else is small
+    members      the table of members
+    shards/N     a range of shards
+    events/N     a ring: the newest page replaces the oldest
+
+A register (`zkv.net.registers`) keeps them. Each change is checked before it is written: it must follow on the stored
+version, and no epoch may go back (SAFETY 30).
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from typing import Any, Final
+
+from zkv.core import wire
+from zkv.core.manager.effects import Effect, Event, Persist, Stored, applied
+from zkv.core.manager.events import KEPT
+from zkv.core.manager.reconfigure import subset_violation
+from zkv.core.settings import ClusterSettings
+from zkv.core.shardmap import Delta, ShardMap
+from zkv.errors import UsageError, ZkvError
+
+Pages = Mapping[str, bytes]
+
+_UNPARSABLE: Final[tuple[type[Exception], ...]] = (*wire.UNPARSABLE, zlib.error, LookupError)
+FORMAT: Final = 7
+PAGE_SHARDS: Final = 1024
+PAGE_EVENTS: Final = 200
+RING_PAGES: Final = KEPT // PAGE_EVENTS + 1
+"""With these the largest state has fewer than 128 pages, which is what etcd takes in one transaction."""
+
+
+class Damaged(UsageError):
+    """This is not the state of a manager. The members of the cluster still know what it held."""
+
+
+class Book:
+    """The state, and which pages its changes make. Raises Damaged; UsageError for a newer format."""
+
+    def __init__(self, pages: Pages) -> None:
+        try:
+            self.stored = _read(pages) if "cluster" in pages else None
+        except UsageError:
+            raise
+        except _UNPARSABLE as error:
+            raise Damaged(f"its pages do not parse ({error!r})") from error
+        self._events = list(self.stored.events[-PAGE_EVENTS:]) if self.stored else []
+        """The newest, as far as their page may be written again."""
+
+    def amend(self, settings: ClusterSettings) -> None:
+        """Take those of `settings` that may change. They are written with the next change."""
+        if self.stored is not None:
+            self.stored = replace(self.stored, settings=self.stored.settings.amended(settings))
+
+    def write(self, effects: Iterable[Effect]) -> dict[str, bytes]:
+        """The pages that these effects change. Raises ZkvError if versions or epochs would not advance."""
+        pages: dict[str, Any] = {}
+        events = []
+        for effect in effects:
+            if isinstance(effect, Persist):
+                self.stored = _checked(self.stored, effect)
+                pages |= _changed(self.stored, effect)
+            elif isinstance(effect, Event):
+                events.append(effect)
+        if events:
+            self._events = self._events[-PAGE_EVENTS:] + events
+            for page in range(events[0].number // PAGE_EVENTS, events[-1].number // PAGE_EVENTS + 1):
+                rows = [list(event) for event in self._events if event.number // PAGE_EVENTS == page]
+                pages[f"events/{page % RING_PAGES}"] = rows
+        return {name: zlib.compress(wire.pack(body), 1) for name, body in pages.items()}
+
+
+def _checked(before: Stored | None, persist: Persist) -> Stored:
+    refusal = "the manager's state does not take this change"
+    try:
+        after = applied(before, persist)
+    except ValueError as error:
+        raise ZkvError(f"{refusal}: {error}") from error
+    if persist.delta and before and before.map.shards:
+        for number, new in persist.delta.shards.items():
+            if violation := subset_violation(before.map.shards[number], new, after.map.members):
+                raise ZkvError(f"{refusal}: shard {number}: {violation}")
+    return after
+
+
+def _changed(stored: Stored, persist: Persist) -> dict[str, Any]:
+    map, delta = stored.map, persist.delta or Delta(0, 0, 0, {})
+    pages: dict[str, Any] = {
+        "cluster": {
+            "format": FORMAT,
+            "id": stored.cluster,
+            "settings": stored.settings.to_wire(),
+            "version": map.version,
+            "line": list(map.line),
+            "layout": stored.layout,
+            "resets": stored.resets,
+            "factors": dict(stored.factors),
+            "filled": [[number, sorted(boots)] for number, boots in stored.filled.items()],
+        }
+    }
+    if persist.created or delta.members or delta.removed:
+        pages["members"] = ShardMap(0, 0, map.members, ()).to_wire()
+    for page in {number // PAGE_SHARDS for number in (range(len(map.shards)) if persist.created else delta.shards)}:
+        pages[f"shards/{page}"] = ShardMap(
+            0, 0, {}, map.shards[page * PAGE_SHARDS : (page + 1) * PAGE_SHARDS]
+        ).to_wire()
+    return pages
+
+
+def _read(pages: Pages) -> Stored:
+    def body(name: str) -> Any:
+        return wire.unpack(zlib.decompress(pages[name]))
+
+    about = body("cluster")
+    if about["format"] != FORMAT:
+        raise UsageError(f"the manager's state has format {about['format']}, this version of zkv knows format {FORMAT}")
+    settings = ClusterSettings.from_wire(about["settings"])
+    firsts = range(0, settings.shards if about["version"] else 0, PAGE_SHARDS)
+    shards = [one for first in firsts for one in ShardMap.from_wire(body(f"shards/{first // PAGE_SHARDS}")).shards]
+    members = ShardMap.from_wire(body("members")).members
+    events = [Event(*row) for name in pages if name.startswith("events/") for row in body(name)]
+    return Stored(
+        about["id"],
+        settings,
+        ShardMap(about["id"], about["version"], members, tuple(shards), tuple(about["line"])),
+        about["layout"],
+        about["resets"],
+        tuple(sorted(events, key=lambda event: event.number)[-KEPT:]),
+        {number: frozenset(boots) for number, boots in about["filled"]},
+        about["factors"],
+    )

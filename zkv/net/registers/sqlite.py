@@ -1,0 +1,104 @@
+"""A register in one SQLite file, held by one process at a time (SAFETY 30).
+
+Journal in WAL mode, synchronous FULL: one fsync a swap. The lock is SQLite's own exclusive lock, which the kernel
+releases when the process ends: nothing has to be cleaned up after a SIGKILL.
+"""
+
+from __future__ import annotations
+
+import logging
+import sqlite3
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from typing import Final
+
+from zkv.core.manager.election import HEAD
+from zkv.core.manager.pages import Book, Damaged, Pages
+from zkv.errors import SettingError, UsageError
+from zkv.net.registers import Unanswered
+
+logger = logging.getLogger("zkv.manager")
+
+FILE_NAME: Final = "manager.sqlite"
+
+
+class Sqlite:
+    """In `directory`, which is made if necessary; None: in memory.
+
+    Raises SettingError if another manager uses it, Damaged if it is invalid, UsageError if it cannot be opened.
+    """
+
+    def __init__(self, directory: str | Path | None) -> None:
+        self._path = ":memory:" if directory is None else Path(directory, FILE_NAME)
+        try:
+            if directory is not None:
+                Path(directory).mkdir(parents=True, exist_ok=True)
+            self._db = sqlite3.connect(self._path, isolation_level=None, timeout=0.0)
+        except (OSError, sqlite3.Error) as error:
+            why = getattr(error, "strerror", None) or error
+            if isinstance(error, FileExistsError | NotADirectoryError):
+                why = "there is a file in its place"
+            text = f"the state directory {directory} cannot be used: {why}; name another one with --state-dir"
+            raise UsageError(text) from error
+        try:
+            self._open()
+        except sqlite3.OperationalError as error:
+            if error.sqlite_errorname.startswith(("SQLITE_BUSY", "SQLITE_LOCKED")):
+                raise SettingError(
+                    f"the state in {directory} is in use by another manager: stop that one, "
+                    "or choose another directory with --state-dir"
+                ) from error
+            raise UsageError(f"the state in {self._path} cannot be used: {error}") from error
+        except (sqlite3.Error, Damaged) as error:
+            raise Damaged(f"{self._path} is not the state of a zkv manager: {error}") from error
+
+    def _open(self) -> None:
+        """Take the lock, which is kept until the end, and read everything."""
+        try:
+            for pragma in ("locking_mode=EXCLUSIVE", "journal_mode=WAL", "synchronous=FULL"):
+                self._db.execute(f"PRAGMA {pragma}").fetchall()
+            self._db.execute("BEGIN EXCLUSIVE")
+            self._db.execute("CREATE TABLE IF NOT EXISTS pages (name TEXT PRIMARY KEY, version INTEGER, body BLOB)")
+            self._db.execute("COMMIT")
+            self._version: int = self._db.execute("SELECT max(version) FROM pages").fetchone()[0] or 0
+            self._pages = dict(self._db.execute("SELECT name, body FROM pages"))
+            Book(self._pages)
+        except BaseException:
+            self.close()
+            raise
+
+    @classmethod
+    def sound(cls, directory: str | Path | None) -> Sqlite:
+        """The same, but a damaged file is set aside for people to examine."""
+        try:
+            return cls(directory)
+        except Damaged as error:
+            path = Path(directory or "", FILE_NAME)
+            aside = next(name for number in count(1) if not (name := Path(f"{path}.damaged{number}")).exists())
+            for suffix in ("", "-wal", "-shm"):
+                with suppress(FileNotFoundError):
+                    Path(f"{path}{suffix}").rename(f"{aside}{suffix}")
+            logger.error("%s", error)
+            logger.error("it is kept as %s; what the members of the cluster know is taken in its place", aside)
+            return cls(directory)
+
+    def read(self, *, whole: bool = True) -> tuple[int, Pages]:
+        return self._version, {name: body for name, body in self._pages.items() if whole or name == HEAD}
+
+    def swap(self, version: int, pages: Pages) -> int | None:
+        if version != self._version:
+            return None
+        rows = [(name, version + 1, body) for name, body in pages.items()]
+        try:
+            with self._db:
+                self._db.execute("BEGIN IMMEDIATE")
+                self._db.executemany("REPLACE INTO pages VALUES (?, ?, ?)", rows)
+        except sqlite3.Error as error:
+            raise Unanswered(f"the manager cannot write its state to {self._path}: {error}") from error
+        self._pages |= pages
+        self._version += 1
+        return self._version
+
+    def close(self) -> None:
+        self._db.close()
