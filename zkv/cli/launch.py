@@ -1,4 +1,4 @@
-"""`zkv-launch`: starts and controls a cluster of processes on this machine."""
+"""`zkv-launch`: starts and controls a cluster of processes, on this machine or on others."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import Any, Final
 import click
 
 from zkv import __version__
+from zkv.cli.machines import check_options, machine_options, memory_of, remote_of
 from zkv.cli.options import (
     EXIT_INTERRUPTED,
     Commands,
@@ -27,15 +28,19 @@ from zkv.cli.options import (
 from zkv.cli.render import counted
 from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV, ClusterSettings, split_endpoint
 from zkv.errors import SettingError
-from zkv.local.plan import MANAGER, Autoscale, LaunchError, Plan, nodes_of_shard_map
+from zkv.local.plan import MANAGER, Autoscale, LaunchError, Plan, Remote, nodes_of_shard_map
 from zkv.local.rundir import RunDir, shown
 from zkv.net.found import usual_run_dir
+
+_QUEUE_S: Final = 86_400.0
+"""How long `add` waits for a machine."""
 
 EPILOG = """\
 Examples:
 
   zkv-launch start --nodes 5 --rep 3             a cluster in this terminal, until Ctrl-C
   zkv-launch start --nodes 5 --rep 3 --detach    the same in the background, until zkv-launch stop
+  zkv-launch start --on ssh:hosts --detach       on the machines that a file names
   zkv-launch status                              which processes run
   zkv-launch kill server3                        SIGKILL one and watch the others take over
   zkv-launch kill server1 server2 --after 2.5    two in the same instant, in two and a half seconds
@@ -72,11 +77,11 @@ def _secret_of(run_dir: Path | None) -> str:
     return str(_directory(run_dir).read().get("secret", ""))
 
 
-def _ask(run_dir: Path | None, *, until_gone: bool = False, **request: Any) -> dict[str, Any]:
+def _ask(run_dir: Path | None, *, until_gone: bool = False, timeout_s: float = 15.0, **request: Any) -> dict[str, Any]:
     from zkv.local.control import call
 
     try:
-        return call(_directory(run_dir), request, until_gone=until_gone)
+        return call(_directory(run_dir), request, until_gone=until_gone, timeout_s=timeout_s)
     except LaunchError as error:
         raise Failure(str(error), error.exit_status) from None
 
@@ -84,7 +89,7 @@ def _ask(run_dir: Path | None, *, until_gone: bool = False, **request: Any) -> d
 @click.group(cls=Commands, epilog=EPILOG, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(__version__, prog_name="zkv-launch")
 def main() -> None:
-    """Start, watch, disturb and stop a cluster of processes on this machine."""
+    """Start, watch, disturb and stop a cluster of processes, on this machine or on others."""
 
 
 @main.command(
@@ -107,8 +112,14 @@ Examples:
   zkv-launch start --on-loss reset --loss-grace 5                   for a cache
   zkv-launch start --memory-limit 256MiB --eviction lru             each node makes room by itself
   zkv-launch start --memory-limit 256MiB --overflow disk            values beyond it are on the disk only
+  zkv-launch start --on ssh:hosts --detach                          a node on each host of that file
+  zkv-launch start --on slurm --nodes 12 --cpus 2 --mem 8G --time 2:00:00 --detach
+  zkv-launch start --on allocation --detach                         in a script of sbatch
 
-Nothing outlives the launcher: Ctrl-C, `zkv-launch stop` and even SIGKILL of the launcher end all of it.
+On other machines a cluster is always closed by a secret, has three managers, and replaces nodes that die.
+
+Ctrl-C, `zkv-launch stop` and even SIGKILL of the launcher end all of it. Only over ssh a cluster outlives a
+launcher that is killed, and the next start takes it up.
 """
 )
 @click.option(
@@ -118,7 +129,7 @@ Nothing outlives the launcher: Ctrl-C, `zkv-launch stop` and even SIGKILL of the
     envvar="ZKV_NODES",
     show_envvar=True,
     metavar="N",
-    help="Number of storage nodes.  [default: 5, or as --shard-map says]",
+    help="Number of storage nodes.  [default: 5, one for each host, or as --shard-map says]",
 )
 @click.option(
     "--rep",
@@ -203,7 +214,8 @@ Nothing outlives the launcher: Ctrl-C, `zkv-launch stop` and even SIGKILL of the
     metavar="DIR",
     envvar="ZKV_DATA_DIR",
     show_envvar=True,
-    help="Where the data is kept when the cluster ends.  [default: data in the run directory]",
+    help="Where the data is kept when the cluster ends.  [default: data in the run directory; over ssh "
+    "~/.zkv/clusters on each host; on Slurm nowhere]",
 )
 @click.option(
     "--durability",
@@ -225,6 +237,7 @@ Nothing outlives the launcher: Ctrl-C, `zkv-launch stop` and even SIGKILL of the
     "--secret", metavar="FILE", envvar=SECRET_ENV, show_envvar=True, help="The same with a secret that you have made."
 )
 @click.option("--fresh", is_flag=True, help="Begin anew, and delete the data of an earlier cluster.")
+@machine_options
 @_run_dir_option
 @setting_options(ClusterSettings, skip=("nodes", "replicas"))
 @click.pass_context
@@ -258,6 +271,17 @@ def start(
     if shard_map is not None:
         shard_map, nodes, replicas = nodes_of_shard_map(shard_map, nodes, replicas)
     kept = None if durability == "none" else str(Path(data_dir or _directory(run_dir).path / "data").absolute())
+    check_options(settings)
+    remote = None
+    if on := settings["on"]:
+        if secure is False or shard_map or no_manager_restart:
+            raise click.UsageError("--no-secure, --shard-map and --no-manager-restart are for one machine only")
+        kept = str(_directory(run_dir).path / ("ssh" if on.startswith("ssh:") else "slurm"))
+        said = durability if was_given(context, "durability") else None
+        remote, size, fresh = _elsewhere(settings, kept, data_dir, said, fresh=fresh)
+        nodes, secure, respawn = size if nodes is None else nodes, True, True
+        port = port if on.startswith("ssh:") or was_given(context, "port") else 0  # others share Slurm's machines
+        given = memory_of(settings["mem"]) | given
     former = None if kept is None else left_in(kept)
     left = None if fresh else former
     shape = as_before(
@@ -267,7 +291,7 @@ def start(
         replicas=replicas,
         secure=secure,
         secret=secret,
-        durability=durability if kept is not None and was_given(context, "durability") else None,
+        durability=durability if durability != "none" and was_given(context, "durability") else None,
         zones=tuple(zones.split(",")) if zones else None,
         weights=_weights(weights) or None,
     )
@@ -281,21 +305,38 @@ def start(
         shard_map=shard_map,
         data_dir=kept,
         fresh=fresh,
+        remote=remote,
     )
     try:
         if detach:
             from zkv.local.background import start_in_background
 
-            _announce(plan, start_in_background(plan).status, detached=True, goes_on=left is not None)
+            _announce(plan, start_in_background(plan, click.echo).status, detached=True, goes_on=left is not None)
         else:
-            from zkv.local.supervisor import Supervisor
+            from zkv.local.supervisor import supervisor_of
 
             def ready(status: dict[str, Any]) -> None:
                 _announce(plan, status, detached=False, goes_on=left is not None)
 
-            Supervisor(plan, on_ready=ready, say=click.echo).run()
+            supervisor_of(plan, on_ready=ready, say=click.echo).run()
     except LaunchError as error:
         raise Failure(str(error), error.exit_status) from None
+
+
+def _elsewhere(
+    given: dict[str, Any], kept: str, data_dir: str | None, durability: str | None, *, fresh: bool
+) -> tuple[Remote, int | None, bool]:
+    """How to run on other machines; on how many, if that is not as before; and whether the cluster begins anew."""
+    from zkv.local.keeping import left_in
+    from zkv.remote.engines import engine_of
+    from zkv.remote.places import Places
+
+    places = Places.read(Path(kept))
+    if places is None or not places.hosts or not (places.remote.directory or places.remote.on.startswith("ssh:")):
+        fresh = True  # none has run, or it has left nothing
+    remote = remote_of(given, data_dir, durability, places.remote if places and not fresh else None)
+    size = engine_of(remote).size()
+    return remote, size if fresh or left_in(kept) is None else None, fresh
 
 
 _LACKS_DATA: Final = "But some shards are not served: their data is missing. `zkv-admin status` says what to do."
@@ -328,13 +369,23 @@ def _announce(plan: Plan, status: dict[str, Any], *, detached: bool, goes_on: bo
         "",
         f"Logs are in {directory}." + _fate(plan, goes_on=goes_on and "lacks_data" not in status),
     ]
-    if plan.secure:
+    if plan.remote is not None:
+        kept = f"stays in {status['data']} on its machine" if status["data"] else "is in memory, and ends with it"
+        lines[-1] = f"Logs are in {directory}.\nWhat a node stores {kept}."
+        lines += ["Clients on other machines need this, and that file (`zkv-launch env` says it again):", ""]
+        lines += [f"  {line}" for line in _exports(manager, status["client_secret"])]
+    elif plan.secure:
         lines.append(f"It is closed by {shown(Path(plan.secret_file))}, which your own commands and programs find.")
         lines.append("For others: zkv-admin secret client FILE")
     try:
         click.echo("\n".join(lines))
     except OSError:
         pass  # nobody reads the output; the cluster runs all the same
+
+
+def _exports(manager: str, secret: str) -> list[str]:
+    named = {"ZKV_MANAGER": manager, SECRET_ENV: secret}
+    return [f"export {name}={shlex.quote(value)}" for name, value in named.items() if value]
 
 
 def _fate(plan: Plan, *, goes_on: bool) -> str:
@@ -358,11 +409,11 @@ def _weights(text: str) -> tuple[float, ...]:
 def _table(status: dict[str, Any], *, with_state: bool) -> str:
     from zkv.cli.render import table
 
-    rows = []
-    for entry in [{"name": MANAGER, **status["manager"]}, *status["nodes"]]:
-        state = (entry.get("state") or ("up" if entry["up"] else "dead"),) if with_state else ()
-        rows.append((entry["name"], str(entry["pid"] or "-"), *state, entry["endpoint"] or "-"))
-    return table(("name", "pid", *(("state",) if with_state else ()), "endpoint"), rows)
+    rows = [*status.get("managers", [{"name": MANAGER, **status["manager"]}]), *status["nodes"]]
+    rows = [{"state": "up" if row["up"] else "dead"} | row for row in rows]
+    where = [name for name in ("host", "job") if any(row.get(name) for row in rows)]
+    head = ("name", *where, "pid", *["state"] * with_state, "endpoint")
+    return table(head, [tuple(str(row[name] or "-") for name in head) for row in rows])
 
 
 @main.command(
@@ -378,7 +429,8 @@ Examples:
 def status(json_: bool, run_dir: Path | None) -> None:
     """Print the processes: names, pids, states, endpoints.
 
-    States: up; dead; respawning (dead, about to be replaced); left (drained, or asked to end).
+    States: up; dead; respawning (dead, about to be replaced); left (drained, or asked to end). On other machines also:
+    waiting (for its machine); unreachable (it may still run).
 
     This is about processes. What the cluster itself says (health, who serves what): zkv-admin status.
     """
@@ -391,6 +443,14 @@ def status(json_: bool, run_dir: Path | None) -> None:
     if answer["phase"] != "running":
         click.echo(f"The cluster is {answer['phase']}.\n")
     click.echo(_table(answer["status"], with_state=True))
+
+
+@main.command(epilog='Example:\n\n  (eval "$(zkv-launch env)"; srun python train.py)\n')
+@_run_dir_option
+def env(run_dir: Path | None) -> None:
+    """Print the variables by which clients find the cluster, as commands for a shell."""
+    found = _ask(run_dir, do="status")["status"]
+    click.echo("\n".join(_exports(found["manager"]["endpoint"], found.get("client_secret") or _secret_of(run_dir))))
 
 
 @main.command(
@@ -428,6 +488,10 @@ def add(
     if count is not None and count_ is not None:
         raise click.UsageError("say N or --count N, not both")
     wish: dict[str, Any] = {"zone": zone, "weight": weight, "memory_limit_bytes": memory_limit}
+    if _directory(run_dir).read().get("on"):
+        wish["timeout_s"] = _QUEUE_S
+        if not json_:
+            click.echo("asking for machines; that goes on after Ctrl-C, as `zkv-launch status` shows")
     answer = _ask(run_dir, do="add", count=count or count_ or 1, **wish)
     nodes = answer["nodes"]
     if not json_:
@@ -482,16 +546,21 @@ def stop(yes: bool, run_dir: Path | None) -> None:
     If it was started with --durability none its data is gone then: on a terminal it asks first, if there are any keys.
     """
     where = f"the cluster in {_directory(run_dir)}"
-    data_dir = _directory(run_dir).read().get("data_dir")
+    data_dir, on = map(_directory(run_dir).read().get, ("data_dir", "on"))
+    if on and not _ask(run_dir, do="status")["status"]["data"]:
+        data_dir = None
     if not yes and data_dir is None and sys.stdin.isatty():
         answer = _ask(run_dir, do="status")
         if answer["phase"] == "running" and (
             held := held_by(answer["status"]["manager"]["endpoint"], _secret_of(run_dir))
         ):
             ask_first(f"Stop {where}, which holds {held}?", yes=yes)
-    _ask(run_dir, do="stop", until_gone=True)
-    start = "zkv-launch start"
-    if data_dir not in (None, str(_directory(run_dir).path / "data")):
+    unreached = _ask(run_dir, do="stop", until_gone=True).get("unreached")
+    start = f"zkv-launch start --on {shlex.quote(on)}" if on else "zkv-launch start"
+    if unreached:
+        text = f"what runs on {', '.join(unreached)} is out of reach: start and stop once more when that is back"
+        click.echo(f"Warning: {text}", err=True)
+    if not on and data_dir not in (None, str(_directory(run_dir).path / "data")):
         start += f" --data-dir {shlex.quote(str(data_dir))}"
     click.echo(f"{where} is stopped" + ("" if data_dir is None else f"; {start} gives it back, with its data"))
 
@@ -547,7 +616,7 @@ def kill(names: tuple[str, ...], signal_name: str, after_s: float, yes: bool, ru
     """
     signal_name, directory = signal_name.upper(), _directory(run_dir)
     copies = directory.read().get("replicas")
-    nodes = {*names} - {MANAGER}
+    nodes = {name for name in names if not name.startswith(MANAGER)}
     if signal_name == "KILL" and copies and len(nodes) >= copies:
         lost = f"It has {counted(copies, 'copy', 'copies')} of each key, so keys may be lost."
         ask_first(f"Kill {counted(len(nodes), 'node')} of the cluster in {directory}? {lost}", yes=yes)

@@ -1,6 +1,7 @@
 """Clusters of processes on one machine: a launcher process starts a manager and storage nodes, and looks after them.
 
     supervisor   the launcher itself
+    onemachine   its processes as children on this machine (on other machines: `zkv.remote`)
     plan         what it is to start, and the errors of launching
     rundir       the run directory: lock, cluster.json, logs
     journal      launcher.log

@@ -14,6 +14,7 @@ import signal
 import subprocess
 import sys
 import traceback
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -52,7 +53,7 @@ class Background:
             self.process.wait()
 
 
-def start_in_background(plan: Plan) -> Background:
+def start_in_background(plan: Plan, say: Callable[[str], None] = lambda _: None) -> Background:
     """Start a launcher and return once every shard is served. Raises LaunchError; nothing is left running then."""
     process = subprocess.Popen(
         python_command("zkv.local.background"),
@@ -65,7 +66,7 @@ def start_in_background(plan: Plan) -> Background:
     )
     background = Background(process, {})
     try:
-        answer = _first_answer(process, plan)
+        answer = _first_answer(process, plan, say)
     except BaseException:
         process.send_signal(signal.SIGTERM)  # it stops its children in order
         background.let_go()
@@ -82,7 +83,7 @@ def start_in_background(plan: Plan) -> Background:
     return background
 
 
-def _first_answer(process: subprocess.Popen[bytes], plan: Plan) -> dict[str, Any]:
+def _first_answer(process: subprocess.Popen[bytes], plan: Plan, say: Callable[[str], None]) -> dict[str, Any]:
     assert process.stdin is not None
     assert process.stdout is not None
     lost = LaunchError(f"the launcher ended before it answered: look at {plan.run_dir}/launcher.log for the reason")
@@ -94,16 +95,17 @@ def _first_answer(process: subprocess.Popen[bytes], plan: Plan) -> dict[str, Any
     # A launcher whose nodes read their data takes as long as they do, and answers in any case.
     limit_s = plan.start_timeout_s + _ANSWER_GRACE_S if plan.data_dir is None else None
     readable, _, _ = select.select([process.stdout], [], [], limit_s)
-    line = process.stdout.readline() if readable else b""
-    if not line:
-        raise lost
-    answer: dict[str, Any] = json.loads(line)
-    return answer
+    for line in process.stdout if readable else ():
+        answer: dict[str, Any] = json.loads(line)
+        if "says" not in answer:
+            return answer
+        say(answer["says"])  # what it waits for
+    raise lost
 
 
 def main() -> None:
     """Run a launcher, as the child process described above."""
-    from zkv.local.supervisor import Supervisor
+    from zkv.local.supervisor import supervisor_of
 
     plan = Plan.from_json(sys.stdin.readline())
 
@@ -113,7 +115,11 @@ def main() -> None:
         except BrokenPipeError:
             pass  # the parent has ended; a launcher that is bound to it notices that by itself
 
-    supervisor = Supervisor(plan, on_ready=lambda status: answer(True, status=status), say=lambda _: None)
+    def say(line: str) -> None:
+        if plan.remote is not None and supervisor.phase == "starting":
+            answer(True, says=line)
+
+    supervisor = supervisor_of(plan, on_ready=lambda status: answer(True, status=status), say=say)
     try:
         if plan.bound_to_parent:
             supervisor.run(lifeline_fd=sys.stdin.fileno(), parent_pid=int(os.environ[PARENT_PID_ENV]))

@@ -141,6 +141,9 @@ def call(
                 if until_gone and line:
                     lines.read()  # the connection is closed only by the end of the launcher process
         except (FileNotFoundError, NotADirectoryError, ConnectionError):
+            if (on := run_dir.read().get("on") or "").startswith("ssh:"):
+                again = f"`zkv-launch start --detach --on {on}` takes it up again"
+                raise NotRunning(f"the launcher in {run_dir} has ended, and its cluster goes on: {again}") from None
             raise NotRunning(
                 f"no cluster runs in {run_dir}: start one with `zkv-launch start`, or name its directory with --run-dir"
             ) from None

@@ -27,6 +27,8 @@ from zkv.local.plan import LaunchError, Plan, Traits
 from zkv.local.rundir import replace_file
 
 PLAN_FILE: Final = "plan.json"
+PLACES_FILE: Final = "places.json"
+"""Instead of the data of nodes, if that is on other machines: where (`zkv.remote.places`)."""
 _SERVER: Final = "server"
 
 
@@ -39,13 +41,15 @@ def left_in(data_dir: str) -> dict[str, Any] | None:
     number of its "nodes". None: there is none."""
     names = {logs.parent.name for logs in Path(data_dir).glob(f"{_SERVER}*/*.log")}
     found = {name: Traits() for name in names if name.removeprefix(_SERVER).isdigit()}
-    if not found:
+    if not found and not all(Path(data_dir, name).exists() for name in (PLAN_FILE, PLACES_FILE)):
         return None
     try:
         told = json.loads((Path(data_dir) / PLAN_FILE).read_text(encoding="utf-8"))
         left = {name: tuple(told[name]) if isinstance(told[name], list) else told[name] for name in REMEMBERED}
         found |= {name: Traits(*traits) for name, traits in told["members"].items()}  # directories may be lost
     except (OSError, ValueError, TypeError, LookupError, AttributeError):
+        if not found:
+            return None
         left = _known_to(Path(data_dir, name) for name in found) | {"secure": Path(data_dir, "secret").exists()}
     return left | {"members": {name: found[name] for name in sorted(found, key=natural_order)}, "nodes": len(found)}
 
@@ -111,7 +115,7 @@ def kept(plan: Plan) -> Iterator[dict[str, Traits]]:
             lock = os.open(data_dir / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             _take(lock, data_dir)
             if plan.fresh:
-                _delete(data_dir)
+                delete(data_dir)
             members = _prepared(plan, data_dir)
         except OSError as error:
             raise LaunchError(
@@ -134,7 +138,7 @@ def _take(lock: int, data_dir: Path) -> None:
         ) from None
 
 
-def _delete(data_dir: Path) -> None:
+def delete(data_dir: Path) -> None:
     """Delete what a cluster has left, and nothing else."""
     for node in data_dir.glob(f"{_SERVER}*/format"):
         if node.parent.name.removeprefix(_SERVER).isdigit():
@@ -166,4 +170,4 @@ def _prepared(plan: Plan, data_dir: Path) -> dict[str, Traits]:
     )
 
 
-__all__ = ["as_before", "kept", "left_in", "remember"]
+__all__ = ["as_before", "delete", "kept", "left_in", "remember"]

@@ -17,7 +17,7 @@ from typing import Any, Final
 from zkv.local.backoff import Backoff
 from zkv.local.control import Reply
 from zkv.local.plan import LaunchError, Plan, Traits, node_names
-from zkv.local.processes import Child
+from zkv.local.processes import Process
 
 __all__ = ["NODES_LIMIT", "Nodes"]
 
@@ -33,7 +33,7 @@ _BACKOFF_MAX_S: Final = 10.0
 class _Node:
     """The present process of a node, and what is needed to replace it."""
 
-    child: Child
+    child: Process
     traits: Traits
     backoff: Backoff
     due: bool = False
@@ -65,7 +65,7 @@ class Nodes:
         self,
         plan: Plan,
         *,
-        start: Callable[[str, Traits], Child],
+        start: Callable[[str, Traits], Process],
         later: Callable[[float, Callable[[], None]], None],
         say: Callable[[str], None],
     ) -> None:
@@ -78,7 +78,7 @@ class Nodes:
         self._nodes: dict[str, _Node] = {}
         self._additions: list[_Addition] = []
 
-    def children(self) -> list[Child]:
+    def children(self) -> list[Process]:
         """The nodes' processes, ended ones included."""
         return [node.child for node in self._nodes.values()]
 
@@ -91,7 +91,7 @@ class Nodes:
                 "endpoint": node.child.endpoint,
                 "up": node.child.up,
                 "state": node.state,
-                "boot": f"{node.child.boot_id:016x}",
+                "boot": f"{node.child.boot_id or 0:016x}",
             }
             for name, node in self._nodes.items()
         ]
@@ -140,7 +140,7 @@ class Nodes:
         """Answer once all these nodes listen, or with an error if one ends before that."""
         self._additions.append(_Addition(reply, names, set(names)))
 
-    def ready(self, child: Child) -> None:
+    def ready(self, child: Process) -> None:
         """A node listens."""
         for addition in list(self._additions):
             addition.missing.discard(child.name)
@@ -149,22 +149,23 @@ class Nodes:
                 rows = {row["name"]: row for row in self.rows()}
                 addition.reply.ok(nodes=[rows[name] for name in addition.names])
 
-    def ended(self, child: Child, how: str) -> None:
+    def ended(self, child: Process, how: str) -> None:
         """A node has ended while the cluster runs."""
         node = self._nodes[child.name]
         for addition in [one for one in self._additions if child.name in one.missing]:
             self._additions.remove(addition)
             addition.reply.error(f"{child.name} {how} as it was started: look at its log")
+        who = f"{child.name} (pid {child.pid})" if child.pid else child.name
         if child.exit_status == 0:
-            self._say(f"{child.name} (pid {child.pid}) has left")
+            self._say(f"{who} has left")
         elif self._plan.respawn:
             delay_s = node.backoff.ended(time.monotonic())
             when = f"in {delay_s:g} s" if delay_s else "now"
-            self._say(f"{child.name} (pid {child.pid}) {how}; it is replaced {when}")
+            self._say(f"{who} {how}; it is replaced {when}")
             node.due = True
             self._later(delay_s, lambda: self._replace(child.name))
         else:
-            self._say(f"{child.name} (pid {child.pid}) {how}")
+            self._say(f"{who} {how}")
 
     def restart(self, name: str) -> None:
         """Start a node again that has ended. Raises LaunchError."""

@@ -6,6 +6,7 @@ A launcher in a process of its own gets its plan as one line of JSON.
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -14,7 +15,17 @@ from zkv.core.placement.layout import LayoutError, parse
 from zkv.core.settings import ClusterSettings, NodeConfig, settings_of
 from zkv.errors import SettingError, ZkvError
 
-__all__ = ["MANAGER", "Autoscale", "LaunchError", "NotRunning", "Plan", "Traits", "node_names", "nodes_of_shard_map"]
+__all__ = [
+    "MANAGER",
+    "Autoscale",
+    "LaunchError",
+    "NotRunning",
+    "Plan",
+    "Remote",
+    "Traits",
+    "node_names",
+    "nodes_of_shard_map",
+]
 
 MANAGER: Final = "manager"
 """The manager's name, beside `server1` … `serverN`."""
@@ -47,6 +58,25 @@ class Traits(NamedTuple):
     zone: str = ""
     weight: float | None = None
     memory_limit_bytes: int | None = None
+
+    def flags(self) -> list[str]:
+        """Those of `zkv-node`."""
+        limit = [] if self.memory_limit_bytes is None else ["--memory-limit", str(self.memory_limit_bytes)]
+        return ["--zone", self.zone, "--weight", str(self.weight), *limit]
+
+
+class Remote(NamedTuple):
+    """How a cluster runs on other machines (`zkv.remote`)."""
+
+    on: str
+    """`slurm`, `allocation`, or `ssh:` and the absolute path of a file of hosts."""
+    python: str = ""
+    state: str = ""
+    """An etcd for the managers; "": the launcher keeps their state."""
+    directory: str = ""
+    """Where each machine keeps its data; "": in memory only."""
+    options: Sequence[str] = ()
+    """For `ssh`, or for the jobs of Slurm."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,6 +137,8 @@ class Plan:
     """Whether connections are encrypted, and need a secret."""
     secret: str = ""
     """Absolute path of its file; "": the launcher makes one."""
+    remote: Remote | None = None
+    """Then `data_dir` has only what the launcher itself keeps."""
     fresh: bool = False
     """Whether to delete what is there, instead of going on with it."""
     bound_to_parent: bool = False
@@ -138,7 +170,8 @@ class Plan:
             unknown = ", ".join(sorted(set(self.settings) - set(ClusterSettings.__slots__)))
             raise SettingError(f"there is no cluster setting {unknown}; there are {known}") from None
         settings = self.cluster_settings()
-        if settings.overflow == "disk" and (self.data_dir is None or not settings.memory_limit_bytes):
+        has_disks = self.remote.directory if self.remote else self.data_dir
+        if settings.overflow == "disk" and (not has_disks or not settings.memory_limit_bytes):
             raise SettingError(
                 "overflow is disk, which needs a directory for the data (data_dir, and durability not none) and a "
                 "memory_limit beyond which values leave memory"
@@ -186,6 +219,7 @@ class Plan:
         body = json.loads(line)
         if body["autoscale"] is not None:
             body["autoscale"] = Autoscale(**body["autoscale"])
+        body["remote"] = body["remote"] and Remote(*body["remote"])
         return cls(**body | {name: tuple(body[name]) for name in ("zones", "weights")})
 
 

@@ -16,6 +16,7 @@ import os
 import signal
 import subprocess
 import sys
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -24,7 +25,7 @@ import zkv
 from zkv.local.loop import Loop
 from zkv.net.lifeline import PARENT_PID_ENV
 
-__all__ = ["Child", "child_environment", "python_command", "signal_process", "start_time_of"]
+__all__ = ["Child", "Process", "child_environment", "python_command", "signal_process", "start_time_of"]
 
 _PR_SET_PDEATHSIG = 1
 _ENDPOINT_LIMIT_BYTES = 4096
@@ -68,27 +69,16 @@ def child_environment() -> dict[str, str]:
     return environment
 
 
-class Child:
-    """A process that writes its endpoint to a pipe once it is ready, and whose end is noticed at once.
+class Process(ABC):
+    """A node or a manager, wherever it runs."""
 
-    Must be made in the launcher's main thread: the kernel ties the death signal to the thread that forked.
-    """
+    pid: int | None = None
+    start_time: str | None = None
+    """Only on this machine."""
+    was_reaped = True
+    """Whether its end, when it comes, is certain. One on another machine may only be out of reach."""
 
-    def __init__(
-        self,
-        loop: Loop,
-        name: str,
-        command: Sequence[str],
-        *,
-        log: Path,
-        on_ready: Callable[[Child], None],
-        on_exit: Callable[[Child], None],
-        boot_id: int | None = None,
-        pass_fds: Sequence[int] = (),
-        environment: Mapping[str, str] | None = None,
-    ) -> None:
-        """Start it. Its standard error is appended to `log`; `--ready-fd` is added to `command`. It inherits
-        `pass_fds`. `environment`: variables in addition to those of `child_environment`. Raises OSError."""
+    def __init__(self, name: str, boot_id: int | None = None) -> None:
         self.name = name
         self.boot_id = boot_id
         self.endpoint: str | None = None
@@ -97,69 +87,15 @@ class Child:
         """Whether it was sent SIGSTOP and not SIGCONT since."""
         self.exit_status: int | None = None
         """As in subprocess: a negative number is the signal that ended it. None while it runs."""
-        self._loop = loop
-        self._on_ready = on_ready
-        self._on_exit = on_exit
-        self._line = b""
-        self._pidfd: int | None = None
-        self._ready_fd: int | None
-        self._ready_fd, ready_write = os.pipe()
-        try:
-            with log.open("ab") as output:
-                self._popen = subprocess.Popen(
-                    [*command, "--ready-fd", str(ready_write)],
-                    stdin=subprocess.DEVNULL,
-                    stdout=output,
-                    stderr=output,
-                    pass_fds=(ready_write, *pass_fds),
-                    cwd=log.parent,
-                    env=child_environment() | dict(environment or {}),
-                    process_group=0,
-                    preexec_fn=die_with(os.getpid()),
-                )
-        except OSError:
-            os.close(self._ready_fd)
-            raise
-        finally:
-            os.close(ready_write)
-        self.pid = self._popen.pid
-        self.start_time = start_time_of(self.pid)
-        os.set_blocking(self._ready_fd, False)
-        loop.add(self._ready_fd, self._read_ready)
-        if hasattr(os, "pidfd_open"):
-            with contextlib.suppress(OSError):  # an old kernel or a sandbox: SIGCHLD is enough
-                self._pidfd = os.pidfd_open(self.pid)
-                loop.add(self._pidfd, self.reap)
 
+    @abstractmethod
     def signal(self, number: int) -> None:
         """Send a signal; does nothing if it has ended."""
-        if number in (signal.SIGSTOP, signal.SIGCONT):
-            self.stopped = number == signal.SIGSTOP
-        self._popen.send_signal(number)
 
     def terminate(self) -> None:
         """Ask it to end. A stopped process cannot react to that, so it is continued as well."""
         self.signal(signal.SIGTERM)
         self.signal(signal.SIGCONT)
-
-    def reap(self) -> None:
-        """If it has ended: note that and call `on_exit`, once."""
-        if not self.up or self._popen.poll() is None:
-            return
-        self.up = False
-        self.exit_status = self._popen.returncode
-        self._read_ready()  # it may have become ready and died in one turn of the loop
-        self._close_ready()
-        if self._pidfd is not None:
-            self._loop.remove(self._pidfd)
-            os.close(self._pidfd)
-            self._pidfd = None
-        self._on_exit(self)
-
-    def wait_for_death(self) -> None:
-        """Block until it has ended, for a process that was just killed."""
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            self._popen.wait(_DEATH_TIMEOUT_S)
 
     def describe_exit(self) -> str:
         """`was killed by SIGKILL`, `ended with status 2`."""
@@ -179,6 +115,90 @@ class Child:
             "endpoint": self.endpoint,
             "up": self.up,
         } | ({"boot": f"{self.boot_id:016x}"} if self.boot_id is not None else {})
+
+
+class Child(Process):
+    """A process that writes its endpoint to a pipe once it is ready, and whose end is noticed at once.
+
+    Must be made in the launcher's main thread: the kernel ties the death signal to the thread that forked.
+    """
+
+    def __init__(
+        self,
+        loop: Loop,
+        name: str,
+        command: Sequence[str],
+        *,
+        log: Path,
+        on_ready: Callable[[Child], None],
+        on_exit: Callable[[Child], None],
+        boot_id: int | None = None,
+        pass_fds: Sequence[int] = (),
+        environment: Mapping[str, str] | None = None,
+        lasting: bool = False,
+    ) -> None:
+        """Start it. Its standard error is appended to `log`; `--ready-fd` is added to `command`. It inherits
+        `pass_fds`. `environment`: variables in addition to those of `child_environment`. `lasting`: it does outlive
+        this process. Raises OSError."""
+        super().__init__(name, boot_id)
+        self._loop = loop
+        self._on_ready = on_ready
+        self._on_exit = on_exit
+        self._line = b""
+        self._pidfd: int | None = None
+        self._ready_fd: int | None
+        self._ready_fd, ready_write = os.pipe()
+        try:
+            with log.open("ab") as output:
+                self._popen = subprocess.Popen(
+                    [*command, "--ready-fd", str(ready_write)],
+                    stdin=subprocess.DEVNULL,
+                    stdout=output,
+                    stderr=output,
+                    pass_fds=(ready_write, *pass_fds),
+                    cwd=log.parent,
+                    env=child_environment() | dict(environment or {}) | ({PARENT_PID_ENV: ""} if lasting else {}),
+                    start_new_session=lasting,
+                    process_group=None if lasting else 0,
+                    preexec_fn=None if lasting else die_with(os.getpid()),
+                )
+        except OSError:
+            os.close(self._ready_fd)
+            raise
+        finally:
+            os.close(ready_write)
+        self.pid = self._popen.pid
+        self.start_time = start_time_of(self.pid)
+        os.set_blocking(self._ready_fd, False)
+        loop.add(self._ready_fd, self._read_ready)
+        if hasattr(os, "pidfd_open"):
+            with contextlib.suppress(OSError):  # an old kernel or a sandbox: SIGCHLD is enough
+                self._pidfd = os.pidfd_open(self.pid)
+                loop.add(self._pidfd, self.reap)
+
+    def signal(self, number: int) -> None:
+        if number in (signal.SIGSTOP, signal.SIGCONT):
+            self.stopped = number == signal.SIGSTOP
+        self._popen.send_signal(number)
+
+    def reap(self) -> None:
+        """If it has ended: note that and call `on_exit`, once."""
+        if not self.up or self._popen.poll() is None:
+            return
+        self.up = False
+        self.exit_status = self._popen.returncode
+        self._read_ready()  # it may have become ready and died in one turn of the loop
+        self._close_ready()
+        if self._pidfd is not None:
+            self._loop.remove(self._pidfd)
+            os.close(self._pidfd)
+            self._pidfd = None
+        self._on_exit(self)
+
+    def wait_for_death(self) -> None:
+        """Block until it has ended, for a process that was just killed."""
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._popen.wait(_DEATH_TIMEOUT_S)
 
     def _read_ready(self) -> None:
         if self._ready_fd is None:

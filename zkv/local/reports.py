@@ -92,13 +92,12 @@ class ManagerTalk:
                 endpoint, generation, errand = turn
                 if generation != linked or link is None:
                     # A new connection for a new manager: the old one would reconnect, too, but later.
-                    if link is not None:
+                    if link is None:
+                        link = AdminLink(endpoint, timeout_s=_TRY_TIMEOUT_S, secret=self._secret)
+                    else:
                         link.close()
-                        link.connect()
-                    link, linked = (
-                        link or AdminLink(endpoint, timeout_s=_TRY_TIMEOUT_S, secret=self._secret),
-                        generation,
-                    )
+                        link.connect(endpoint)
+                    linked = generation
                 if errand is not None and not self._do(link, errand):
                     linked = 0
         except Exception as error:  # noqa: BLE001  # the launcher goes on without (deaths are found by silence), and says so

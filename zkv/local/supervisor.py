@@ -1,8 +1,8 @@
-"""The launcher: one process that starts a manager and storage nodes, and looks after them until the last one has ended.
+"""The launcher: one process that starts managers and storage nodes, and looks after them until the last one has ended.
 
-It reads each endpoint from the child's ready pipe, reaps a child as soon as it ends, and restarts the manager on its
-port with its state. It reports the boot id of a dead node to the manager: that is proof of the death, with which a
-takeover needs milliseconds instead of most of a second. `zkv.local.nodes` adds and replaces the nodes.
+It reports the boot id of a node that was reaped to the manager: that is proof of the death, with which a takeover needs
+milliseconds instead of most of a second. `zkv.local.nodes` adds and replaces the nodes. Where processes run is left to
+`zkv.local.onemachine` and `zkv.remote.launcher`.
 
 Everything runs in one thread and one loop, except for requests to the manager (`zkv.local.reports`).
 """
@@ -10,48 +10,39 @@ Everything runs in one thread and one loop, except for requests to the manager (
 from __future__ import annotations
 
 import os
-import secrets
 import signal
-import socket
 import time
-from collections.abc import Callable, Mapping, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final, Literal
 
-from zkv.core.settings import BOOT_ID_HIGH, BOOT_ID_LOW, split_endpoint
 from zkv.errors import SettingError
 from zkv.local.autoscale import Scaling
-from zkv.local.backoff import Backoff
 from zkv.local.control import ControlServer, Reply
 from zkv.local.journal import Journal, last_line
-from zkv.local.keeping import kept, remember
 from zkv.local.loop import Loop
 from zkv.local.nodes import Nodes
 from zkv.local.partitions import Partitions
 from zkv.local.plan import MANAGER, LaunchError, Plan, Traits
-from zkv.local.ports import HOST, reserve
-from zkv.local.processes import Child, python_command, start_time_of
+from zkv.local.processes import Child, Process, start_time_of
 from zkv.local.reports import ManagerTalk
 from zkv.local.requests import SIGNALS, handle
 from zkv.local.rundir import RunDir
-from zkv.net.lifeline import BOOT_ID_ENV, WITHOUT_DATA
+from zkv.net.lifeline import WITHOUT_DATA
 
-__all__ = ["Supervisor"]
+__all__ = ["Supervisor", "supervisor_of"]
 
 # How long a child may take to end by itself before it is killed.
 _TERM_TIMEOUT_S: Final = 2.0
-# A manager that ends sooner than this after its start is restarted with growing delays, any other one at once.
-_STEADY_S: Final = 5.0
-_BACKOFF_S: Final = 0.1
-_BACKOFF_MAX_S: Final = 2.0
 # Pause between two questions to the manager whether every shard is served.
 _LOOK_S: Final = 0.02
 
 Phase = Literal["starting", "running", "stopping"]
 
 
-class Supervisor:
+class Supervisor(ABC):
     """Make it in the main thread of the launcher process, then `run` it once."""
 
     def __init__(self, plan: Plan, *, on_ready: Callable[[dict[str, Any]], None], say: Callable[[str], None]) -> None:
@@ -71,19 +62,46 @@ class Supervisor:
         """Whether shards were not served when the start timed out, as nobody has their data."""
         self._warnings: dict[str, str] = {}
         """Node -> why the cluster has started without its data."""
-        self._manager: Child | None = None
         self._manager_endpoint = ""
-        self._listener: socket.socket | None = None
-        """Listens at the manager's port. None before the start, and while a dead manager awaits `restart_manager`."""
-        self._manager_backoff = Backoff(_BACKOFF_S, _BACKOFF_MAX_S, _STEADY_S)
-        self._restart_due = False
         self.nodes = Nodes(plan, start=self._start_node, later=self.later, say=self.say)
         self._stop_replies: list[Reply] = []
-        self._restart_replies: list[Reply] = []
         self._on_death: dict[str, list[Callable[[str], None]]] = {}
         self._changed = False
         self._loop = Loop()
         self.partitions = Partitions(self._loop, self.run_dir, self._journal.note)
+
+    # --- where processes run ---------------------------------------------------------------------------------------
+
+    @abstractmethod
+    def _prepare(self, until_the_end: ExitStack) -> dict[str, Traits]:
+        """Take what the cluster needs. Returns the nodes of the one that it goes on with. Raises LaunchError."""
+
+    @abstractmethod
+    def _begin(self, former: dict[str, Traits]) -> None:
+        """Start everything."""
+
+    @abstractmethod
+    def _start_node(self, name: str, traits: Traits) -> Process: ...
+
+    @abstractmethod
+    def _managers(self) -> Sequence[Process]: ...
+
+    @abstractmethod
+    def _manager_ready(self, child: Process) -> None: ...
+
+    @abstractmethod
+    def _manager_ended(self, child: Process, how: str) -> None: ...
+
+    @abstractmethod
+    def restart_manager(self, reply: Reply) -> None: ...
+
+    @abstractmethod
+    def _remember(self) -> None:
+        """Write down what the next start has to know. Raises OSError."""
+
+    def _farewell(self) -> dict[str, Any]:
+        """The answer to a stop."""
+        return {}
 
     # --- life cycle ------------------------------------------------------------------------------------------------
 
@@ -107,15 +125,12 @@ class Supervisor:
             # inherited SIGCHLD as ignored could not wait for its children.
             self._loop.on_signals((signal.SIGCHLD,), self._reap_all)
             self._watch_parent(lifeline_fd, parent_pid)
-            self._listener = reserve(self.plan.port)
-            former = keeping.enter_context(kept(self.plan))  # after the port: a start that fails deletes nothing
+            former = self._prepare(keeping)
             self._goes_on = bool(former)
             if self.plan.secure:
                 self._provide_secret()
-            self._manager_endpoint = f"tcp://{HOST}:{self._listener.getsockname()[1]}"
             control = ControlServer(self._loop, self.run_dir, lambda request, reply: handle(self, request, reply))
-            self._start_manager()
-            self.nodes.begin(former)
+            self._begin(former)
             self._record()
             self.talk = talk = ManagerTalk(
                 secret=self.plan.secret_file, post=self._loop.post, on_trouble=self._journal.note
@@ -128,18 +143,18 @@ class Supervisor:
         finally:
             self._kill_all_now()
             for child in self.children():
-                child.wait_for_death()
+                if isinstance(child, Child):
+                    child.wait_for_death()
             if talk is not None:
                 talk.close()
             if control is not None:
                 control.close()
             self.partitions.close()
-            self._listen_no_more()
-            self._loop.close()
             keeping.close()
+            self._loop.close()
             self.run_dir.release()
             for reply in self._stop_replies:
-                reply.ok()
+                reply.ok(**self._farewell())
         if self._failure is not None:
             raise self._failure
 
@@ -194,79 +209,10 @@ class Supervisor:
         except SettingError as error:
             raise LaunchError(str(error), exit_status=2) from None
 
-    def _listen_no_more(self) -> None:
-        """Close the manager's port, so that connections are refused, and a manager started by hand can use it."""
-        if self._listener is not None:
-            self._listener.close()
-            self._listener = None
-
-    def _start_manager(self) -> None:
-        self._restart_due = False
-        command = python_command("zkv.cli.manager", "--bind", self._manager_endpoint)
-        assert self._listener is not None
-        listen_fd = self._listener.fileno()
-        state = self.run_dir.state if self.plan.data_dir is None else Path(self.plan.data_dir, MANAGER)
-        command += ["--state-dir", str(state), "--listen-fd", str(listen_fd), *self.plan.manager_flags()]
-        if self._manager is None:
-            command.append("--amend" if self._goes_on else "--founding")
-        self._manager_backoff.started(time.monotonic())
-        self._manager = self._start(MANAGER, command, pass_fds=(listen_fd,))
-
-    def _start_node(self, name: str, traits: Traits) -> Child:
-        zone, weight, memory_limit_bytes = traits
-        boot_id = BOOT_ID_LOW + secrets.randbelow(BOOT_ID_HIGH - BOOT_ID_LOW)
-        command = python_command("zkv.cli.node", "--name", name, "--manager", self._manager_endpoint)
-        command += ["--bind", f"tcp://{HOST}:0"]
-        command += ["--zone", zone, "--weight", str(weight)]
-        if memory_limit_bytes is not None:
-            command += ["--memory-limit", str(memory_limit_bytes)]
-        if self.plan.data_dir is not None:
-            command += ["--data-dir", str(Path(self.plan.data_dir, name)), "--durability", self.plan.durability]
-        try:
-            channel, environment = self.partitions.admit(name, boot_id)
-        except OSError as error:
-            raise LaunchError(f"cannot start {name}: {error.strerror}") from None
-        with channel:
-            environment |= {BOOT_ID_ENV: f"{boot_id:016x}"}
-            return self._start(name, command, boot_id, (channel.fileno(),), environment)
-
-    def _start(
-        self,
-        name: str,
-        command: list[str],
-        boot_id: int | None = None,
-        pass_fds: Sequence[int] = (),
-        environment: Mapping[str, str] | None = None,
-    ) -> Child:
-        try:
-            child = Child(
-                self._loop,
-                name,
-                [*command, "--secret", self.plan.secret_file] if self.plan.secure else command,
-                log=self.run_dir.log(name),
-                on_ready=self._child_ready,
-                on_exit=self._child_ended,
-                boot_id=boot_id,
-                pass_fds=pass_fds,
-                environment=environment,
-            )
-        except OSError as error:
-            raise LaunchError(f"cannot start {name}: {error.strerror}") from None
-        self._changed = True
-        return child
-
-    def _child_ready(self, child: Child) -> None:
+    def child_ready(self, child: Process) -> None:
         self._changed = True
         self._journal.note(f"{child.name} listens on {child.endpoint} (pid {child.pid})")
-        if child.name != MANAGER:
-            self.nodes.ready(child)
-            return
-        assert child.endpoint is not None
-        self._manager_endpoint = child.endpoint
-        self.talk.manager_up(child.endpoint)
-        for reply in self._restart_replies:
-            reply.ok(endpoint=child.endpoint, pid=child.pid)
-        self._restart_replies.clear()
+        (self._manager_ready if child.name.startswith(MANAGER) else self.nodes.ready)(child)
 
     def _look(self) -> None:
         """Ask whether every shard is served."""
@@ -319,15 +265,16 @@ class Supervisor:
 
     def _reap_all(self) -> None:
         for child in self.children():
-            child.reap()
+            if isinstance(child, Child):
+                child.reap()
 
-    def _child_ended(self, child: Child) -> None:
+    def child_ended(self, child: Process) -> None:
         self._changed = True
         how = child.describe_exit()
         if self.phase == "stopping":
             self._journal.note(f"{child.name} {how}")
             self._stop_manager_after_nodes()
-        elif child.name == MANAGER:
+        elif child.name.startswith(MANAGER):
             self._manager_ended(child, how)
         else:
             self._report(child)
@@ -340,10 +287,11 @@ class Supervisor:
         for callback in self._on_death.pop(child.name, []):
             callback(child.name)
 
-    def _report(self, child: Child) -> None:
+    def _report(self, child: Process) -> None:
         """Tell the manager that a node was reaped: proof of its death (SAFETY 32)."""
         boot_id, reaped_s = child.boot_id, time.monotonic()
-        assert boot_id is not None
+        if boot_id is None or not child.was_reaped:
+            return
 
         def known(_: None) -> None:
             after_ms = (time.monotonic() - reaped_s) * 1000
@@ -355,41 +303,7 @@ class Supervisor:
             lambda link: link.report_dead(boot_id), known, lambda why: self._journal.note(f"{refused}: {why}")
         )
 
-    def _manager_ended(self, child: Child, how: str) -> None:
-        self.talk.manager_down()
-        if self.phase == "starting":
-            self._failed_early(child, how)
-            return
-        if child.endpoint is None:
-            self._refuse_restarts(f"the manager {how} as it was started ({last_line(self.run_dir.log(MANAGER))})")
-        if self._restart_replies and child.endpoint is not None:  # a request to restart it has ended it
-            delay_s = 0.0
-        elif self.plan.manager_restart:
-            delay_s = self._manager_backoff.ended(time.monotonic())
-        else:
-            self._listen_no_more()
-            self._journal.say(f"the manager (pid {child.pid}) {how}; start it again with `zkv-launch restart manager`")
-            return
-        self._journal.say(f"the manager (pid {child.pid}) {how}; it is started again")
-        self._restart_due = True
-        self._loop.later(delay_s, self._restart_now)
-
-    def _restart_now(self) -> None:
-        if self.phase == "stopping" or not self._restart_due:
-            return
-        try:
-            self._start_manager()
-        except LaunchError as error:  # for example because of a limit on processes: go on trying
-            self._journal.say(str(error))
-            self._restart_due = True
-            self._loop.later(_BACKOFF_MAX_S, self._restart_now)
-
-    def _refuse_restarts(self, message: str) -> None:
-        for reply in self._restart_replies:
-            reply.error(message)
-        self._restart_replies.clear()
-
-    def _failed_early(self, child: Child, how: str) -> None:
+    def _failed_early(self, child: Process, how: str) -> None:
         last = last_line(self.run_dir.log(child.name))
         status = 2 if child.exit_status == 2 else 3
         self._fail(f"{child.name} {how} before the cluster was ready{f' ({last})' if last else ''}", status)
@@ -403,7 +317,6 @@ class Supervisor:
         self.phase = "stopping"
         self._changed = True
         (self._journal.say if aloud else self._journal.note)(f"stopping: {reason}")
-        self._refuse_restarts("the cluster is being stopped")
         self.nodes.refuse_additions("the cluster is being stopped")
         for node in self.nodes.children():
             self._end(node)
@@ -411,10 +324,11 @@ class Supervisor:
 
     def _stop_manager_after_nodes(self) -> None:
         # The manager ends last, so that no node loses its manager while it stops.
-        if self._manager is not None and not any(node.up for node in self.nodes.children()):
-            self._end(self._manager)
+        if not any(node.up for node in self.nodes.children()):
+            for manager in self._managers():
+                self._end(manager)
 
-    def _end(self, child: Child) -> None:
+    def _end(self, child: Process) -> None:
         """Ask a child to end, and kill it if it takes too long."""
         if child.up:
             child.terminate()
@@ -429,14 +343,13 @@ class Supervisor:
 
     def status(self) -> dict[str, Any]:
         """What runs, as `zkv-launch status --json` prints it. A process that has ended has no pid."""
-        manager = self._manager
-        manager_up = manager is not None and manager.up
+        manager = next((one for one in self._managers() if one.up), None)
         return (
             {
                 "manager": {
                     "endpoint": self._manager_endpoint,
-                    "pid": manager.pid if manager is not None and manager_up else None,
-                    "up": manager_up,
+                    "pid": manager.pid if manager is not None else None,
+                    "up": manager is not None,
                 },
                 "nodes": self.nodes.rows(),
             }
@@ -444,9 +357,9 @@ class Supervisor:
             | ({"warnings": self._warnings} if self._warnings else {})
         )
 
-    def children(self) -> list[Child]:
+    def children(self) -> list[Process]:
         """The nodes and the manager, those that have ended included."""
-        return [*self.nodes.children(), *([self._manager] if self._manager is not None else [])]
+        return [*self.nodes.children(), *self._managers()]
 
     def later(self, delay_s: float, callback: Callable[[], None]) -> None:
         """Call `callback` from the loop, unless the cluster has been stopped by then."""
@@ -477,28 +390,6 @@ class Supervisor:
             return
         self.nodes.answer_when_ready(reply, [name])
 
-    def restart_manager(self, reply: Reply) -> None:
-        """Start the manager again, ending it first if it runs, and answer once it listens."""
-        if self.phase != "running":
-            reply.error(f"the cluster is {self.phase}: try again when it runs")
-            return
-        if self._listener is None:
-            try:
-                self._listener = reserve(
-                    split_endpoint(self._manager_endpoint)[1],
-                    "if that is a manager which was started by hand it manages this cluster as well",
-                )
-            except LaunchError as error:
-                reply.error(str(error), exit_status=error.exit_status)
-                return
-        self._restart_replies.append(reply)
-        if self._manager is not None and self._manager.up:
-            if self._manager.endpoint is not None:  # else it is just being started
-                self._end(self._manager)
-        else:
-            self._restart_due = True
-            self._restart_now()
-
     def answer_when_stopped(self, reply: Reply) -> None:
         """Answer when all processes have ended and the run directory is released."""
         self._stop_replies.append(reply)
@@ -514,7 +405,7 @@ class Supervisor:
         if not self._changed:
             return
         self._changed = False
-        manager = self._manager
+        manager = next(iter(self._managers()), None)
         record = {
             "format": 1,
             "supervisor": {"pid": os.getpid(), "start_time": start_time_of(os.getpid())},
@@ -522,12 +413,23 @@ class Supervisor:
             "replicas": self.plan.replicas,
             "secret": self.plan.secret_file,
             "data_dir": self.plan.data_dir,
+            "on": self.plan.remote.on if self.plan.remote else None,
             "manager": manager.record() | {"endpoint": self._manager_endpoint} if manager is not None else None,
             "nodes": [node.record() for node in self.nodes.children()],
         }
         try:
             self.run_dir.write(record)
-            if self.phase == "running" or not self._goes_on:
-                remember(self.plan, self.nodes.members())
+            self._remember()
         except OSError as error:
             self._journal.note(f"cannot write {error.filename or 'what runs'}: {error.strerror}")
+
+
+def supervisor_of(plan: Plan, *, on_ready: Callable[[dict[str, Any]], None], say: Callable[[str], None]) -> Supervisor:
+    """The launcher that this plan needs."""
+    if plan.remote is None:
+        from zkv.local.onemachine import OneMachine
+
+        return OneMachine(plan, on_ready=on_ready, say=say)
+    from zkv.remote.launcher import ManyMachines
+
+    return ManyMachines(plan, on_ready=on_ready, say=say)

@@ -72,11 +72,11 @@ class AdminLink:
         self._keyring = Keyring(secret, MEMBER) if secret else None
         self.connect()
 
-    def connect(self) -> None:
-        """Make a new connection, after `close`."""
+    def connect(self, managers: str = "") -> None:
+        """Make a new connection, after `close`; to the same managers, unless others are named."""
         self._keys = self._keyring.candidates()[0] if self._keyring else None
         try:
-            self._links = Links(sockets.process_context(), self._managers, self._keyring)
+            self._links = Links(sockets.process_context(), managers or self._managers, self._keyring)
         except zmq.ZMQError as error:
             raise ManagerUnreachable(f"{self._endpoint} cannot be connected to: {error}") from error
 

@@ -68,7 +68,10 @@ def find_secret(manager: str) -> str:
 def _manager_in(run_dir: str) -> str | None:
     try:
         with open(os.path.join(run_dir, CLUSTER_FILE), "rb") as file:
-            endpoint = json.load(file)["manager"]["endpoint"]
+            cluster = json.load(file)
+        endpoint = cluster["manager"]["endpoint"]
+        if str(cluster.get("on")).startswith("ssh:"):
+            return str(endpoint)  # that outlives its launcher
         # A killed launcher leaves its file behind, but only a running one accepts connections.
         with (
             socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as launcher,

@@ -18,6 +18,8 @@ PARENT_PID_ENV: Final = "ZKV_PARENT_PID"
 
 WITHOUT_DATA: Final = "this node starts without data"
 """The launcher shows its user the lines of a node's log that say this."""
+DRAINED: Final = "was drained: its shards are held by others, and it leaves"
+"""The last words of a node that is not to be started again."""
 BOOT_ID_ENV: Final = "ZKV_BOOT_ID"
 """Set by a launcher for each node: the boot id, in hex, with which it will report the node's end. It must belong to one
 process only, so it is no option: command lines get copied (SAFETY 2)."""

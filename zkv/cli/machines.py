@@ -1,0 +1,89 @@
+"""The options of `zkv-launch start` for other machines, and what they make of its plan."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from zkv.errors import SettingError
+from zkv.local.plan import Remote
+
+DATA_PART: Final = 0.6
+"""Of the memory that Slurm grants, which ends a job that takes more."""
+_OF_SLURM: Final = {"cpus": "--cpus-per-task", "mem": "--mem", "time": "--time", "partition": "--partition"}
+_OPTIONS: Final = {
+    "on": (
+        "WHERE",
+        "On other machines. ssh:FILE with a host a line; slurm, which is asked for them; or allocation, those of the "
+        "Slurm job in which this runs.",
+    ),
+    "python": ("PATH", "The Python with zkv there.  [default: at the same path as here, or one that is found]"),
+    "state": (
+        "URL",
+        "etcd://HOST:PORT,HOST:PORT/NAME for the managers there.  [default: the launcher keeps their state]",
+    ),
+    "cpus": ("N", "Slurm: processors on each machine."),
+    "mem": ("SIZE", "Slurm: memory on each machine, as 8G. --memory-limit is 60 % of it, unless given."),
+    "time": ("H:MM:SS", "Slurm: for how long."),
+    "partition": ("NAME", "Slurm: in which partition."),
+    "options": ("'...'", "Further options for ssh ('-i KEY'), or for Slurm's jobs ('--account=NAME')."),
+}
+
+
+def machine_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add them all."""
+    for name, (metavar, text) in reversed(_OPTIONS.items()):
+        command = click.option(f"--{name}", metavar=metavar, help=text)(command)
+    return command
+
+
+def check_options(given: Mapping[str, Any]) -> None:
+    """Raise for an option that would do nothing."""
+    for name in _OPTIONS:
+        if given[name] is not None and (given["on"] != "slurm" if name in _OF_SLURM else not given["on"]):
+            raise click.UsageError(f"--{name} is for --on {'slurm' if name in _OF_SLURM else 'ssh:FILE or slurm'}")
+
+
+def remote_of(given: Mapping[str, Any], data_dir: str | None, durability: str | None, former: Remote | None) -> Remote:
+    """`durability`: if it was given. `former`: that of the cluster whose data this start has. Raises SettingError."""
+    from zkv.net.registers.etcd import Etcd
+    from zkv.remote.places import HOME
+
+    on, state = given["on"], given["state"] or (former.state if former else "")
+    if is_ssh := on.startswith("ssh:"):
+        on = f"ssh:{Path(on[4:]).expanduser().absolute()}"
+    if state:
+        Etcd(state)
+    directory = former.directory if former else HOME * is_ssh
+    if data_dir is not None:
+        directory = data_dir if data_dir.startswith("~") else os.path.abspath(data_dir)
+    if durability == "none":
+        directory = ""
+    elif durability and not directory:
+        raise SettingError(f"--durability {durability} needs --data-dir, a directory that all machines share")
+    if former is not None and (directory, state) != (former.directory, former.state):
+        raise SettingError(
+            f"the last cluster here has its data in {former.directory or 'memory'}, and its managers' state in "
+            f"{former.state or 'the launcher'}: leave that as it is, or begin anew with --fresh"
+        )
+    try:
+        options = shlex.split(given["options"] or "")
+    except ValueError as error:
+        raise SettingError(f"--options cannot be read: {error}") from None
+    options += [f"{flag}={given[name]}" for name, flag in _OF_SLURM.items() if given[name]]
+    former = former or Remote(on)
+    return Remote(on, given["python"] or former.python, state, directory, options or former.options)
+
+
+def memory_of(mem: str | None) -> dict[str, int]:
+    """The setting that follows from Slurm's --mem."""
+    found = re.fullmatch(r"(\d+)([KMGT]?)B?", (mem or "").upper())
+    if found is None:
+        return {}
+    return {"memory_limit_bytes": int(DATA_PART * int(found[1]) * 1024 ** " KMGT".index(found[2] or "M"))}

@@ -1,0 +1,184 @@
+"""The launcher of a cluster on this machine: all processes are its children, and listen on loopback.
+
+It keeps the manager's port open, and restarts the manager there with its state.
+"""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any, Final
+
+from zkv.core.settings import split_endpoint
+from zkv.local.backoff import Backoff
+from zkv.local.control import Reply
+from zkv.local.journal import last_line
+from zkv.local.keeping import kept, remember
+from zkv.local.plan import MANAGER, LaunchError, Plan, Traits
+from zkv.local.ports import HOST, reserve
+from zkv.local.processes import Child, Process, python_command
+from zkv.local.supervisor import Supervisor
+from zkv.net.lifeline import BOOT_ID_ENV, random_id
+
+# A manager that ends sooner than this after its start is restarted with growing delays, any other one at once.
+_STEADY_S: Final = 5.0
+_BACKOFF_S: Final = 0.1
+_BACKOFF_MAX_S: Final = 2.0
+
+
+class OneMachine(Supervisor):
+    """See `Supervisor`."""
+
+    def __init__(self, plan: Plan, **told: Any) -> None:
+        super().__init__(plan, **told)
+        self._manager: Child | None = None
+        self._listener: socket.socket | None = None
+        """Listens at the manager's port. None before the start, and while a dead manager awaits `restart_manager`."""
+        self._manager_backoff = Backoff(_BACKOFF_S, _BACKOFF_MAX_S, _STEADY_S)
+        self._restart_due = False
+        self._restart_replies: list[Reply] = []
+
+    def _prepare(self, until_the_end: ExitStack) -> dict[str, Traits]:
+        self._listener = reserve(self.plan.port)
+        until_the_end.callback(self._listen_no_more)
+        self._manager_endpoint = f"tcp://{HOST}:{self._listener.getsockname()[1]}"
+        return until_the_end.enter_context(kept(self.plan))  # after the port: a start that fails deletes nothing
+
+    def _begin(self, former: dict[str, Traits]) -> None:
+        self._start_manager()
+        self.nodes.begin(former)
+
+    def _remember(self) -> None:
+        if self.phase == "running" or not self._goes_on:
+            remember(self.plan, self.nodes.members())
+
+    def stop(self, reason: str, *, aloud: bool = True) -> None:
+        self._refuse_restarts("the cluster is being stopped")
+        super().stop(reason, aloud=aloud)
+
+    def _listen_no_more(self) -> None:
+        """Close the manager's port, so that connections are refused, and a manager started by hand can use it."""
+        if self._listener is not None:
+            self._listener.close()
+            self._listener = None
+
+    def _start_manager(self) -> None:
+        self._restart_due = False
+        command = python_command("zkv.cli.manager", "--bind", self._manager_endpoint)
+        assert self._listener is not None
+        listen_fd = self._listener.fileno()
+        state = self.run_dir.state if self.plan.data_dir is None else Path(self.plan.data_dir, MANAGER)
+        command += ["--state-dir", str(state), "--listen-fd", str(listen_fd), *self.plan.manager_flags()]
+        if self._manager is None:
+            command.append("--amend" if self._goes_on else "--founding")
+        self._manager_backoff.started(time.monotonic())
+        self._manager = self._start(MANAGER, command, pass_fds=(listen_fd,))
+
+    def _start_node(self, name: str, traits: Traits) -> Child:
+        boot_id = random_id()
+        command = python_command("zkv.cli.node", "--name", name, "--manager", self._manager_endpoint)
+        command += ["--bind", f"tcp://{HOST}:0", *traits.flags()]
+        if self.plan.data_dir is not None:
+            command += ["--data-dir", str(Path(self.plan.data_dir, name)), "--durability", self.plan.durability]
+        try:
+            channel, environment = self.partitions.admit(name, boot_id)
+        except OSError as error:
+            raise LaunchError(f"cannot start {name}: {error.strerror}") from None
+        with channel:
+            environment |= {BOOT_ID_ENV: f"{boot_id:016x}"}
+            return self._start(name, command, boot_id, (channel.fileno(),), environment)
+
+    def _start(
+        self,
+        name: str,
+        command: list[str],
+        boot_id: int | None = None,
+        pass_fds: Sequence[int] = (),
+        environment: Mapping[str, str] | None = None,
+    ) -> Child:
+        try:
+            child = Child(
+                self._loop,
+                name,
+                [*command, "--secret", self.plan.secret_file] if self.plan.secure else command,
+                log=self.run_dir.log(name),
+                on_ready=self.child_ready,
+                on_exit=self.child_ended,
+                boot_id=boot_id,
+                pass_fds=pass_fds,
+                environment=environment,
+            )
+        except OSError as error:
+            raise LaunchError(f"cannot start {name}: {error.strerror}") from None
+        self._changed = True
+        return child
+
+    def _managers(self) -> Sequence[Process]:
+        return [] if self._manager is None else [self._manager]
+
+    def _manager_ready(self, child: Process) -> None:
+        assert child.endpoint is not None
+        self._manager_endpoint = child.endpoint
+        self.talk.manager_up(child.endpoint)
+        for reply in self._restart_replies:
+            reply.ok(endpoint=child.endpoint, pid=child.pid)
+        self._restart_replies.clear()
+
+    def _manager_ended(self, child: Process, how: str) -> None:
+        self.talk.manager_down()
+        if self.phase == "starting":
+            self._failed_early(child, how)
+            return
+        if child.endpoint is None:
+            self._refuse_restarts(f"the manager {how} as it was started ({last_line(self.run_dir.log(MANAGER))})")
+        if self._restart_replies and child.endpoint is not None:  # a request to restart it has ended it
+            delay_s = 0.0
+        elif self.plan.manager_restart:
+            delay_s = self._manager_backoff.ended(time.monotonic())
+        else:
+            self._listen_no_more()
+            self._journal.say(f"the manager (pid {child.pid}) {how}; start it again with `zkv-launch restart manager`")
+            return
+        self._journal.say(f"the manager (pid {child.pid}) {how}; it is started again")
+        self._restart_due = True
+        self._loop.later(delay_s, self._restart_now)
+
+    def _restart_now(self) -> None:
+        if self.phase == "stopping" or not self._restart_due:
+            return
+        try:
+            self._start_manager()
+        except LaunchError as error:  # for example because of a limit on processes: go on trying
+            self._journal.say(str(error))
+            self._restart_due = True
+            self._loop.later(_BACKOFF_MAX_S, self._restart_now)
+
+    def _refuse_restarts(self, message: str) -> None:
+        for reply in self._restart_replies:
+            reply.error(message)
+        self._restart_replies.clear()
+
+    def restart_manager(self, reply: Reply) -> None:
+        """Start the manager again, ending it first if it runs, and answer once it listens."""
+        if self.phase != "running":
+            reply.error(f"the cluster is {self.phase}: try again when it runs")
+            return
+        if self._listener is None:
+            try:
+                self._listener = reserve(
+                    split_endpoint(self._manager_endpoint)[1],
+                    "if that is a manager which was started by hand it manages this cluster as well",
+                )
+            except LaunchError as error:
+                reply.error(str(error), exit_status=error.exit_status)
+                return
+        self._restart_replies.append(reply)
+        if self._manager is not None and self._manager.up:
+            if self._manager.endpoint is not None:  # else it is just being started
+                self._end(self._manager)
+        else:
+            self._restart_due = True
+            self._restart_now()

@@ -1,0 +1,305 @@
+"""The launcher of a cluster on other machines: a node on each, and a manager beside three of them.
+
+A machine that is lost looks like a node that has ended, so it is asked for again as such a node is started again: ssh
+connects anew, and finds what still runs there; Slurm gives another one. `_tend` then starts whatever is missing.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+from zkv.core.manager.election import Answer, Read, Swap
+from zkv.core.placement.initial import natural_order
+from zkv.core.settings import join_endpoint, split_endpoint
+from zkv.errors import UsageError
+from zkv.local.control import Reply
+from zkv.local.journal import last_line
+from zkv.local.keeping import delete, kept, remember
+from zkv.local.plan import MANAGER, LaunchError, Plan, Traits
+from zkv.local.processes import Process
+from zkv.local.supervisor import Supervisor
+from zkv.net.registers import carry_out
+from zkv.net.registers.sqlite import Sqlite
+from zkv.net.secret import CLIENT, read_secrets, write_secrets
+from zkv.remote.engines import engine_of
+from zkv.remote.keeper import REGISTER
+from zkv.remote.machine import Distant, Machine
+from zkv.remote.places import Places
+
+MANAGERS: Final = 3
+TEND_S: Final = 1.0
+FAILED_S: Final = 10.0
+"""A machine on which a manager did not come up gets no other for so long."""
+STOP_S: Final = 5.0
+"""After this a stop waits no more for machines that do not answer."""
+
+
+class ManyMachines(Supervisor):
+    """See `Supervisor`."""
+
+    def __init__(self, plan: Plan, **told: Any) -> None:
+        super().__init__(plan, **told)
+        assert plan.remote is not None
+        assert plan.data_dir is not None
+        self._remote, self._own = plan.remote, Path(plan.data_dir)
+        self._engine = engine_of(plan.remote)
+        self._machines: list[Machine] = []
+        self._managing: dict[str, Distant] = {}
+        self._ports: dict[str, int] = {}
+        """Host -> where its last manager listened, and clients look for the next."""
+        self._failed_s: dict[str, float] = {}
+        self._unreached: set[str] = set()
+        """Nodes that may run, though their machine does not answer."""
+        self._secret = ""
+        self._arrived_s = time.monotonic()
+
+    # --- beginning and end -----------------------------------------------------------------------------------------
+
+    def _prepare(self, until_the_end: ExitStack) -> dict[str, Traits]:
+        places = Places.read(self._own)
+        former = until_the_end.enter_context(kept(self.plan))
+        self._is_new = places is None or self.plan.fresh
+        self._places = replace(places, remote=self._remote) if places else Places(self._remote)
+        if places and self.plan.fresh:
+            self._places = places.anew(self._remote)
+        try:
+            if self._is_new:
+                delete(self._own)
+            self._places.write(self._own)
+            register = Sqlite.sound(self._own / MANAGER)
+        except (OSError, UsageError) as error:
+            raise LaunchError(str(error), exit_status=2) from None
+        until_the_end.callback(self._leave)
+        self._register = until_the_end.enter_context(closing(register))
+        return former
+
+    def _begin(self, former: dict[str, Traits]) -> None:
+        def lost(why: str) -> None:
+            if self.phase != "stopping":
+                self._fail(why)
+
+        def begin() -> None:
+            if self.phase == "starting":
+                self.nodes.begin(former)
+
+        self.say(f"asking for machines ({self._remote.on})")
+        self._tend_regularly()
+        self._engine.begin(self._loop, self.plan.nodes, self.run_dir.log("engine"), begin, lost)
+
+    def _start_timed_out(self) -> None:
+        """The time counts from when the last machine has come."""
+        if self.phase != "starting":
+            return
+        if not self.nodes.children():
+            self.say(f"still waiting, and `squeue --me` says why ({last_line(self.run_dir.log('engine'))})")
+            self._arrived_s = time.monotonic()
+        if (left_s := self._arrived_s + self.plan.start_timeout_s - time.monotonic()) > 0:
+            self.later(left_s, self._start_timed_out)
+        else:
+            super()._start_timed_out()
+
+    def _begin_to_run(self) -> None:
+        self._is_new = False
+        if self._engine.lasting:  # that this machine shuts down, or a terminal closes, is no reason to stop the others
+            for number in (signal.SIGTERM, signal.SIGHUP):
+                signal.signal(number, signal.SIG_DFL)
+        super()._begin_to_run()
+
+    def stop(self, reason: str, *, aloud: bool = True) -> None:
+        if self.phase == "stopping":
+            return
+        # A start that fails leaves alone what it has found running.
+        if self.phase == "starting" and self._engine.lasting and any(one.running for one in self._machines):
+            self._hang_up()
+        self._loop.later(STOP_S, self._hang_up)
+        super().stop(reason, aloud=aloud)
+        for machine in self._machines:
+            machine.release()
+
+    def _hang_up(self) -> None:
+        for machine in self._machines:
+            machine.pipes.close()
+
+    def _kill_all_now(self) -> None:
+        if self.phase == "stopping":
+            super()._kill_all_now()
+
+    def _finished(self) -> bool:
+        return super()._finished() and not self._machines
+
+    def _leave(self) -> None:
+        self._hang_up()
+        self._engine.close()
+        if self._is_new or not (self._remote.directory or self._unreached):  # nothing is left to go on with
+            with suppress(OSError):
+                delete(self._own)
+                self._places.anew(self._remote).write(self._own)
+
+    def _remember(self) -> None:
+        if self.phase == "running":
+            remember(self.plan, self.nodes.members())
+            self._places.write(self._own)
+
+    def _farewell(self) -> dict[str, Any]:
+        return {"unreached": sorted({self._places.hosts[name] for name in self._unreached})}
+
+    # --- machines --------------------------------------------------------------------------------------------------
+
+    def _start_node(self, name: str, traits: Traits) -> Process:
+        machine = next((one for one in self._machines if one.name == name and one.is_here), None) or self._ask(name)
+        arguments = ["--name", name, *traits._replace(zone=machine.host.zone or traits.zone).flags()]
+        if self._remote.directory:
+            arguments += ["--data-dir", f"{self._places.directory}/{name}/data", "--durability", self.plan.durability]
+        self.later(0, self._tend)
+        return Distant(name, machine, arguments)
+
+    def _ask(self, name: str) -> Machine:
+        hosts = {one.name: one.host.name for one in self._machines if one.host.name and not one.is_ending}
+        if self._engine.lasting:
+            hosts = self._places.hosts
+        taken = Counter(host for node, host in hosts.items() if node != name)
+        try:
+            host, command = self._engine.place(name, self._places.hosts.get(name, ""), taken)
+            self._machines.append(Machine(self, self._loop, name, host, command))
+        except (OSError, UsageError) as error:
+            raise LaunchError(f"cannot start {name}: {error}", exit_status=2) from None
+        self._places.hosts[name] = host.name
+        return self._machines[-1]
+
+    def greet(self, machine: Machine) -> None:
+        """Its keeper runs."""
+        directory = f"{self._places.directory}/{machine.name}" * self._engine.lasting
+        machine.pipes.send("begin", directory=directory, retired=self._places.retired, address=machine.host.address)
+
+    def arrived(self, machine: Machine) -> None:
+        """Its keeper is ready."""
+        self._arrived_s = time.monotonic()
+        self._unreached.discard(machine.name)
+        self._journal.note(f"{machine.name} has {machine.host.name} at {machine.address} {machine.job}".rstrip())
+        machine.pipes.send("secret", text=self._secret)
+        self._tend()
+
+    def departed(self, machine: Machine) -> None:
+        """The way to its keeper has ended."""
+        self._machines.remove(machine)
+        if not machine.address:
+            self._engine.failed(machine.host.name)
+        if machine.processes and self._engine.lasting:
+            self._unreached.add(machine.name)
+
+    def serve(self, request: Read | Swap) -> Answer:
+        """Be the register of managers that have no etcd."""
+        return carry_out(self._register, request)
+
+    def child_ended(self, child: Process) -> None:
+        super().child_ended(child)
+        assert isinstance(child, Distant)
+        if child.name == child.machine.name and child.exit_status == 0 and self.phase == "running":
+            self._places.hosts.pop(child.name, None)
+            child.machine.release()
+
+    # --- what runs on them -----------------------------------------------------------------------------------------
+
+    def _tend_regularly(self) -> None:
+        self._hand_out_secret()
+        self._tend()
+        self.later(TEND_S, self._tend_regularly)
+
+    def _hand_out_secret(self) -> None:
+        """Also each step of an exchange."""
+        with suppress(OSError, ValueError, UsageError):
+            if (text := Path(self.plan.secret_file).read_text(encoding="utf-8")) != self._secret:
+                secrets = read_secrets(self.plan.secret_file, of_member=True)
+                write_secrets(self._client_secret, [one.narrowed(CLIENT) for one in secrets], replace=True)
+                self._secret = text
+                for machine in self._machines:
+                    if machine.is_here:
+                        machine.pipes.send("secret", text=text)
+
+    @property
+    def _client_secret(self) -> str:
+        return str(self._own / "client.secret")
+
+    def _tend(self) -> None:
+        here = sorted((one for one in self._machines if one.is_here), key=lambda one: natural_order(one.name))
+        coming = [one for one in self._machines if not one.address and one.name not in self._unreached]
+        if self.phase == "stopping" or (self.phase == "starting" and coming):
+            return
+        self._tend_managers(here)
+        if not self._manager_endpoint or (
+            self.phase == "starting" and not all(one.endpoint for one in self._managers())
+        ):
+            return
+        for machine in here:
+            if (node := machine.processes.get(machine.name)) is not None and not node.is_ordered:
+                where = ["--bind", join_endpoint(machine.address, 0), "--host", machine.host.name]
+                node.order("zkv.cli.node", ["--manager", self._manager_endpoint, *where], {})
+
+    def _tend_managers(self, here: Sequence[Machine]) -> None:
+        """Have three, on different hosts: those that are found running, and then on the first machines."""
+        for machine in sorted(here, key=lambda one: _manager_of(one) not in one.running):
+            name, hosts = _manager_of(machine), {one.machine.host.name for one in self._managers()}
+            is_wanted = len(hosts) < MANAGERS and machine.host.name not in hosts and name not in self._managing
+            if is_wanted and time.monotonic() - self._failed_s.get(name, -FAILED_S) >= FAILED_S:
+                self._start_manager(machine, name)
+            elif name in machine.running:
+                machine.pipes.send("signal", name=name, number=signal.SIGKILL)  # it was replaced meanwhile
+                machine.running.remove(name)
+
+    def _start_manager(self, machine: Machine, name: str) -> None:
+        state = f"{self._remote.state}/{self._places.name}" if self._remote.state else f"launcher:{REGISTER}"
+        endpoint = join_endpoint(machine.address, self._ports.pop(machine.host.name, self.plan.port))
+        begins = ["--founding"] if self._is_new else ["--amend"]
+        credentials = {name: value for name, value in os.environ.items() if name.startswith("ETCDCTL_")}
+        self._managing[name] = manager = Distant(name, machine, self.plan.manager_flags())
+        manager.order("zkv.cli.manager", ["--bind", endpoint, "--state", state, *begins], credentials)
+        with suppress(ValueError):
+            machine.running.remove(name)
+
+    def _managers(self) -> list[Distant]:
+        return [self._managing[name] for name in sorted(self._managing, key=natural_order)]
+
+    def _manager_ready(self, child: Process) -> None:
+        assert isinstance(child, Distant)
+        self._ports[child.machine.host.name] = split_endpoint(child.endpoint or "")[1]
+        self._manager_endpoint = ",".join(one.endpoint for one in self._managers() if one.endpoint)
+        self.talk.manager_up(self._manager_endpoint)
+        self._tend()
+
+    def _manager_ended(self, child: Process, how: str) -> None:
+        del self._managing[child.name]
+        if self.phase == "starting" and not (self._goes_on and self._managing):
+            self._failed_early(child, how)
+        elif child.endpoint is None:
+            self._failed_s[child.name] = time.monotonic()
+            self.say(f"{child.name} {how} ({last_line(self.run_dir.log(child.name))})")
+        else:
+            self.say(f"{child.name} {how}; the others go on, and it is replaced")
+
+    def restart_manager(self, reply: Reply) -> None:
+        reply.error(f"kill one of {', '.join(self._managing)}: it is started again by itself", exit_status=2)
+
+    def status(self) -> dict[str, Any]:
+        status = super().status()
+        status["managers"] = [
+            {"name": one.name, "pid": one.pid, "endpoint": one.endpoint, "up": one.up} for one in self._managers()
+        ]
+        for row, process in zip([*status["nodes"], *status["managers"]], self.children(), strict=True):
+            assert isinstance(process, Distant)
+            row |= {"host": process.machine.host.name, "job": process.machine.job}
+            if process.name in self._unreached or (process.up and not process.endpoint):
+                row |= {"up": False, "state": "unreachable" if process.name in self._unreached else "waiting"}
+        data = self._remote.directory and self._places.directory
+        return status | {"client_secret": self._client_secret, "data": data}
+
+
+def _manager_of(machine: Machine) -> str:
+    return machine.name.replace("server", MANAGER)

@@ -1,0 +1,138 @@
+"""The launcher's end of one keeper, and the processes that run there.
+
+If the keeper says that a process has ended, that is proof. If only the way to the keeper has ended it is none (SAFETY
+32).
+"""
+
+from __future__ import annotations
+
+import signal
+import threading
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from zkv.core.manager.election import Read, Swap
+from zkv.local.journal import last_line
+from zkv.local.loop import Loop
+from zkv.local.processes import Process
+from zkv.remote.engines import end, spawn
+from zkv.remote.hosts import Host
+from zkv.remote.keeper import END_S, VERSION
+from zkv.remote.pipes import Pipes
+
+if TYPE_CHECKING:
+    from zkv.remote.launcher import ManyMachines
+
+
+class Distant(Process):
+    """A process on another machine. It counts as up from the moment in which it is wanted."""
+
+    def __init__(self, name: str, machine: Machine, arguments: list[str]) -> None:
+        super().__init__(name)
+        self.machine = machine
+        self.arguments = arguments
+        self.is_ordered = False
+        self.loss = ""
+        """What has become of it, if there is no exit status."""
+        machine.processes[name] = self
+
+    def order(self, module: str, arguments: list[str], environment: dict[str, str]) -> None:
+        self.is_ordered = True
+        arguments = self.arguments + arguments
+        self.machine.pipes.send("start", name=self.name, module=module, arguments=arguments, environment=environment)
+
+    def signal(self, number: int) -> None:
+        if number in (signal.SIGSTOP, signal.SIGCONT):
+            self.stopped = number == signal.SIGSTOP
+        if self.up and self.is_ordered:
+            self.machine.pipes.send("signal", name=self.name, number=number)
+        elif self.up and number in (signal.SIGTERM, signal.SIGKILL):
+            self.machine.give_up(self.name)
+
+    def describe_exit(self) -> str:
+        return self.loss or super().describe_exit()
+
+
+class Machine:
+    """That of the node `name`. Its `on_` methods are what the keeper may say. Raises OSError."""
+
+    def __init__(self, launcher: ManyMachines, loop: Loop, name: str, host: Host, command: list[str]) -> None:
+        self._launcher, self._loop = launcher, loop
+        self.name, self.host = name, host
+        self.address = self.job = ""
+        self.running: list[str] = []
+        """Processes that the keeper has found there."""
+        self.processes: dict[str, Distant] = {}
+        self.is_ending = False
+        self._log = launcher.run_dir.log(name)
+        self._command = spawn(command, self._log)
+        assert self._command.stdout is not None
+        assert self._command.stdin is not None
+        self.pipes = Pipes(loop, self._command.stdout.fileno(), self._command.stdin.fileno(), self)
+
+    @property
+    def is_here(self) -> bool:
+        """Whether processes can be started."""
+        return bool(self.address) and not self.is_ending
+
+    def release(self) -> None:
+        """End all that runs there, and let go of the machine."""
+        self.is_ending = True
+        self.pipes.send("end")
+        self._loop.later(END_S + 1 if self.address else 0, self.pipes.close)
+
+    def give_up(self, name: str) -> None:
+        """A process that still waits for its start is wanted no more."""
+        self._loop.later(0, lambda: self.on_ended(name, 0, last=False))
+
+    def on_hello(self, version: str) -> None:
+        if version == VERSION:
+            self._launcher.greet(self)
+        else:
+            self.on_log(self.name, f"zkv there is {version}, here {VERSION}: install the same\n".encode())
+            self.pipes.close()
+
+    def on_here(self, address: str, host: str, job: str, running: list[str]) -> None:
+        self.address, self.job, self.running = address, job, running
+        self.host = self.host._replace(name=self.host.name or host)
+        self._launcher.arrived(self)
+
+    def on_ready(self, name: str, pid: int, endpoint: str, boot: int) -> None:
+        if (process := self.processes.get(name)) is not None:
+            process.pid, process.endpoint, process.boot_id = pid, endpoint, boot
+            self._launcher.child_ready(process)
+
+    def on_ended(self, name: str, status: int | None, last: bool) -> None:
+        self.is_ending |= last
+        if (process := self.processes.pop(name, None)) is not None:
+            process.up, process.exit_status = False, status
+            process.loss = process.loss or "has ended" * (status is None)
+            self._launcher.child_ended(process)
+
+    def on_log(self, name: str, text: bytes) -> None:
+        if name in self.processes:
+            with suppress(OSError), self._launcher.run_dir.log(name).open("ab") as log:
+                log.write(text)
+
+    def on_request(self, number: int, request: dict[str, Any]) -> None:
+        answer = self._launcher.serve(Read(**request) if "whole" in request else Swap(**request))
+        self.pipes.send("answer", number=number, answer=answer)
+
+    def on_closed(self) -> None:
+        self.is_ending = True
+        threading.Thread(target=self._reap).start()
+
+    def _reap(self) -> None:
+        """The engine's last words may say why it has ended."""
+        end(self._command, patience_s=1.0)
+        self._loop.post(self._gone)
+
+    def _gone(self) -> None:
+        self._launcher.departed(self)
+        where = self.host.name or "another machine"
+        for process in [*self.processes.values()]:
+            process.was_reaped = False
+            process.loss = f"is out of reach on {where}" if self.address else f"could not be started on {where}"
+            if not self.address and self._launcher.phase == "running":
+                process.loss += f" ({last_line(self._log)})"
+            self.on_ended(process.name, None, last=True)

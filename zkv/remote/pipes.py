@@ -1,0 +1,79 @@
+"""Messages between a launcher and a keeper, over the standard input and output of `ssh` or `srun`.
+
+Each is one marked line of text: `srun` passes on lines, and login scripts print greetings in between. Nothing here
+blocks, so one machine that stands still holds up no other.
+"""
+
+from __future__ import annotations
+
+import os
+from base64 import b64decode, b64encode
+from collections.abc import Callable
+from typing import Any, Final
+
+import msgpack
+
+from zkv.local.loop import Loop
+
+MARK: Final = b"zkv>"
+MOST_BYTES: Final = 32 * 2**20
+"""With more than this unsent, or in one line, the other end counts as gone."""
+AGAIN_S: Final = 0.005
+
+
+class Pipes:
+    """`send("start", name=…)` at one end calls `on_start(name=…)` of the other's `listener`; its end, `on_closed()`.
+
+    The descriptors stay their owner's.
+    """
+
+    def __init__(self, loop: Loop, reading_fd: int, writing_fd: int, listener: Any) -> None:
+        self._loop, self._reading_fd, self._writing_fd, self._listener = loop, reading_fd, writing_fd, listener
+        self._received = b""
+        self.unsent = bytearray()
+        self.is_open = True
+        os.set_blocking(writing_fd, False)
+        loop.add(reading_fd, self._read)
+
+    def send(self, verb: str, /, **named: Any) -> None:
+        is_waiting = bool(self.unsent)
+        if self.is_open:
+            self.unsent += MARK + b64encode(msgpack.packb((verb, named))) + b"\n"
+            if not is_waiting:
+                self._write()
+
+    def close(self) -> None:
+        if self.is_open:
+            self.is_open = False
+            self._loop.remove(self._reading_fd)
+            self._listener.on_closed()
+
+    def _write(self) -> None:
+        try:
+            if self.is_open:
+                del self.unsent[: os.write(self._writing_fd, self.unsent)]
+        except BlockingIOError:
+            pass
+        except OSError:
+            self.unsent.clear()  # reading comes to its end, too
+        if self.unsent and self.is_open:
+            self._loop.later(AGAIN_S, self._write if len(self.unsent) < MOST_BYTES else self.close)
+
+    def _read(self) -> None:
+        try:
+            data = os.read(self._reading_fd, 2**20)
+        except BlockingIOError:
+            return
+        except OSError:
+            data = b""
+        *lines, self._received = (self._received + data).split(b"\n")
+        for line in lines:
+            try:
+                verb, named = msgpack.unpackb(b64decode(line.partition(MARK)[2]))
+                handle: Callable[..., None] = getattr(self._listener, f"on_{verb}")
+            except (ValueError, TypeError, AttributeError):
+                continue
+            if self.is_open:
+                handle(**named)
+        if not data or len(self._received) > MOST_BYTES:
+            self.close()

@@ -1,0 +1,59 @@
+"""Where the nodes of a cluster have their data on other machines, so that its next start finds it.
+
+Each cluster has a random name for its directories there. So two clusters never meet in one, and nothing is deleted that
+this launcher was not told to give up.
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Final
+
+from zkv.errors import SettingError
+from zkv.local.keeping import PLACES_FILE
+from zkv.local.plan import Remote
+from zkv.local.rundir import replace_file
+
+HOME: Final = "~/.zkv/clusters"
+RETIRED_MOST: Final = 16
+
+
+@dataclass
+class Places:
+    """What is in `PLACES_FILE`."""
+
+    remote: Remote
+    name: str = field(default_factory=lambda: secrets.token_hex(4))
+    hosts: dict[str, str] = field(default_factory=dict)
+    """Node -> where it has run last."""
+    retired: list[str] = field(default_factory=list)
+    """Directories of former clusters, which keepers delete where they find them."""
+
+    @property
+    def directory(self) -> str:
+        """On each machine; each node has one of its own in it."""
+        return f"{self.remote.directory or HOME}/{self.name}"
+
+    def anew(self, remote: Remote) -> Places:
+        """Those of a cluster that takes the place of this one."""
+        return Places(remote, retired=[*self.retired, self.directory][-RETIRED_MOST:])
+
+    def write(self, data_dir: Path) -> None:
+        """Raises OSError."""
+        replace_file(data_dir / PLACES_FILE, json.dumps(asdict(self)))
+
+    @classmethod
+    def read(cls, data_dir: Path) -> Places | None:
+        """Raises SettingError."""
+        try:
+            found = json.loads((data_dir / PLACES_FILE).read_text(encoding="utf-8"))
+            return cls(**found | {"remote": Remote(*found["remote"])})
+        except FileNotFoundError:
+            return None
+        except (OSError, ValueError, TypeError, LookupError) as error:
+            raise SettingError(
+                f"{data_dir / PLACES_FILE} cannot be read ({error}): restore it, or delete it to begin a new cluster"
+            ) from None
