@@ -361,6 +361,7 @@ class Join(NamedTuple):
     """and how far."""
     reading: Real | None = None
     """It does not join yet: it is still reading its data, and has read this part of it."""
+    host: Text | None = None
 
 
 @_body(wire.HEARTBEAT)

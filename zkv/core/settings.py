@@ -432,9 +432,15 @@ class NodeConfig:
     )
     zone: str = _setting(
         "What fails together with this node: a rack, a building. Copies are spread over zones; nodes without one count "
-        "as one zone.",
+        "as one zone. If not given, under Slurm: the leaf switch.",
         "",
         env="ZKV_NODE_ZONE",
+    )
+    host: str | None = _setting(
+        "The machine that this node runs on. No two copies of a shard are on one while there are enough. If not given: "
+        "the name that Slurm has for it, else its hostname.",
+        None,
+        env="ZKV_NODE_HOST",
     )
     weight: float = _setting(
         "Share of the shards, relative to the other nodes.", 1.0, low=0.01, high=1000, env="ZKV_NODE_WEIGHT"
@@ -477,8 +483,9 @@ class NodeConfig:
             raise SettingError(
                 f"name is {self.name!r}, it must be 1 to 64 letters, digits, dots, dashes and underscores"
             )
-        if not self.zone.isprintable() or len(self.zone.split()) > 1 or self.zone != self.zone.strip():
-            raise SettingError(f"zone is {self.zone!r}, it must be one word")
+        for what, word in (("zone", self.zone), ("host", self.host or "")):
+            if not word.isprintable() or len(word.split()) > 1 or word != word.strip():
+                raise SettingError(f"{what} is {word!r}, it must be one word")
         check_managers(self.manager)
         if self.bind is not None:
             split_endpoint(self.bind, "bind")

@@ -73,6 +73,8 @@ class Member(NamedTuple):
     """Whether a later start of it has its data."""
     formers: tuple[int, ...] = ()
     """Earlier members whose data it had when it joined (SAFETY 35)."""
+    host: str = ""
+    """The machine that it runs on; "": not known."""
 
 
 class Shard(NamedTuple):
@@ -272,13 +274,14 @@ class Delta:
 
 
 _OF_MEMORY: Final = Member._fields.index("disk")
-"""How many fields are sent of a member that keeps its data in memory only."""
+"""How many fields are sent of a member that keeps its data in memory only, and names no host."""
+_OF_DISK: Final = Member._fields.index("host")
 _PLAIN: Final = Shard(0, 0, ())[3:]
 """The usual learners, wait list, birth and withholding of an entry. They are not sent."""
 
 
 def _members_out(members: Iterable[Member]) -> list[list[Any]]:
-    return [list(member if member.disk else member[:_OF_MEMORY]) for member in members]
+    return [list(one if one.host else one[: _OF_DISK if one.disk else _OF_MEMORY]) for one in members]
 
 
 def _members_in(rows: Any) -> list[Member]:
@@ -287,8 +290,8 @@ def _members_in(rows: Any) -> list[Member]:
         about = wire.text(name), wire.text(endpoint), wire.text(zone), wire.real(weight), wire.number(state, DEAD)
         member = Member(wire.number(boot), *about, bool(draining), bool(bound), wire.number(stack))
         if kept:
-            disk, formers = kept
-            member = member._replace(disk=bool(disk), formers=tuple(map(wire.number, formers)))
+            disk, formers, host = kept if len(kept) > 2 else (*kept, "")
+            member = member._replace(disk=bool(disk), formers=tuple(map(wire.number, formers)), host=wire.text(host))
         members.append(member)
     return members
 

@@ -26,7 +26,7 @@ _Packer: Final = msgpack.Packer
 _unpackb: Final = msgpack.unpackb
 
 MAGIC: Final = b"zk"
-PROTOCOL: Final = 8
+PROTOCOL: Final = 9
 
 HEADER: Final = struct.Struct("<2sBBQQQQ")
 """magic, protocol version, kind, cluster id, sender (boot or client id), target boot id (0: anyone), map version."""

@@ -518,15 +518,18 @@ def label(member: Member) -> str:
 def _member(boot: int, asked: Join) -> Member:
     """The member that a JOIN describes. Raises `Refusal`."""
     name, endpoint, zone, weight, bound, stack = asked[:6]
+    host = asked.host or ""
     if not BOOT_ID_LOW <= boot <= BOOT_ID_HIGH:
         raise Refusal(wire.BAD_REQUEST, f"{boot} is not a boot id")
-    if len(zone) > ZONE_LIMIT:
-        raise Refusal(wire.BAD_REQUEST, f"a zone's name has at most {ZONE_LIMIT} characters")
+    if max(len(zone), len(host)) > ZONE_LIMIT:
+        raise Refusal(wire.BAD_REQUEST, f"a host's or a zone's name has at most {ZONE_LIMIT} characters")
     try:
-        NodeConfig(name=name, advertise=endpoint, zone=zone, weight=weight)
+        NodeConfig(name=name, advertise=endpoint, zone=zone, host=host, weight=weight)
     except SettingError as error:
         raise Refusal(wire.BAD_REQUEST, str(error)) from error
     disk, formers = bool(asked.disk), tuple(asked.formers or ())
     if len(formers) > FORMERS_LIMIT:
         raise Refusal(wire.BAD_REQUEST, f"a node has the data of at most {FORMERS_LIMIT} earlier starts")
-    return Member(boot, name, endpoint, zone, float(weight), UP, bound=bound, stack=stack, disk=disk, formers=formers)
+    return Member(
+        boot, name, endpoint, zone, float(weight), UP, bound=bound, stack=stack, disk=disk, formers=formers, host=host
+    )
