@@ -190,10 +190,13 @@ class _Plan:
     def shed(self, pressed: Sequence[int]) -> tuple[dict[str, float], dict[str, int]] | None:
         """Factors that give the nodes of `pressed` fewer copies, and how many fewer; None if nothing helps.
 
-        First all other nodes may take these copies. If the zones do not allow that, only nodes in the same zones may.
+        First all other nodes may take these copies. If the zones do not allow that, only nodes in the same zones may;
+        if the hosts do not, only nodes on the same hosts.
         """
         zones = {one.zone for one in self._holders if one.boot in pressed}
-        for takers in (self._holders, [one for one in self._holders if one.zone in zones]):
+        hosts = {one.host for one in self._holders if one.boot in pressed}
+        near = [one for one in self._holders if one.zone in zones]
+        for takers in (self._holders, near, [one for one in near if one.host in hosts]):
             wanted = self._wanted(pressed, [one for one in takers if one.boot not in pressed])
             made = self._placed({boot: max(count, 1) for boot, count in wanted.items()})
             moved = {
@@ -242,7 +245,7 @@ class _Plan:
 
     def _placed(self, weights: Mapping[int, float]) -> dict[int, float]:
         """How many copies the planner gives to each node, before rounding."""
-        nodes = [Candidate(one.name, one.boot, one.zone, weights[one.boot]) for one in self._holders]
+        nodes = [Candidate(one.name, one.boot, one.zone, weights[one.boot], one.host) for one in self._holders]
         parts = shares(nodes, self._replicas)
         return {node.boot: float(part) * self._shards for node, part in zip(nodes, parts, strict=True)}
 

@@ -52,7 +52,7 @@ class Survivors(NamedTuple):
 
 def formation(candidates: Iterable[Member], settings: ClusterSettings, epoch: int) -> dict[int, Shard]:
     """The first entries of all shards: version 1, this epoch, spread over `candidates`."""
-    nodes = [Candidate(member.name, member.boot, member.zone, member.weight) for member in candidates]
+    nodes = [Candidate(member.name, member.boot, member.zone, member.weight, member.host) for member in candidates]
     sets = form(nodes, settings.shards, settings.replicas, settings.scatter_width)
     return {number: Shard(epoch, 1, replicas, born=epoch) for number, replicas in enumerate(sets)}
 

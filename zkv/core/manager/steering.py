@@ -206,15 +206,16 @@ def _is_safe(step: Step, shard: Shard, fresh: AbstractSet[int]) -> bool:
 
 def candidates(members: Iterable[Member]) -> list[Candidate]:
     """Members in the form that the planner takes."""
-    return [Candidate(member.name, member.boot, member.zone, member.weight) for member in members]
+    return [Candidate(member.name, member.boot, member.zone, member.weight, member.host) for member in members]
 
 
 def _part(
     target: list[tuple[int, ...]], map: ShardMap, holders: Sequence[Member], parted: AbstractSet[tuple[int, int]]
 ) -> None:
-    """Of each pair that cannot work together, replace one by the node with the fewest copies, if possible in a free
-    zone."""
+    """Of each pair that cannot work together, replace one by the node with the fewest copies, if possible on a free
+    host and in a free zone."""
     zones = {member.boot: member.zone for member in holders}
+    hosts = {member.boot: member.host for member in holders}
     copies = Counter(boot for holding in target for boot in holding)
     for number, holding in enumerate(target):
         for one, other in sorted(parted):
@@ -224,12 +225,13 @@ def _part(
             goes = max((one, other), key=lambda boot: (boot not in map.shards[number].replicas, holding.index(boot)))
             rest = [boot for boot in holding if boot != goes]
             taken = {zones[boot] for boot in rest}
+            used = {hosts[boot] for boot in rest} - {""}
             free = [
                 boot
                 for boot in zones
                 if boot not in holding and not any((min(boot, b), max(boot, b)) in parted for b in rest)
             ]
-            stands_in = min(free, key=lambda boot: (zones[boot] in taken, copies[boot]), default=None)
+            stands_in = min(free, key=lambda b: (hosts[b] in used, zones[b] in taken, copies[b]), default=None)
             copies[goes] -= 1
             if stands_in is not None:
                 copies[stands_in] += 1

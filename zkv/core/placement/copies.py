@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Sequence
 from fractions import Fraction
 
-from zkv.core.placement.initial import Candidate, shares, zone_limits
+from zkv.core.placement.initial import Candidate, hosts_of, shares, zone_limits
 
 __all__ = ["NOBODY", "Copies"]
 
@@ -33,14 +33,18 @@ class Copies:
         scale = len(current) / sum((Fraction(node.weight) for node in nodes), Fraction())
         self.lead_ideals = [Fraction(node.weight) * scale for node in nodes]  # never more than its copies
 
-        sizes = Counter(node.zone for node in nodes)
-        numbers = {zone: number for number, zone in enumerate(sorted(sizes))}
+        found = hosts_of(nodes, replicas)
+        numbers = {zone: number for number, zone in enumerate(found.zones)}
         self.zone = [numbers[node.zone] for node in nodes]
-        self.limits = zone_limits([sizes[zone] for zone in numbers], replicas)
-        self.zoned = any(  # else the limits add nothing to "one copy a node"
-            high < min(sizes[zone], replicas) or low > max(0, replicas - len(nodes) + sizes[zone])
-            for zone, (low, high) in zip(numbers, self.limits, strict=True)
+        self.limits = zone_limits(found.sizes, replicas)
+        total = sum(found.sizes)
+        self.zoned = any(  # else the limits add nothing to those of nodes and hosts
+            high < min(size, replicas) or low > max(0, replicas - total + size)
+            for size, (low, high) in zip(found.sizes, self.limits, strict=True)
         )
+        self.host = {node: host[0] for hosts in found.zones.values() for host in hosts for node in host}
+        self.host_limit = found.most
+        self.hosted = total < len(nodes)  # else the limit adds nothing to "one copy a node"
 
         # Many shards share few distinct sets.
         position = {node.boot: number for number, node in enumerate(nodes)}
@@ -104,7 +108,14 @@ class Copies:
 
     def fits(self, shard: int, taker: int, giver: int = NOBODY) -> bool:
         """Whether the shard may go to `taker`, from `giver` or as a copy that was missing."""
-        return taker not in self.members[shard] and self.fits_zone(shard, self.zone[taker], giver)
+        return self.fits_host(shard, taker, giver) and self.fits_zone(shard, self.zone[taker], giver)
+
+    def fits_host(self, shard: int, taker: int, giver: int) -> bool:
+        """Whether `taker` has no copy yet, and in place of `giver` keeps to the limit of its host."""
+        members, host = self.members[shard], self.host
+        if taker in members:
+            return False
+        return not self.hosted or [host[one] for one in members if one != giver].count(host[taker]) < self.host_limit
 
     def fits_zone(self, shard: int, zone: int, giver: int) -> bool:
         """Whether a new holder in this zone, in place of `giver`, keeps to the limits of all zones."""

@@ -4,7 +4,7 @@ Each node gets a piece of a line, as long as the number of copies that it should
 side. The line is `replicas` times as long as there are shards, and shard s takes the points s, s + shards,
 s + 2 * shards, … on it: the nodes in whose pieces these lie hold the shard. So each node holds as many copies as its
 piece is long. No piece is longer than `shards`, so no node holds a shard twice; nor does a zone whose pieces together
-are not longer.
+are not longer. Within a zone the nodes of one host lie side by side, to the same end.
 
 This also makes *copysets* (Cidon et al., "Copysets", USENIX ATC 2013). From one shard to the next the set of nodes
 changes only where one of the points passes the end of a piece. So there are no more sets than nodes, and each node is
@@ -16,8 +16,8 @@ only those whose pieces begin with the set are primary in it.)
 For a larger `scatter_width` there are several layers: lines that each serve a part of the shards, with the nodes in
 another order.
 
-Priorities, highest first: never two copies on one node; two in one zone only when there are fewer zones than copies;
-balance by weight; scatter. No hash, no randomness: equal input gives equal output on any machine.
+Priorities, highest first: never two copies on one node; two on one host only when there are fewer hosts than copies;
+the same for zones; balance by weight; scatter. No hash, no randomness: equal input gives equal output on any machine.
 """
 
 from __future__ import annotations
@@ -27,7 +27,6 @@ import re
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from fractions import Fraction
-from itertools import groupby
 from typing import NamedTuple
 
 __all__ = [
@@ -37,6 +36,7 @@ __all__ = [
     "successor",
     "check_nodes",
     "even_out",
+    "hosts_of",
     "shares",
     "zone_limits",  # shared with rearrange
 ]
@@ -49,6 +49,21 @@ class Candidate(NamedTuple):
     boot: int
     zone: str = ""
     weight: float = 1.0
+    host: str = ""
+
+
+class Hosts(NamedTuple):
+    """Which nodes fail together."""
+
+    zones: dict[str, list[list[int]]]
+    """Zone, in the order of their names -> its hosts -> their nodes (positions in the list of nodes)."""
+    most: int
+    """How many copies of a shard one host may hold: 1 if there are enough hosts."""
+
+    @property
+    def sizes(self) -> list[int]:
+        """By zone, how many copies of a shard its hosts may hold together."""
+        return [sum(min(self.most, len(host)) for host in hosts) for hosts in self.zones.values()]
 
 
 class _Run(NamedTuple):
@@ -146,23 +161,39 @@ def zone_limits(sizes: Sequence[int], copies: int) -> list[tuple[int, int]]:
     return [(min(most - 1, size), min(most, size)) for size in sizes]
 
 
+def hosts_of(nodes: Sequence[Candidate], replicas: int) -> Hosts:
+    """The nodes by zone and host. Each counts as a host of its own if it names none, or if all name the same. A host
+    whose nodes were given several zones counts once in each: whoever says so wants them taken as apart."""
+    several = len({node.host for node in nodes}) > 1
+    found: dict[str, dict[str | int, list[int]]] = {}
+    for index, node in enumerate(nodes):
+        found.setdefault(node.zone, {}).setdefault(node.host if several and node.host else index, []).append(index)
+    zones = {zone: list(found[zone].values()) for zone in sorted(found)}
+    limits = zone_limits([len(host) for hosts in zones.values() for host in hosts], replicas)
+    return Hosts(zones, max(most for _, most in limits))
+
+
 def shares(nodes: Sequence[Candidate], replicas: int) -> list[Fraction]:
     """The part of all shards of which each node holds a copy: at most 1, in total `replicas`."""
-    zones: dict[str, list[int]] = {}
-    for index, node in enumerate(nodes):
-        zones.setdefault(node.zone, []).append(index)
-    bounds = zone_limits([len(members) for members in zones.values()], replicas)
-    weights = [sum((Fraction(nodes[i].weight) for i in members), Fraction()) for members in zones.values()]
+    found = hosts_of(nodes, replicas)
+    weights = [Fraction(node.weight) for node in nodes]
+    zones = [[sum((weights[i] for i in host), Fraction()) for host in hosts] for hosts in found.zones.values()]
+    limits = zone_limits(found.sizes, replicas)
+    of_zones = _divide([sum(zone, Fraction()) for zone in zones], limits, Fraction(replicas))
     parts = [Fraction()] * len(nodes)
-    for members, share in zip(zones.values(), _divide(weights, bounds, Fraction(replicas)), strict=True):
-        inner = _divide([Fraction(nodes[i].weight) for i in members], [(0, 1)] * len(members), share)
-        for index, value in zip(members, inner, strict=True):
-            parts[index] = value
+    for hosts, zone, of_zone in zip(found.zones.values(), zones, of_zones, strict=True):
+        of_hosts = _divide(zone, [(0, min(found.most, len(host))) for host in hosts], of_zone)
+        for host, of_host in zip(hosts, of_hosts, strict=True):
+            inner = _divide([weights[i] for i in host], [(0, 1)] * len(host), of_host)
+            for index, value in zip(host, inner, strict=True):
+                parts[index] = value
     return parts
 
 
 def _divide(weights: Sequence[Fraction], bounds: Sequence[tuple[int, int]], total: Fraction) -> list[Fraction]:
     """Divide `total` in proportion to `weights`, each part within its bounds (which must allow that)."""
+    if len(weights) == 1:
+        return [total]
     parts = [Fraction()] * len(weights)
     free = set(range(len(weights)))
     rest = total
@@ -187,16 +218,17 @@ def _divide(weights: Sequence[Fraction], bounds: Sequence[tuple[int, int]], tota
 
 
 def _order(nodes: Sequence[Candidate], replicas: int, layer: int) -> list[int]:
-    """The order of the nodes on the line of this layer: in rows, each rotated by its own number of steps."""
-    indices = sorted(range(len(nodes)), key=lambda i: nodes[i].zone)  # stable: natural order within a zone
-    rows = [list(row) for _, row in groupby(indices, key=lambda i: nodes[i].zone)]
+    """The order of the nodes on the line of this layer: in rows of hosts. Each row is rotated by its own number of
+    steps, and so are the nodes of its hosts."""
+    rows = list(hosts_of(nodes, replicas).zones.values())
     if len(rows) == 1:
-        size = -(-len(nodes) // replicas)
-        rows = [indices[at : at + size] for at in range(0, len(nodes), size)]
+        size = -(-len(rows[0]) // replicas)
+        rows = [rows[0][at : at + size] for at in range(0, len(rows[0]), size)]
     turned: list[int] = []
     for number, row in enumerate(rows):
-        turn = number * layer % len(row)
-        turned += row[turn:] + row[:turn]
+        rounds, turn = divmod(number * layer, len(row))
+        for host in row[turn:] + row[:turn]:
+            turned += host[rounds % len(host) :] + host[: rounds % len(host)]
     return turned
 
 

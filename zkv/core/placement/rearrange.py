@@ -1,13 +1,13 @@
 """Plans where the copies of each shard should be in a running cluster, given where they are.
 
-Copies are a network flow: each shard sends out `replicas` units, through zones to nodes. At most one goes to a node;
-through each zone goes a number within the zone's limits for a shard; into each node goes its share of all copies,
+Copies are a network flow: each shard sends out `replicas` units, through zones and hosts to nodes. At most one goes to
+a node; through each zone and host goes a number within its limits; into each node goes its share of all copies,
 rounded down or up. The unrounded shares are such a flow in fractions (initial.form constructs one), hence there is one
 in whole copies (the integrality theorem: Ahuja, Magnanti, Orlin, "Network Flows", ch. 9): copies always come within one
 of the ideal. Only a copy where none is now has a cost. The plan is the cheapest flow or close to it, found by
 successive shortest paths from the present copies:
 
-1. trim: drop copies that cannot stay (on nodes that are gone; too many of a shard, or of a shard in one zone);
+1. trim: drop copies that cannot stay (on nodes that are gone; too many of a shard, in all or in one zone or host);
 2. fill: each missing copy goes to a node with room for it;
 3. relieve: nodes with too many copies hand shards to nodes with too few;
 4. chains: if no single step leads from too many to too few, the shortest chain of nodes does, each of which hands a
@@ -108,6 +108,9 @@ def _trim(copies: Copies) -> None:
 
 def _surplus(copies: Copies, members: tuple[int, ...]) -> list[int]:
     """Those members of a shard of which one has to go; empty if all can stay."""
+    hosts = [copies.host[member] for member in members]
+    if crowded := [member for member in members if hosts.count(copies.host[member]) > copies.host_limit]:
+        return crowded
     if not copies.zoned:
         return list(members) if len(members) > copies.replicas else []
     zones = [copies.zone[member] for member in members]
@@ -186,12 +189,19 @@ def _relieve(copies: Copies) -> None:
             for giver in _around(copies, taker, givers):
                 amount = min(copies.excess(giver), copies.room(taker), part)
                 if amount > 0 and (giver, copies.zone[taker]) not in barren:
-                    if not _take(copies, giver, taker, amount) and copies.zone[giver] != copies.zone[taker]:
+                    if not _take(copies, giver, taker, amount) and _is_barren(copies, giver, copies.zone[taker]):
                         barren.add((giver, copies.zone[taker]))
                 elif copies.room(taker) <= 0:
                     break
     while any(copies.excess(node) > 0 for node in nodes) or any(copies.room(node) > 0 for node in nodes):
         _hand_along(copies)
+
+
+def _is_barren(copies: Copies, giver: int, zone: int) -> bool:
+    """Whether to give up a whole zone, as no shard of the giver fits one of its nodes. That may be due to the host."""
+    if copies.hosted:
+        return not any(copies.fits_zone(shard, zone, giver) for shard in copies.held[giver])
+    return copies.zone[giver] != zone
 
 
 def _around(copies: Copies, taker: int, givers: Iterable[int]) -> Iterator[int]:
@@ -316,13 +326,12 @@ def _reached(copies: Copies, shard: int, giver: int, left: Sequence[dict[int, No
     if free and (giver == NOBODY or giver in copies.origin[shard]):
         takers = [node for node in copies.origin[shard] if node in left[copies.zone[node]]]
         return [node for node in takers if copies.fits(shard, node, giver)]
-    members = copies.members[shard]
     return [
         node
         for zone, nodes in enumerate(left)
         if nodes and copies.fits_zone(shard, zone, giver)
         for node in nodes
-        if node not in members
+        if copies.fits_host(shard, node, giver)
     ]
 
 
