@@ -34,6 +34,7 @@ def node(name: str, primaries: int, backups: int, **other: Any) -> dict[str, Any
         "endpoint": f"tcp://127.0.0.1:{5560 + int(name[-1])}",
         "state": "up",
         "zone": "",
+        "host": "",
         "weight": 1.0,
         "draining": False,
         "primaries": primaries,
@@ -84,6 +85,7 @@ def status(*nodes: dict[str, Any], **other: Any) -> dict[str, Any]:
         "reading": {},
         "moving": {"shards": 0, "left_keys": 0, "fill_keys": 0, "fill_bytes": 0},
         "nodes": list(nodes),
+        "stakes": {"hosts": [], "zones": []},
         "memory": {"bytes": 4096, "limit_bytes": 0, "over": [], "largest": "server1", "fits_after_loss": None},
     }
     return usual | other

@@ -233,6 +233,7 @@ def test_status() -> None:
         "endpoint": "tcp://A:1",
         "state": "up",
         "zone": "",
+        "host": "",
         "weight": 1.0,
         "placed_weight": 1.0,
         "draining": False,

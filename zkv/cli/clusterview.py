@@ -68,6 +68,7 @@ def remarks(status: Mapping[str, Any]) -> list[str]:
     lines += [f"{name} is being drained: {counted(left, 'copy', 'copies')} left" for name, left in copies.items()]
     if status["resets"]:
         lines.append(f"{_shards(status['resets'])} created anew, empty, since the cluster formed")
+    lines += _stakes("host", status["stakes"]["hosts"]) + _stakes("zone", status["stakes"]["zones"])
     lines += _memory(status) + _disk(status) + _access(status)
     if status["layout"]:
         lines += _layout(status["layout"])
@@ -103,6 +104,22 @@ def _way_back(status: Mapping[str, Any]) -> list[str]:
             "only if that is gone for good: zkv-admin reset-shards --all-lost creates them anew, empty",
         ]
     return ["all that held them are dead: zkv-admin reset-shards --all-lost creates them anew, empty"]
+
+
+def _stakes(kind: str, stakes: Sequence[Mapping[str, Any]]) -> list[str]:
+    """What the loss of a host or a zone would cost at worst; nothing if there is only one."""
+    if len(stakes) < 2:
+        return []
+    worst, fatal = stakes[0], sum(one["lost_shards"] > 0 for one in stakes)
+    lost, short = (
+        f"{counted(worst[f'{how}_shards'], 'shard')} (about {counted(worst[f'{how}_keys'], 'key')})"
+        for how in ("lost", "short")
+    )
+    name = worst["name"] or "-"
+    if not fatal:
+        return [f"any one of {len(stakes)} {kind}s may fail: at worst ({name}) {short} left with fewer copies"]
+    cost = f"{lost} would be lost, {short} left with fewer copies"
+    return [f"{fatal} of {len(stakes)} {kind}s must NOT fail: at worst ({name}) {cost}"]
 
 
 def _memory(status: Mapping[str, Any]) -> list[str]:
@@ -171,12 +188,14 @@ def node_table(status: Mapping[str, Any]) -> tuple[tuple[str, ...], list[tuple[o
     filling = any(node["fill_left_keys"] for node in nodes)
     limited = any(node["limit_bytes"] for node in nodes)
     counts = [name for name in ("evicted", "refused") if any(node[name] for node in nodes)]
-    head = ("node", "state", "endpoint", "zone", *(("weight",) if weights else ()), "primaries", "backups", "keys")
+    places = ("host", "zone") if len({node["host"] for node in nodes}) > 1 else ("zone",)
+    head = ("node", "state", "endpoint", *places, *(("weight",) if weights else ()), "primaries", "backups", "keys")
     head += ("size", *(("limit",) if limited else ()), *counts, *(("to send",) if filling else ()), "busy")
     rows: list[tuple[object, ...]] = []
     for node in nodes:
         state = "draining" if node["draining"] and node["state"] == "up" else node["state"]
-        row = (node["name"], state, node["endpoint"], node["zone"] or "-", *((node["weight"],) if weights else ()))
+        row = (node["name"], state, node["endpoint"], *(node[place] or "-" for place in places))
+        row += (node["weight"],) if weights else ()
         row += (node["primaries"], node["backups"], node["keys"], byte_count(node["bytes"]))
         row += (*((_limit(node),) if limited else ()), *(node[name] for name in counts))
         row += (*((node["fill_left_keys"],) if filling else ()), f"{node['busy_permille'] / 10:.0f} %")

@@ -105,7 +105,7 @@ def _nodes(status: dict[str, Any]) -> RenderableType:
     from rich.text import Text
 
     head, rows = node_table(status)
-    words = {"node", "state", "endpoint", "zone"}
+    words = {"node", "state", "endpoint", "host", "zone"}
     table = Table(box=SIMPLE_HEAD, pad_edge=False)
     for name in head:
         table.add_column(name, justify="left" if name in words else "right", no_wrap=True)

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from zkv.core.manager.capacity import memory
 from zkv.core.manager.health import Survey
+from zkv.core.manager.stakes import stakes
 from zkv.core.messages import Load
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, STATE_NAMES, UP, Member, ShardMap
@@ -44,6 +45,7 @@ def status(
                 "endpoint": member.endpoint,
                 "state": STATE_NAMES[member.state],
                 "zone": member.zone,
+                "host": member.host,
                 "weight": member.weight,
                 "placed_weight": round(weights[member.boot], 6),
                 "draining": member.draining and member.state != DEAD,
@@ -97,6 +99,7 @@ def status(
         "eviction": settings.eviction,
         "overflow": settings.overflow,
         "memory": memory(map, members, load, settings.replicas),
+        "stakes": stakes(map, members, load),
         "balance": balance(map, weighed),
         "nodes": nodes,
     }
@@ -115,7 +118,7 @@ def holdings(map: ShardMap) -> tuple[Counter[int], Counter[int]]:
 
 
 def balance(map: ShardMap, members: Collection[Member]) -> dict[str, float]:
-    """How many shards the least balanced node is away from its part by weight, zones aside."""
+    """How many shards the least balanced node is away from its part by weight, zones and hosts aside."""
     nodes = [member for member in members if member.state == UP and not member.draining]
     if not map.version or not nodes:
         return {"primaries": 0.0, "copies": 0.0}

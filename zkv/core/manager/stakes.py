@@ -1,0 +1,47 @@
+"""Says what the loss of a host or of a zone would cost, by the copies that are up now (pure).
+
+Shards are counted. Keys are estimated: nodes report only how many they hold in all, and the hash spreads them evenly.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from zkv.core.messages import Load
+from zkv.core.placement.initial import natural_order
+from zkv.core.shardmap import UP, Member, ShardMap
+
+
+def stakes(map: ShardMap, members: Collection[Member], load: Mapping[int, Load]) -> dict[str, list[dict[str, Any]]]:
+    """The "stakes" of a STATUS: for "hosts" and "zones" a list, the dearest first."""
+    up = {one.boot: one for one in members if one.state == UP}
+    sets = Counter(shard.replicas for shard in map.shards)
+    heard = up.keys() & load.keys()
+    copies = sum(count * len(heard.intersection(replicas)) for replicas, count in sets.items())
+    shard_keys = sum(load[boot].keys for boot in heard) / max(1, copies)
+    return {
+        "hosts": _costs({boot: one.host for boot, one in up.items()}, sets, shard_keys),
+        "zones": _costs({boot: one.zone for boot, one in up.items()}, sets, shard_keys),
+    }
+
+
+def _costs(places: Mapping[int, str], sets: Counter[tuple[int, ...]], shard_keys: float) -> list[dict[str, Any]]:
+    """For each place the shards that have all their copies there (lost), or some (short)."""
+    lost: Counter[str] = Counter()
+    short: Counter[str] = Counter()
+    for replicas, count in sets.items():
+        holding = {places[boot] for boot in replicas if boot in places}
+        for name in holding:
+            (short if len(holding) > 1 else lost)[name] += count
+    return [
+        {
+            "name": name,
+            "lost_shards": lost[name],
+            "lost_keys": round(lost[name] * shard_keys),
+            "short_shards": short[name],
+            "short_keys": round(short[name] * shard_keys),
+        }
+        for name in sorted(set(places.values()), key=lambda name: (-lost[name], -short[name], natural_order(name)))
+    ]
