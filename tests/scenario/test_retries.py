@@ -159,6 +159,21 @@ def test_rule_25_a_duplicate_of_a_try_that_was_refused_does_nothing() -> None:
     assert bench.again(refused, "P").status == "OK", "the next try is another matter"
 
 
+def test_rule_25_a_deadline_that_was_too_far_away_comes_nearer() -> None:
+    """(Found by the simulator.)"""
+    bench = Bench(s="PB", t="PB")
+    requests = bench.hold("x", "P", "REQUEST")
+    refused = bench.put("P", S, "one", timeout_ms=2 * bench.settings.timeout_limit_ms + 100)
+    assert requests.held
+    frame = requests.held[0]
+    bench.heal(requests)
+    assert refused.status == "FAR"
+    bench.advance(200)
+    bench.replay(frame)
+    bench.advance(50)
+    assert bench.held_by("P", S) is None
+
+
 def test_rule_25_a_duplicate_of_a_try_that_was_done_denies_nothing() -> None:
     """The first still waits for its commit when the duplicate arrives, after the lease or the deadline has passed."""
     for later_ms in (700, 810):

@@ -125,11 +125,12 @@ class Requests:
             return
         if deadline_ms - local.now_ms > 2 * local.settings.timeout_limit_ms:
             local.fired["deadlines too far away"] += 1
-            self._refuse(reply, wire.FAR)
+            reply.deadline_ms = local.now_ms + local.settings.session_ttl_ms  # so long the refusal is remembered
+            self._turn_away(reply, request, wire.FAR)
             return
         if busy_ms:
             reply.busy_ms = busy_ms
-            self._turn_away(reply, request)
+            self._turn_away(reply, request, wire.BUSY)
             return
         if local.store.away_bytes and self._waits_for_values(source, header, frame, request, shards):
             return
@@ -189,10 +190,9 @@ class Requests:
             names = ((shard, key) for op, shard, key in rows if op in needed)
         return self.local.overflow.wait(names, Waiting(source, header, frame))
 
-    def _turn_away(self, reply: Reply, request: Request) -> None:
-        """Refuse a request that no queue has room for. This is definite, unless a copy was handled before (SAFETY 25).
+    def _turn_away(self, reply: Reply, request: Request, status: int) -> None:
+        """Refuse a request for a reason that may pass. This is definite, unless a copy was handled before (SAFETY 25).
         A copy that still waits somewhere will not be executed."""
-        status = wire.BUSY
         if reply.writes:
             session, unknown = self._admit(request, reply)
             if unknown == wire.MAYBE:
