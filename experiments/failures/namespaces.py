@@ -75,6 +75,7 @@ class Network(Closing):
     def __init__(self, *names: str) -> None:
         self._prefix = f"zkv-{os.getpid()}-"
         self._numbers: dict[str, int] = {}
+        self._renumbered: dict[str, int] = {}
         remove_abandoned()
         try:
             ip("netns", "add", self.path_of(BRIDGE).name)
@@ -108,7 +109,13 @@ class Network(Closing):
 
     def address_of(self, name: str) -> str:
         """The IPv4 address of a namespace."""
-        return f"{SUBNET}.{self._numbers[name]}"
+        return f"{SUBNET}.{self._renumbered.get(name, self._numbers[name])}"
+
+    def renumber(self, name: str) -> None:
+        """Give a namespace an address that nobody has had."""
+        self._renumbered[name] = max(self._renumbered.values(), default=100) + 1
+        ip("-n", self.path_of(name).name, "address", "flush", "dev", "eth0")
+        ip("-n", self.path_of(name).name, "address", "add", f"{self.address_of(name)}/24", "dev", "eth0")
 
     def cut(self, name: str) -> None:
         """Take a namespace off the bridge."""
@@ -157,7 +164,14 @@ class NamespacedCluster(Closing):
     for longer than the cluster.
     """
 
-    def __init__(self, network: Network, nodes: int = 5, replicas: int = 3, **settings: int | float | str) -> None:
+    def __init__(
+        self,
+        network: Network,
+        nodes: int = 5,
+        replicas: int = 3,
+        zones: Sequence[str] = ("",),
+        **settings: int | float | str,
+    ) -> None:
         self._network = network
         self._boots: dict[str, int] = {}
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
@@ -178,8 +192,8 @@ class NamespacedCluster(Closing):
             """Its endpoint."""
             self._link = stack.enter_context(AdminLink(self.manager, timeout_s=ADMIN_S))
             stack.callback(self.reconnect)
-            for _ in range(nodes):
-                self.add(wait=False)
+            for number in range(nodes):
+                self.add(wait=False, zone=zones[number % len(zones)])
             self.wait_healthy()
             self._stack = stack.pop_all()
 
@@ -219,13 +233,20 @@ class NamespacedCluster(Closing):
             self._network.mend(name)
         self._cut.clear()
 
-    def add(self, *, wait: bool = True) -> str:
+    def add(self, *, wait: bool = True, zone: str = "") -> str:
         """Start one more node. Returns its name."""
         name = f"server{len(self._boots) + 1}"
         if name not in self._network:
             self._network.add(name)
         self._boots[name] = BOOT_ID_LOW + secrets.randbelow(BOOT_ID_HIGH - BOOT_ID_LOW)
-        self._start(name, "zkv.cli.node", f"--name={name}", f"--manager={self.manager}", boot=self._boots[name])
+        self._start(
+            name,
+            "zkv.cli.node",
+            f"--name={name}",
+            f"--manager={self.manager}",
+            f"--zone={zone}",
+            boot=self._boots[name],
+        )
         if wait:
             self.wait_healthy()
         return name

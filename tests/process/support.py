@@ -12,6 +12,7 @@ import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from importlib import import_module
+from multiprocessing import resource_tracker
 from pathlib import Path
 from typing import Any
 
@@ -59,10 +60,11 @@ def is_up(pid: int) -> bool:
 def marked_processes() -> dict[int, str]:
     """All processes that the tests started and that still run: pid -> command line."""
     found = {}
+    own = os.getpid(), vars(resource_tracker._resource_tracker)["_pid"]  # that ends with this process
     for directory in Path("/proc").glob("[0-9]*"):
         pid = int(directory.name)
         try:
-            if pid != os.getpid() and f"{MARK}=1".encode() in (directory / "environ").read_bytes().split(b"\0"):
+            if pid not in own and f"{MARK}=1".encode() in (directory / "environ").read_bytes().split(b"\0"):
                 command = (directory / "cmdline").read_bytes().replace(b"\0", b" ").decode("utf-8", "replace")
                 if is_up(pid):
                     found[pid] = command

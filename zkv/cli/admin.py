@@ -17,6 +17,7 @@ from zkv.cli.dump import dump, load
 from zkv.cli.options import (
     CONTEXT,
     EXIT_INTERRUPTED,
+    EXIT_UNAVAILABLE,
     MANAGER_HELP,
     SECRET_OPTION,
     Commands,
@@ -144,6 +145,22 @@ def status(manager: str | None, timeout: float, json_: bool, watch: bool, interv
         from zkv.cli.clusterview import status_text
 
         click.echo(status_text(answer))
+
+
+@main.command(
+    epilog="Example:\n\n  until zkv-admin ready server3; do sleep 1; done     before the next machine is rebooted\n"
+)
+@_common
+@click.argument("name", required=False)
+def ready(manager: str | None, timeout: float, json_: bool, name: str | None) -> None:
+    """For probes: succeed if the cluster is healthy, and the node NAME is up and stays; else exit status 3."""
+    with _link(manager, timeout) as link:
+        found = link.status()
+    why = "" if found["health"] == "healthy" else f"the cluster is {found['health']}"
+    if name and not any((one["name"], one["state"], one["draining"]) == (name, "up", False) for one in found["nodes"]):
+        why = f"{name} is not up, or is being drained"
+    click.echo(as_json({"ready": not why, "why": why}) if json_ else f"not ready: {why}" if why else "ready")
+    raise click.exceptions.Exit(EXIT_UNAVAILABLE if why else 0)
 
 
 def _watch(link: AdminLink, interval_s: float, json_: bool) -> None:

@@ -1,0 +1,73 @@
+# An etcd for those who have none. Whoever reaches it can change the shard map, and only the policy at the end keeps
+# others away: where your network does not enforce that, use an etcd with TLS or a password.
+apiVersion: v1
+kind: Service
+metadata: {name: zkv-etcd}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {app: zkv-etcd}
+  ports: [{port: 2379}]
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: zkv-etcd}
+spec:
+  maxUnavailable: 1
+  selector: {matchLabels: {app: zkv-etcd}}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: zkv-etcd}
+spec:
+  serviceName: zkv-etcd
+  replicas: 3
+  podManagementPolicy: Parallel
+  selector: {matchLabels: {app: zkv-etcd}}
+  template:
+    metadata: {labels: {app: zkv-etcd}}
+    spec:
+      terminationGracePeriodSeconds: 30
+      enableServiceLinks: false
+      automountServiceAccountToken: false
+      securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: {matchLabels: {app: zkv-etcd}}
+      containers:
+        - name: etcd
+          image: etcd
+          command:
+            - etcd
+            - --name=$(POD)
+            - --data-dir=/data/etcd
+            - --auto-compaction-retention=1h
+            - --listen-client-urls=http://0.0.0.0:2379
+            - --listen-peer-urls=http://0.0.0.0:2380
+            - --advertise-client-urls=http://$(POD).zkv-etcd:2379
+            - --initial-advertise-peer-urls=http://$(POD).zkv-etcd:2380
+            - --initial-cluster=zkv-etcd-0=http://zkv-etcd-0.zkv-etcd:2380,zkv-etcd-1=http://zkv-etcd-1.zkv-etcd:2380,zkv-etcd-2=http://zkv-etcd-2.zkv-etcd:2380
+          env:
+            - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+          resources:
+            requests: {cpu: 100m, memory: 256Mi}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+          readinessProbe:
+            httpGet: {path: /health, port: 2379}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources: {requests: {storage: 2Gi}}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: zkv-etcd}
+spec:
+  podSelector: {matchLabels: {app: zkv-etcd}}
+  ingress:
+    - from:
+        - podSelector: {matchExpressions: [{key: app, operator: In, values: [zkv-etcd, zkv-manager]}]}

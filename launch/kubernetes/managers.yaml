@@ -1,0 +1,55 @@
+# Three managers, of which one leads. Their state is in etcd.
+apiVersion: v1
+kind: Service
+metadata: {name: zkv-manager}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {app: zkv-manager}
+  ports: [{port: 5550}]
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: zkv-manager}
+spec:
+  maxUnavailable: 1
+  selector: {matchLabels: {app: zkv-manager}}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: zkv-manager}
+spec:
+  serviceName: zkv-manager
+  replicas: 3
+  podManagementPolicy: Parallel
+  selector: {matchLabels: {app: zkv-manager}}
+  template:
+    metadata: {labels: {app: zkv-manager}}
+    spec:
+      terminationGracePeriodSeconds: 10
+      enableServiceLinks: false
+      automountServiceAccountToken: false
+      securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: {matchLabels: {app: zkv-manager}}
+      containers:
+        - name: manager
+          image: zkv
+          command: [zkv-manager, "--bind=tcp://$(POD_IP):5550"]
+          envFrom: [{configMapRef: {name: zkv}}]
+          env:
+            - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+          resources:
+            requests: {cpu: 200m, memory: 256Mi}
+          volumeMounts:
+            - {name: secret, mountPath: /secret, readOnly: true}
+          livenessProbe:
+            tcpSocket: {port: 5550}
+          readinessProbe:  # it answers, and leads to the leader
+            exec: {command: [sh, -c, 'zkv-admin status --manager "tcp://$POD_IP:5550"']}
+            timeoutSeconds: 8
+      volumes:
+        - {name: secret, secret: {secretName: zkv, defaultMode: 0440}}

@@ -1,0 +1,11 @@
+# Any variable of docs/SETTINGS.md may stand here.
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: zkv}
+data:
+  ZKV_NODES: "4"  # one more than copies, so that a node can be drained
+  ZKV_REPLICAS: "3"
+  ZKV_NODE_MEMORY_LIMIT: 1GiB
+  ZKV_SECRET_FILE: /secret/secret
+  ZKV_MANAGER: tcp://zkv-manager-0.zkv-manager:5550,zkv-manager-1.zkv-manager:5550,zkv-manager-2.zkv-manager:5550
+  ZKV_MANAGER_STATE: etcd://zkv-etcd-0.zkv-etcd:2379,zkv-etcd-1.zkv-etcd:2379,zkv-etcd-2.zkv-etcd:2379/zkv
