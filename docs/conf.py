@@ -17,7 +17,15 @@ from zkv import __version__
 NAVIGATION: Final = {
     "README": {
         "Use it": ["docs/CLIENT", "examples/README", "docs/REFERENCE", "docs/TESTING"],
-        "Run it": ["docs/OPERATIONS", "docs/SECURITY", "docs/SETTINGS", "docs/STORAGE", "docs/DUMP", "docs/BENCH"],
+        "Run it": [
+            "docs/OPERATIONS",
+            "docs/MACHINES",
+            "docs/SECURITY",
+            "docs/SETTINGS",
+            "docs/STORAGE",
+            "docs/DUMP",
+            "docs/BENCH",
+        ],
         "How it works": ["ARCHITECTURE", "docs/SAFETY", "docs/PROTOCOL"],
         "What was measured": ["docs/REPORT", "docs/PERFORMANCE", "experiments/README"],
         "The project": ["CONTRIBUTING", "docs/RELEASING", "CHANGELOG"],

@@ -10,6 +10,7 @@ from __future__ import annotations
 import fcntl
 import heapq
 import os
+import random
 import select
 import struct
 import threading
@@ -29,11 +30,19 @@ QUEUE_S: Final = 1.0
 
 class Distance(Network):
     """A `Network` whose `far` members (None: all) are `round_trip_ms` away from each other and from the rest, and send
-    and receive at most `bytes_per_s`. Members cannot be cut off."""
+    and receive at most `bytes_per_s`. Members cannot be cut off. `zoned`: the far ones are near each other. `loss`:
+    part of the packets that a far way drops."""
 
     def __init__(
-        self, *names: str, round_trip_ms: float, bytes_per_s: float = float("inf"), far: Collection[str] | None = None
+        self,
+        *names: str,
+        round_trip_ms: float,
+        bytes_per_s: float = float("inf"),
+        far: Collection[str] | None = None,
+        zoned: bool = False,
+        loss: float = 0.0,
     ) -> None:
+        self._zoned, self._loss = zoned, loss
         self._way_s = round_trip_ms / 2000
         self._bytes_per_s = bytes_per_s
         self._far = far
@@ -85,10 +94,10 @@ class Distance(Network):
                     if to is None:
                         continue
                     due_s = time.monotonic()
-                    if not {tun, to} <= self._near:
+                    if not ({tun, to} <= self._near or (self._zoned and self._near.isdisjoint((tun, to)))):
                         narrow = to if tun in self._near else tun
                         self._free_s[narrow] = max(due_s, self._free_s[narrow]) + len(packet) / self._bytes_per_s
-                        if self._free_s[narrow] > due_s + QUEUE_S:
+                        if self._free_s[narrow] > due_s + QUEUE_S or random.random() < self._loss:
                             continue
                         due_s = self._free_s[narrow] + self._way_s
                     count += 1

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from experiments.shared.load import Written
 from tests.process.distance import Distance
 from tests.process.support import WAIT_S
 from zkv.local.processes import child_environment, python_command
@@ -72,3 +73,22 @@ def test_a_call_may_take_as_long_as_its_deadline_says(namespaces: Any) -> None:
     ):
         kv.mput(values)
         assert kv.mget(list(values)) == list(values.values())
+
+
+def test_two_zones_with_a_slow_and_lossy_link_between_them(namespaces: Any) -> None:
+    """Every write crosses it, nobody is given up for it, and one zone alone has everything."""
+    west = ["server2", "server4"]
+    network = Distance("manager", "clients", round_trip_ms=40, bytes_per_s=1e6, far=west, zoned=True, loss=0.02)
+    with (
+        network,
+        network.entered("clients"),
+        namespaces.NamespacedCluster(network, 5, 2, ("east", "west", "east", "west", "east"), **FAR) as cluster,
+        cluster.client(timeout_s=WAIT_S) as kv,
+    ):
+        written, version = Written(), cluster.health()["map_version"]
+        for number in range(150):
+            written.put(kv, f"key{number}", f"{number:1000}")
+        assert cluster.health()["map_version"] == version
+        for name in west:
+            cluster.pause(name)
+        assert written.lost(kv) == 0

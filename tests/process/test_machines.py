@@ -1,0 +1,106 @@
+"""Clusters over a real sshd and on a real Slurm, on five network namespaces. They begin as docs/OPERATIONS.md says."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from experiments.failures.machines import HOSTS, Trial, torment_on_slurm, torment_over_ssh
+from experiments.shared.engines import Site, missing, until
+from tests.process.pages import ROOT, Comparison, blocks_of
+from tests.process.support import gone
+
+pytestmark = pytest.mark.process
+on_ssh, on_slurm = (pytest.mark.parametrize("site", [daemon], indirect=True) for daemon in ("sshd", "slurmd"))
+
+
+@pytest.fixture
+def site(request: pytest.FixtureRequest, namespaces: Any) -> Iterator[Site]:
+    if lack := missing(request.param):
+        pytest.skip(lack)
+    with Site(request.param, HOSTS) as made:
+        made.variables["ZKV_SHARDS"] = "32"
+        (made.home / "examples").symlink_to(ROOT / "examples")
+        yield made
+        print(made.run("tail -n 40 .zkv/default/launcher.log", None))  # noqa: T201  # shown if the test has failed
+
+
+def as_written(site: Site, mark: str) -> None:
+    (block,) = (block for block in blocks_of("docs/OPERATIONS.md") if mark in (block.not_run or ""))
+    for _, command, shown in block.commands:
+        printed = site.run(command)
+        assert Comparison().same(shown, printed), printed
+
+
+def nothing_runs(site: Site) -> None:
+    until(lambda: all(len(site.pids(host)) == 1 for host in HOSTS), "only the daemons are left")
+
+
+@on_ssh
+def test_over_ssh_a_cluster_outlives_its_launcher_and_keeps_its_data(site: Site) -> None:
+    as_written(site, "sshd")
+    trial = Trial(site)
+    before = trial.status()
+    assert [node["host"] for node in trial.health()["nodes"]] == [*HOSTS[:3]]
+    assert "wants a secret" in site.run('eval "$(zkv-launch env | head -1)"; HOME=/ zkv-client get key1', 77)
+
+    launcher = trial.run_dir.read()["supervisor"]["pid"]
+    os.kill(launcher, signal.SIGKILL)
+    assert gone(launcher)
+    assert "takes it up again" in site.run("zkv-launch stop", 3)
+    site.run("zkv-client put key2 value2 --timeout 30; zkv-launch start --on ssh:hosts --detach")
+    assert trial.status() == before
+
+    site.run("echo delta >> hosts && zkv-launch add && zkv-launch stop")
+    nothing_runs(site)
+    site.run("zkv-launch start --on ssh:hosts --detach && zkv-admin drain server1")
+    until(lambda: len(site.pids("alpha")) == 1, "the drained machine is let go")
+    assert site.run("zkv-client get key2 --raw") == "value2"
+    site.run("zkv-launch stop")
+
+
+@on_ssh
+@pytest.mark.parametrize(
+    ("line", "says"),
+    [
+        ("beta python=/bin/false", "/bin/false is no Python with this zkv"),
+        pytest.param("beta:23", "Connection refused", marks=pytest.mark.slow),
+        pytest.param("beta address=10.10.10.99", "no address of this machine", marks=pytest.mark.slow),
+    ],
+)
+def test_a_start_that_fails_says_why_and_leaves_nothing(site: Site, line: str, says: str) -> None:
+    assert says in site.run(f"printf 'alpha\\n{line}' > hosts; ! zkv-launch start --on ssh:hosts --detach")
+    nothing_runs(site)
+
+
+@on_ssh
+@pytest.mark.slow
+def test_a_host_falls_silent_and_comes_back_with_another_address(site: Site) -> None:
+    (site.home / "hosts").write_text("\n".join(HOSTS))
+    site.run("zkv-launch start --on ssh:hosts --detach")
+    torment_over_ssh(trial := Trial(site))
+    assert (trial.figures["lost"], trial.figures["errors"]) == (0, [])
+    site.run("zkv-launch stop && zkv-launch start --on ssh:hosts --detach --fresh")
+    assert site.run("zkv-client count").split()[0] == "0"
+    assert len([*site.home.glob("alpha/.zkv/clusters/*")]) == 1
+
+
+@on_slurm
+def test_on_slurm_a_cluster_heals_when_it_gets_another_machine(site: Site) -> None:
+    as_written(site, "Slurm")
+    torment_on_slurm(trial := Trial(site))
+    assert (trial.figures["lost"], trial.figures["errors"]) == (0, [])
+    site.run("zkv-launch add && zkv-admin drain server3 && zkv-launch stop")
+    until(lambda: not site.run("squeue -h"), "no job is left")
+    nothing_runs(site)
+
+
+@on_slurm
+@pytest.mark.slow
+def test_the_ranks_of_a_job_share_results(site: Site) -> None:
+    assert "pi is 3.14159265" in site.run("sbatch --wait examples/slurm/job.sbatch; cat slurm-*.out")
+    nothing_runs(site)

@@ -1,0 +1,69 @@
+"""Several managers on a real etcd."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+from contextlib import closing
+from typing import Any
+
+import pytest
+
+from experiments.failures.standbys import FAULTS, Cluster, depose
+from experiments.shared.engines import missing, start_etcd
+from experiments.shared.load import loaded
+from experiments.shared.processes import Children
+from tests.process.support import WAIT_S, eventually, run
+from zkv import Client
+from zkv.core.manager.election import HEAD
+from zkv.net.registers import Unanswered
+from zkv.net.registers.etcd import Etcd
+
+pytestmark = [pytest.mark.process, pytest.mark.skipif(bool(missing("etcd")), reason=str(missing("etcd")))]
+
+
+def test_another_manager_leads_whatever_becomes_of_the_leader(namespaces: Any) -> None:
+    with Cluster(shards=16) as cluster:
+        standby = next(endpoint for name, endpoint in cluster.endpoints.items() if name != cluster.leader())
+        with loaded(standby, 1, pace_s=0.01) as load:  # one address is enough
+            cluster.etcd[0].kill()
+            for fault in FAULTS:
+                depose(cluster, fault, "server1" * (fault == "stopped"))
+        assert (load.lost, load.errors) == (0, [])
+
+        cluster.etcd[1].send_signal(signal.SIGSTOP)  # now nobody can lead
+        eventually(
+            lambda: "etcd at" in run("admin", "status", "--timeout=1", f"--manager={standby}").stderr, "it says why"
+        )
+        cluster.strike("manager1", "killed")
+        with Client(cluster.managers, timeout_s=WAIT_S) as new:
+            new.put("still", "served")
+        cluster.etcd[1].send_signal(signal.SIGCONT)
+        cluster.settle()
+
+
+def test_a_register_behind_tls_and_a_password(monkeypatch: pytest.MonkeyPatch) -> None:
+    with Children() as children:
+        make = "openssl req -x509 -newkey rsa:2048 -nodes -keyout key -out cert -subj /O=test "
+        make += "-addext subjectAltName=IP:127.0.0.1"
+        subprocess.run(make.split(), cwd=children.directory, capture_output=True, check=True)
+        monkeypatch.setenv("ETCDCTL_CACERT", str(children.directory / "cert"))
+        url, _ = start_etcd(
+            children, 1, scheme="https", flags=["--cert-file=cert", "--key-file=key", "--bcrypt-cost=4"]
+        )
+        with closing(Etcd(url)) as one, closing(Etcd(f"{url}/other")) as other:
+            version = one.swap(0, {HEAD: b"1", "shards/0": b"a"})
+            assert one.swap(0, {HEAD: b"2", "shards/0": b"b"}) is None
+            assert other.swap(0, {HEAD: b"3"})
+            assert one.read() == (version, {HEAD: b"1", "shards/0": b"a"})
+
+            one._call("auth/user/add", {"name": "root", "password": "sesame"})
+            one._call("auth/user/grant", {"user": "root", "role": "root"})
+            one._call("auth/enable", {})
+            with pytest.raises(Unanswered, match="see ETCDCTL_USER"):
+                one.read()
+            monkeypatch.setenv("ETCDCTL_USER", "root:sesame")
+            assert one.read(whole=False) == (version, {HEAD: b"1"})
+        monkeypatch.delenv("ETCDCTL_CACERT")
+        with closing(Etcd(url)) as wary, pytest.raises(Unanswered, match="certificate verify failed"):
+            wary.read()
