@@ -1,0 +1,113 @@
+"""What grows with the number of nodes, from a hundred to a thousand, and how fast?
+
+The real core of the manager, with the default timing, among stand-ins for nodes (`experiments/shared/crowd.py` says
+what is real): ten nodes a host, five zones, 16 shards a node, three copies. A cluster of each size forms, is awake,
+loses a host to silence; another rests. Two more grow to that size from a tenth of it: all at once, and node by node
+within ten seconds. Times are processor time, or virtual time that includes the manager's processor time.
+
+\b
+    python experiments/elasticity/scale.py
+    python experiments/elasticity/scale.py --nodes 100 --no-record
+"""
+
+from __future__ import annotations
+
+import statistics
+import sys
+import time
+import timeit
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.shared.crowd import Crowd
+from experiments.shared.record import experiment, record
+from zkv.core import wire
+from zkv.core.manager.steering import candidates
+from zkv.core.placement.rearrange import rearrange
+
+NODE_SHARDS: Final = 16
+STEADY_MS: Final = 3000.0
+LOST: Final = "host1"
+
+
+def median_ms(call: Callable[[], object]) -> float:
+    """Processor time of a call."""
+    return round(1000 * statistics.median(timeit.repeat(call, timer=time.process_time, repeat=3, number=1)), 1)
+
+
+def steady(crowd: Crowd) -> dict[str, float]:
+    """What a second costs in which nothing changes."""
+    crowd.begin()
+    crowd.run(STEADY_MS)
+    assert not crowd.sums["deltas"]
+    took_s = (crowd.now_ms - crowd.began_ms) / 1000
+    rates = {name: round(crowd.sums[name] / took_s) for name in ("manager_us", "heard_bytes", "sent_bytes")}
+    return {**rates, "longest_ms": round(crowd.longest_ms, 1)}
+
+
+def change(crowd: Crowd) -> dict[str, float]:
+    """What a change has cost when it is over."""
+    crowd.settle()
+    map = crowd.manager.map
+    assert all(len({map.members[boot].host for boot in shard.replicas}) == 3 for shard in map.shards)
+    return {"took_ms": round(crowd.changed_ms - crowd.began_ms), "longest_ms": round(crowd.longest_ms), **crowd.sums}
+
+
+def lose_a_host(crowd: Crowd) -> dict[str, float]:
+    """All nodes of a host fall silent."""
+    manager = crowd.manager
+    others = candidates(one for one in manager.map.members.values() if one.host != LOST)
+    sets = [shard.replicas for shard in manager.map.shards]
+    plan_ms = median_ms(lambda: rearrange(others, sets, 3, manager.settings.scatter_width))
+    crowd.begin()
+    crowd.silent = {boot for boot, one in manager.map.members.items() if one.host == LOST}
+    held = [number for number, boots in enumerate(sets) if not crowd.silent.isdisjoint(boots)]
+    while any(not crowd.silent.isdisjoint(manager.map.shards[number].replicas) for number in held):
+        crowd.run(10.0)
+    return {"plan_ms": plan_ms, "taken_over_ms": round(crowd.changed_ms - crowd.began_ms), **change(crowd)}
+
+
+def grow(nodes: int, within_ms: float) -> dict[str, float]:
+    """From a tenth of `nodes` to all."""
+    crowd = Crowd(nodes // 10, NODE_SHARDS * nodes)
+    crowd.begin()
+    crowd.add(nodes - nodes // 10, within_ms)
+    return change(crowd) | {"map_bytes": len(wire.pack(crowd.manager.map.to_wire()))}
+
+
+def formed(nodes: int) -> dict[str, Any]:
+    """The figures of a cluster that begins with all its nodes."""
+    crowd = Crowd(nodes, NODE_SHARDS * nodes)
+    return {
+        "formation": change(crowd) | {"map_bytes": len(wire.pack(crowd.manager.map.to_wire()))},
+        "status_ms": median_ms(crowd.manager.status),
+        "awake": steady(crowd),
+        "host": lose_a_host(crowd),
+    }
+
+
+def rest(nodes: int) -> dict[str, float]:
+    """The figures of a cluster without clients."""
+    crowd = Crowd(nodes, NODE_SHARDS * nodes)
+    crowd.run(100.0)
+    crowd.has_clients = False
+    crowd.settle()
+    return steady(crowd)
+
+
+@experiment(__doc__)
+@click.option("--nodes", "sizes", multiple=True, type=click.IntRange(50, 4096), default=(100, 250, 500, 1000))
+@click.option("--label", default="now", show_default=True, help="Name of the curve in the figure.")
+def main(sizes: tuple[int, ...], label: str) -> None:
+    for nodes in sizes:
+        figures = formed(nodes) | {"rest": rest(nodes), "at_once": grow(nodes, 0.0), "in_turn": grow(nodes, 10_000.0)}
+        click.echo("\n  ".join([f"{nodes} nodes:", *(f"{name}: {value}" for name, value in figures.items())]))
+        record("scale", label=label, nodes=nodes, shards=NODE_SHARDS * nodes, **figures)
+
+
+if __name__ == "__main__":
+    main()
