@@ -41,6 +41,8 @@ class Detector:
         """The awake clock: it stands still while the manager is paused."""
         self.doubting = False
         """Whether the last judgement was withheld because most nodes were silent at once."""
+        self._oldest_ms = -inf
+        """None of the nodes of the last `mark` was last heard before this."""
         self._heard_ms: dict[int, float] = {}
         self._allowance_ms: dict[int, float] = {}
         self._sign_ms: dict[int, float] = {}
@@ -80,8 +82,18 @@ class Detector:
         if self.asked_ms is not None and heartbeat:
             self.answers_ms = max(FORGETTING * self.answers_ms, self.awake_ms - self.asked_ms)
         self._heard_ms[boot] = self._sign_ms[boot] = self.awake_ms if self.asked_ms is None else self.asked_ms
+        self._oldest_ms = min(self._oldest_ms, self._heard_ms[boot])
         if heartbeat:
             self._allowance_ms.pop(boot, None)
+
+    def mark(self, boots: Collection[int]) -> None:
+        """Choose the nodes that `all_heard` is about."""
+        self._oldest_ms = min((self._heard_ms[boot] for boot in boots), default=inf)
+
+    @property
+    def all_heard(self) -> bool:
+        """Whether it is certain, without a look at each, that no marked node is quiet."""
+        return self.awake_ms - self._oldest_ms < self._suspect_ms
 
     def is_speaking(self, boot: int) -> bool:
         """Whether something came from `boot` within `suspect_ms`. That the node or the manager has just started does

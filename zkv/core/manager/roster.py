@@ -17,7 +17,7 @@ taken back: it may have the last copy of that shard.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
 from zkv.core import wire
@@ -107,6 +107,8 @@ class Roster:
         """Member that came back from DOWN lately -> when. No shard is left to it alone yet, as others may follow."""
         self._probes: dict[int, tuple[float, float]] = {}
         """boot -> when to probe next, and the interval."""
+        self._calm: tuple[Verdict, list[Member]] | None = None
+        """The last verdict and the members that are down, if only silence or a complaint can change these."""
         for boot, member in self.members.items():
             self._since_ms[boot] = 0.0
             if member.state != DEAD:
@@ -324,6 +326,7 @@ class Roster:
 
     def _set(self, member: Member) -> None:
         self.members[member.boot] = member
+        self._calm = None
         self._since_ms[member.boot] = self.awake_ms
         for table in (self._returned_ms, self._probation_ms):
             table.pop(member.boot, None)
@@ -332,6 +335,7 @@ class Roster:
     def _remove(self, boot: int) -> None:
         self._stop_watching(boot)
         del self.members[boot]
+        self._calm = None
         del self._since_ms[boot]
         self.dirty = True
 
@@ -349,8 +353,23 @@ class Roster:
     # --- judgement -------------------------------------------------------------------------------------------------
 
     def judge(self, map: ShardMap, now_ms: float) -> Verdict:
-        """Judge all silent and accused members together (SAFETY 31, 32). `map`: the present one."""
-        self._probe(now_ms)
+        """Judge all silent and accused members together (SAFETY 31, 32). `map`: the present one.
+
+        Each heartbeat may cause a step. To look at all members each time would cost the square of their number.
+        """
+        detector, disputed = self._detector, bool(self._accusations or self._complaints)
+        if self._calm is not None and detector.all_heard and not disputed:
+            verdict, down = self._calm
+            self._probe(down, now_ms)
+            return verdict
+        verdict, self._calm = self._judge_all(map, now_ms), None
+        if self.formed and not (disputed or self._suspected or self._returned_ms):
+            detector.mark(verdict.fresh)
+            self._calm = verdict, [member for member in self.members.values() if member.state == DOWN]
+        return verdict
+
+    def _judge_all(self, map: ShardMap, now_ms: float) -> Verdict:
+        self._probe(self.members.values(), now_ms)
         live = self._trusted()
         if not self.formed:
             return Verdict(live, set())
@@ -415,9 +434,10 @@ class Roster:
             if member.state == UP and self._detector.is_fresh(boot) and boot not in self._returned_ms
         }
 
-    def _probe(self, now_ms: float) -> None:
+    def _probe(self, members: Iterable[Member], now_ms: float) -> None:
         """Probe silent members: at each heartbeat while they are suspected, ever more rarely once they are down."""
-        for boot, member in self.members.items():
+        for member in members:
+            boot = member.boot
             if member.state == DEAD or not self._detector.is_quiet(boot):
                 self._probes.pop(boot, None)
                 continue
