@@ -99,6 +99,11 @@ class Shard(NamedTuple):
         return self.replicas[0]
 
 
+def is_large(nodes: int, shards: int) -> bool:
+    """Whether a cluster is so large that it pays to plan in slices, and to log changes instead of whole maps."""
+    return nodes * shards > 32 * 1024
+
+
 def shard_of(key: str | bytes, shards: int) -> int:
     """The shard of a key: xxh3-64 of its bytes (a str key hashes as UTF-8), modulo the number of shards."""
     return xxhash.xxh3_64_intdigest(key.encode() if isinstance(key, str) else key) % shards

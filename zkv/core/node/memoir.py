@@ -21,6 +21,7 @@ from zkv.core.node.local import Local
 from zkv.core.node.notes import (
     AT_ONCE,
     Began,
+    Changed,
     Entries,
     Forgot,
     Known,
@@ -32,7 +33,7 @@ from zkv.core.node.notes import (
     read_joined,
     read_notes,
 )
-from zkv.core.shardmap import Shard, ShardMap
+from zkv.core.shardmap import Delta, Shard, ShardMap
 
 Record = tuple[int, int, bytes]
 """The notes of a turn in the log: segment, begin, notes."""
@@ -142,6 +143,10 @@ def replay(local: Local, note: Note, *, is_old: bool) -> None:
             local.forget(set(note.shards))
         case Known():
             local.map = ShardMap.from_wire(note.map)
+        case Changed():
+            delta = Delta.from_wire(note.delta)
+            if delta.version > local.map.version:  # else the summary before it has it already
+                local.map = local.map.with_changes(delta)
         case Reached():
             for shard, position in zip(*note, strict=True):
                 local.reach(shard, position)

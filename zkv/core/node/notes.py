@@ -34,6 +34,12 @@ class Known(NamedTuple):
     map: Any
 
 
+class Changed(NamedTuple):
+    """The node works by its last map with this delta now."""
+
+    delta: Any
+
+
 class Forgot(NamedTuple):
     """The copies of these shards were cleared."""
 
@@ -69,8 +75,8 @@ Written = tuple[int, Any, int, Any]
 AT_ONCE: Final = 512
 AT_ONCE_BYTES: Final = 256 * 1024
 """Entries that are handled together."""
-Note = Part | Began | Known | Forgot | Reached | Spoiled | Entries
-NOTES: Final = (*PARTS, Began, Known, Forgot, Reached, Spoiled, Entries)
+Note = Part | Began | Known | Forgot | Reached | Spoiled | Entries | Changed
+NOTES: Final = (*PARTS, Began, Known, Forgot, Reached, Spoiled, Entries, Changed)
 """By number, which comes first in each. The first are those of `PARTS`."""
 _NUMBER_OF: Final = {kind: number for number, kind in enumerate(NOTES)}
 FORMS.makers.update(dict.fromkeys(NOTES[len(PARTS) :], form_of))
