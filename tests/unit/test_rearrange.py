@@ -297,7 +297,7 @@ def test_fewer_nodes_than_replicas() -> None:
     plan = rearrange(cluster(2), [(1, 2, 3), (3, 1), (2,), ()], 3, 4)
     assert [set(members) for members in plan.sets] == [{1, 2}] * 4
     assert plan.bound.primaries < 1
-    assert rearrange([], [(1, 2), (3,)], 3, 4) == ([(), ()], (0.0, 0.0))
+    assert rearrange([], [(1, 2), (3,)], 3, 4) == ([(), ()], (0.0, 0.0), True)
     assert rearrange(cluster(3), [], 3, 4).sets == []
 
 

@@ -18,6 +18,7 @@ import math
 import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import MISSING, dataclass, field, fields, replace
+from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from zkv.core import limits
@@ -168,6 +169,7 @@ def join_endpoint(host: str, port: int) -> str:
     return f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
 
 
+@lru_cache(maxsize=8192)  # each JOIN asks this of all members
 def is_loopback(endpoint: str) -> bool:
     """Whether `endpoint` is a loopback address, to which no other machine can connect."""
     return re.fullmatch(r"tcp://(127(\.\d+){3}|localhost|\[::1\]):\d+", endpoint) is not None

@@ -157,7 +157,7 @@ def _reset(manager: Manager, args: Mapping[str, Any]) -> dict[str, Any]:
             held_it = f"{listed(names)} held it and {verb} not proven dead"
             raise Refused(f"shard {number} may still be alive: {held_it}: {remedy(names)}")
     world = manager.world()
-    manager.steering.aim(world)
+    manager.steering.aim(world, at_once=True)
     homeless = [number for number in asked if not manager.steering.target[number]]
     if homeless and manager.placement.layout is not None:
         raise Refused(f"the operator's file names nobody for shard {homeless[0]} who is up: name another node there")

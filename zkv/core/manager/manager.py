@@ -74,6 +74,8 @@ _FIRST_CONTACT: Final = frozenset(
     (wire.JOIN, wire.HELLO, wire.MAP_PULL, wire.STATUS_PULL, wire.DEAD, wire.ADMIN, wire.LEADER_PULL)
 )
 """Messages that a sender may send before it knows the cluster's id."""
+MAPS_BYTES: Final = 32 * 1024 * 1024
+"""Maps sent in one step. Who else has asked is answered in the next ones: a thousand nodes may ask at once."""
 
 
 class Manager:
@@ -178,7 +180,7 @@ class Manager:
     @property
     def next_wake_ms(self) -> float:
         """The latest time at which `step` must be called, if nothing arrives before."""
-        return min(self._beacon_ms, self.roster.next_wake_ms)
+        return self._now_ms if self._mapped else min(self._beacon_ms, self.roster.next_wake_ms)
 
     def step(
         self,
@@ -195,7 +197,7 @@ class Manager:
         time. `layout`: the operator's placement if it has changed.
         """
         roster = self.roster
-        self._replies, self._shown, self._mapped = [], {}, {}
+        self._replies, self._shown = [], {}
         self._now_ms = now_ms
         self.log.wall_ms = wall_ms
         if self._is_new:
@@ -274,6 +276,8 @@ class Manager:
 
     def _is_busy(self) -> bool:
         """Whether shards are moving, being repaired, or waiting for activation."""
+        if self.steering.is_planning:
+            return True
         found = self.survey()
         return found.health in ("forming", "healing") or found.moving > 0 or found.inactive > found.lost
 
@@ -596,9 +600,14 @@ class Manager:
         made = {make: make() for make in {make: None for _, make in self._shown}}
         shown = [(route, target, made[make]) for (route, make), target in self._shown.items()]
         answers += [Send(route, self._encode(message, target)) for route, target, message in self._replies + shown]
-        for route, (target, known) in self._mapped.items():
+        sent_bytes = 0
+        while self._mapped and sent_bytes < MAPS_BYTES:
+            route = next(iter(self._mapped))
+            target, known = self._mapped.pop(route)
             if known == self.map.version or self._repeats.take((route, target, known), self._now_ms):
-                answers += [Send(route, frame) for frame in self._map_frames(target, known)]
+                frames = self._map_frames(target, known)
+                answers += [Send(route, frame) for frame in frames]
+                sent_bytes += sum(map(len, frames))
         return answers
 
     def _encode(self, message: tuple[Any, ...], target: int = 0) -> bytes:
@@ -648,6 +657,8 @@ class Manager:
     def _delta(self, version: int, shards: dict[int, Shard]) -> Delta:
         """These entries of shards, with all changes of members."""
         roster, old = self.roster, self.map
+        if not roster.dirty:
+            return Delta(old.cluster, old.version, version, shards)
         roster.dirty = False
         members = tuple(member for boot, member in roster.members.items() if old.members.get(boot) != member)
         removed = tuple(boot for boot in old.members if boot not in roster.members)
@@ -710,7 +721,7 @@ class Manager:
         due = self.losses.due(self.map, members, self.perhaps_filled, self.roster.awake_ms)
         if not due:
             return {}
-        self.steering.aim(self.world())
+        self.steering.aim(self.world(), at_once=True)
         return self.losses.reset(self.map, members, due, self.steering.target)
 
     def _steer(self) -> dict[int, Shard]:
@@ -752,7 +763,7 @@ class Manager:
         """Once per heartbeat, look for nodes short of memory. Returns the factors of the weights if they changed."""
         if not self._beat or not self.recovery.over or not self.map.version:
             return None
-        busy = self.placement.layout is not None or self.survey().moving > 0
+        busy = self.placement.layout is not None or self.steering.is_planning or self.survey().moving > 0
         roster = self.roster
         changed = self.pressure.look(self.map, roster.holders(), roster.load, busy, roster.awake_ms)
         return self.pressure.factors if changed else None

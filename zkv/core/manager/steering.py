@@ -6,13 +6,13 @@ nodes that may hold shards (or from the operator's placement) and from where the
 computed anew only when these nodes or the placement change. So the map stops changing when nothing else does.
 
 Missing copies are all made at once, as the next failure may come at any moment. Moves that only improve the balance are
-throttled.
+throttled. A large cluster plans a slice at each heartbeat, as a manager that is away for long is taken for lost.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from typing import Final, NamedTuple
 
@@ -20,9 +20,9 @@ from zkv.core.manager.moves import Guests, Kind, Step, next_step
 from zkv.core.manager.reconfigure import next_entry
 from zkv.core.placement.initial import Candidate, natural_order
 from zkv.core.placement.layout import Layout
-from zkv.core.placement.rearrange import rearrange
+from zkv.core.placement.rearrange import Arrangement, Bound, in_slices
 from zkv.core.settings import ClusterSettings
-from zkv.core.shardmap import UP, Member, Shard, ShardMap
+from zkv.core.shardmap import UP, Member, Shard, ShardMap, is_large
 
 MOVES_AT_LEAST: Final = 8
 MOVES_PART: Final = 16
@@ -75,6 +75,10 @@ class Steering:
         self._plain: list[tuple[int, ...]] = []
         """The target without regard to shunned members."""
         self._basis: object = None
+        self._slices: Iterator[Arrangement | None] = iter(())
+        self.is_planning = False
+        self._is_outdated = False
+        """Whether the target is still that for other nodes."""
         self._shunned: AbstractSet[int] = frozenset()
         self._open: set[int] = set()
         self._beats = 0
@@ -91,13 +95,20 @@ class Steering:
         """Forget the target, so that the next one is computed from where the copies are."""
         self._basis, self._plain = None, []
 
-    def aim(self, world: World) -> None:
-        """Compute the target anew if its inputs have changed."""
+    def aim(self, world: World, *, at_once: bool = False) -> None:
+        """Compute the target anew if its inputs have changed, or go on with that. `at_once`: until there is one."""
         holders = sorted(world.holders, key=lambda member: natural_order(member.name))
         basis = ([(one.boot, one.zone, one.weight) for one in holders], self.layout, world.parted)
         if basis != self._basis:
             self._basis = basis
-            self._plain = self._placed(world, holders)
+            self._slices = self._placed(world, holders)
+            self.is_planning = self._is_outdated = True
+        plan, is_sliced = None, is_large(len(holders), len(world.map.shards))
+        for plan in self._slices:
+            if is_sliced and not (plan is None and at_once and self._is_outdated):
+                break
+        if plan is not None:
+            self._plain, self.is_planning, self._is_outdated = plan.sets, not plan.is_final, False
             if world.parted:
                 _part(self._plain, world.map, holders, world.parted)
         elif world.shunned == self._shunned:
@@ -106,13 +117,13 @@ class Steering:
         self.target = [self._led(holding) for holding in self._plain] if self._shunned else self._plain
         self._open.update(range(len(world.map.shards)))
 
-    def _placed(self, world: World, holders: Sequence[Member]) -> list[tuple[int, ...]]:
+    def _placed(self, world: World, holders: Sequence[Member]) -> Iterator[Arrangement | None]:
         if self.layout:
             boots = {member.name: member.boot for member in holders}
-            return [tuple(boots[name] for name in names if name in boots) for names in self.layout.shards]
+            sets = [tuple(boots[name] for name in names if name in boots) for names in self.layout.shards]
+            return iter([Arrangement(sets, Bound())])
         current = self._headed(world.map, frozenset(member.boot for member in holders))
-        arrangement = rearrange(candidates(holders), current, self._settings.replicas, self._settings.scatter_width)
-        return arrangement.sets
+        return in_slices(candidates(holders), current, self._settings.replicas, self._settings.scatter_width)
 
     def _headed(self, map: ShardMap, boots: frozenset[int]) -> list[tuple[int, ...]]:
         """Where the copies are, or are about to be. Fills in progress count as done, moves not begun as cancelled."""
@@ -136,6 +147,8 @@ class Steering:
         """The shards to change now. Called once per heartbeat, after `aim`."""
         map = world.map
         changes = Changes({}, Counter(), defaultdict(list), set())
+        if self._is_outdated:
+            return changes
         self._beats += 1
         leisure = self._beats % LEISURE_BEATS == 0
         up = {boot for boot, member in world.members.items() if member.state == UP}

@@ -69,6 +69,9 @@ class Copies:
         """By node: its pool. By pool: how many more of its nodes may round up; if negative, how many have to round
         down."""
         self._company: dict[int, set[int]] = {}
+        self._open_zones: dict[tuple[tuple[int, ...], int], list[int]] = {}
+        self.work = 0
+        """Grows with the time that planning takes, as there is no clock here."""
 
     def _pools(self, ideals: Sequence[Fraction], shards: int) -> tuple[list[int], list[int]]:
         """Pools of nodes that round together: one for each zone whose limits fix its number of copies, one for the
@@ -112,6 +115,7 @@ class Copies:
 
     def fits_host(self, shard: int, taker: int, giver: int) -> bool:
         """Whether `taker` has no copy yet, and in place of `giver` keeps to the limit of its host."""
+        self.work += 2
         members, host = self.members[shard], self.host
         if taker in members:
             return False
@@ -126,6 +130,15 @@ class Copies:
             return False
         return self.demand([*zones, zone]) <= self.replicas
 
+    def open_zones(self, shard: int, giver: int) -> list[int]:
+        """The zones for which `fits_zone` holds."""
+        self.work += 1
+        key = self.members[shard], giver
+        if key not in self._open_zones:
+            self.work += len(self.limits)
+            self._open_zones[key] = [zone for zone in range(len(self.limits)) if self.fits_zone(shard, zone, giver)]
+        return self._open_zones[key]
+
     def demand(self, zones: Sequence[int]) -> int:
         """How many copies a shard in these zones needs, if zones below their lower limit still get theirs."""
         if len(self.limits) >= self.replicas:
@@ -135,6 +148,7 @@ class Copies:
     def hand(self, shard: int, giver: int, taker: int) -> None:
         """Move a copy. `giver` is `NOBODY` for a missing copy, `taker` for a dropped one."""
         members = self.members[shard]
+        self.work += 10
         if members[:1] == (giver,):
             self.leaderless.add(shard)
         if giver != NOBODY:

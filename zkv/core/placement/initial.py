@@ -27,6 +27,7 @@ import re
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from fractions import Fraction
+from functools import lru_cache
 from typing import NamedTuple
 
 __all__ = [
@@ -76,6 +77,7 @@ class _Run(NamedTuple):
     """Members whose piece of the line begins with this run. Each node enters once per layer."""
 
 
+@lru_cache(maxsize=8192)  # all members are sorted at each heartbeat
 def natural_order(name: str) -> tuple[tuple[int, int, str], ...]:
     """A sort key by which server2 comes before server10."""
     parts = re.findall(r"[0-9]+|[^0-9]+", name)
@@ -282,14 +284,14 @@ def _elect(runs: Sequence[_Run], leads: list[dict[int, int]], ideals: Sequence[F
             member = max(lead, key=lambda i: wanted[i] - counts[i])
             lead[member] += 1
             counts[member] += 1
-    even_out([run.members for run in runs], leads, counts, ideals)
+    list(even_out([run.members for run in runs], leads, counts, ideals))
 
 
 def even_out(
     sets: Sequence[Sequence[int]], leads: Sequence[dict[int, int]], counts: list[int], ideals: Sequence[Fraction]
-) -> None:
+) -> Iterator[int]:
     """Move primaries between nodes until each node's number of them is its ideal rounded up or down, or as near as the
-    sets allow. Changes `leads` and `counts`.
+    sets allow. Changes `leads` and `counts`, and yields after each move how many nodes it has looked at.
 
     `leads[r]` says how many shards each member of `sets[r]` leads; `counts[node]` is the sum of them.
     """
@@ -300,11 +302,11 @@ def even_out(
         for member in members:
             sets_of[member].append(number)
     for node in range(len(ideals)):
-        while counts[node] < low[node] and _shift(node, 1, low, counts, leads, sets, sets_of):
-            pass
+        while counts[node] < low[node] and (seen := _shift(node, 1, low, counts, leads, sets, sets_of)):
+            yield seen
     for node in range(len(ideals)):
-        while counts[node] > high[node] and _shift(node, -1, high, counts, leads, sets, sets_of):
-            pass
+        while counts[node] > high[node] and (seen := _shift(node, -1, high, counts, leads, sets, sets_of)):
+            yield seen
 
 
 def _shift(
@@ -315,11 +317,12 @@ def _shift(
     leads: Sequence[dict[int, int]],
     sets: Sequence[Sequence[int]],
     sets_of: Sequence[Sequence[int]],
-) -> bool:
+) -> int:
     """Move one primary to (`sign` 1) or from (-1) the node `start`, along the shortest chain of sets to a suitable
     node.
 
-    With `sign` 1 that node has more primaries than its `bound`, with -1 fewer. Returns False if there is none.
+    With `sign` 1 that node has more primaries than its `bound`, with -1 fewer. Returns how many nodes were
+    looked at; 0 if there is no such chain.
     """
     came: dict[int, tuple[int, int]] = {start: (-1, -1)}  # node -> the set, and the node before it in the chain
     queue = deque([start])
@@ -334,11 +337,11 @@ def _shift(
                 leads[number][giver] -= 1
                 leads[number][taker] = leads[number].get(taker, 0) + 1
                 node = before
-            return True
+            return len(came)
         for number in sets_of[node]:
             for other in sets[number]:
                 giver = other if sign > 0 else node
                 if other not in came and leads[number].get(giver, 0) > 0:
                     came[other] = (number, node)
                     queue.append(other)
-    return False
+    return 0

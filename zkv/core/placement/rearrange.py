@@ -29,13 +29,17 @@ from __future__ import annotations
 import heapq
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import chain, islice, pairwise
 from typing import Final, NamedTuple
 
 from zkv.core.placement.copies import NOBODY, Copies
 from zkv.core.placement.initial import Candidate, check_nodes, even_out, natural_order
+from zkv.core.shardmap import is_large
 
-__all__ = ["Arrangement", "Bound", "rearrange"]
+__all__ = ["Arrangement", "Bound", "in_slices", "rearrange"]
+
+SLICE_WORK: Final = 60_000
+"""`Copies.work` between two pauses of `in_slices`."""
 
 _NOTHING = -1
 """In place of a shard: no copy moves, but one node rounds down so that another may round up."""
@@ -61,6 +65,8 @@ class Arrangement(NamedTuple):
     sets: list[tuple[int, ...]]
     """By shard: boots, the primary first, then the other present holders, then new ones."""
     bound: Bound
+    is_final: bool = True
+    """If not, shards have all their copies, but nodes do not have their shares yet."""
 
 
 def rearrange(
@@ -72,28 +78,48 @@ def rearrange(
     draining). The result names only `nodes`: `replicas` for each shard, or all if there are fewer. Equal input gives
     equal output, and a result passed as `current` comes back unchanged. Raises ValueError for impossible requests.
     """
+    *_, last = in_slices(nodes, current, replicas, scatter_width)
+    assert last is not None
+    return last
+
+
+def in_slices(
+    nodes: Sequence[Candidate], current: Sequence[tuple[int, ...]], replicas: int, scatter_width: int
+) -> Iterator[Arrangement | None]:
+    """`rearrange` for who must not be away for long: yields at each pause, and last the result. At the first pause at
+    which all missing copies have a place it yields these, so that repairs need not wait for the balance."""
     if replicas < 1 or scatter_width < 0:
         raise ValueError(f"{replicas} replicas with scatter width {scatter_width} cannot be arranged")
     check_nodes(nodes)
     if not nodes:
-        return Arrangement([()] * len(current), Bound())
+        yield Arrangement([()] * len(current), Bound())
+        return
     nodes = sorted(nodes, key=lambda node: natural_order(node.name))
     copies = Copies(nodes, current, min(replicas, len(nodes)), scatter_width)
-    _trim(copies)
-    _fill(copies)
-    _relieve(copies)
-    primaries = _lead(copies)
 
-    sets = list(current)
-    for shard in copies.changed:
-        sets[shard] = tuple(nodes[member].boot for member in copies.members[shard])
-    return Arrangement(sets, Bound(copies.distance(), primaries))
+    def sets() -> list[tuple[int, ...]]:
+        placed = list(current)
+        for shard in copies.changed:
+            placed[shard] = tuple(nodes[member].boot for member in copies.members[shard])
+        return placed
+
+    def pauses(*stages: Iterator[None]) -> Iterator[None]:
+        for _ in chain(*stages):
+            if copies.work >= SLICE_WORK:
+                copies.work = 0
+                yield
+
+    yield from pauses(_trim(copies), _fill(copies))
+    repaired = Arrangement(sets(), Bound(), is_final=False)
+    for number, _ in enumerate(pauses(_relieve(copies), _lead(copies))):
+        yield None if number else repaired
+    yield Arrangement(sets(), Bound(copies.distance(), max(abs(copies.lead_lack(node)) for node in range(len(nodes)))))
 
 
 # --- copies ---------------------------------------------------------------------------------------------------------
 
 
-def _trim(copies: Copies) -> None:
+def _trim(copies: Copies) -> Iterator[None]:
     """Drop copies until the rest of each shard can be part of a complete set; those of the fullest nodes first."""
     surplus = {members: bool(_surplus(copies, members)) for members in set(copies.members)}
     for shard, members in enumerate(copies.origin):
@@ -101,9 +127,11 @@ def _trim(copies: Copies) -> None:
             # The last among equals, as the first is the primary.
             giver = max(reversed(choice), key=lambda member: len(copies.held[member]) - copies.ideals[member])
             copies.hand(shard, giver, NOBODY)
+            yield
     # If another copy had better gone, the two can still be exchanged at no cost.
     while copies.changed and (path := _chain(copies, None, _FREE)) and not _winds(path):
         _hand_all(copies, path)
+        yield
 
 
 def _surplus(copies: Copies, members: tuple[int, ...]) -> list[int]:
@@ -120,7 +148,7 @@ def _surplus(copies: Copies, members: tuple[int, ...]) -> list[int]:
     return [member for member, is_over in zip(members, over, strict=True) if is_over]
 
 
-def _fill(copies: Copies) -> None:
+def _fill(copies: Copies) -> Iterator[None]:
     """Give each missing copy to a node with room for it."""
     alike: dict[tuple[int, ...], list[int]] = {}
     for shard, members in enumerate(copies.members):
@@ -128,18 +156,21 @@ def _fill(copies: Copies) -> None:
             alike.setdefault(members, []).append(shard)
     # The sets take turns, in proportion to their shards. Else the last would find room only where they are already.
     turns = [((turn + 0.5) / len(shards), shard) for shards in alike.values() for turn, shard in enumerate(shards)]
-    # Nodes with the most room first. Room only shrinks here, so outdated entries can be corrected later.
-    heap = [(-copies.room(node), node) for node in range(len(copies.held)) if copies.room(node) > 0]
-    heapq.heapify(heap)
+    # By zone, nodes with the most room first. Room only shrinks here, so outdated entries can be corrected later.
+    heaps: list[list[tuple[int, int]]] = [[] for _ in copies.limits]
+    for node, zone in enumerate(copies.zone):
+        if copies.room(node) > 0:
+            heapq.heappush(heaps[zone], (-copies.room(node), node))
     for _, shard in sorted(turns):
         while len(copies.members[shard]) < copies.replicas:
             taker = _companion(copies, shard)
             if taker == NOBODY:
-                taker = _roomiest(copies, shard, heap)
+                taker = _roomiest(copies, shard, heaps)
             if taker != NOBODY:
                 copies.hand(shard, NOBODY, taker)
             else:
                 _hand_along(copies, shard)
+        yield
 
 
 def _companion(copies: Copies, shard: int) -> int:
@@ -162,11 +193,12 @@ def _companion(copies: Copies, shard: int) -> int:
     )
 
 
-def _roomiest(copies: Copies, shard: int, heap: list[tuple[int, int]]) -> int:
+def _roomiest(copies: Copies, shard: int, heaps: Sequence[list[tuple[int, int]]]) -> int:
     """The node with the most room for a copy of the shard, or nobody."""
     blocked: list[tuple[int, int]] = []
     found = NOBODY
-    while heap and found == NOBODY:
+    fitting = [heaps[zone] for zone in copies.open_zones(shard, NOBODY)]
+    while found == NOBODY and (heap := min(filter(None, fitting), default=None)):
         room, node = heapq.heappop(heap)
         if copies.room(node) == -room:
             blocked.append((room, node))
@@ -174,11 +206,11 @@ def _roomiest(copies: Copies, shard: int, heap: list[tuple[int, int]]) -> int:
         elif copies.room(node) > 0:
             heapq.heappush(heap, (-copies.room(node), node))
     for entry in blocked:
-        heapq.heappush(heap, entry)
+        heapq.heappush(heaps[copies.zone[entry[1]]], entry)
     return found
 
 
-def _relieve(copies: Copies) -> None:
+def _relieve(copies: Copies) -> Iterator[None]:
     """Move copies from nodes that have too many to nodes that have too few."""
     nodes = range(len(copies.held))
     barren: set[tuple[int, int]] = set()  # (giver, zone): no shard of the giver fits there
@@ -193,8 +225,29 @@ def _relieve(copies: Copies) -> None:
                         barren.add((giver, copies.zone[taker]))
                 elif copies.room(taker) <= 0:
                     break
+            copies.work += 2 * len(givers)
+            yield
     while any(copies.excess(node) > 0 for node in nodes) or any(copies.room(node) > 0 for node in nodes):
-        _hand_along(copies)
+        path = _hand_along(copies)
+        yield
+        while is_large(len(nodes), len(copies.members)) and (path := _alike(copies, path)):
+            _hand_all(copies, path)
+            yield
+
+
+def _alike(copies: Copies, path: Sequence[tuple[int, int, int]]) -> list[tuple[int, int, int]]:
+    """Another chain through the same nodes, if one is wanted: a search for each copy would look at most shards."""
+    is_joined = all(later[1] == earlier[2] for later, earlier in pairwise(path))
+    if not is_joined or copies.room(path[0][2]) <= 0 or copies.excess(path[-1][1]) <= 0:
+        return []
+    steps = []
+    for _, giver, taker in path:
+        # The latest first: a copy that is only planned moves at no cost.
+        shard = next((one for one in reversed(copies.held[giver]) if copies.fits(one, taker, giver)), None)
+        if shard is None:
+            return []
+        steps.append((shard, giver, taker))
+    return [] if _winds(steps) else steps
 
 
 def _is_barren(copies: Copies, giver: int, zone: int) -> bool:
@@ -255,7 +308,7 @@ def _take(copies: Copies, giver: int, taker: int, amount: int) -> bool:
     return bool(ranked)
 
 
-def _hand_along(copies: Copies, lacking: int | None = None) -> None:
+def _hand_along(copies: Copies, lacking: int | None = None) -> list[tuple[int, int, int]]:
     """Move one copy along the cheapest chain to a node with room, from a node with too many, or from the shard
     `lacking` one. There always is such a chain: see the top of this module."""
     path = _chain(copies, lacking, _THRIFTY)
@@ -263,6 +316,7 @@ def _hand_along(copies: Copies, lacking: int | None = None) -> None:
         path = _chain(copies, lacking, _SHORT)
     assert path, "balance is always within reach"
     _hand_all(copies, path)
+    return path
 
 
 def _hand_all(copies: Copies, path: Sequence[tuple[int, int, int]]) -> None:
@@ -285,6 +339,7 @@ def _chain(copies: Copies, lacking: int | None, passes: Sequence[bool]) -> list[
     """
     nodes = range(len(copies.held))
     level = [node for node in nodes if copies.excess(node) > 0] if lacking is None else [NOBODY]
+    copies.work += len(nodes)
     first = () if lacking is None else (lacking,)
     left: list[dict[int, None]] = [{} for _ in copies.limits]  # nodes not reached yet, by zone
     for node in sorted(set(nodes).difference(level)):
@@ -317,6 +372,7 @@ def _exchangeable(copies: Copies, node: int, left: Sequence[dict[int, None]]) ->
     """Nodes of `left` that can round down so that `node` may keep one more, and round up."""
     if node == NOBODY or not copies.low[node] == len(copies.held[node]) < copies.high[node]:
         return []
+    copies.work += sum(map(len, left)) // 4
     others = (other for zone in left for other in zone if copies.pool[other] == copies.pool[node])
     return [other for other in others if copies.rounds_up(other)]
 
@@ -324,14 +380,11 @@ def _exchangeable(copies: Copies, node: int, left: Sequence[dict[int, None]]) ->
 def _reached(copies: Copies, shard: int, giver: int, left: Sequence[dict[int, None]], free: bool) -> list[int]:
     """Nodes of `left` that may take the shard from `giver`; if `free`, only if that makes no new copy."""
     if free and (giver == NOBODY or giver in copies.origin[shard]):
+        copies.work += 2
         takers = [node for node in copies.origin[shard] if node in left[copies.zone[node]]]
         return [node for node in takers if copies.fits(shard, node, giver)]
     return [
-        node
-        for zone, nodes in enumerate(left)
-        if nodes and copies.fits_zone(shard, zone, giver)
-        for node in nodes
-        if copies.fits_host(shard, node, giver)
+        node for zone in copies.open_zones(shard, giver) for node in left[zone] if copies.fits_host(shard, node, giver)
     ]
 
 
@@ -349,9 +402,8 @@ def _steps(came: dict[int, tuple[int, int]], end: int) -> list[tuple[int, int, i
 # --- primaries ------------------------------------------------------------------------------------------------------
 
 
-def _lead(copies: Copies) -> float:
-    """Put each shard's primary first in its members. Returns the largest distance of any node's number of
-    primaries from its ideal."""
+def _lead(copies: Copies) -> Iterator[None]:
+    """Put each shard's primary first in its members."""
     copies.leads = [0] * len(copies.held)
     for shard, members in enumerate(copies.members):
         if shard not in copies.leaderless:
@@ -360,12 +412,13 @@ def _lead(copies: Copies) -> float:
         # The first among equals, as it has a copy already.
         _promote(copies, shard, max(copies.members[shard], key=copies.lead_lack))
         copies.leads[copies.members[shard][0]] += 1
+        copies.work += 5
+        yield
     if any(abs(copies.lead_lack(node)) >= 1 for node in range(len(copies.held))):
-        _shift_leads(copies)
-    return max(abs(copies.lead_lack(node)) for node in range(len(copies.held)))
+        yield from _shift_leads(copies)
 
 
-def _shift_leads(copies: Copies) -> None:
+def _shift_leads(copies: Copies) -> Iterator[None]:
     """Balance the primaries, without a change of copies."""
     alike = {members: tuple(sorted(members)) for members in set(copies.members)}
     shards_of: dict[tuple[int, ...], list[int]] = {}
@@ -373,7 +426,10 @@ def _shift_leads(copies: Copies) -> None:
         shards_of.setdefault(alike[members], []).append(shard)
     before = [Counter(copies.members[shard][0] for shard in shards) for shards in shards_of.values()]
     after = [dict(leads) for leads in before]
-    even_out(list(shards_of), after, copies.leads, copies.lead_ideals)
+    copies.work += 5 * len(after)
+    for seen in even_out(list(shards_of), after, copies.leads, copies.lead_ideals):
+        copies.work += 3 * seen
+        yield
     for shards, old, new in zip(shards_of.values(), before, after, strict=True):
         surplus = old - Counter(new)
         heirs = (Counter(new) - old).elements()
