@@ -27,7 +27,7 @@ NAVIGATION: Final = {
             "docs/BENCH",
         ],
         "How it works": ["ARCHITECTURE", "docs/SAFETY", "docs/PROTOCOL"],
-        "What was measured": ["docs/REPORT", "docs/PERFORMANCE", "experiments/README"],
+        "What was measured": ["docs/REPORT", "docs/PERFORMANCE", "docs/SCALE", "experiments/README"],
         "The project": ["CONTRIBUTING", "docs/RELEASING", "CHANGELOG"],
     },
     "examples/README": {"Programs": ["examples/*"]},

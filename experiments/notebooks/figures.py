@@ -549,6 +549,32 @@ def elasticity(drawn: Figure, line: Line) -> None:
     axes.legend()
 
 
+SCALE_CURVES: Final = (
+    ("The map after growing, kB", "at_once", "map_bytes", 1e3),
+    ("Heartbeats, kB a second", "awake", "heard_bytes", 1e3),
+    ("Sent by the manager to grow, MB", "at_once", "sent_bytes", 1e6),
+    ("Manager awake, ms a second", "awake", "manager_us", 1e3),
+    ("Longest step while growing, ms", "in_turn", "longest_ms", 1),
+    ("Logged by a node to grow, kB", "at_once", "logged_bytes", 1e3),
+    ("Plan after a lost host, ms", "host", "plan_ms", 1),
+    ("Silent host taken over, ms", "host", "taken_over_ms", 1),
+    ("Growing tenfold at once, s", "at_once", "took_ms", 1e3),
+)
+"""Title, part of the line, figure, divisor."""
+
+
+@figure("scale", size=(8.4, 7.0), each=lambda line: (line["label"], line["nodes"]))
+def scale(drawn: Figure, line: Line) -> None:
+    """What grows with the number of nodes. The axes are linear, so what bends upwards is worse than that."""
+    lines = sorted(line["lines"], key=lambda one: one["nodes"])
+    for axes, (title, part, name, divisor) in zip(drawn.subplots(3, 3).flat, SCALE_CURVES, strict=True):
+        for label in sorted({one["label"] for one in lines}):
+            points = [(one["nodes"], one[part][name] / divisor) for one in lines if one["label"] == label]
+            axes.plot(*zip(*points, strict=True), marker=".", color=BLUE if label == "now" else GREY, label=label)
+        axes.set(title=title, xlabel="nodes", xlim=(0, None), ylim=(0, 1.1 * axes.get_ylim()[1]))
+    drawn.axes[0].legend()
+
+
 # --- throughput -----------------------------------------------------------------------------------------------------
 
 
