@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import subprocess
+import time
 from contextlib import closing
 from typing import Any
 
@@ -40,6 +41,20 @@ def test_another_manager_leads_whatever_becomes_of_the_leader(namespaces: Any) -
             new.put("still", "served")
         cluster.etcd[1].send_signal(signal.SIGCONT)
         cluster.settle()
+
+
+@pytest.mark.slow
+def test_an_etcd_that_is_wiped_and_most_nodes_lost_with_the_leader(namespaces: Any) -> None:
+    with Cluster(shards=16) as cluster, Client(cluster.managers, timeout_s=WAIT_S) as kv:
+        kv.put("key", 1)
+        with closing(Etcd(cluster._state)) as register:
+            register._call("kv/deleterange", {"key": "AA==", "range_end": "AA=="})
+        eventually(lambda: any("taken over from" in one["text"] for one in cluster.link.events()[0]), "it is learned")
+        cluster.settle()
+        time.sleep(1)  # standbys have to see the leader write
+        for name in {cluster.leader(), *(f"server{number}" for number in (1, 2, 3, 4))} - {kv.locate("key")}:
+            cluster.strike(name, "killed")
+        assert kv.incr("key") == 2
 
 
 def test_a_register_behind_tls_and_a_password(monkeypatch: pytest.MonkeyPatch) -> None:

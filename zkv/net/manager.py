@@ -115,6 +115,7 @@ class _Host:
         self._file = LayoutFile(config.shard_map) if config.shard_map else None
         if self._file is not None and book.stored is None:
             settings = self._file.settings(settings)
+        elected = self._tenure if isinstance(self._tenure, Elected) else None
         return Manager(
             settings,
             random_id(),
@@ -123,8 +124,8 @@ class _Host:
             random_id(),
             now,
             config.shard_map,
-            founding=config.founding,
-            elected=self._tenure.endpoint if isinstance(self._tenure, Elected) else "",
+            founding=config.founding and not (elected and elected.core.has_seen_a_cluster),
+            elected=elected.endpoint if elected else "",
         )
 
     def serve(self, termination: Termination) -> None:
@@ -212,8 +213,8 @@ def _bind_router(gate: Gate, socket: zmq.Socket[bytes], endpoint: str, listen_fd
         _, port = split_endpoint(endpoint)
         if error.errno == zmq.EADDRINUSE:
             raise SettingError(
-                f"port {port} is taken, perhaps by the manager of another cluster: choose another port (`--bind "
-                "tcp://127.0.0.1:PORT`; 0 takes any free one), or end what has it (`zkv-launch stop` ends a cluster)"
+                f"port {port} is taken, perhaps by the manager of another cluster: choose another port (--bind, or "
+                "--port of zkv-launch; 0 takes any free one), or end what has it (`zkv-launch stop` ends a cluster)"
             ) from error
         raise SettingError(f"cannot listen on {endpoint}: {sockets.why_unbound(endpoint, error)}") from error
 

@@ -141,7 +141,9 @@ class Eyes:
             return  # no member knew it, and it begins anew
         members = [node for node in self._world.by_boot.values() if node.core.map.cluster == cluster]
         known_ms = [ms for node in members if (ms := node.core.local.clock.at(node.now_ms()))]
-        if known_ms and clock.at(process.now_ms()) > max(known_ms) + AHEAD_MS:
+        settings = self._world.settings
+        stopped_ms = max(0.0, process.now_ms() - clock._first_heard_ms - settings.dead_ms)  # its clock drifts meanwhile
+        if known_ms and clock.at(process.now_ms()) > max(known_ms) + AHEAD_MS + settings.drift_margin * stopped_ms:
             raise Violation(f"a manager begins with {clock.at(process.now_ms())}, its members are at {max(known_ms)}")
 
     def _check_acknowledged(self, process: NodeProcess, sender: str, frame: bytes) -> None:

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from zkv.core import wire
 from zkv.core.leaders import MANAGERS_MOST
 from zkv.core.manager.pages import Damaged, Pages
-from zkv.core.records import Number, Texts, form_of
+from zkv.core.records import Flag, Number, Texts, form_of
 
 HEAD: Final = "head"
 PULSES: Final = 4
@@ -28,6 +28,8 @@ LOOKS: Final = 10
 """Swaps of the leader, and reads of a standby, within the time after which that takes over."""
 PLEA_PART: Final = 0.7
 """Part of that time after which it does so if most nodes look for a leader. They have waited before they began to."""
+GRACE: Final = 3
+"""So many times as long a new leader has to be found. Else, far apart, each would be deposed before it is."""
 REREAD_MS: Final = 2000.0
 """A standby reads a state that keeps changing no more often."""
 
@@ -42,6 +44,8 @@ class Head(NamedTuple):
     """That of the last one which changed other pages."""
     managers: Texts = ()
     """Where managers listen, the one that came last first."""
+    is_sure: Flag = False
+    """Whether the leader knew that no member has a newer map than the register."""
 
 
 _FORM: Final = form_of(Head)
@@ -99,6 +103,10 @@ class Election:
         """As they were last read as a whole. A new leader begins with these."""
         self.trouble = ""
         """Why the register did not answer the last request."""
+        self.is_sure = False
+        """As in `Head`. A standby is if it has seen such a leader write, and the register without a break since: so
+        that was not restored from a backup meanwhile."""
+        self._seen_ms = -inf
         self.writes = self.durable = 0
         """Calls of `write`, and how many of them the register has."""
         self._version: int | None = None
@@ -147,6 +155,7 @@ class Election:
         self._version, self.trouble, self._is_whole = answer.version, answer.trouble, False
         self._due_ms = now_ms
         if answer.trouble:
+            self._seen_ms = -inf
             self._same_head_ms = self._same_leader_ms = inf  # the leader may be as helpless
             self._due_ms = self._asked_ms + self.takeover_ms / LOOKS
         elif isinstance(asked, Read):
@@ -166,6 +175,9 @@ class Election:
         if self.leads and self._writing and (head.leader, head.serial) == (self._boot, self._writing.head.serial):
             self._written(self._writing)
         elif not (self.leads and is_same):
+            is_unbroken = now_ms - self._seen_ms < self.takeover_ms and not self.leads
+            self.is_sure = is_unbroken and head.is_sure and (self.is_sure if is_same else head.serial > former.serial)
+            self._seen_ms = self._asked_ms
             self._stand_by()
 
     def _stand_by(self) -> None:
@@ -182,7 +194,7 @@ class Election:
             return Read(whole=False)
         if self._writing is None:
             serial = self.head.serial + 1
-            head = Head(self._boot, serial, serial if self._waiting else self.head.changed)
+            head = Head(self._boot, serial, serial if self._waiting else self.head.changed, is_sure=self.is_sure)
             self._writing, self._waiting = _Write(head, self._waiting, self.writes, now_ms), {}
         return self._swap(self._writing.head, self._writing.pages)
 
@@ -202,7 +214,8 @@ class Election:
         return (
             self.head.leader in (0, self._boot)
             or self._asked_ms - self._same_head_ms >= self.takeover_ms
-            or self._asked_ms - max(missed_ms, self._same_leader_ms) >= PLEA_PART * self.takeover_ms
+            or self._asked_ms
+            >= max(missed_ms + PLEA_PART * self.takeover_ms, self._same_leader_ms + GRACE * self.takeover_ms)
         )
 
     def _swap(self, head: Head, pages: Pages) -> Swap:

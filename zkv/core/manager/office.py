@@ -59,6 +59,11 @@ class Office:
         self._announce_ms = -inf
         self.next_wake_ms = -inf
 
+    @property
+    def has_seen_a_cluster(self) -> bool:
+        """Then a register without one has lost it."""
+        return self._map.version > 0
+
     def step(
         self,
         frames: Sequence[tuple[bytes, bytes]],
@@ -103,9 +108,11 @@ class Office:
         elif self.manager is None:
             self.manager = self._appoint(self._book, now_ms)
             self.manager.rejections = self.rejections
+            self.manager.recovery.is_sure = election.is_sure
             self._pleas.clear()
 
     def _hold(self, manager: Manager, effects: list[Effect]) -> None:
+        self.election.is_sure = bool(manager.map.version) and (manager.recovery.over or manager.recovery.is_sure)
         if pages := self._book.write(effects):
             self.election.write(pages)
         if effects:

@@ -40,6 +40,8 @@ class Recovery:
         self.adopted = adopted
         self.over = not map.version
         """Whether the manager may change the map. If there is none yet it may at once."""
+        self.is_sure = False
+        """Whether the stored map is known to be the newest (`election`). Then one member is enough."""
         self.certain = True
         """Whether every member that may know a later change was heard."""
         self._members = frozenset(map.members)
@@ -86,7 +88,7 @@ class Recovery:
                 return False
             heard = len(self._heard.intersection(self._expected))
             # Half of them are enough if the map is our own, which they confirm. An adopted map takes a majority.
-            self._stuck = 2 * heard < heard + len(missing) + self.adopted
+            self._stuck = not heard if self.is_sure else 2 * heard < heard + len(missing) + self.adopted
             if self._stuck:
                 return False
         self.certain = not missing

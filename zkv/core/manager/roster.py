@@ -112,7 +112,9 @@ class Roster:
         for boot, member in self.members.items():
             self._since_ms[boot] = 0.0
             if member.state != DEAD:
-                self._detector.watch(boot, settings.suspect_ms / 2 if awaited else RECONNECT_MS)
+                self._detector.watch(
+                    boot, settings.suspect_ms / 2 + 4 * settings.round_trip_ms if awaited else RECONNECT_MS
+                )
 
     @property
     def next_wake_ms(self) -> float:

@@ -45,7 +45,7 @@ class Relay:
                 with keeper.makefile("rb") as stream:
                     answer = Answer(*msgpack.unpackb(stream.read()))
         except (OSError, ValueError) as error:
-            raise Unanswered("the launcher, which keeps the state, is away: `zkv-launch start` takes it up") from error
+            raise Unanswered("the launcher, which keeps the state, is away: start it as before") from error
         if answer.trouble:
             raise Unanswered(answer.trouble)
         return answer

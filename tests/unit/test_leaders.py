@@ -1,0 +1,58 @@
+"""Finding the leader, and when a standby may trust the register."""
+
+from __future__ import annotations
+
+from itertools import permutations
+
+import pytest
+
+from zkv.core import wire
+from zkv.core.leaders import Leaders
+from zkv.core.manager.election import HEAD, Answer, Election, Head
+from zkv.core.messages import Hello, Leader, encode
+
+OURS, OTHER = 7, 8
+
+
+def word(cluster: int, leads: bool, *managers: str) -> bytes:
+    return encode(Leader(leads, managers), cluster, 1, 0, 0)
+
+
+@pytest.mark.parametrize("order", [*permutations("abc")])
+def test_the_order_of_a_list_decides_between_two_clusters(order: tuple[str, ...]) -> None:
+    leaders, said = Leaders("abc"), {"a": word(OURS, False), "b": word(OURS, True), "c": word(OTHER, True)}
+    for now_ms in (0, 200):
+        leaders.questions(now_ms, encode(Hello(None), 0, 9, 0, 0))
+        for endpoint in order:
+            leaders.receive(endpoint, said[endpoint], now_ms + 1)
+            assert leaders.current != "c"
+    assert leaders.current == "b"
+
+
+def test_a_node_follows_managers_that_have_lost_their_state_and_prefers_its_own() -> None:
+    leaders = Leaders("a")
+    assert not leaders.questions(0, encode(Hello(None), OURS, 9, 0, 0))
+    leaders.receive("a", word(OTHER, False, "b", "c"), 1)
+    assert [*dict(leaders.questions(2))] == ["a", "b", "c"]
+    for endpoint, cluster, current in (("b", OTHER, "b"), ("c", OURS, "c"), ("b", OTHER, "c")):
+        leaders.receive(endpoint, word(cluster, True), 3)
+        assert leaders.current == current
+
+
+@pytest.mark.parametrize(
+    ("serials", "pause_ms", "is_sure"),
+    [
+        ((5, 6, 6), 100, True),
+        ((6, 6), 100, False),
+        ((5, 6, 4), 100, False),
+        ((5, 6, 0, 7), 100, False),
+        ((5, 6), 2000, False),
+    ],
+)
+def test_only_a_register_that_was_watched_is_no_backup(serials: tuple[int, ...], pause_ms: int, is_sure: bool) -> None:
+    election = Election(1, "a", 1000)
+    for place, serial in enumerate(serials):
+        now_ms, head = place * pause_ms, wire.pack([*Head(2, serial, 0, ["a"], True)])
+        assert election.request(now_ms) or election.request(now_ms)
+        election.answer(Answer(serial, {HEAD: head}) if serial else Answer(trouble="away"), now_ms)
+    assert election.is_sure == is_sure
