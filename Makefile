@@ -67,6 +67,8 @@ bench: $(STAMP) ## Run every experiment, write results/ (about an hour; has a us
 	@$(PY) experiments/failures/striping.py
 	@$(PY) experiments/failures/acknowledgement.py
 	@$(PY) experiments/failures/stops.py
+	@$(PY) experiments/failures/standbys.py
+	@$(PY) experiments/failures/machines.py
 	@$(PY) experiments/speed/durability.py
 	@$(PY) experiments/security/encryption.py
 	@$(PY) experiments/security/attacks.py

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import pytest
@@ -52,6 +54,8 @@ def test_over_ssh_a_cluster_outlives_its_launcher_and_keeps_its_data(site: Site)
     os.kill(launcher, signal.SIGKILL)
     assert gone(launcher)
     assert "takes it up again" in site.run("zkv-launch stop", 3)
+    assert "still runs --on" in site.run("zkv-launch start --detach", 2)
+    assert "take it up as it is" in site.run("zkv-launch start --detach --on ssh:hosts --rep 2", 2)
     site.run("zkv-client put key2 value2 --timeout 30; zkv-launch start --on ssh:hosts --detach")
     assert trial.status() == before
 
@@ -104,3 +108,37 @@ def test_on_slurm_a_cluster_heals_when_it_gets_another_machine(site: Site) -> No
 def test_the_ranks_of_a_job_share_results(site: Site) -> None:
     assert "pi is 3.14159265" in site.run("sbatch --wait examples/slurm/job.sbatch; cat slurm-*.out")
     nothing_runs(site)
+
+
+@on_slurm
+@pytest.mark.slow
+def test_most_steps_are_cancelled_at_once_and_a_launcher_ends_with_its_job(site: Site) -> None:
+    site.run("zkv-launch start --on slurm --nodes 3 --detach && zkv-client put key value")
+    trial = Trial(site)
+    leader = trial.health()["leader"]
+    first, second, _ = sorted(trial.status()["managers"], key=lambda one: one["endpoint"] != leader)
+    name = first["name"].replace("manager", "server")
+    trial.strike("two", name, lambda _: site.run(f"scancel {first['job']} {second['job']}"), 3)
+    site.run("zkv-client get key && zkv-launch stop && salloc -N2 zkv-launch start --on allocation --detach")
+    until(lambda: not trial.run_dir.read(), "the launcher has ended")
+
+
+@on_ssh
+@pytest.mark.slow
+def test_lost_files_and_a_keeper_that_hangs(site: Site) -> None:
+    as_written(site, "sshd")
+    trial, start = Trial(site), "zkv-launch start --on ssh:hosts --detach"
+    for name, number in (("server1", signal.SIGKILL), ("server2", signal.SIGSTOP)):
+        (record,) = site.home.glob(f"*/.zkv/clusters/*/{name}/run/processes.json")
+        node, keeper = trial.node(name), json.loads(record.read_text())[0]["pid"]
+        os.kill(keeper, signal.SIGSTOP)
+        record.unlink() if number == signal.SIGKILL else os.kill(node["pid"], signal.SIGKILL)
+        os.kill(keeper, number)
+        until(partial(trial.is_healthy, 3, node["boot"]), "it is replaced")
+    site.run("zkv-launch stop; cd .zkv; cp -a default/ssh backup; rm default/ssh/places.json")
+    nothing_runs(site)
+    assert "restore it" in site.run(start, 2)
+    site.run("cd .zkv; rm -r default/*; mv backup default/ssh")
+    assert "must name them so" in site.run(f"echo delta > hosts2; {start.replace('hosts', 'hosts2')}", 2)
+    site.run(f"sed -i /gamma/d hosts; {start} && zkv-client get key1")
+    assert trial.node("server3")["host"] == "gamma"

@@ -273,6 +273,9 @@ def start(
     kept = None if durability == "none" else str(Path(data_dir or _directory(run_dir).path / "data").absolute())
     check_options(settings)
     remote = None
+    lasting = _directory(run_dir).read().get("on") or ""
+    if lasting.startswith("ssh:") and not (settings["on"] or "").startswith("ssh:"):
+        raise Failure(f"the cluster in {_directory(run_dir)} still runs --on {lasting}: name another --run-dir", 2)
     if on := settings["on"]:
         if secure is False or shard_map or no_manager_restart:
             raise click.UsageError("--no-secure, --shard-map and --no-manager-restart are for one machine only")
@@ -327,11 +330,13 @@ def _elsewhere(
     given: dict[str, Any], kept: str, data_dir: str | None, durability: str | None, *, fresh: bool
 ) -> tuple[Remote, int | None, bool]:
     """How to run on other machines; on how many, if that is not as before; and whether the cluster begins anew."""
-    from zkv.local.keeping import left_in
+    from zkv.local.keeping import PLACES_FILE, PLAN_FILE, left_in
     from zkv.remote.engines import engine_of
     from zkv.remote.places import Places
 
     places = Places.read(Path(kept))
+    if places is None and not fresh and Path(kept, PLAN_FILE).exists():
+        raise SettingError(f"{kept}/{PLACES_FILE} said where the data is, and is gone: restore it, or say --fresh")
     if places is None or not places.hosts or not (places.remote.directory or places.remote.on.startswith("ssh:")):
         fresh = True  # none has run, or it has left nothing
     remote = remote_of(given, data_dir, durability, places.remote if places and not fresh else None)
@@ -377,6 +382,8 @@ def _announce(plan: Plan, status: dict[str, Any], *, detached: bool, goes_on: bo
     elif plan.secure:
         lines.append(f"It is closed by {shown(Path(plan.secret_file))}, which your own commands and programs find.")
         lines.append("For others: zkv-admin secret client FILE")
+    if plan.remote is None and any(directory.path.glob("s*/plan.json")):
+        lines.append("This is not the cluster that ran on other machines from here: that one needs --on again.")
     try:
         click.echo("\n".join(lines))
     except OSError:
@@ -450,6 +457,8 @@ def status(json_: bool, run_dir: Path | None) -> None:
 def env(run_dir: Path | None) -> None:
     """Print the variables by which clients find the cluster, as commands for a shell."""
     found = _ask(run_dir, do="status")["status"]
+    if not found["manager"]["endpoint"]:
+        raise Failure("the cluster still waits for its machines", 3)
     click.echo("\n".join(_exports(found["manager"]["endpoint"], found.get("client_secret") or _secret_of(run_dir))))
 
 
@@ -557,6 +566,8 @@ def stop(yes: bool, run_dir: Path | None) -> None:
             ask_first(f"Stop {where}, which holds {held}?", yes=yes)
     unreached = _ask(run_dir, do="stop", until_gone=True).get("unreached")
     start = f"zkv-launch start --on {shlex.quote(on)}" if on else "zkv-launch start"
+    if on and run_dir is not None:
+        start += f" --run-dir {shlex.quote(str(run_dir))}"
     if unreached:
         text = f"what runs on {', '.join(unreached)} is out of reach: start and stop once more when that is back"
         click.echo(f"Warning: {text}", err=True)
@@ -623,7 +634,7 @@ def kill(names: tuple[str, ...], signal_name: str, after_s: float, yes: bool, ru
     answer = _ask(run_dir, do="kill", names=list(dict.fromkeys(names)), signal=signal_name, after_s=after_s)
     for name, pid in answer["pids"].items():
         when = f"will be sent SIG{signal_name} in {after_s:g} s" if after_s else f"was sent SIG{signal_name}"
-        click.echo(f"{name} (pid {pid}) of the cluster in {directory} {when}")
+        click.echo(f"{name} (pid {pid or 'none yet'}) of the cluster in {directory} {when}")
 
 
 if __name__ == "__main__":

@@ -187,7 +187,7 @@ def _checked_manager(manager: str) -> str:
             split_endpoint(endpoint)
     except (SettingError, AttributeError, TypeError):
         raise UsageError(
-            f"{manager!r} is not an endpoint: write tcp://HOST:PORT, for example {DEFAULT_MANAGER}"
+            f"{manager!r} is not an endpoint: write tcp://HOST:PORT, for example {DEFAULT_MANAGER}; several with commas"
         ) from None
     return manager
 

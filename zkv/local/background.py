@@ -125,6 +125,7 @@ def main() -> None:
             supervisor.run(lifeline_fd=sys.stdin.fileno(), parent_pid=int(os.environ[PARENT_PID_ENV]))
         else:
             supervisor.run()
+        answer(False, error="it was stopped before it was ready", exit_status=3)  # if somebody still waits
     except LaunchError as error:
         answer(False, error=str(error), exit_status=error.exit_status)
         sys.exit(error.exit_status)

@@ -38,4 +38,4 @@ def last_line(log: Path) -> str:
         lines = log.read_bytes()[-4096:].decode("utf-8", "replace").splitlines()
     except OSError:
         return ""
-    return next((line.strip() for line in reversed(lines) if line.strip()), "")
+    return next((line.strip() for line in reversed(lines) if line.strip() and not line.startswith('Try "')), "")

@@ -75,6 +75,8 @@ class Process(ABC):
     pid: int | None = None
     start_time: str | None = None
     """Only on this machine."""
+    is_ordered = True
+    """Whether its machine was told to start it."""
     was_reaped = True
     """Whether its end, when it comes, is certain. One on another machine may only be out of reach."""
 

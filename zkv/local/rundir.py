@@ -77,7 +77,7 @@ class RunDir:
         """
         try:
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            if not self.lock_file.exists() and any(self.path.iterdir()):
+            if not self.lock_file.exists() and any(one.name not in ("ssh", "slurm") for one in self.path.iterdir()):
                 raise LaunchError(
                     f"{self} is not empty and no run directory of zkv: name another with --run-dir", exit_status=2
                 )

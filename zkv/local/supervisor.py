@@ -245,7 +245,9 @@ class Supervisor(ABC):
     def _start_timed_out(self) -> None:
         if self.phase != "starting":
             return
-        reading = [child.name for child in self.nodes.children() if child.up and child.endpoint is None]
+        reading = [
+            child.name for child in self.nodes.children() if child.up and child.is_ordered and not child.endpoint
+        ]
         if self._goes_on and reading:  # a node listens when it has read its log, which may be long
             self._journal.say(f"{', '.join(reading)} still read their data")
             self._loop.later(self.plan.start_timeout_s, self._start_timed_out)
@@ -254,7 +256,8 @@ class Supervisor(ABC):
             self._journal.note("the data of some shards is missing")
             self._begin_to_run()
         else:
-            self._fail(f"not every shard was served within {self.plan.start_timeout_s:g} s")
+            said = "".join(f" ({last_line(self.run_dir.log(one.name))})" for one in self._managers()[:1])
+            self._fail(f"not every shard was served within {self.plan.start_timeout_s:g} s{said}")
 
     def _fail(self, message: str, exit_status: int = 3) -> None:
         if self._failure is None:

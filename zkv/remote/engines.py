@@ -11,7 +11,7 @@ import sys
 import time
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -39,6 +39,7 @@ class Engine(ABC):
 
     def __init__(self, remote: Remote, program: str) -> None:
         self._remote = remote
+        self._failed_s: dict[str, float] = {}
         if shutil.which(program) is None:
             raise SettingError(f"--on {remote.on} needs the command {program}, and this machine has none")
 
@@ -55,8 +56,12 @@ class Engine(ABC):
         """Call `then` when there are machines, and `lost` when there are none any more."""
         then()
 
-    def failed(self, host: str) -> None:  # noqa: B027
+    def failed(self, host: str, why: str) -> None:
         """No keeper could be started there."""
+        self._failed_s[host] = time.monotonic()
+
+    def check(self, former: Collection[str], copies: int) -> None:  # noqa: B027
+        """Raise SettingError unless a cluster that was on these hosts can go on."""
 
     def close(self) -> None:  # noqa: B027
         """Give the machines back."""
@@ -84,8 +89,14 @@ class Ssh(Engine):
     def size(self) -> int:
         return len(read_hosts(self._file))
 
+    def check(self, former: Collection[str], copies: int) -> None:
+        if len(gone := sorted({*former} - {*read_hosts(self._file)})) >= copies:
+            raise SettingError(f"the cluster has its data on {', '.join(gone)}: {self._file} must name them so")
+
     def place(self, name: str, former: str, taken: Counter[str]) -> tuple[Host, list[str]]:
         hosts = read_hosts(self._file)
+        if former and former not in self._failed_s:
+            hosts.setdefault(former, Host(former))  # as long as it answers
         host = hosts.get(former) or hosts[min(hosts, key=taken.__getitem__)]
         options = [*self._remote.options, *(f"-o{option}" for option in SSH_OPTIONS)]
         login = ["-l", host.user] * bool(host.user) + ["-p", host.port] * bool(host.port)
@@ -99,7 +110,6 @@ class Allocation(Engine):
         super().__init__(remote, "srun")
         self._job = ""
         self._hosts: list[str] = []
-        self._failed_s: dict[str, float] = {}
 
     def size(self) -> int | None:
         if "SLURM_JOB_NODELIST" not in os.environ:
@@ -109,11 +119,14 @@ class Allocation(Engine):
         return len(self._hosts)
 
     def begin(self, loop: Loop, nodes: int, log: Path, then: Callable[[], None], lost: Callable[[str], None]) -> None:
+        self._lost = lost
         self.size()
         then()
 
-    def failed(self, host: str) -> None:
-        self._failed_s[host] = time.monotonic()
+    def failed(self, host: str, why: str) -> None:
+        super().failed(host, why)
+        if f"invalid job {self._job}" in why:
+            self._lost(f"job {self._job} has ended")
 
     def _sound(self) -> list[str]:
         return [host for host in self._hosts if time.monotonic() - self._failed_s.get(host, -SHUNNED_S) >= SHUNNED_S]
@@ -140,6 +153,7 @@ class Slurm(Allocation):
         return None
 
     def begin(self, loop: Loop, nodes: int, log: Path, then: Callable[[], None], lost: Callable[[str], None]) -> None:
+        self._lost = lost
         # The job lasts while `cat` does, and that ends with the launcher, however this ends.
         holds = "echo $SLURM_JOB_ID $(scontrol show hostnames); exec cat"
         asks = ["salloc", f"--nodes={nodes}", "--job-name=zkv", "--no-kill", "--kill-command", *self._remote.options]
@@ -153,7 +167,11 @@ class Slurm(Allocation):
                 then()
             else:
                 loop.remove(said.fileno())
-                lost(f"job {self._job} has ended" if self._job else f"Slurm gives no machines ({last_line(log)})")
+                lost(
+                    f"job {self._job} has ended ({last_line(log)})"
+                    if self._job
+                    else f"Slurm gives no machines ({last_line(log)})"
+                )
 
         loop.add(said.fileno(), hear)
 

@@ -29,7 +29,7 @@ from zkv.local.journal import last_line
 from zkv.local.loop import Loop
 from zkv.local.processes import Child, Process, python_command, signal_process, start_time_of
 from zkv.local.rundir import replace_file
-from zkv.net.addresses import route_to
+from zkv.net.addresses import is_listened_on, route_to, stack_id
 from zkv.net.found import address_of
 from zkv.net.lifeline import BOOT_ID_ENV, DRAINED, random_id
 from zkv.net.places import OUTSIDE
@@ -70,10 +70,20 @@ class _Adopted(Process):
             time.sleep(0.01)
 
 
-def _recorded(directory: Path) -> list[_Adopted]:
+def _running_in(directory: Path) -> list[_Adopted]:
+    """As they were recorded; if that is lost, our servers with this working directory."""
+    records = {}
+    for place in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if b"\0zkv.cli." in (place / "cmdline").read_bytes() and (place / "cwd").samefile(directory):
+                records[int(place.name)] = {
+                    "name": "",
+                    "pid": int(place.name),
+                    "start_time": start_time_of(int(place.name)),
+                }
     with suppress(OSError, ValueError, LookupError, TypeError):
-        return [one for one in map(_Adopted, json.loads((directory / _RECORD).read_text())) if one.runs]
-    return []
+        records |= {one["pid"]: one for one in json.loads((directory / _RECORD).read_text()) if _Adopted(one).runs}
+    return [*map(_Adopted, records.values())]
 
 
 class Keeper:
@@ -115,14 +125,14 @@ class Keeper:
     def on_begin(self, directory: str, retired: list[str], address: str) -> None:
         """`directory`: for lasting processes, else "". `retired`: those of clusters that were given up."""
         for former in map(Path, map(os.path.expanduser, retired)):
-            for process in [one for run in former.glob("*/run") for one in _recorded(run)]:
+            for process in [one for run in former.glob("*/run") for one in _running_in(run)]:
                 process.kill()
             shutil.rmtree(former, ignore_errors=True)
         self._lasting = bool(directory)
         own = Path(directory).expanduser().absolute() / "run" if directory else Path(tempfile.mkdtemp(prefix="zkv-"))
         own.mkdir(mode=0o700, parents=True, exist_ok=True)
         address = address or _own_address()
-        for process in _recorded(own):
+        for process in _running_in(own):
             if re.search(rf"//\[?{re.escape(address)}]?:", process.endpoint or ""):
                 self._processes[process.name] = process
             else:  # the former keeper, or it never said where it listens, or the machine has another address now
@@ -133,7 +143,11 @@ class Keeper:
         self._listen(own / REGISTER)
         job = ".".join(filter(None, map(os.environ.get, ("SLURM_JOB_ID", "SLURM_STEP_ID"))))
         host = os.environ.get("SLURMD_NODENAME", "")
-        self._pipes.send("here", address=address, host=host, job=job, running=[*self._processes])
+        self._pipes.send("here", address=address, host=host, job=job, running=[*self._processes], stack=stack_id())
+
+    def on_ping(self, ports: list[int]) -> None:
+        """`ports`: of nodes that were lost on this machine. One that is closed proves a death (SAFETY 32)."""
+        self._pipes.send("pong", closed=[port for port in ports if not is_listened_on(port)])
 
     def on_secret(self, text: str) -> None:
         replace_file(self._file(SECRET), text)

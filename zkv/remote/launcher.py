@@ -22,7 +22,7 @@ from zkv.core.settings import join_endpoint, split_endpoint
 from zkv.errors import UsageError
 from zkv.local.control import Reply
 from zkv.local.journal import last_line
-from zkv.local.keeping import delete, kept, remember
+from zkv.local.keeping import delete, kept, left_in, remember
 from zkv.local.plan import MANAGER, LaunchError, Plan, Traits
 from zkv.local.processes import Process
 from zkv.local.supervisor import Supervisor
@@ -38,6 +38,8 @@ MANAGERS: Final = 3
 TEND_S: Final = 1.0
 FAILED_S: Final = 10.0
 """A machine on which a manager did not come up gets no other for so long."""
+SILENCE: Final = 20
+"""A keeper that has missed so many pings is given up, if most others answer."""
 STOP_S: Final = 5.0
 """After this a stop waits no more for machines that do not answer."""
 
@@ -60,20 +62,38 @@ class ManyMachines(Supervisor):
         """Nodes that may run, though their machine does not answer."""
         self._secret = ""
         self._arrived_s = time.monotonic()
+        self._unproven: dict[tuple[int, int], Distant] = {}
+        """Nodes that were lost with their keepers, by network stack and port."""
+        self._forsaken: set[str] = set()
+        """Hosts from which nodes were moved while they did not answer."""
+        self._takes_up = False
+        """Whether the cluster has outlived its last launcher, and this one has not got hold of it yet."""
+
+    def run(self, **bound: Any) -> None:
+        self._left = self.run_dir.read()
+        try:
+            super().run(**bound)
+        finally:
+            if self._takes_up:  # commands go on finding it
+                self.run_dir.write(self._left)
 
     # --- beginning and end -----------------------------------------------------------------------------------------
 
     def _prepare(self, until_the_end: ExitStack) -> dict[str, Traits]:
-        places = Places.read(self._own)
+        self._takes_up = self._engine.lasting and bool(self._left.get("on")) and not self.plan.fresh
+        places, left = Places.read(self._own), left_in(str(self._own))
+        if self._takes_up and left and (left["replicas"], left["settings"]) != (self.plan.replicas, self.plan.settings):
+            raise LaunchError("the cluster still runs: take it up as it is, and stop it, to change it", exit_status=2)
         former = until_the_end.enter_context(kept(self.plan))
         self._is_new = places is None or self.plan.fresh
         self._places = replace(places, remote=self._remote) if places else Places(self._remote)
         if places and self.plan.fresh:
             self._places = places.anew(self._remote)
         try:
+            self._engine.check(self._places.hosts.values(), self.plan.replicas)
             if self._is_new:
                 delete(self._own)
-            self._places.write(self._own)
+                self._places.write(self._own)
             register = Sqlite.sound(self._own / MANAGER)
         except (OSError, UsageError) as error:
             raise LaunchError(str(error), exit_status=2) from None
@@ -92,14 +112,18 @@ class ManyMachines(Supervisor):
 
         self.say(f"asking for machines ({self._remote.on})")
         self._tend_regularly()
+        self.later(3.0, self._tell_of_queue)
         self._engine.begin(self._loop, self.plan.nodes, self.run_dir.log("engine"), begin, lost)
+
+    def _tell_of_queue(self) -> None:
+        if not self.nodes.children():
+            self.say(f"{last_line(self.run_dir.log('engine'))}: `squeue --me` says why, Ctrl-C gives up")
 
     def _start_timed_out(self) -> None:
         """The time counts from when the last machine has come."""
         if self.phase != "starting":
             return
         if not self.nodes.children():
-            self.say(f"still waiting, and `squeue --me` says why ({last_line(self.run_dir.log('engine'))})")
             self._arrived_s = time.monotonic()
         if (left_s := self._arrived_s + self.plan.start_timeout_s - time.monotonic()) > 0:
             self.later(left_s, self._start_timed_out)
@@ -107,7 +131,7 @@ class ManyMachines(Supervisor):
             super()._start_timed_out()
 
     def _begin_to_run(self) -> None:
-        self._is_new = False
+        self._is_new = self._takes_up = False
         if self._engine.lasting:  # that this machine shuts down, or a terminal closes, is no reason to stop the others
             for number in (signal.SIGTERM, signal.SIGHUP):
                 signal.signal(number, signal.SIG_DFL)
@@ -117,7 +141,7 @@ class ManyMachines(Supervisor):
         if self.phase == "stopping":
             return
         # A start that fails leaves alone what it has found running.
-        if self.phase == "starting" and self._engine.lasting and any(one.running for one in self._machines):
+        if self._takes_up:
             self._hang_up()
         self._loop.later(STOP_S, self._hang_up)
         super().stop(reason, aloud=aloud)
@@ -149,7 +173,7 @@ class ManyMachines(Supervisor):
             self._places.write(self._own)
 
     def _farewell(self) -> dict[str, Any]:
-        return {"unreached": sorted({self._places.hosts[name] for name in self._unreached})}
+        return {"unreached": sorted({self._places.hosts[name] for name in self._unreached} | self._forsaken)}
 
     # --- machines --------------------------------------------------------------------------------------------------
 
@@ -171,6 +195,9 @@ class ManyMachines(Supervisor):
             self._machines.append(Machine(self, self._loop, name, host, command))
         except (OSError, UsageError) as error:
             raise LaunchError(f"cannot start {name}: {error}", exit_status=2) from None
+        if self._engine.lasting and (former := self._places.hosts.get(name, host.name)) != host.name:
+            self._forsaken.add(former)
+            self.say(f"{name} moves from {former} to {host.name}, and begins there without data")
         self._places.hosts[name] = host.name
         return self._machines[-1]
 
@@ -191,9 +218,26 @@ class ManyMachines(Supervisor):
         """The way to its keeper has ended."""
         self._machines.remove(machine)
         if not machine.address:
-            self._engine.failed(machine.host.name)
+            self._engine.failed(machine.host.name, last_line(self.run_dir.log(machine.name)))
+        elif (node := machine.processes.get(machine.name)) and node.endpoint and machine.stack:
+            self._unproven[machine.stack, split_endpoint(node.endpoint)[1]] = node
         if machine.processes and self._engine.lasting:
             self._unreached.add(machine.name)
+
+    def _ping(self) -> None:
+        answering = sum(one.is_here and one.silence < SILENCE // 2 for one in self._machines)
+        for machine in [one for one in self._machines if one.host.name]:  # the others wait in a queue
+            machine.silence += self.phase == "running"
+            machine.pipes.send("ping", ports=[port for stack, port in self._unproven if stack == machine.stack])
+            if machine.silence > SILENCE and (self._engine.lasting or 2 * answering > len(self._machines)):
+                machine.pipes.close()
+
+    def found_closed(self, stack: int, ports: Sequence[int]) -> None:
+        """Nobody listens there."""
+        for port in ports:
+            if (node := self._unproven.pop((stack, port), None)) is not None:
+                node.was_reaped = True
+                self._report(node)
 
     def serve(self, request: Read | Swap) -> Answer:
         """Be the register of managers that have no etcd."""
@@ -210,6 +254,7 @@ class ManyMachines(Supervisor):
 
     def _tend_regularly(self) -> None:
         self._hand_out_secret()
+        self._ping()
         self._tend()
         self.later(TEND_S, self._tend_regularly)
 

@@ -63,6 +63,9 @@ class Machine:
         self.running: list[str] = []
         """Processes that the keeper has found there."""
         self.processes: dict[str, Distant] = {}
+        self.stack = 0
+        self.silence = 0
+        """Pings in a row without an answer."""
         self.is_ending = False
         self._log = launcher.run_dir.log(name)
         self._command = spawn(command, self._log)
@@ -92,10 +95,14 @@ class Machine:
             self.on_log(self.name, f"zkv there is {version}, here {VERSION}: install the same\n".encode())
             self.pipes.close()
 
-    def on_here(self, address: str, host: str, job: str, running: list[str]) -> None:
-        self.address, self.job, self.running = address, job, running
+    def on_here(self, address: str, host: str, job: str, running: list[str], stack: int) -> None:
+        self.address, self.job, self.running, self.stack, self.silence = address, job, running, stack, 0
         self.host = self.host._replace(name=self.host.name or host)
         self._launcher.arrived(self)
+
+    def on_pong(self, closed: list[int]) -> None:
+        self.silence = 0
+        self._launcher.found_closed(self.stack, closed)
 
     def on_ready(self, name: str, pid: int, endpoint: str, boot: int) -> None:
         if (process := self.processes.get(name)) is not None:

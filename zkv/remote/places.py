@@ -55,5 +55,5 @@ class Places:
             return None
         except (OSError, ValueError, TypeError, LookupError) as error:
             raise SettingError(
-                f"{data_dir / PLACES_FILE} cannot be read ({error}): restore it, or delete it to begin a new cluster"
+                f"{data_dir / PLACES_FILE} cannot be read ({error}): restore it, or delete it and say --fresh"
             ) from None
