@@ -249,3 +249,8 @@ OF_VALUES: Final = frozenset((GET, GET_ANY, GET_STALE, INCR, APPEND, GETSET, TOU
 """Operations that need the former value. The others need to know at most whether there is one."""
 BLIND: Final = frozenset((PUT,))
 """Operations whose answer says nothing of the former state."""
+
+
+def label_of(op: int) -> str:
+    """Its name in metrics; "mixed" for what is not one operation."""
+    return TABLE[op].name.replace(" ", "_") if op in TABLE else "mixed"

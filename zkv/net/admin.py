@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
@@ -86,6 +87,25 @@ class AdminLink:
         Raises ManagerUnreachable, ProtocolError.
         """
         return self._ask(StatusPull(), Status).report
+
+    def timings(self, status: dict[str, Any], wait_s: float | None = None) -> dict[str, dict[str, Any]]:
+        """By boot id as in `status`, what those of its nodes report of themselves that are up, and answer in time."""
+        links, deadline = self._links, time.monotonic() + (self._timeout_s if wait_s is None else wait_s)
+        asked = {int(node["boot"], 16): node["endpoint"] for node in status["nodes"] if node["state"] == "up"}
+        # A link that was refused never tries again.
+        links.keep_only(asked.keys() - dict(links.unconnected()))
+        for boot, endpoint in asked.items():
+            with suppress(zmq.ZMQError):
+                links.open(boot, endpoint)
+                links.send(boot, encode(StatusPull(), 0, random_id(), boot, 0))
+        found: dict[str, dict[str, Any]] = {}
+        while len(found) < len(asked) and (left_s := deadline - time.monotonic()) > 0:
+            replies: list[tuple[Address, bytes]] = []
+            links.drain(links.poller.poll(_ms(left_s)), replies)
+            for source, reply in replies:
+                if isinstance(source, int) and source in asked and _kind_for(0, reply) == wire.STATUS:
+                    found[f"{source:016x}"] = _parsed(partial(read, Status), reply).report
+        return found
 
     def map(self) -> ShardMap:
         """The present shard map. Raises ManagerUnreachable, ProtocolError."""
@@ -196,7 +216,7 @@ class AdminLink:
         knock = time.monotonic() + _KNOCK_S
         try:
             while (now := time.monotonic()) < deadline:
-                if now >= knock and self._links.unconnected():
+                if now >= knock and MANAGER in dict(self._links.unconnected()):
                     if self._absence() is not None and time.monotonic() >= look:
                         break
                     try_s, again, knock = _TRY_S, 0.0, time.monotonic() + _KNOCK_S

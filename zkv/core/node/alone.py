@@ -126,6 +126,7 @@ class Alone:
         if not isinstance(entry, bytes) or group is None or version_of(entry) > primary.bases[shard] + group.committed:
             return False
         local.send_packed(source, wire.REPLY, showing(request, attempt, entry, local.now_ms))
+        local.timings.answered.append((operations.GET, 1, key, local.now_ms, local.now_ms, None))
         return True
 
     def write(self, source: Address, client: int, asked: messages.Request) -> bool:
@@ -172,6 +173,7 @@ class Alone:
         session.record(batch).attempt = asked.attempt
         reply = Reply(source, asked.request, asked.attempt, shards, asked.deadline_ms, writes=True)
         reply.versions, reply.values = versions, None if results is None else [result]
+        reply.about = op, key, local.now_ms, b""
         primary.hold(reply, waits)
         return True
 

@@ -38,6 +38,7 @@ from zkv.core.node.sessions import SessionPart, Sessions
 from zkv.core.node.store import Store
 from zkv.core.node.streams import InStream, OutStream
 from zkv.core.node.tails import ADOPTED, Tails
+from zkv.core.node.timings import Timings
 from zkv.core.node.tombstones import Tombstones
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import ShardMap
@@ -99,6 +100,7 @@ class Local:
         """The notes of so many turns are on the disk. The host sets it."""
         self.must_sync = False
         """Whether somebody waits for the notes of this turn to be there. The host resets it."""
+        self.timings = Timings()
         self.rejections = Rejections()
         self.secrets = 0
         """As in `Load`. The host sets it."""
@@ -294,6 +296,10 @@ class Local:
         if len(body) > wire.SMALL_BYTES:
             self.answered_bytes += len(body)
         self.send_packed(reply.route, wire.REPLY, body)
+        if reply.about is not None:
+            op, key, executed_ms, ticket = reply.about
+            came_ms = self.timings.arrivals.pop(ticket, executed_ms)
+            self.timings.answered.append((op, len(reply.shards), key, came_ms, executed_ms, reply.statuses))
 
     def stream_to(self, peer: int) -> OutStream:
         """The outgoing stream to `peer`."""

@@ -27,6 +27,7 @@ class Reply:
     """The reply to one request: its columns, and what it still waits for."""
 
     __slots__ = (
+        "about",
         "attempt",
         "blocked",
         "busy_ms",
@@ -46,6 +47,8 @@ class Reply:
     def __init__(
         self, route: Any, request: int, attempt: int, shards: Sequence[int], deadline_ms: float, *, writes: bool
     ) -> None:
+        self.about: tuple[int | bytes, Any, float, bytes] | None = None
+        """For `timings`: its operation, first key, when it was executed, and its ticket."""
         self.route = route
         self.deadline_ms = deadline_ms
         """On this node's clock. After that the client no longer waits for the reply."""

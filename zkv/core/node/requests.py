@@ -43,6 +43,7 @@ from zkv.core.node.replies import ANSWER_BYTES, Reply
 from zkv.core.node.sessions import Record, Session, status_of_unknown
 from zkv.core.node.sizes import ENTRY_BYTES, EXPIRY_BYTES, NUMBER_BYTES, size_of, size_of_all
 from zkv.core.node.surveys import Survey, Surveys, asked_of
+from zkv.core.node.timings import TICKET_BYTES
 from zkv.core.node.walks import Budget, Walks
 from zkv.core.node.watching import Watching
 from zkv.core.operations import Asked, Outcome
@@ -118,6 +119,7 @@ class Requests:
             values = [b"" if at in refused else value for at, value in enumerate(values or ())]
             request = request._replace(values=values, too_large=refused)
         reply = Reply(source, number, attempt, shards, deadline_ms, writes=request.writes)
+        reply.about = op, keys[0] if keys else "", local.now_ms, frame[:TICKET_BYTES]
         if local.now_ms > deadline_ms:
             local.fired["late requests"] += 1
             was_answered = reply.writes and self._was_answered(header.sender, batch, attempt)

@@ -60,6 +60,11 @@ class Watching:
         self._polls: dict[Poll, None] = {}
         self._tidied_ms = float("-inf")
 
+    @property
+    def waiting(self) -> int:
+        """Requests that wait for an event."""
+        return len(self._polls)
+
     def ask(self, reply: Reply, prefixes: Sequence[Key], tokens: Sequence[int]) -> None:
         """A WATCH on shards that are all served here: answer it, or let it wait."""
         local, history = self.local, self.local.history

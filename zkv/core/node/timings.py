@@ -1,0 +1,103 @@
+"""Counts what a node answers, and how long that took: histograms, and the slowest requests of the last minutes (pure).
+
+No clock is read for it during a turn. A request is timed from the turn in which it came to the end of that in which its
+answer left, which the host reports once, when nobody waits any more. A thousand operations in a request count as one
+time. What a frame has waited in its socket, for the turn before to end, is not seen.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter, defaultdict
+from heapq import heappush, heappushpop
+from typing import Any, Final
+
+from zkv.core import operations, wire
+
+BOUNDS_MS: Final = (0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000)
+"""A histogram has a count up to each of these, one beyond them, and last the sum of all times."""
+SLOWEST: Final = 10
+MINUTES: Final = 5
+"""So many requests are kept of each of the last minutes."""
+KEY_CHARS: Final = 100
+ARRIVALS_MOST: Final = 10_000
+TICKET_BYTES: Final = wire.HEADER.size + 10
+"""So much of a REQUEST names its client and its number."""
+MIXED: Final = 0
+REFUSALS: Final = {
+    getattr(wire, name): name.lower()
+    for name in ("MOVED", "NOT_READY", "OLD_ROUTE", "BUSY", "LATE", "MAYBE", "THIN", "TOO_LARGE", "NO_ROOM", "FAR")
+}
+
+
+def histogram() -> list[float]:
+    return [0] * (len(BOUNDS_MS) + 2)
+
+
+def _add(counts: list[float], took_ms: float) -> None:
+    counts[bisect_left(BOUNDS_MS, took_ms)] += 1
+    counts[-1] += took_ms
+
+
+class Timings:
+    """Since the start of the node."""
+
+    def __init__(self) -> None:
+        self.answered: list[tuple[int | bytes, int, Any, float, float, bytearray | None]] = []
+        """Of this turn: (operation, how many, the first key, when it came, when it was executed, statuses)"""
+        self.arrivals: dict[bytes, float] = {}
+        """Ticket -> when it came, of requests that may have to wait."""
+        self._operations: Counter[int] = Counter()
+        self._refusals: Counter[str] = Counter()
+        self._requests: defaultdict[int, list[float]] = defaultdict(histogram)
+        self._waits, self._commits = histogram(), histogram()
+        self._slowest: dict[int, list[tuple[float, float, float, int, int, str]]] = {}
+        """Minute -> a heap."""
+
+    def came(self, frame: bytes, now_ms: float) -> None:
+        if len(self.arrivals) >= ARRIVALS_MOST:
+            self.arrivals.clear()  # most of them were never answered
+        self.arrivals.setdefault(frame[:TICKET_BYTES], now_ms)
+
+    def sent(self, now_ms: float) -> None:
+        """The answers of the last turn have left."""
+        minute = int(now_ms // 60_000)
+        if (slowest := self._slowest.get(minute)) is None:
+            self._slowest = {one: heap for one, heap in self._slowest.items() if one >= minute - MINUTES}
+            slowest = self._slowest[minute] = []
+        for op, count, key, came_ms, executed_ms, statuses in self.answered:
+            if isinstance(op, bytes):
+                kinds = {kind: op.count(kind) for kind in set(op)}
+                self._operations.update(kinds)
+                writes, op = not operations.WRITES.isdisjoint(kinds), op[0] if len(kinds) == 1 else MIXED
+            elif op == operations.WATCH:
+                continue  # it is meant to wait
+            else:
+                self._operations[op] += 1 if op in operations.OF_SHARDS else count
+                writes = op in operations.WRITES
+            if statuses is not None:
+                self._refusals.update({REFUSALS[one]: statuses.count(one) for one in REFUSALS.keys() & statuses})
+            took_ms = now_ms - came_ms
+            _add(self._requests[op], took_ms)
+            _add(self._waits, executed_ms - came_ms)
+            if writes:
+                _add(self._commits, now_ms - executed_ms)
+            if len(slowest) < SLOWEST or took_ms > slowest[0][0]:
+                row = took_ms, executed_ms - came_ms, now_ms, op, count, str(key[:KEY_CHARS])
+                (heappush if len(slowest) < SLOWEST else heappushpop)(slowest, row)
+
+    def report(self, now_ms: float) -> dict[str, Any]:
+        """As docs/PROTOCOL.md has it for a node's STATUS."""
+        lately = [row for heap in self._slowest.values() for row in heap if now_ms - row[2] < MINUTES * 60_000]
+        return {
+            "operations": {operations.label_of(op): count for op, count in self._operations.items()},
+            "requests": {operations.label_of(op): counts for op, counts in self._requests.items()},
+            "waits": self._waits,
+            "commits": self._commits,
+            "refusals": dict(self._refusals),
+            "slow": [
+                {"took_ms": took, "waited_ms": waited, "ago_ms": now_ms - at, "op": operations.label_of(op)}
+                | {"keys": count, "key": key}
+                for took, waited, at, op, count, key in sorted(lately, reverse=True)[:SLOWEST]
+            ],
+        }
