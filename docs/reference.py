@@ -16,6 +16,7 @@ from typing import Any, Final
 from zkv import (
     AdminRefused,
     AsyncClient,
+    CallReport,
     Client,
     DeleteResult,
     Entry,
@@ -69,7 +70,7 @@ LOCAL_CLUSTER: Final = """\
 """
 
 CODECS: Final = (Codec, PickleCodec)
-RESULTS: Final = (PutResult, DeleteResult, Entry, Event)
+RESULTS: Final = (PutResult, DeleteResult, Entry, Event, CallReport)
 Section = list[str]
 
 

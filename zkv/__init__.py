@@ -16,7 +16,7 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from zkv.client import AsyncClient, Client, DeleteResult, Entry, Event, Map, PutResult
+    from zkv.client import AsyncClient, CallReport, Client, DeleteResult, Entry, Event, Map, PutResult
     from zkv.errors import (
         AccessDenied,
         ClosedError,
@@ -59,6 +59,7 @@ __all__ = [
     "OutOfMemory",
     "ProtocolError",
     "PutResult",
+    "CallReport",
     "SettingError",
     "ShardUnavailable",
     "TimedOut",
@@ -72,7 +73,9 @@ __all__ = [
 ]
 
 _HOMES = {
-    **dict.fromkeys(("AsyncClient", "Client", "DeleteResult", "Entry", "Event", "Map", "PutResult"), "zkv.client"),
+    **dict.fromkeys(
+        ("AsyncClient", "Client", "DeleteResult", "Entry", "Event", "Map", "PutResult", "CallReport"), "zkv.client"
+    ),
     "LocalCluster": "zkv.local",
     "LaunchError": "zkv.local.plan",
     "AdminRefused": "zkv.net.admin",

@@ -28,9 +28,9 @@ if TYPE_CHECKING:
     from zkv.client.blocking import Client
     from zkv.client.events import Event
     from zkv.client.mapping import Map
-    from zkv.client.results import DeleteResult, Entry, PutResult
+    from zkv.client.results import CallReport, DeleteResult, Entry, PutResult
 
-__all__ = ["AsyncClient", "Client", "DeleteResult", "Entry", "Event", "Map", "PutResult"]
+__all__ = ["AsyncClient", "CallReport", "Client", "DeleteResult", "Entry", "Event", "Map", "PutResult"]
 
 _HOMES = {
     "AsyncClient": "zkv.client.awaiting",

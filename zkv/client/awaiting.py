@@ -231,6 +231,8 @@ class AsyncClient(Configured, Operations, ScanOperations, WaitOperations, Awaiti
                 connection, call = self._live(), call_of(plan, start_ms, timeout_ms)
                 try:
                     await connection.perform(call, self._user)
+                    if self._on_call is not None:
+                        self._report(call)
                     return outcome_of(plan, call, connection.map, self.manager)
                 except Retired:
                     if now_ms() >= call.deadline_ms:

@@ -12,9 +12,13 @@ from textwrap import dedent
 from typing import TYPE_CHECKING, Any, Final
 
 from zkv.client.arguments import ack_level, read_op
+from zkv.client.results import CallReport
+from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
+from zkv.core.operations import label_of
 from zkv.core.settings import DEFAULT_MANAGER, ClusterSettings, managers_in, split_endpoint
 from zkv.errors import SettingError, UsageError
+from zkv.net.clock import now_ms
 from zkv.net.found import find_manager, find_secret
 from zkv.net.secret import CLIENT, READER, checked_secret, read_secrets
 from zkv.net.sharing import ClientHost, User
@@ -51,6 +55,8 @@ class Configured:
         subscribe: listen to changes of the shard map. Without it the client asks the manager if a node does not answer.
         secret: the file with the cluster's secret (docs/SECURITY.md). None: that of the environment variable
             ZKV_SECRET_FILE; else that of the cluster in the run directory, if this is the one. "": no secret.
+        on_call: is given a `CallReport` after each call, in the caller's thread: for metrics (docs/MONITORING.md). It
+            is not pickled with the client.
 
     `read`, `ack` and `timeout_s` can also be given with each call. Nothing is sent before the first call, and the
     manager is needed only for the shard map.
@@ -78,7 +84,11 @@ class Configured:
         codec: Codec | None = None,
         subscribe: bool = True,
         secret: str | os.PathLike[str] | None = None,
+        on_call: Callable[[CallReport], object] | None = None,
     ) -> None:
+        if not (on_call is None or callable(on_call)):
+            raise UsageError(f"on_call is {on_call!r}, it must be a function that takes a CallReport")
+        self._on_call = on_call
         self._given_secret = None if secret is None else checked_secret(secret)
         self._secret = self._given_secret or ""
         self._is_named = manager is not None
@@ -130,6 +140,17 @@ class Configured:
     def _sent(self, core: ClientCore) -> dict[str, int]:
         """The result of `stats`."""
         return {name: core.counts[name] - self._former[name] for name in COUNTED}
+
+    def _report(self, call: Call) -> None:
+        if self._on_call is None or not call.count:
+            return
+        op = call.op if isinstance(call.op, int) else call.op[0] * (len(set(call.op)) == 1)
+        retries = max([1, *(batch.attempt for batch in call.batches)]) - 1
+        error = next((failure.kind.replace(" ", "_") for failure in call.failures.values()), "")
+        try:
+            self._on_call(CallReport(label_of(op), call.count, (now_ms() - call.started_ms) / 1000, retries, error))
+        except Exception as mistake:  # noqa: BLE001  # a write that was done must not look as if it had failed
+            warnings.warn(f"on_call has raised {mistake!r}", RuntimeWarning, stacklevel=4)
 
     def __reduce__(self) -> tuple[Callable[[], Configured], tuple[()]]:
         """Pickle the client's options: another process gets a client like this one, with its own connection."""

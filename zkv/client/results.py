@@ -49,3 +49,22 @@ class Entry(NamedTuple):
     version: int
     server: str
     """Name of the node that answered."""
+
+
+class CallReport(NamedTuple):
+    """What a client's `on_call` is told of each exchange with the cluster. A scan or a lock has several.
+
+    >>> reports = []
+    >>> with Client(cluster.manager, on_call=reports.append) as client:
+    ...     values = client.mget(["a", "b"])
+    >>> reports
+    [CallReport(op='get', keys=2, duration_s=..., retries=..., error='')]
+    """
+
+    op: str
+    """As in the nodes' metrics: "get", "put_if_absent", …; "mixed" for a pipeline of several kinds."""
+    keys: int
+    duration_s: float
+    retries: int
+    error: str
+    """Why an operation has no answer, as "timed_out" or "shard_unavailable"; "": all have one."""
