@@ -21,10 +21,10 @@ PAGE ?= docs/REPORT.md
 # Thousands of processes are started here; without bytecode each compiles zkv anew, which takes it as long as to start.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test traces prove fuzz lock audit release bench figures report site pdf format lint settings reference clean
+.PHONY: help demo test traces prove fuzz lock audit release bench figures report site pdf screenshots format lint settings reference clean
 
 help: ## Show the targets
-	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' Makefile
+	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-11s %s\n", $$1, $$2 }' Makefile
 
 demo: $(STAMP) ## Start 5 nodes, write, kill a primary under load, read everything back
 	@$(PY) -m zkv.demo
@@ -126,6 +126,9 @@ site: $(VENV)/.docs ## Make the documentation's site from README.md, docs/, exam
 
 pdf: $(VENV)/.docs ## Make a PDF of the report: build/zkv-report.pdf (PAGE=docs/REPORT.md)
 	@$(PY) docs/pdf.py $(PAGE) build/zkv-report.pdf
+
+screenshots: $(STAMP) ## Take the pictures of the web page in docs/pictures/ (needs Chromium)
+	@$(PY) docs/screenshots.py
 
 clean: ## Remove the environment and what the tools left behind
 	rm -rf $(VENV) build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis

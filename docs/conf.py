@@ -20,6 +20,7 @@ NAVIGATION: Final = {
         "Run it": [
             "docs/OPERATIONS",
             "docs/MACHINES",
+            "docs/MONITORING",
             "docs/SECURITY",
             "docs/SETTINGS",
             "docs/STORAGE",

@@ -26,7 +26,7 @@ from zkv.core.settings import ClusterSettings, NodeConfig, settings_of
 from zkv.errors import NOBODY, LockLost, ShardUnavailable, TimedOut, TooLarge, UsageError, WrongType, unreachable
 from zkv.values import TYPED, Typed
 
-COMMANDS = ("manager", "node", "client", "admin", "launch", "bench")
+COMMANDS = ("manager", "node", "client", "admin", "launch", "bench", "web")
 
 
 def command(name: str) -> click.Command:
@@ -45,7 +45,20 @@ def test_help_teaches(name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "name", ["status", "map", "events", "drain", "join", "rebalance", "advise", "reset-shards", "declare-dead"]
+    "name",
+    [
+        "status",
+        "map",
+        "events",
+        "drain",
+        "join",
+        "rebalance",
+        "advise",
+        "reset-shards",
+        "declare-dead",
+        "slow",
+        "drill",
+    ],
 )
 def test_help_of_an_operators_commands_teaches(name: str) -> None:
     result = CliRunner().invoke(command("admin"), [name, "--help"])

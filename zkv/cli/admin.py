@@ -14,6 +14,7 @@ import click
 
 from zkv import __version__
 from zkv.cli.dump import dump, load
+from zkv.cli.ending import ended_by_signals
 from zkv.cli.options import (
     CONTEXT,
     EXIT_INTERRUPTED,
@@ -25,7 +26,7 @@ from zkv.cli.options import (
     manager_of,
     yes_option,
 )
-from zkv.cli.render import as_json, byte_count, counted
+from zkv.cli.render import as_json, as_text, byte_count, counted, table
 from zkv.cli.secret import secret
 from zkv.errors import ManagerUnreachable, UsageError
 
@@ -161,6 +162,85 @@ def ready(manager: str | None, timeout: float, json_: bool, name: str | None) ->
         why = f"{name} is not up, or is being drained"
     click.echo(as_json({"ready": not why, "why": why}) if json_ else f"not ready: {why}" if why else "ready")
     raise click.exceptions.Exit(EXIT_UNAVAILABLE if why else 0)
+
+
+@main.command(
+    epilog="""\
+A request has waited for its turn, for a takeover or for the disk. The rest of its time went into the work, and for
+a write into its commit.
+
+Examples:
+
+  zkv-admin slow
+  zkv-admin slow --json | jq '.[0].key'
+"""
+)
+@_common
+@click.option("--limit", type=click.IntRange(min=1), default=10, show_default=True, help="Each node knows ten.")
+def slow(manager: str | None, timeout: float, json_: bool, limit: int) -> None:
+    """Print the slowest requests of the last five minutes, as the nodes have timed them."""
+    with _link(manager, timeout) as link:
+        found = link.status()
+        reports = link.timings(found)
+    names = {node["boot"]: node["name"] for node in found["nodes"] if node["state"] == "up"}
+    for boot in names.keys() - reports:
+        click.echo(f"Warning: {names[boot]} does not answer", err=True)
+    known = [{"node": names[boot], **one} for boot, report in reports.items() for one in report["slow"]]
+    slowest = sorted(known, key=lambda one: -one["took_ms"])[:limit]
+    rows = [
+        (
+            round(one["took_ms"], 1),
+            round(one["waited_ms"], 1),
+            round(one["ago_ms"] / 1000),
+            one["node"],
+            one["op"],
+            one["keys"],
+            as_text(one["key"]),
+        )
+        for one in slowest
+    ]
+    text = table(("took ms", "waited ms", "s ago", "node", "op", "keys", "first key"), rows)
+    click.echo(as_json(slowest) if json_ else text if rows else "no node has answered a request in five minutes")
+
+
+@main.command(
+    epilog="""\
+It strikes through the launcher, and brings the node back afterwards; with --by that is up to whatever runs your
+nodes. Its load has keys of its own, zkv:canary:…, and deletes them. Exit status 1 if a write failed or was lost.
+
+Examples:
+
+  zkv-admin drill                        kills the node that leads most shards
+  zkv-admin drill server2 --fault pause
+  zkv-admin drill --by 'kubectl delete pod --force --grace-period 0 {name}'
+"""
+)
+@_patient
+@click.argument("name", required=False)
+@click.option("--fault", type=click.Choice(("kill", "pause")), default="kill", show_default=True, help="What it does.")
+@click.option("--by", metavar="COMMAND", help="Run this instead, with the node's {name} and {host} put in.")
+@yes_option
+def drill(
+    manager: str | None, timeout: float, json_: bool, name: str | None, fault: str, by: str | None, yes: bool
+) -> None:
+    """Kill or pause the node NAME under a small load, and print what that has cost."""
+    from zkv.cli.drill import check_copies, receipt_text, run, victim_of
+
+    manager = manager_of(manager)
+    with _link(manager, timeout) as link:
+        node = victim_of(link.status(), name, by)
+        what = f"{fault} {node['name']} of the cluster at {manager}"
+        if not (yes or sys.stdin.isatty()):
+            raise click.UsageError(f"this would {what}: say --yes")
+        ask_first(f"Really {what}? Writes of others wait for a moment, too.", yes=yes)
+        node = victim_of(link.status(), node["name"], by)  # the answer may have taken long
+        check_copies(link, node)
+        if not json_:
+            click.echo(f"drill: {what}, and wait until it has healed")
+        with ended_by_signals():
+            receipt = run(link, manager, node, fault, by)
+    click.echo(as_json(receipt) if json_ else receipt_text(receipt))
+    raise click.exceptions.Exit(int(any(receipt[kind] for kind in ("errors", "lost", "doubled"))))
 
 
 def _watch(link: AdminLink, interval_s: float, json_: bool) -> None:

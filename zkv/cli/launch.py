@@ -28,7 +28,7 @@ from zkv.cli.options import (
 from zkv.cli.render import counted
 from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV, ClusterSettings, split_endpoint
 from zkv.errors import SettingError
-from zkv.local.plan import MANAGER, Autoscale, LaunchError, Plan, Remote, nodes_of_shard_map
+from zkv.local.plan import MANAGER, Autoscale, LaunchError, Plan, Remote, nodes_of_shard_map, web_flags
 from zkv.local.rundir import RunDir, shown
 from zkv.net.found import usual_run_dir
 
@@ -108,6 +108,7 @@ Examples:
   zkv-launch start --nodes 6 --rep 3 --zones rack1,rack2,rack3      no two copies of a key in one rack
   zkv-launch start --nodes 3 --rep 2 --autoscale 3:8                nodes come and go with the load
   zkv-launch start --shard-map launch/shardmaps/three.json          the file says who holds what
+  zkv-launch start --web --allow-faults                             see it, and kill nodes by a click
   zkv-launch start --secure                                         closed to other users of this machine
   zkv-launch start --on-loss reset --loss-grace 5                   for a cache
   zkv-launch start --memory-limit 256MiB --eviction lru             each node makes room by itself
@@ -237,6 +238,9 @@ launcher that is killed, and the next start takes it up.
     "--secret", metavar="FILE", envvar=SECRET_ENV, show_envvar=True, help="The same with a secret that you have made."
 )
 @click.option("--fresh", is_flag=True, help="Begin anew, and delete the data of an earlier cluster.")
+@click.option("--web", is_flag=True, help="Also start zkv-web: a live page of the cluster, and its metrics.")
+@click.option("--allow-changes", is_flag=True, help="The same, and the page may edit keys.")
+@click.option("--allow-faults", is_flag=True, help="The same, and the page may kill, pause, add and drain nodes.")
 @machine_options
 @_run_dir_option
 @setting_options(ClusterSettings, skip=("nodes", "replicas"))
@@ -261,6 +265,9 @@ def start(
     secure: bool | None,
     secret: str | None,
     fresh: bool,
+    web: bool,
+    allow_changes: bool,
+    allow_faults: bool,
     run_dir: Path | None,
     **settings: Any,
 ) -> None:
@@ -309,6 +316,7 @@ def start(
         data_dir=kept,
         fresh=fresh,
         remote=remote,
+        web=web_flags(web, allow_changes, allow_faults),
     )
     try:
         if detach:
@@ -420,7 +428,8 @@ def _table(status: dict[str, Any], *, with_state: bool) -> str:
     rows = [{"state": "up" if row["up"] else "dead"} | row for row in rows]
     where = [name for name in ("host", "job") if any(row.get(name) for row in rows)]
     head = ("name", *where, "pid", *["state"] * with_state, "endpoint")
-    return table(head, [tuple(str(row[name] or "-") for name in head) for row in rows])
+    page = f"\n\nSee it live: {status['web']['address']}" if "web" in status else ""
+    return table(head, [tuple(str(row[name] or "-") for name in head) for row in rows]) + page
 
 
 @main.command(

@@ -11,6 +11,7 @@
     backoff      how soon a process that ended is started again
     nodes        the storage nodes: added, put into zones, replaced
     autoscale    adds and drains nodes as the manager advises
+    dashboard    zkv-web beside the cluster
     partitions   simulated network partitions between the nodes
     reports      requests of the launcher to the manager, in a thread of their own
     control      the Unix socket through which a running launcher gets requests

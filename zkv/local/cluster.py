@@ -20,7 +20,7 @@ from zkv.errors import SettingError, TimedOut, UsageError
 from zkv.local.background import Background, start_in_background
 from zkv.local.control import call
 from zkv.local.keeping import as_before, left_in
-from zkv.local.plan import MANAGER, Autoscale, LaunchError, Plan, nodes_of_shard_map
+from zkv.local.plan import MANAGER, Autoscale, LaunchError, Plan, nodes_of_shard_map, web_flags
 from zkv.local.rundir import RunDir
 from zkv.net.cuts import Cut
 
@@ -63,6 +63,9 @@ class LocalCluster:
         durability: str | None = None,
         secure: bool | None = None,
         secret: str | os.PathLike[str] | None = None,
+        web: bool = False,
+        allow_changes: bool = False,
+        allow_faults: bool = False,
         **settings: int | float | str,
     ) -> None:
         """Start it.
@@ -80,6 +83,8 @@ class LocalCluster:
         end of all processes ("process", the default), or a power cut of the machine ("disk").
         `secure`: encrypt all connections, and let in only those who have its secret (docs/SECURITY.md). It makes one,
         unless `secret` names a file.
+        `web`: also serve a live page, at `dashboard`; with `allow_changes` it may edit keys, with `allow_faults` strike
+        nodes (docs/MONITORING.md).
         `settings`: any cluster setting by name (docs/SETTINGS.md): `shards=64`, `lease_ms=300`, `eviction="lru"`.
 
         Raises SettingError for settings that contradict each other, LaunchError if the cluster cannot be started.
@@ -124,6 +129,7 @@ class LocalCluster:
                 autoscale=Autoscale(*autoscale) if isinstance(autoscale, tuple) else autoscale,
                 shard_map=placed,
                 data_dir=kept,
+                web=web_flags(web, allow_changes, allow_faults),
                 bound_to_parent=True,
                 ephemeral=self._temporary,
                 start_timeout_s=start_timeout_s,
@@ -145,6 +151,8 @@ class LocalCluster:
         """Endpoint of the manager. It stays the same when the manager is restarted."""
         self.secret: str = plan.secret_file
         """The file with its secret; "" if it has none."""
+        self.dashboard: str | None = background.status.get("web", {}).get("address")
+        """The address of its page; None without `web`."""
         self._end = weakref.finalize(self, _end, os.getpid(), background, self._run_dir, self._temporary)
         for name, why in background.status.get("warnings", {}).items():
             warnings.warn(f"{name}: {why}", RuntimeWarning, stacklevel=2)
@@ -341,6 +349,13 @@ class LocalCluster:
     def __repr__(self) -> str:
         state = self.manager if self._end.alive else "closed"
         return f"<LocalCluster of {len(self.names)} nodes, {state}>"
+
+    def _repr_html_(self) -> str:
+        """For notebooks."""
+        link = (
+            f' <a href="{self.dashboard}" target="_blank">See it live</a>' if self.dashboard and self._end.alive else ""
+        )
+        return f"<code>{repr(self)[1:-1]}</code>{link}"
 
     def _admin(self) -> AdminLink:
         from zkv.net.admin import AdminLink

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 from zkv.core.placement.layout import LayoutError, parse
 from zkv.core.settings import ClusterSettings, NodeConfig, settings_of
 from zkv.errors import SettingError, ZkvError
+from zkv.web import check_installed
 
 __all__ = [
     "MANAGER",
@@ -50,6 +51,12 @@ class NotRunning(LaunchError):
 def node_names(nodes: int) -> list[str]:
     """`server1` … `serverN`."""
     return [f"server{number}" for number in range(1, nodes + 1)]
+
+
+def web_flags(web: bool, allow_changes: bool, allow_faults: bool) -> list[str] | None:
+    """`Plan.web`. To allow something is to want the page."""
+    flags = ["--allow-changes"] * bool(allow_changes) + ["--allow-faults"] * bool(allow_faults)
+    return flags if web or flags else None
 
 
 class Traits(NamedTuple):
@@ -139,6 +146,8 @@ class Plan:
     """Absolute path of its file; "": the launcher makes one."""
     remote: Remote | None = None
     """Then `data_dir` has only what the launcher itself keeps."""
+    web: Sequence[str] | None = None
+    """The flags of a `zkv-web` beside it; None: there is none."""
     fresh: bool = False
     """Whether to delete what is there, instead of going on with it."""
     bound_to_parent: bool = False
@@ -149,6 +158,8 @@ class Plan:
     """How long the start may take until every shard is served."""
 
     def __post_init__(self) -> None:
+        if self.web is not None:
+            check_installed()
         if not 0 <= self.port <= 65535:
             raise SettingError(f"port is {self.port}, it must be from 0 (any free one) to 65535")
         for name, path in (("run_dir", self.run_dir), ("shard_map", self.shard_map), ("data_dir", self.data_dir)):

@@ -21,6 +21,7 @@ from typing import Any, Final, Literal
 from zkv.errors import SettingError
 from zkv.local.autoscale import Scaling
 from zkv.local.control import ControlServer, Reply
+from zkv.local.dashboard import Dashboard
 from zkv.local.journal import Journal, last_line
 from zkv.local.loop import Loop
 from zkv.local.nodes import Nodes
@@ -66,6 +67,7 @@ class Supervisor(ABC):
         self.nodes = Nodes(plan, start=self._start_node, later=self.later, say=self.say)
         self._stop_replies: list[Reply] = []
         self._on_death: dict[str, list[Callable[[str], None]]] = {}
+        self._dashboard: Dashboard | None = None
         self._changed = False
         self._loop = Loop()
         self.partitions = Partitions(self._loop, self.run_dir, self._journal.note)
@@ -145,6 +147,8 @@ class Supervisor(ABC):
             for child in self.children():
                 if isinstance(child, Child):
                     child.wait_for_death()
+            if self._dashboard is not None:
+                self._dashboard.close()
             if talk is not None:
                 talk.close()
             if control is not None:
@@ -238,6 +242,8 @@ class Supervisor(ABC):
         self.phase = "running"
         self._changed = True
         self._record()
+        if self.plan.web is not None:
+            self._dashboard = Dashboard(self.plan, self._loop, self.run_dir, lambda: self._manager_endpoint, self.say)
         self._on_ready(self.status())
         if self.plan.autoscale is not None:
             Scaling(self.plan.autoscale, self).begin()
@@ -356,6 +362,7 @@ class Supervisor(ABC):
                 },
                 "nodes": self.nodes.rows(),
             }
+            | ({"web": self._dashboard.status()} if self._dashboard else {})
             | ({"lacks_data": True} if self.lacks_data else {})
             | ({"warnings": self._warnings} if self._warnings else {})
         )

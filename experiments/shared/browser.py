@@ -1,0 +1,36 @@
+"""A headless Chromium of the system, for tests, screenshots and measurements of the page."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
+from tempfile import TemporaryDirectory
+from typing import Any, Final
+
+from playwright.sync_api import Page, sync_playwright
+
+CHROMIUM: Final = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
+MISSING: Final = "there is no Chromium here (apt install chromium)"
+
+
+@contextmanager
+def browsing(address: str | None, **options: Any) -> Iterator[tuple[Page, list[str]]]:
+    """The page, and all that has gone wrong in it so far. No name but 127.0.0.1 can be looked up."""
+    assert address is not None
+    flags = ["--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1", "--no-proxy-server", "--disable-gpu"]
+    with sync_playwright() as driver, TemporaryDirectory(dir="/tmp") as short:  # for the path of a socket
+        browser = driver.chromium.launch(executable_path=CHROMIUM, args=flags, env={**os.environ, "TMPDIR": short})
+        try:
+            options.setdefault("viewport", {"width": 1360, "height": 960})
+            page = browser.new_page(**options)
+            page.set_default_timeout(60_000)
+            errors: list[str] = []
+            page.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
+            page.on("pageerror", lambda error: errors.append(str(error)))
+            page.goto(address)
+            page.wait_for_function("window.did_handshake")
+            yield page, errors
+        finally:
+            browser.close()

@@ -1,0 +1,44 @@
+# For rule_files of Prometheus.
+groups:
+  - name: zkv
+    rules:
+      - alert: ZkvShardsLost
+        expr: zkv_shards{state="lost"} > 0
+        for: 15s
+        labels: {severity: critical}
+        annotations: {summary: "{{ $value }} shards have no copy that is up. zkv-admin status says who had them."}
+      - alert: ZkvNoManager
+        expr: zkv_manager_up == 0
+        for: 30s
+        labels: {severity: critical}
+        annotations: {summary: "No manager answers, so no failed node is replaced."}
+      - alert: ZkvNotWatched
+        expr: absent(zkv_manager_up)
+        for: 2m
+        labels: {severity: warning}
+        annotations: {summary: "zkv-web is not scraped."}
+      - alert: ZkvCopiesMissing
+        expr: zkv_shards{state="short"} > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $value }} shards lack a copy. Add a node."}
+      - alert: ZkvWritesRefused
+        expr: rate(zkv_refusals_total{reason=~"no_room|thin"}[5m]) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.node }} refuses writes: {{ $labels.reason }}."}
+      - alert: ZkvMemoryShort
+        expr: zkv_memory_bytes / (zkv_memory_limit_bytes > 0) > 0.9 unless rate(zkv_evicted_keys_total[1h]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.node }} is nearly full. That is normal with --overflow disk."}
+      - alert: ZkvFlapping
+        expr: increase(zkv_takeovers_total[15m]) > 5
+        for: 0s
+        labels: {severity: warning}
+        annotations: {summary: "Nodes fail again and again. See zkv-admin events."}
+      - alert: ZkvCommitsSlow
+        expr: histogram_quantile(0.99, rate(zkv_commit_duration_seconds_bucket[5m])) > 0.2
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "Writes at {{ $labels.node }} wait for a backup or a disk. See zkv-admin slow."}

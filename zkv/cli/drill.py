@@ -1,0 +1,127 @@
+"""What `zkv-admin drill` does: strikes one node under a small load, and writes a receipt."""
+
+from __future__ import annotations
+
+import shlex
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any, Final
+
+from zkv.client import Client
+from zkv.errors import TimedOut, Unavailable, UsageError
+from zkv.local.control import call
+from zkv.local.plan import LaunchError
+from zkv.local.rundir import RunDir
+from zkv.monitor.canary import Canary
+from zkv.monitor.stories import duration
+from zkv.net.admin import AdminLink
+from zkv.net.found import usual_run_dir
+
+QUIET_S: Final = 1.0
+NOTICED_S: Final = 60.0
+HEALED_S: Final = 3600.0
+
+
+def victim_of(status: dict[str, Any], name: str | None, by: str | None) -> dict[str, Any]:
+    """The node to strike. Raises unless the cluster should bear that, and there is a way to do it."""
+    if status["health"] != "healthy":
+        raise Unavailable(f"the cluster is {status['health']}, and a drill needs a healthy one")
+    up = {node["name"]: node for node in status["nodes"] if node["state"] == "up"}
+    if name is not None and name not in up:
+        raise UsageError(f"no node {name} is up: there are {', '.join(up)}")
+    node: dict[str, Any] = up[name] if name else max(up.values(), key=lambda one: one["primaries"])
+    if by is None:
+        with suppress(LaunchError):
+            if any(one["boot"] == node["boot"] for one in _launcher(do="status")["status"]["nodes"]):
+                return node
+        raise UsageError(
+            f"the launcher in {usual_run_dir()} has not started {node['name']}: name its directory in ZKV_RUN_DIR, or "
+            "say how a node is killed: --by 'ssh {host} systemctl kill -s KILL zkv-node'"
+        )
+    return node
+
+
+def check_copies(link: AdminLink, node: dict[str, Any]) -> None:
+    """Raises UsageError if something would be lost with it."""
+    if any(shard.replicas == (int(node["boot"], 16),) for shard in link.map().shards):
+        raise UsageError(f"{node['name']} has the only copy of some keys, and a drill would lose them")
+
+
+def _launcher(**request: Any) -> dict[str, Any]:
+    return call(RunDir(Path(usual_run_dir())), request)
+
+
+@contextmanager
+def _struck(node: dict[str, Any], fault: str, by: str | None) -> Iterator[None]:
+    """The node is away during the block."""
+    name = node["name"]
+    if by is not None:
+        command = by.replace("{name}", shlex.quote(name)).replace("{host}", shlex.quote(node["host"]))
+        if status := subprocess.call(command, shell=True, stdout=2):
+            raise UsageError(f"`{command}` has ended with status {status}")
+        yield
+        return
+    try:
+        _launcher(do="kill", names=[name], signal="KILL" if fault == "kill" else "STOP")
+        yield
+    finally:
+        with suppress(LaunchError):  # the launcher may have replaced it by itself
+            if fault == "kill":
+                _launcher(do="restart", name=name)
+            else:
+                _launcher(do="kill", names=[name], signal="CONT")
+
+
+def _until(link: AdminLink, holds: Callable[[dict[str, Any]], bool], most_s: float, what: str) -> dict[str, Any]:
+    deadline_s = time.monotonic() + most_s
+    while not holds(status := link.status()):
+        if time.monotonic() > deadline_s:
+            raise TimedOut(f"{what} after {most_s:g} s", outcome_unknown=False)
+        time.sleep(0.05)
+    return status
+
+
+def run(link: AdminLink, manager: str, node: dict[str, Any], fault: str, by: str | None) -> dict[str, Any]:
+    """Returns the receipt."""
+
+    def is_missed(status: dict[str, Any]) -> bool:
+        return not any((one["boot"], one["state"]) == (node["boot"], "up") for one in status["nodes"])
+
+    with Client(manager) as kv, ExitStack() as stack:
+        canary = Canary(kv, 2 * HEALED_S)
+        stack.callback(canary.stop)
+        time.sleep(QUIET_S)
+        usual_ms, canary.longest_ms, began_s = canary.longest_ms, 0.0, time.monotonic()
+        with _struck(node, fault, by):
+            _until(link, is_missed, NOTICED_S, f"{node['name']} is still up")
+            status = _until(link, lambda status: status["health"] != "healing", HEALED_S, "it has not healed")
+            healed_s = time.monotonic()
+        if needed_it := status["health"] != "healthy":
+            _until(link, lambda status: status["health"] in ("healing", "healthy"), NOTICED_S, "no node has come back")
+            _until(link, lambda status: status["health"] == "healthy", HEALED_S, "it has not healed")
+            healed_s = time.monotonic()
+        time.sleep(QUIET_S)
+    return {
+        "node": node["name"],
+        "fault": fault if by is None else by,
+        "interrupted_ms": round(canary.longest_ms),
+        "longest_before_ms": round(usual_ms),
+        "replicated_ms": round(1000 * (healed_s - began_s)),
+        "needed_the_node": needed_it,
+        **{name: getattr(canary, name) for name in ("written", "errors", "lost", "doubled")},
+    }
+
+
+def receipt_text(receipt: dict[str, Any]) -> str:
+    how = "when it was back: no other node could take them" if receipt["needed_the_node"] else "without it"
+    rows = {
+        "interrupted": f"{receipt['interrupted_ms']} ms (the slowest write before: {receipt['longest_before_ms']} ms)",
+        "errors": receipt["errors"],
+        "lost writes": f"{receipt['lost']} of {receipt['written']:,}",
+        "done twice": receipt["doubled"],
+        "all copies": f"after {duration(receipt['replicated_ms'])}, {how}",
+    }
+    return "\n".join(f"  {name:<14}{value}" for name, value in rows.items())

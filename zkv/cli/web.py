@@ -1,0 +1,108 @@
+"""`zkv-web`: serves a live page of a cluster, and its metrics."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import sys
+from pathlib import Path
+
+import click
+
+from zkv import __version__
+from zkv.cli.options import CONTEXT, MANAGER_HELP, SECRET_OPTION, Command, manager_of
+from zkv.core.settings import WILDCARDS, is_loopback, join_endpoint, managers_in
+from zkv.errors import SettingError
+from zkv.net.found import find_secret, usual_run_dir
+from zkv.web import PORT, check_installed
+
+EPILOG = """\
+Examples:
+
+  zkv-web                                  the cluster of zkv-launch, on http://127.0.0.1:8550
+  zkv-web --allow-faults                   with buttons that kill and pause its nodes
+  zkv-web --manager tcp://m1:5550 --secret cluster.secret --host 0.0.0.0
+
+The page of a closed cluster needs the token in the address that is printed; /metrics does not. It is plain HTTP: on
+a network that you don't trust use `ssh -L 8550:localhost:8550`, or a proxy with TLS.
+
+Exit status: 0 after SIGTERM or SIGINT; 2 for wrong settings or a port that is taken.
+"""
+
+
+@click.command(cls=Command, epilog=EPILOG, context_settings=CONTEXT)
+@click.option("--manager", metavar="ENDPOINT", envvar="ZKV_MANAGER", show_envvar=True, help=MANAGER_HELP)
+@click.option("--secret", **SECRET_OPTION)
+@click.option("--host", default="127.0.0.1", show_default=True, help="The address to listen on.")
+@click.option("--port", type=click.IntRange(0, 65535), default=PORT, show_default=True, help="0 takes any free one.")
+@click.option("--insecure", is_flag=True, help="Show an open cluster beyond loopback, to whoever gets there.")
+@click.option("--allow-changes", is_flag=True, help="Let visitors edit and delete keys.")
+@click.option(
+    "--allow-faults", is_flag=True, help="Let visitors kill, pause, cut off, add and drain nodes of a launcher."
+)
+@click.option("--listen-fd", type=int, hidden=True)
+@click.option("--ready-fd", type=int, hidden=True)
+@click.version_option(__version__, prog_name="zkv-web")
+def main(
+    manager: str | None,
+    host: str,
+    port: int,
+    insecure: bool,
+    allow_changes: bool,
+    allow_faults: bool,
+    listen_fd: int | None,
+    ready_fd: int | None,
+) -> None:
+    """Serve a live page of a cluster, and /metrics for Prometheus."""
+    check_installed()
+    from zkv.local.rundir import RunDir
+    from zkv.web.access import address_of, token_of
+
+    manager, run_dir = manager_of(manager), RunDir(Path(usual_run_dir()))
+    secret = find_secret(manager)
+    token = token_of(secret)
+    if not (token or insecure or is_loopback(join_endpoint(host, port))):
+        raise SettingError(f"whoever reaches {host} could read every key: close the cluster, or say --insecure")
+    launched = managers_in((run_dir.read().get("manager") or {}).get("endpoint", ""))
+    if allow_faults and {*launched}.isdisjoint(managers_in(manager.replace("//localhost:", "//127.0.0.1:"))):
+        raise SettingError(f"--allow-faults needs this cluster's launcher, and finds none in {run_dir} (ZKV_RUN_DIR)")
+    listener = _listen(host, port) if listen_fd is None else socket.socket(fileno=listen_fd)
+    address = address_of(socket.gethostname() if host in WILDCARDS else host, listener.getsockname()[1], token)
+    click.echo(f"The cluster at {manager} is shown at {address}")
+    if ready_fd is not None:
+        os.write(ready_fd, f"{address}\n".encode())
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda *_: sys.exit(0))
+
+    from zkv.client import Client
+    from zkv.monitor.observer import Observer
+    from zkv.net.admin import AdminLink
+    from zkv.web.faults import Saboteur
+    from zkv.web.keys import undecoding
+    from zkv.web.server import serve
+
+    observer = Observer(AdminLink(manager, secret=secret))
+    with Client(manager, secret=secret) as kv, undecoding(Client(manager, secret=secret)) as browser:
+        saboteur = Saboteur(run_dir, kv, secret, observer) if allow_faults else None
+        serve(
+            listener,
+            observer,
+            browser,
+            saboteur,
+            token=token,
+            any_name=insecure or bool(token),
+            allow_changes=allow_changes,
+        )
+
+
+def _listen(host: str, port: int) -> socket.socket:
+    try:
+        return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+    except OSError as error:
+        why = str(error.strerror).partition(" (while")[0]
+        raise SettingError(f"cannot listen on {host}:{port} ({why}): name another --host or --port") from None
+
+
+if __name__ == "__main__":
+    main()

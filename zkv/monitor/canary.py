@@ -1,0 +1,79 @@
+"""A small load that tells what a fault has cost: it counts up a few keys on every node, and checks each answer.
+
+A counter that answers too little has lost an acknowledged write; one that answers too much has done one twice.
+"""
+
+from __future__ import annotations
+
+import secrets
+import threading
+import time
+from contextlib import suppress
+from typing import Final
+
+from zkv.client import Client
+from zkv.errors import ZkvError
+
+PREFIX: Final = "zkv:canary:"
+PAUSE_S: Final = 0.01
+KEYS_A_NODE: Final = 2
+TRIED_KEYS: Final = 2048
+
+
+class Canary:
+    """Runs in a thread until `stop`, for `most_s` at most. Its keys expire soon after. Raises ZkvError."""
+
+    def __init__(self, kv: Client, most_s: float) -> None:
+        self.written = self.errors = self.lost = self.doubled = 0
+        self.longest_ms = 0.0
+        """For which a write has waited. May be set back."""
+        self._kv, self._until_s = kv, time.monotonic() + most_s
+        by_node: dict[str, list[str]] = {}
+        own = f"{PREFIX}{secrets.token_hex(3)}:"
+        for key in (f"{own}{number}" for number in range(TRIED_KEYS)):
+            by_node.setdefault(kv.locate(key), []).append(key)
+        self._known = {key: 0 for keys in by_node.values() for key in keys[:KEYS_A_NODE]}
+        self._unsure = dict.fromkeys(self._known, 0)
+        """Increments that may have been done, or may yet be."""
+        kv.mput(self._known, ttl_s=most_s + 600)
+        self._over = threading.Event()
+        self._thread = threading.Thread(target=self._run, daemon=True)
+        self._thread.start()
+
+    @property
+    def runs(self) -> bool:
+        return self._thread.is_alive()
+
+    def stop(self) -> None:
+        self._over.set()
+        self._thread.join()
+
+    def _run(self) -> None:
+        waits_since_s = None
+        with suppress(ZkvError):
+            while not self._over.wait(PAUSE_S) and time.monotonic() < self._until_s:
+                waits_since_s, errors = waits_since_s or time.monotonic(), self.errors
+                self._count()
+                self.longest_ms = max(self.longest_ms, 1000 * (time.monotonic() - waits_since_s))
+                if self.errors == errors:
+                    waits_since_s = None
+            self._kv.mdelete([*self._known])
+
+    def _count(self) -> None:
+        pipeline = self._kv.pipeline(return_exceptions=True)
+        for key in self._known:
+            pipeline.incr(key)
+        try:
+            answers = pipeline.execute()
+        except ZkvError as error:
+            answers = [error] * len(self._known)
+        for key, answer in zip(self._known, answers, strict=True):
+            if isinstance(answer, ZkvError):
+                self.errors += 1
+                self._unsure[key] += answer.outcome_unknown
+                continue
+            ahead, self._known[key] = answer - self._known[key] - 1, answer
+            self.written += 1
+            self.lost += max(0, -ahead)
+            self.doubled += max(0, ahead - self._unsure[key])
+            self._unsure[key] = max(0, self._unsure[key] - max(0, ahead))

@@ -1,0 +1,139 @@
+"""Follows a cluster: asks its manager and each node once a second, and remembers the last minutes.
+
+However many people look, the cluster is asked once. Each look makes a new `View`, which any thread may read.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, NamedTuple, Protocol
+
+from zkv.core.shardmap import ShardMap
+from zkv.errors import ZkvError
+from zkv.monitor.rates import Rate, between, together
+from zkv.monitor.stories import Happening, Story
+
+LOOK_S: Final = 1.0
+EAGER_S: Final = 0.25
+"""Instead, for the manager, while something happens."""
+NODES_S: Final = 0.25
+"""How long a look waits for nodes."""
+SAMPLES: Final = 180
+ALL: Final = "all"
+
+
+class Source(Protocol):
+    """As `zkv.net.admin.AdminLink`."""
+
+    def status(self) -> dict[str, Any]: ...
+    def map(self) -> ShardMap: ...
+    def events(self, after: int) -> tuple[list[dict[str, Any]], int]: ...
+    def timings(self, status: dict[str, Any], wait_s: float) -> dict[str, dict[str, Any]]: ...
+
+
+class Speed(NamedTuple):
+    per_s: int = 0
+    p50_ms: float | None = None
+    p99_ms: float | None = None
+
+    @classmethod
+    def of(cls, rates: Sequence[Rate]) -> Speed:
+        rate = together(rates)
+        return cls(round(rate.per_s), rate.percentile_ms(0.5), rate.percentile_ms(0.99))
+
+
+class Sample(NamedTuple):
+    """One second."""
+
+    time_ms: int
+    speeds: Mapping[tuple[str, str], Speed]
+    """By node and kind of operation, each of which may be `ALL`."""
+
+
+@dataclass(frozen=True)
+class View:
+    """All that is known."""
+
+    sentence: str = "looking for the cluster"
+    is_fresh: bool = False
+    """Whether the manager has answered. If not, what it has said is old."""
+    status: dict[str, Any] = field(default_factory=dict)
+    map: ShardMap = field(default_factory=ShardMap.empty)
+    reports: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    """Boot id -> the last report of that node."""
+    samples: Sequence[Sample] = ()
+    happenings: Sequence[Happening] = ()
+    counts: Mapping[str, int] = field(default_factory=dict)
+    """Events by kind, since this process follows the cluster."""
+
+
+class Observer:
+    """Of the cluster behind `source`."""
+
+    def __init__(self, source: Source) -> None:
+        self._source = source
+        self.view = View()
+        self._story = Story()
+        self._last_event = 0
+        self._stirred = threading.Event()
+        self._eager_until_s = 0.0
+
+    def run(self) -> None:
+        """Look until the process ends."""
+        while True:
+            self.look(time.time_ns() // 1_000_000)
+            status = self.view.status
+            is_eager = self.view.is_fresh and (status["health"] == "healing" or status["moving"]["shards"])
+            self._stirred.wait(EAGER_S if is_eager or time.monotonic() < self._eager_until_s else LOOK_S)
+            self._stirred.clear()
+
+    def stir(self) -> None:
+        """Something is about to happen."""
+        self._eager_until_s = time.monotonic() + 3 * LOOK_S
+        self._stirred.set()
+
+    def look(self, now_ms: int) -> None:
+        try:
+            view = self.view = self._ask_manager(self.view, now_ms)
+        except ZkvError as error:
+            view = self.view = replace(self.view, sentence=str(error).partition(": start a cluster")[0], is_fresh=False)
+        if view.status and (not view.samples or abs(now_ms - view.samples[-1].time_ms) >= 900 * LOOK_S):
+            self.view = self._ask_nodes(view, now_ms)
+
+    def _ask_manager(self, view: View, now_ms: int) -> View:
+        status = self._source.status()
+        if status["cluster"] != view.status.get("cluster"):
+            view, self._story, self._last_event = View(), Story(), 0
+        while True:
+            events, newest = self._source.events(self._last_event)
+            for event in events:
+                self._story.tell(event)
+            self._last_event = events[-1]["number"] if events else newest  # lower, if the manager has lost its state
+            if self._last_event >= newest:
+                break
+        if not view.status:
+            self._story.counts.clear()  # or each start of this process would look like a storm
+        return replace(
+            view,
+            sentence=self._story.sentence(status, now_ms),
+            is_fresh=True,
+            status=status,
+            map=view.map if view.map.version == status["map_version"] else self._source.map(),
+            happenings=tuple(self._story.happenings),
+            counts=dict(self._story.counts),
+        )
+
+    def _ask_nodes(self, view: View, now_ms: int) -> View:
+        names = {node["boot"]: node["name"] for node in view.status["nodes"] if node["state"] == "up"}
+        reports = self._source.timings(view.status, NODES_S)
+        rates: dict[tuple[str, str], list[Rate]] = {}
+        for boot in reports.keys() & view.reports:
+            for op, rate in between(view.reports[boot], reports[boot]).items():
+                for group in ((names[boot], op), (names[boot], ALL), (ALL, op), (ALL, ALL)):
+                    rates.setdefault(group, []).append(rate)
+        sample = Sample(now_ms, {group: Speed.of(some) for group, some in rates.items()})
+        known = {boot: report for boot, report in {**view.reports, **reports}.items() if boot in names}
+        return replace(view, reports=known, samples=(*view.samples[1 - SAMPLES :], sample))

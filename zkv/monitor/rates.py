@@ -1,0 +1,41 @@
+"""What a node has done between two of its reports (`zkv.core.node.timings`)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from zkv.core.node.timings import BOUNDS_MS, histogram
+
+
+class Rate(NamedTuple):
+    """Of one kind of operation, or of several."""
+
+    per_s: float
+    requests: Sequence[float]
+    """A histogram."""
+
+    def percentile_ms(self, part: float) -> float | None:
+        """As if times were spread evenly between two bounds; None without requests."""
+        left = part * sum(self.requests[:-1])
+        for low, high, count in zip((0, *BOUNDS_MS), (*BOUNDS_MS, BOUNDS_MS[-1]), self.requests, strict=False):
+            if 0 < left <= count:
+                return round(low + (high - low) * left / count, 3)
+            left -= count
+        return None
+
+
+def between(before: Mapping[str, Any], after: Mapping[str, Any]) -> dict[str, Rate]:
+    """By kind of operation, of those that there were."""
+    rates, seconds = {}, max(1.0, after["clock_ms"] - before["clock_ms"]) / 1000
+    for op in after["operations"] | after["requests"]:
+        count = after["operations"].get(op, 0) - before["operations"].get(op, 0)
+        old, new = (report["requests"].get(op) or histogram() for report in (before, after))
+        if count > 0 or new[-1] > old[-1]:
+            rates[op] = Rate(count / seconds, [now - then for then, now in zip(old, new, strict=True)])
+    return rates
+
+
+def together(rates: Iterable[Rate]) -> Rate:
+    per_s, requests = zip(Rate(0.0, histogram()), *rates, strict=True)
+    return Rate(sum(per_s), [sum(counts) for counts in zip(*requests, strict=True)])

@@ -1,0 +1,71 @@
+"""Keeps the page as closed as its cluster, and keeps other sites in the same browser out of it.
+
+With a secret the address carries a token that follows from it, as with Jupyter, and a cookie keeps that. Without one
+the page answers to loopback names only, or a site could point its own name here and read it (DNS rebinding).
+"""
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+from zkv.core.settings import is_loopback, join_endpoint
+from zkv.net.secret import read_secrets
+
+App = Callable[[Any, Any, Any], Awaitable[None]]
+OPEN: Final = "/metrics"
+"""Needs no token: it shows neither keys nor values."""
+
+
+def token_of(secret: str) -> str:
+    """For the secret in this file; "" for none. Raises SettingError."""
+    return secret and hmac.digest(read_secrets(secret, of_member=True)[0].content, b"zkv web", "sha256").hex()[:32]
+
+
+def address_of(host: str, port: int, token: str) -> str:
+    return join_endpoint(host, port).replace("tcp", "http", 1) + "/" + f"?token={token}" * bool(token)
+
+
+def guarded(app: App, token: str, *, any_name: bool) -> App:
+    """`app`, for those who may."""
+    from starlette.requests import HTTPConnection
+    from starlette.responses import PlainTextResponse, RedirectResponse
+
+    cookie = f"zkv-{token[:4]}"  # cookies do not tell ports apart
+
+    def fits(shown: str) -> bool:
+        return hmac.compare_digest(shown.encode(), token.encode())
+
+    def objection(request: HTTPConnection) -> str:
+        host = request.headers.get("host", "")
+        if request.headers.get("origin", f"//{host}").partition("//")[2] != host:
+            return "other sites may not use this page"
+        if not (any_name or is_loopback(join_endpoint(urlsplit(f"//{host}").hostname or "", 0))):
+            return "this page answers to localhost only: `zkv-web --help` says how to open it to others"
+        if token and request.scope["path"] != OPEN and not fits(request.cookies.get(cookie, "")):
+            return "this cluster is closed: open the address with ?token=… that zkv-web or `zkv-launch status` prints"
+        return ""
+
+    async def guard(scope: Any, receive: Any, send: Any) -> None:
+        async def unframed(message: Any) -> None:
+            if message["type"] == "http.response.start":
+                message["headers"] = [*message.get("headers", ()), (b"x-frame-options", b"DENY")]
+            await send(message)
+
+        if scope["type"] == "lifespan":
+            return await app(scope, receive, send)
+        request = HTTPConnection(scope)
+        if token and scope["type"] == "http" and fits(request.query_params.get("token", "")):
+            welcome = RedirectResponse(".")
+            welcome.set_cookie(cookie, token, httponly=True)
+            return await welcome(scope, receive, send)
+        if not (why := objection(request)):
+            return await app(scope, receive, unframed)
+        if scope["type"] == "http":
+            return await PlainTextResponse(why, 403)(scope, receive, send)
+        await send({"type": "websocket.close"})
+        return None
+
+    return guard

@@ -1,0 +1,91 @@
+"""The page of one visitor. It answers in this order: is it well, where is what, how fast, what happened, what is in it,
+what if. Only what has changed is sent."""
+
+from __future__ import annotations
+
+from html import escape
+from pathlib import Path
+from typing import Final
+
+from nicegui import ui
+
+from zkv.cli.clusterview import remarks
+from zkv.cli.render import counted
+from zkv.client import Client
+from zkv.core.placement.initial import natural_order
+from zkv.monitor.observer import ALL, Observer, View
+from zkv.web import pictures
+from zkv.web.faults import Faults, Saboteur
+from zkv.web.keys import Keys
+from zkv.web.widgets import choice, html, offer, section
+
+TICK_S: Final = 0.2
+_STYLE: Final = Path(__file__).with_suffix(".css").read_text(encoding="utf-8")
+_ROLES: Final = (
+    '<b class="primary">█</b> primary &ensp;<b class="backup">▃</b> copy &ensp;<b class="learner">▆</b> being filled'
+)
+_MARKS: Final = {"death": "failure", "takeover": "takeover", "fill": "copies made", "join": "join"}
+
+
+class Page:
+    def __init__(self, observer: Observer, kv: Client, saboteur: Saboteur | None, *, allow_changes: bool) -> None:
+        self._observer = observer
+        self._view = View()
+        self._health = ""
+        self._strips: dict[str, str] = {}
+        ui.add_head_html(f"<style>{_STYLE}</style>")
+        with ui.element("header").classes("top"):
+            self._headline = html().classes("headline").props("role=status")
+            self._about = html(tag="small")
+        with section("Where is what?") as heading:
+            with heading:
+                html(_ROLES, "small")
+            self._nodes, self._remarks = html(), html(tag="small")
+        with section("How fast?") as heading:
+            with heading:
+                self._node, self._op = (choice(name, [ALL]).on_value_change(self._plot) for name in ("Node", "Kind"))
+            self._figures = html().classes("figures")
+            self._chart = ui.echart(pictures.chart(observer.view, ALL, ALL), renderer="svg").classes("chart")
+            html(" &ensp;".join(f"{pictures.sign(kind)} {name}" for kind, name in _MARKS.items()), "small")
+        with section("What happened?"):
+            self._timeline = html().classes("scroll").props("tabindex=0")
+        Keys(kv, observer, allow_changes=allow_changes)
+        self._faults = None if saboteur is None else Faults(saboteur)
+        self._show()
+        ui.timer(TICK_S, self._show)
+
+    def _show(self) -> None:
+        former, view = self._view, self._observer.view
+        if view is former:
+            return
+        self._view, status = view, view.status
+        self._headline.content = pictures.headline(view)
+        if self._faults is not None:
+            self._faults.show(view)
+        if not status:
+            return
+        if (health := status["health"] if view.is_fresh else "no manager") != self._health:
+            self._health = health
+            ui.page_title(f"{health} · zkv")
+        up = sum(node["state"] == "up" for node in status["nodes"])
+        about = f"{counted(up, 'node')} up · {status['shards']:,} shards" if view.is_fresh else "as it was last seen"
+        self._about.content = f"zkv cluster {status['cluster'][:8]} · {about}"
+        if view.map is not former.map:
+            self._strips = pictures.strips(view.map)
+        self._nodes.classes(replace="" if view.is_fresh else "old").content = pictures.nodes(status, self._strips)
+        self._remarks.content = "<br>".join(map(escape, remarks(status)))
+        if view.happenings != former.happenings:
+            self._timeline.content = pictures.timeline(view.happenings)
+        if view.samples is not former.samples:
+            offer(self._node, [ALL, *sorted({node["name"] for node in status["nodes"]}, key=natural_order)])
+            offer(
+                self._op,
+                [ALL, *sorted({op for one in view.reports.values() for op in one["operations"] | one["requests"]})],
+            )
+            self._plot()
+
+    def _plot(self) -> None:
+        chosen = self._view, self._node.value, self._op.value
+        self._figures.content = pictures.figures(*chosen)
+        if self._chart.client.has_socket_connection:
+            self._chart.run_chart_method("setOption", pictures.chart(*chosen), {"replaceMerge": "series"})

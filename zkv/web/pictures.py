@@ -1,0 +1,165 @@
+"""Draws a `View` (pure). Whatever has a colour also has a shape or a word."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from html import escape
+from itertools import cycle, groupby
+from typing import Any, Final
+
+from zkv.cli.render import byte_count
+from zkv.core.placement.initial import natural_order
+from zkv.core.shardmap import ShardMap
+from zkv.monitor.observer import ALL, Speed, View
+from zkv.monitor.stories import Happening
+
+MANY_NODES: Final = 16
+"""More than these are small tiles."""
+HEIGHTS: Final = {"primary": 12, "backup": 5, "learner": 9}
+SIGNS: Final = {
+    **dict.fromkeys(("healthy", "healed", "up", "formed", "regained"), ("✓", "good")),
+    **dict.fromkeys(("join", "back"), ("+", "good")),
+    **dict.fromkeys(("healing", "forming", "takeover"), ("↻", "warn")),
+    **dict.fromkeys(("degraded", "suspect", "memory", "doubt", "unknown"), ("!", "warn")),
+    **dict.fromkeys(("unavailable", "death", "dead", "down", "isolated", "lost", "reset"), ("✕", "bad")),
+    **dict.fromkeys(("fill", "draining", "drain", "drained"), ("→", "plain")),
+}
+MARKED: Final = ("death", "down", "isolated", "takeover", "join", "back", "fill")
+COLOURS: Final = {"good": "#1f9d61", "warn": "#c98200", "bad": "#e0484d", "plain": "#7d8794"}
+LINES: Final = ("#3b82f6", "#d97706", "#10a37f", "#b565d8", "#e0484d", "#7d8794")
+
+
+def sign(kind: str) -> str:
+    mark, mood = SIGNS.get(kind, ("·", "plain"))
+    return f'<span class="sign" style="background:{COLOURS[mood]}" aria-hidden="true">{mark}</span>'
+
+
+def headline(view: View) -> str:
+    return f"{sign(view.status['health'] if view.is_fresh else 'unknown')}<span>{escape(view.sentence)}</span>"
+
+
+def strips(map: ShardMap) -> dict[str, str]:
+    """By boot id, a picture of all shards from left to right, with a bar for each that the node has."""
+    width = min(len(map.shards), 1024 if len(map.living) <= MANY_NODES else 64)
+    columns: defaultdict[tuple[int, str], set[int]] = defaultdict(set)
+    for number, shard in enumerate(map.shards):
+        for role, boots in zip(HEIGHTS, (shard.replicas[:1], shard.replicas[1:], shard.learners), strict=True):
+            for boot in boots:
+                columns[boot, role].add(number * width // len(map.shards))
+
+    def bars(boot: int, role: str) -> str:
+        runs = [[*run] for _, run in groupby(enumerate(sorted(columns[boot, role])), lambda one: one[1] - one[0])]
+        way = "".join(f"M{run[0][1]} 12h{len(run)}v-{HEIGHTS[role]}h-{len(run)}z" for run in runs)
+        return f'<path class="{role}" d="{way}"/>'
+
+    frame = f'<svg viewBox="0 0 {width} 12" preserveAspectRatio="none" aria-hidden="true">'
+    return {
+        f"{boot:016x}": f"{frame}{''.join(bars(boot, role) for role in reversed(HEIGHTS))}</svg>"
+        for boot in map.members
+    }
+
+
+def nodes(status: Mapping[str, Any], drawn: Mapping[str, str]) -> str:
+    """`drawn`: of `strips`."""
+    known = sorted(status.get("nodes", ()), key=lambda node: (node["zone"], natural_order(node["name"])))
+    is_small, has_hosts = len(known) > MANY_NODES, len({node["host"] for node in known}) > 1
+    parts = ["<small>primaries + copies · memory</small>"] * is_small
+    for zone, members in groupby(known, lambda node: node["zone"]):
+        rows = "".join(_node(one, drawn.get(one["boot"], ""), is_small=is_small, has_host=has_hosts) for one in members)
+        parts.append(
+            f"<h3>zone {escape(zone)}</h3>" * bool(zone) + f'<ul class="nodes{" many" * is_small}">{rows}</ul>'
+        )
+    return "".join(parts)
+
+
+def _node(node: Mapping[str, Any], strip: str, *, is_small: bool, has_host: bool) -> str:
+    state, limit = "draining" if node["draining"] and node["state"] == "up" else node["state"], node["limit_bytes"]
+    facts = [f"on {escape(node['host'])}"] * has_host + [f"leads {node['primaries']}, copies {node['backups']}"]
+    memory = byte_count(node["bytes"])
+    if node["state"] == "up":
+        facts.append(f"memory {memory}" + f" of {byte_count(limit)}" * bool(limit))
+        facts += [f"disk {byte_count(node['log_bytes'])}"] * node["disk"]
+    told = " · ".join(facts)
+    brief = f"{node['primaries']}+{node['backups']} · " + (f"{node['bytes'] / limit:.0%}" if limit else memory)
+    meter = (
+        f'<meter aria-label="memory" high=".85" optimum="0" value="{node["bytes"] / limit:.2f}"></meter>'
+        if limit
+        else ""
+    )
+    shown = brief if is_small else told + meter
+    name = f"{sign(state)} {escape(node['name'])}" + f" <em>{state}</em>" * (state != "up")
+    return f'<li class="{state}" title="{told}"><b>{name}</b><small>{shown}</small>{strip}</li>'
+
+
+def timeline(happenings: Sequence[Happening]) -> str:
+    rows = [
+        f"<li><time>{time.strftime('%H:%M:%S', time.localtime(one.time_ms / 1000))}</time>{sign(one.kind)}"
+        f'<div>{escape(one.text)}<small class="{"felt" * ("interrupted" in one.writes)}">{one.writes}</small>'
+        "</div></li>"
+        for one in reversed(happenings)
+    ]
+    return f'<ol class="timeline">{"".join(rows)}</ol>'
+
+
+def figures(view: View, node: str, op: str) -> str:
+    """The last second."""
+    speed = view.samples[-1].speeds.get((node, op), Speed()) if view.samples else Speed()
+    shown = [f"{speed.per_s:,}", *("–" if ms is None else f"{ms:.{2 if ms < 10 else 0}f} ms" for ms in speed[1:])]
+    names = ("operations a second", "p50 at the node", "p99 at the node")
+    return "".join(f"<div><b>{value}</b><small>{name}</small></div>" for value, name in zip(shown, names, strict=True))
+
+
+def chart(view: View, node: str, op: str) -> dict[str, Any]:
+    """Options of ECharts: operations above and times below, on one axis with what has happened."""
+    samples, last_ms = view.samples, view.samples[-1].time_ms if view.samples else 0
+    first_ms = min(samples[0].time_ms, last_ms - 30_000) if samples else 0
+    totals: defaultdict[str, int] = defaultdict(int)
+    for sample in samples:
+        for (whose, kind), speed in sample.speeds.items():
+            if whose == node and kind != ALL and op in (ALL, kind) and speed.per_s:
+                totals[kind] += speed.per_s
+    idle, grey = Speed(), COLOURS["plain"]
+
+    def line(name: str, kind: str, field: int, colour: str, dashes: str) -> dict[str, Any]:
+        axis = int(field > 0)
+        points = [(sample.time_ms, sample.speeds.get((node, kind), idle)[field]) for sample in samples]
+        look = {"color": colour, "lineStyle": {"type": dashes}, "symbol": "none"}
+        return {"name": name, "type": "line", "data": points, "xAxisIndex": axis, "yAxisIndex": axis, **look}
+
+    kinds = sorted(sorted(totals, key=totals.__getitem__)[-4:]) or [op]
+    series = [line(kind, kind, 0, *look) for kind, *look in zip(kinds, LINES, cycle(("solid", "dashed", "dotted")))]
+    series += [line("p50", op, 1, LINES[-1], "solid"), line("p99", op, 2, LINES[-2], "dashed")]
+    marks = [
+        {
+            "xAxis": one.time_ms,
+            "lineStyle": {"color": (colour := COLOURS[SIGNS[one.kind][1]])},
+            "label": {
+                "formatter": SIGNS[one.kind][0],
+                "color": colour,
+                "distance": {"takeover": 12, "fill": 23}.get(one.kind, 1),
+            },
+        }
+        for one in view.happenings
+        if one.kind in MARKED and one.time_ms >= first_ms
+    ]
+    for place in (0, -1):
+        series[place]["markLine"] = {"symbol": "none", "silent": True, "label": {"show": not place}, "data": marks}
+    words = {"color": grey, "hideOverlap": True}
+    times = {"type": "time", "min": first_ms, "max": last_ms, "splitNumber": 4}
+    values = {"axisLabel": words, "splitLine": {"lineStyle": {"color": f"{grey}30"}}, "splitNumber": 3, "nameGap": 12}
+    values["nameTextStyle"] = {"color": grey, "align": "right"}
+    return {
+        "animation": False,
+        "tooltip": {"trigger": "axis", "confine": True},
+        "axisPointer": {"link": [{"xAxisIndex": "all"}]},
+        "legend": {"bottom": 0, "itemWidth": 16, "itemGap": 6, "textStyle": words, "itemStyle": {"opacity": 0}},
+        "grid": [{"left": 56, "right": 12, "top": top, "height": 78} for top in (38, 148)],
+        "xAxis": [
+            times | {"axisLabel": {"show": False}},
+            times | {"gridIndex": 1, "axisLabel": words | {"formatter": "{HH}:{mm}:{ss}"}},
+        ],
+        "yAxis": [values | {"name": "ops/s"}, values | {"name": "ms", "gridIndex": 1, "type": "log"}],
+        "series": series,
+    }

@@ -1,0 +1,75 @@
+"""The process: a thread that follows the cluster, and a web server that shows what it knows."""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+import traceback
+from typing import Final
+
+import uvicorn
+from fastapi import FastAPI, Response
+from nicegui import ui
+from prometheus_client import generate_latest
+
+from zkv.client import Client
+from zkv.monitor.observer import Observer
+from zkv.web.access import OPEN, guarded
+from zkv.web.faults import Saboteur
+from zkv.web.metrics import Metrics
+from zkv.web.page import Page
+
+_ICON: Final = (
+    '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 8 8">'
+    '<path fill="#2563eb" d="M0 1h2v6H0zM3 4h2v3H3zM6 4h2v3H6z"/></svg>'
+)
+
+
+def serve(
+    listener: socket.socket,
+    observer: Observer,
+    kv: Client,
+    saboteur: Saboteur | None = None,
+    *,
+    token: str = "",
+    any_name: bool = False,
+    allow_changes: bool = False,
+) -> None:
+    """Until SIGTERM or SIGINT."""
+    app = FastAPI(openapi_url=None)
+
+    @app.get(OPEN)
+    async def metrics() -> Response:
+        return Response(generate_latest(Metrics(observer.view)), media_type="text/plain; version=0.0.4")
+
+    @ui.page("/")
+    def page() -> None:
+        Page(observer, kv, saboteur, allow_changes=allow_changes)
+
+    ui.run_with(
+        app,
+        title="zkv",
+        favicon=_ICON,
+        dark=None,
+        language="en-US",
+        tailwind=False,
+        binding_refresh_interval=None,
+        reconnect_timeout=15.0,
+        message_history_length=50,
+        show_welcome_message=False,
+    )
+    threading.Thread(target=_follow, args=(observer,), daemon=True).start()
+    config = uvicorn.Config(
+        guarded(app, token, any_name=any_name), log_level="warning", timeout_graceful_shutdown=1, limit_concurrency=500
+    )
+    uvicorn.Server(config).run([listener])
+
+
+def _follow(observer: Observer) -> None:
+    """No page is better than one that says "healthy" for ever."""
+    try:
+        observer.run()
+    finally:
+        traceback.print_exc()
+        os._exit(70)

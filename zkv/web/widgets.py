@@ -1,0 +1,55 @@
+"""What the parts of the page have in common."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, TypeVar
+
+from nicegui import ui
+
+from zkv.errors import ZkvError
+
+T = TypeVar("T")
+
+
+def html(content: str = "", tag: str = "div") -> ui.html:
+    """For what `pictures` has drawn, and has escaped."""
+    return ui.html(content, sanitize=False, tag=tag)
+
+
+def line() -> ui.element:
+    return ui.element().classes("line")
+
+
+@contextmanager
+def section(question: str, tag: str = "section") -> Iterator[ui.element]:
+    """The block gets the line of the heading."""
+    with ui.element(tag).props(f'aria-label="{question}"').classes("faults" if tag == "footer" else ""):
+        with line() as heading:
+            html(question, "h2")
+        yield heading
+
+
+def button(text: str, action: Callable[[], Any]) -> ui.button:
+    return ui.button(text, on_click=action, color=None).props("outline no-caps")
+
+
+def choice(label: str, options: list[str]) -> ui.select:
+    return ui.select(options, label=label, value=next(iter(options), None)).props("dense outlined options-dense")
+
+
+def offer(select: ui.select, options: list[str]) -> None:
+    """Change what can be chosen, and keep the choice if possible."""
+    if options != select.options:
+        select.set_options(options, value=select.value if select.value in options else next(iter(options), None))
+
+
+async def attempt(work: Callable[..., T], *arguments: Any) -> T | None:
+    """Do what blocks in a thread. An error is shown, and gives None."""
+    try:
+        return await asyncio.to_thread(work, *arguments)
+    except ZkvError as error:
+        ui.notify(str(error), type="negative", position="top", multi_line=True)
+        return None
