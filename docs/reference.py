@@ -30,10 +30,12 @@ from zkv import (
 )
 from zkv.client import locks
 from zkv.client.locks import Lock
+from zkv.client.mirrors import Mirror
 from zkv.client.operations import KeyOperations, Operations
 from zkv.client.options import Configured
 from zkv.client.pipelines import Pipeline
 from zkv.client.plans import Handle
+from zkv.client.queues import Job, WorkQueue
 from zkv.client.scanning import ScanOperations
 from zkv.client.watching import Watch
 from zkv.codecs import Codec, PickleCodec
@@ -56,7 +58,7 @@ ASYNC: Final = """\
 errors: each returns a coroutine, to be awaited. `pipeline()`, `lock()`, `scan()`, `watch()` and `stats()` return at
 once; a pipeline is used with `async with`, or `await p.execute()`, a lock with `async with`, or `await lock.acquire()`
 and so on, a scan with `async for`, a watch with `async with` and `async for`, or `await watch.poll()`. There is no Map
-for it.
+for it. The methods of its `queue()` are awaited; its jobs and its `mirror()` are used with `async with`.
 """
 
 PIPELINE: Final = """\
@@ -95,6 +97,14 @@ def to_markdown() -> str:
             *_class(Watch, _doc(Watch), ["Made by [`Client.watch`](#client-watch)."], signature=False),
             *_methods(Watch, _public(Watch)),
         ],
+        **{
+            cls.__name__: [*_class(cls, _doc(cls), signature=False), *_methods(cls, names)]
+            for cls, names in (
+                (WorkQueue, _public(WorkQueue)),
+                (Job, ["value"]),
+                (Mirror, ["wait_for", "age_s", "close"]),
+            )
+        },
         "Map": [*_class(Map, _doc(Map)), *_methods(Map, [name for name in _public(Map) if name in vars(Map)])],
         "Results": ["## Results", *(line for kind in RESULTS for line in _result(kind))],
         "Codecs": [

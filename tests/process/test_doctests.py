@@ -17,10 +17,12 @@ from typing import Any, Final
 import pytest
 
 import zkv
-from zkv import AsyncClient, Client, DeleteResult, Entry, Event, LocalCluster, Map, PutResult
+from zkv import AsyncClient, CallReport, Client, DeleteResult, Entry, Event, LocalCluster, Map, PutResult
 from zkv.client.locks import AsyncLock, Lock
+from zkv.client.mirrors import Mirror
 from zkv.client.pipelines import AsyncPipeline, Pipeline
 from zkv.client.plans import Handle
+from zkv.client.queues import Job, WorkQueue
 from zkv.client.watching import AsyncWatch, Watch
 from zkv.codecs import Codec, PickleCodec
 
@@ -35,6 +37,10 @@ CLASSES: Final = (
     Watch,
     AsyncWatch,
     Map,
+    WorkQueue,
+    Job,
+    Mirror,
+    CallReport,
     PutResult,
     DeleteResult,
     Entry,

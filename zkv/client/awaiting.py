@@ -8,7 +8,7 @@ async with AsyncClient("tcp://127.0.0.1:5550") as kv:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Generator, Mapping
+from collections.abc import AsyncIterator, Callable, Generator, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, overload
 
@@ -32,6 +32,11 @@ from zkv.values import check_keys
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
+
+if TYPE_CHECKING:
+    from zkv.client.caching import Cached, P, T
+    from zkv.client.mirrors import AsyncMirror
+    from zkv.client.queues import AsyncWorkQueue
 
 
 class AsyncClient(Configured, Operations, ScanOperations, WaitOperations, Awaiting):
@@ -159,6 +164,60 @@ class AsyncClient(Configured, Operations, ScanOperations, WaitOperations, Awaiti
         True
         """
         return AsyncLock(self, name, ttl_s)
+
+    def queue(self, name: str, *, hide_s: float = 30.0, tries: int | None = 5) -> AsyncWorkQueue:
+        """A work queue (docs/RECIPES.md). A job that is taken from it is hidden from others for `hide_s`, and comes
+        back unless it is done by then, or extended. After so many `tries` it is a dead letter; None: never.
+
+        >>> async def main():
+        ...     async with AsyncClient(cluster.manager) as kv:
+        ...         jobs = kv.queue("jobs")
+        ...         await jobs.put(7)
+        ...         async with await jobs.take() as job:
+        ...             return job.value
+        >>> asyncio.run(main())
+        7
+        """
+        from zkv.client.queues import AsyncWorkQueue
+
+        return AsyncWorkQueue(self, name, hide_s, tries)
+
+    def mirror(self, prefix: str) -> AsyncMirror:
+        """The keys that begin with `prefix`, as a mapping in this process that a watch keeps current.
+
+        >>> async def main():
+        ...     async with AsyncClient(cluster.manager) as kv:
+        ...         await kv.put("config:size", 7)
+        ...         async with kv.mirror("config:") as config:
+        ...             return config["size"]
+        >>> asyncio.run(main())
+        7
+        """
+        from zkv.client.mirrors import AsyncMirror
+
+        return AsyncMirror(self, prefix)
+
+    def cached(
+        self, ttl_s: float, *, stale_s: float = 0.0, key: Callable[..., Any] | None = None, name: str | None = None
+    ) -> Callable[[Callable[P, T]], Cached[P, T]]:
+        """A decorator that keeps results for `ttl_s`: one caller computes, in whatever process, and the others wait.
+
+        For `stale_s` longer they get the old result instead of waiting. `key(*arguments)`: what tells calls apart, if
+        not all arguments. `name`: instead of the function's. `function.forget(*arguments)` drops a result. Exceptions
+        are not kept. While the cluster does not answer every caller computes, with a warning.
+
+        >>> async def main():
+        ...     async with AsyncClient(cluster.manager) as kv:
+        ...         @kv.cached(ttl_s=60, name="square")
+        ...         async def square(number):
+        ...             return number**2
+        ...         return await square(7)
+        >>> asyncio.run(main())
+        49
+        """
+        from zkv.client.caching import cached
+
+        return cached(self, ttl_s, stale_s, key, name)
 
     def stats(self) -> dict[str, int]:
         """What this client sent so far: "requests", "operations" in them, "retries", "hedges", "hedged operations".

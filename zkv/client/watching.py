@@ -200,15 +200,22 @@ class WatchOperations:
         shard_map: ShardMap = yield LearnMap(None)
         count = len(shard_map.shards)
         if self._since is None:
-            tokens = yield tokens_plan(self._client.manager, [self.prefix] * count, range(count))
+            shards = self._watched(count)
+            tokens = [0] * count
+            tokens[shards.start :: shards.step] = yield tokens_plan(
+                self._client.manager, [self.prefix] * len(shards), shards
+            )
         else:
             tokens = list(self._since["versions"])
             if self._since["cluster"] != f"{shard_map.cluster:016x}" or len(tokens) != count:
                 raise WatchLost("this position is one of another cluster, or of one that is gone: watch without since=")
         self._cluster, self._map = shard_map.cluster, shard_map
-        self._idle = set(range(count))
+        self._idle = set(self._watched(count))
         self._reached = list(tokens)
         self._tokens = tokens
+
+    def _watched(self, shards: int) -> range:
+        return range(shards)
 
     # --- fetching --------------------------------------------------------------------------------------------------
 
@@ -233,7 +240,7 @@ class WatchOperations:
         except (Unavailable, TimedOut) as error:
             # No node is there, or the connection has ended (a fork, an interrupt elsewhere), and the requests with it.
             self._polls.clear()
-            self._idle = set(range(len(self._tokens)))
+            self._idle = set(self._watched(len(self._tokens)))
             self._map = None
             if isinstance(error, ManagerUnreachable) and error.certain:
                 raise  # the next call goes on from here, if the cluster is still there

@@ -136,6 +136,8 @@ ACK_DEFAULT: Final = 0
 """As the cluster's settings say."""
 ACK_ALL: Final = 1
 ACK_PRIMARY: Final = 2
+AT_ONCE: Final = ACK_PRIMARY
+"""In that place of a WATCH: it does not wait for events."""
 ACK_LEVELS: Final = {"all": ACK_ALL, "primary": ACK_PRIMARY}
 
 # What a SCAN returns: the two lowest bits of its value. The other bits identify one walk of a client.

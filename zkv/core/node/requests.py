@@ -167,7 +167,7 @@ class Requests:
         if op == operations.WATCH and self._is_served(reply, request):
             assert operands is not None
             local.must_tend = True
-            self.watching.ask(reply, keys, operands)
+            self.watching.ask(reply, keys, operands, at_once=ack == wire.AT_ONCE)
             return
         self._execute(reply, request)
         local.operations += len(keys)

@@ -65,7 +65,7 @@ class Watching:
         """Requests that wait for an event."""
         return len(self._polls)
 
-    def ask(self, reply: Reply, prefixes: Sequence[Key], tokens: Sequence[int]) -> None:
+    def ask(self, reply: Reply, prefixes: Sequence[Key], tokens: Sequence[int], *, at_once: bool) -> None:
         """A WATCH on shards that are all served here: answer it, or let it wait."""
         local, history = self.local, self.local.history
         reply.versions, reply.values = list(tokens), [None] * len(tokens)
@@ -75,7 +75,7 @@ class Watching:
                 reply.versions[place] = self.begin(waits, shard, token)
             self.primary.hold(reply, waits)
             return
-        until_ms = min(local.now_ms + WAIT_MS, reply.deadline_ms - MARGIN_MS)
+        until_ms = local.now_ms if at_once else min(local.now_ms + WAIT_MS, reply.deadline_ms - MARGIN_MS)
         poll = Poll(reply, prefixes, tokens, until_ms)
         history.track(dict(zip(reply.shards, tokens, strict=True)), local.now_ms)
         if self._tell(poll, self._that_moved(poll)) or len(self._polls) >= POLLS_LIMIT or until_ms <= local.now_ms:

@@ -1,0 +1,54 @@
+"""Runs a procedure again and again beside a program: in a thread for a `Client`, in a task for an `AsyncClient`."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import Any, Final
+
+from zkv.client.plans import Blocking
+from zkv.errors import ClosedError, ZkvError
+
+AGAIN_S: Final = 0.2
+"""After an error."""
+_TASKS: Final[set[Any]] = set()
+"""A loop does not keep them alive."""
+
+
+def repeat(client: Any, every_s: float, plan: Callable[[], Any]) -> Callable[[], object]:
+    """Run `plan()` after each pause, until its outcome is false or the client is closed. Returns what stops it."""
+    if isinstance(client, Blocking):
+        over = threading.Event()
+        threading.Thread(target=_in_thread, args=(client, every_s, plan, over), name="zkv", daemon=True).start()
+        return over.set
+    import asyncio
+
+    task = asyncio.create_task(_in_task(client, every_s, plan))
+    _TASKS.add(task)
+    task.add_done_callback(_TASKS.discard)
+    return task.cancel
+
+
+def _in_thread(client: Any, every_s: float, plan: Callable[[], Any], over: threading.Event) -> None:
+    pause_s: float | None = every_s
+    while pause_s is not None and not over.wait(pause_s):
+        try:
+            pause_s = every_s if client._run(plan()) else None
+        except ZkvError as error:
+            pause_s = _after(error)
+
+
+async def _in_task(client: Any, every_s: float, plan: Callable[[], Any]) -> None:
+    import asyncio
+
+    pause_s: float | None = every_s
+    while pause_s is not None:
+        await asyncio.sleep(pause_s)
+        try:
+            pause_s = every_s if await client._run(plan()) else None
+        except ZkvError as error:
+            pause_s = _after(error)
+
+
+def _after(error: ZkvError) -> float | None:
+    return None if isinstance(error, ClosedError) else AGAIN_S

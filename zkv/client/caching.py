@@ -1,0 +1,205 @@
+"""Keeps the results of a function in the cluster. Of all callers that miss one, one computes, and the others wait.
+
+Who computes has a *claim*: a key that expires unless it is renewed, so nobody waits long for the dead. The result is
+stored only if the claim is still there, so what was begun before a `forget` does not come back after it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+import os
+import secrets
+import sys
+import warnings
+from collections.abc import Callable, Generator
+from contextlib import suppress
+from functools import wraps
+from typing import Any, Final, ParamSpec, Protocol, TypeVar, cast
+
+from zkv.client.background import repeat
+from zkv.client.exchanges import answers, checked_ms, exchange
+from zkv.client.plans import Awaiting, Step
+from zkv.core import operations, wire
+from zkv.errors import OutOfMemory, TimedOut, TooLarge, Unavailable, UsageError, ZkvError
+from zkv.values import TYPED
+
+P = ParamSpec("P")
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+
+PREFIX: Final = "zkv:cached:"
+CLAIM_MS: Final = 5000
+LOOK_S: Final = 1.0
+"""How often those who wait look whether the claim has expired."""
+_MISSING: Final = object()
+
+
+class Cached(Protocol[P, T_co]):
+    """A function with a cache."""
+
+    def __call__(self, *arguments: P.args, **named: P.kwargs) -> T_co: ...
+    def forget(self, *arguments: P.args, **named: P.kwargs) -> Any: ...
+
+
+def _canonical(value: Any) -> bytes:
+    """The same for equal values in any process, whatever order their sets and dicts have there."""
+    if isinstance(value, dict):
+        parts = sorted(map(_canonical, value.items()))
+    elif isinstance(value, set | frozenset):
+        parts = sorted(map(_canonical, value))
+    elif isinstance(value, list | tuple):
+        parts = list(map(_canonical, value))
+    else:
+        return wire.pack(TYPED.encode(value))
+    return wire.pack([type(value).__qualname__, parts])
+
+
+class _Call:
+    """One call of the function. `finding` gives the result, or else `ending` must follow."""
+
+    def __init__(self, client: Any, key: str, ttl_ms: int, stale_ms: int) -> None:
+        self._client, self._key, self._ttl_ms, self._stale_ms = client, key, ttl_ms, stale_ms
+        self._claim = f"{key}:claim"
+        self._token = ""
+        """Of our claim; "": we have none."""
+        self._stop: Callable[[], object] = bool
+
+    def _ask(
+        self, ops: tuple[int, ...], key: str, value: Any = None, ttl_ms: int = 0, version: int = 0
+    ) -> Generator[Step, Any, Any]:
+        """These operations on one key, in their order."""
+        columns = {
+            "values": [value if op in operations.TAKES_VALUE else None for op in ops],
+            "ttls": [ttl_ms * (op in operations.TAKES_TTL) for op in ops] if ttl_ms else None,
+            "operands": [version] * len(ops),
+        }
+        return answers(
+            (yield exchange(self._client, ops[0] if len(ops) == 1 else bytes(ops), [key] * len(ops), **columns))
+        )
+
+    def finding(self) -> Generator[Step, Any, Any]:
+        try:
+            while True:
+                result, is_fresh = yield from self._reading()
+                if is_fresh:
+                    return result
+                token = secrets.token_hex(8)
+                _, claim = yield from self._ask(
+                    (operations.PUT_IF_ABSENT, operations.GET), self._claim, token, CLAIM_MS
+                )
+                if claim.value == token:
+                    self._token = token
+                    result, is_fresh = yield from self._reading()  # another may just have finished
+                    if is_fresh:
+                        yield from self.ending(_MISSING)
+                        return result
+                    self._stop = repeat(self._client, CLAIM_MS / 4000, self._renewing)
+                    return _MISSING
+                if result is not _MISSING:
+                    return result
+                with suppress(TimedOut):
+                    yield from self._client._wait_steps([f"{self._claim}:{claim.value}"], LOOK_S)
+        except (Unavailable, TimedOut, OutOfMemory) as error:
+            warnings.warn(f"computed without the cache: {type(error).__name__}", RuntimeWarning, stacklevel=5)
+            return _MISSING
+
+    def _reading(self) -> Generator[Step, Any, tuple[Any, bool]]:
+        found, *life = yield from self._ask((operations.GET, operations.TTL)[: 1 + bool(self._stale_ms)], self._key)
+        with suppress(ZkvError):  # what another version of the program has left is computed anew
+            if found.value is not None:
+                return self._client._codec.decode(found.value), all((one.value or 0) > self._stale_ms for one in life)
+        return _MISSING, False
+
+    def _renewing(self) -> Generator[Step, Any, bool]:
+        (claim,) = yield from self._ask((operations.GET,), self._claim)
+        if claim.value == self._token:
+            yield from self._ask((operations.PUT_IF_VERSION,), self._claim, self._token, CLAIM_MS, claim.version)
+        return bool(claim.value == self._token)
+
+    def ending(self, result: Any) -> Generator[Step, Any, None]:
+        """Store the result, if there is one, and wake those who wait."""
+        self._stop()
+        if not self._token:
+            return
+        mistake, written = None, 0
+        with suppress(Unavailable, TimedOut, OutOfMemory):
+            try:
+                if result is not _MISSING and (yield from self._renewing()):
+                    stored, life_ms = self._client._codec.encode(result), self._ttl_ms + self._stale_ms
+                    written = (yield from self._ask((operations.PUT,), self._key, stored, life_ms))[0].version
+            except (OutOfMemory, TooLarge) as error:
+                warnings.warn(f"a result was not kept: {type(error).__name__}", RuntimeWarning, stacklevel=5)
+            except UsageError as error:
+                mistake = error
+            (claim,) = yield from self._ask((operations.GET,), self._claim)
+            if claim.value == self._token:
+                yield from self._ask((operations.DELETE_IF_VERSION,), self._claim, version=claim.version)
+            elif written:  # it was forgotten at the last moment
+                yield from self._ask((operations.DELETE_IF_VERSION,), self._key, version=written)
+            yield from self._ask((operations.PUT,), f"{self._claim}:{self._token}", True, CLAIM_MS)
+        if mistake is not None:
+            raise mistake
+
+    def forgetting(self) -> Generator[Step, Any, None]:
+        for key in (self._claim, self._key):
+            yield from self._ask((operations.DELETE,), key)
+
+
+def cached(
+    client: Any, ttl_s: float, stale_s: float, key: Callable[..., Any] | None, name: str | None
+) -> Callable[[Callable[P, T]], Cached[P, T]]:
+    """See `Client.cached`."""
+    if callable(ttl_s):
+        raise UsageError("say for how long: @kv.cached(ttl_s=60)")
+    times_ms = checked_ms("ttl_s", ttl_s, 0.001), checked_ms("stale_s", stale_s)
+
+    def decorate(function: Any) -> Cached[P, T]:
+        if inspect.iscoroutinefunction(function) != isinstance(client, Awaiting):
+            raise UsageError("a Client caches functions, and an AsyncClient coroutines: take the other one")
+        signature, prefix = inspect.signature(function), f"{PREFIX}{name or _name_of(function)}:"
+
+        def call_of(*arguments: Any, **named: Any) -> _Call:
+            bound = signature.bind(*arguments, **named)
+            bound.apply_defaults()
+            about = key(*bound.args, **bound.kwargs) if key else bound.arguments
+            try:
+                return _Call(client, prefix + hashlib.blake2b(_canonical(about), digest_size=16).hexdigest(), *times_ms)
+            except UsageError as error:
+                raise UsageError(
+                    "zkv has no type for one of these arguments: say what counts, as key=lambda user: user.id"
+                ) from error
+
+        def blocking(*arguments: Any, **named: Any) -> Any:
+            call = call_of(*arguments, **named)
+            if (result := client._run(call.finding())) is _MISSING:
+                try:
+                    result = function(*arguments, **named)
+                finally:
+                    client._run(call.ending(result))
+            return result
+
+        async def awaiting(*arguments: Any, **named: Any) -> Any:
+            call = call_of(*arguments, **named)
+            if (result := await client._run(call.finding())) is _MISSING:
+                try:
+                    result = await function(*arguments, **named)
+                finally:
+                    await client._run(call.ending(result))
+            return result
+
+        wrapper: Any = wraps(function)(awaiting if isinstance(client, Awaiting) else blocking)
+        wrapper.forget = lambda *arguments, **named: client._run(call_of(*arguments, **named).forgetting())
+        return cast("Cached[P, T]", wrapper)
+
+    return decorate
+
+
+def _name_of(function: Any) -> str:
+    """Raises UsageError where different functions would have one name, and get each other's results."""
+    if "<" in getattr(function, "__qualname__", "<") or inspect.ismethod(function):
+        raise UsageError("other functions may be called as this one is: give it a name of its own, with name=")
+    module = function.__module__
+    if module in ("__main__", "__mp_main__"):
+        module = os.path.basename(getattr(sys.modules[module], "__file__", "main")).removesuffix(".py")
+    return f"{module}.{function.__qualname__}"

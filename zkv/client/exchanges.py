@@ -1,0 +1,45 @@
+"""Plans for what is built on keys: values as they are stored, at the primary, and acknowledged by all copies, whatever
+options the client has."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from zkv.client.failures import error_of, refusal_of
+from zkv.client.plans import Many
+from zkv.core import wire
+from zkv.core.client.calls import Answer, Call
+from zkv.core.shardmap import ShardMap
+from zkv.errors import UsageError, ZkvError
+
+
+def exchange(client: Any, op: int | bytes, keys: Sequence[str], **columns: Any) -> Many[list[Answer | ZkvError]]:
+    """Its outcome has an answer or an error for each key."""
+
+    def finish(call: Call, shard_map: ShardMap) -> list[Answer | ZkvError]:
+        found: list[Answer | ZkvError] = []
+        for key, version, value, status, source in zip(keys, *call.columns(), strict=True):
+            refusal = refusal_of(status, value, source, key, shard_map) if status > wire.UNMET else None
+            found.append(refusal or Answer(status, version, value, source))
+        for place, failure in call.failures.items():
+            found[place] = error_of(failure, client.manager)
+        return found
+
+    return Many(op, keys, finish, ack=wire.ACK_ALL, **columns)
+
+
+def answers(outcome: Iterable[Any]) -> list[Answer]:
+    """Raises the first error."""
+    found = list(outcome)
+    for one in found:
+        if isinstance(one, ZkvError):
+            raise one
+    return found
+
+
+def checked_ms(name: str, seconds: object, least_s: float = 0.0) -> int:
+    """Raises UsageError."""
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not least_s <= seconds <= 1e9:
+        raise UsageError(f"{name} is {seconds!r}, it must be a number of seconds, {least_s:g} or more")
+    return round(1000 * seconds)

@@ -1,0 +1,114 @@
+"""All keys with a prefix, and then each change of them: what queues and mirrors keep their tables by.
+
+It begins a watch, scans, and hands out the scan and then the events. Applied in this order they give the present state.
+If the watch is lost it begins anew.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from zkv.client.events import watch_plan
+from zkv.client.operations import call_error
+from zkv.client.plans import LearnMap, Step
+from zkv.client.scanning import Walk
+from zkv.client.watching import WatchOperations
+from zkv.core import wire
+from zkv.errors import WatchLost
+
+FULL_BYTES: Final = 60_000
+"""A shorter answer for a shard has left nothing out."""
+ROUNDS: Final = 64
+BEGINNINGS: Final = 5
+WAIT_S: Final = 0.5
+
+
+class Changes(NamedTuple):
+    anew: bool
+    """Whether they replace all that was known."""
+    rows: list[tuple[Any, int, Any]]
+    """(key, version, encoded value; None: it is gone)"""
+
+
+class _Watch(WatchOperations):
+    def __init__(self, client: Any, prefix: str, shards: Callable[[int], range]) -> None:
+        super().__init__(client, prefix, None)
+        self._shards = shards
+
+    def _watched(self, shards: int) -> range:
+        return self._shards(shards)
+
+    def _rest_s(self) -> float:
+        return super()._rest_s() if self._trouble else WAIT_S
+
+    def scan_steps(self) -> Generator[Step, Any, list[tuple[Any, int, Any]]]:
+        yield from self._begin_steps()
+        walk = Walk(wire.SCAN_ENTRIES, self.prefix)
+        walk.unseen = self._watched(len(self._tokens))
+        rows: list[tuple[Any, int, Any]] = []
+        while not walk.over:
+            for page in (yield from walk.steps(self._client.manager)):
+                rows += zip(page.keys, page.versions, page.values, strict=True)
+        return rows
+
+    def catch_up_steps(self) -> Generator[Step, Any, None]:
+        """Fetch all that was committed before now."""
+        shards = list(self._watched(len(self._tokens)))
+        for _ in range(ROUNDS):
+            if (yield LearnMap(None)).cluster != self._cluster:
+                break
+            tokens = [self._tokens[shard] for shard in shards]
+            plan = watch_plan([self.prefix] * len(shards), tokens, shards, lambda *outcome: outcome, None)
+            plan.ack = wire.AT_ONCE
+            call, shard_map = yield plan
+            if call.failures:
+                raise call_error(call, self._client.manager)
+            versions, values, statuses, _ = call.columns()
+            if wire.GONE in statuses or shard_map.cluster != self._cluster:
+                break
+            for answer in zip(shards, versions, values, strict=True):
+                self._take_events(*answer)
+            shards = [
+                one for one, news in zip(shards, values, strict=True) if news and len(wire.pack(news)) > FULL_BYTES
+            ]
+            if not shards:
+                return
+        raise WatchLost("these keys change faster than they can be followed: raise --watch-history")
+
+    def wait_steps(self, most_s: float) -> Generator[Step, Any, None]:
+        if not self._ready:
+            yield from self._fetch_steps(most_s)
+
+    def rows(self) -> list[tuple[Any, int, Any]]:
+        rows = [(event[1], version, event[2]) for _, version, event in self._ready if event is not None]
+        self._ready.clear()
+        return rows
+
+
+class Feed:
+    """For one caller at a time. `shards(count)`: those in which the keys are."""
+
+    def __init__(self, client: Any, prefix: str, shards: Callable[[int], range] = range) -> None:
+        self._new = lambda: _Watch(client, prefix, shards)
+        self._watch: _Watch | None = None
+
+    def steps(self, apply: Callable[[Changes], None], wait_s: float = 0.0) -> Generator[Step, Any, None]:
+        """Apply all that was committed before now; or wait a while, `wait_s` at most, and apply what has come."""
+        if self._watch is not None:
+            with suppress(WatchLost):
+                yield from (self._watch.wait_steps(wait_s) if wait_s > 0 else self._watch.catch_up_steps())
+                watch, self._watch = self._watch, None  # after an interrupt in between it begins anew
+                apply(Changes(False, watch.rows()))
+                self._watch = watch
+                return
+        self._watch = None
+        for tries_left in reversed(range(BEGINNINGS)):
+            watch = self._new()
+            rows = yield from watch.scan_steps()
+            with suppress(*[WatchLost] * bool(tries_left)):
+                yield from watch.catch_up_steps()
+                apply(Changes(True, rows + watch.rows()))
+                self._watch = watch
+                return

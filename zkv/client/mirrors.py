@@ -1,0 +1,202 @@
+"""A dict in this process that follows the keys with a prefix."""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+import weakref
+from collections.abc import Generator, ItemsView, Iterator, Mapping, ValuesView
+from functools import partial
+from math import inf
+from typing import Any, Final, Self
+
+from zkv.client.background import repeat
+from zkv.client.feeds import Changes, Feed
+from zkv.client.plans import Awaiting, Blocking, Pause, Step, operation, run_with
+from zkv.client.waits import patience
+from zkv.errors import ClosedError, TimedOut, UsageError, ZkvError
+
+LOOK_S: Final = 0.05
+"""How soon it notices that somebody waits."""
+CONFIRM_S: Final = 2.0
+"""So often it asks all nodes whether there is more: a watch does not tell silence from peace."""
+
+
+class MirrorOperations(Mapping[str, Any]):
+    """For both faces."""
+
+    def __init__(self, client: Any, prefix: str) -> None:
+        if not isinstance(prefix, str):
+            raise UsageError(f"the prefix of a mirror is a text, not {type(prefix).__name__}")
+        self.prefix = prefix
+        self._client, self._feed = client, Feed(client, prefix)
+        self._values: dict[str, Any] = {}
+        self._versions: dict[str, int] = {}
+        self._confirmed_s = self._wanted_s = -inf
+        self._is_running = self._is_closed = False
+
+    def __getitem__(self, key: str) -> Any:
+        return self._values[key] if self._is_running else self._current()[key]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._current().copy())
+
+    def __len__(self) -> int:
+        return len(self._current())
+
+    def items(self) -> ItemsView[str, Any]:
+        """As they are now: later changes do not show in it.
+
+        >>> with kv.mirror("config:") as config:
+        ...     dict(config.items())
+        {}
+        """
+        return self._current().copy().items()
+
+    def values(self) -> ValuesView[Any]:
+        return self._current().copy().values()
+
+    values.__doc__ = items.__doc__
+
+    def __repr__(self) -> str:
+        state = "closed" if self._is_closed else f"{len(self._values)} keys"
+        return f"<{type(self).__name__} of {self.prefix!r}: {state}>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self._client, self.prefix)
+
+    @property
+    def age_s(self) -> float:
+        """It has all that was written up to so many seconds ago. Mostly it is newer; while all is well this is below 3.
+
+        >>> with kv.mirror("config:") as config:
+        ...     config.age_s >= 0
+        True
+        """
+        return time.monotonic() - self._confirmed_s
+
+    @operation
+    def wait_for(
+        self, version: int, key: str | None = None, *, timeout_s: float | None = None
+    ) -> Generator[Step, Any, None]:
+        """Return once it shows the write that was given this version, or something newer. Raises TimedOut.
+
+        Versions of different keys cannot be compared, so it catches up with all that was acknowledged before this call.
+        With the `key` that is spared if the version is here already.
+
+        >>> with kv.mirror("config:") as config:
+        ...     config.wait_for(kv.put("config:color", "green").version)
+        ...     config["color"]
+        'green'
+        """
+        if type(version) is not int:
+            raise UsageError(f"version is {version!r}, it must be the `version` of what a write has returned")
+        limit_s, began_s = patience(timeout_s, self._client.timeout_s), time.monotonic()
+        self._current()
+        while self._confirmed_s < began_s and (key is None or self._versions.get(key, -1) < version):
+            self._wanted_s = max(self._wanted_s, began_s)
+            if time.monotonic() - began_s > limit_s:
+                raise TimedOut(f"the mirror has not caught up after {limit_s:g} s", outcome_unknown=False)
+            yield Pause(0.001)
+
+    def close(self) -> None:
+        """Stop following. So does a mirror that is forgotten, or whose client is closed.
+
+        >>> kv.mirror("config:").close()
+        """
+        self._is_running, self._is_closed = False, True
+
+    def _current(self) -> dict[str, Any]:
+        if self._is_closed:
+            raise ClosedError("this mirror is closed, or its client")
+        if not self._is_running:
+            if not isinstance(self, Blocking):
+                raise UsageError("this mirror has not begun: enter it with `async with`")
+            self._client._run(self._beginning())
+        return self._values
+
+    def _beginning(self) -> Generator[Step, Any, None]:
+        self._feed = feed = Feed(self._client, self.prefix)
+        self._wanted_s = time.monotonic()
+        yield from self._following(feed, confirms=True)
+        self._is_running, _RUNNING[id(self)] = True, self
+        repeat(self._client, 0.0, partial(_follow, weakref.ref(self), feed))
+
+    def _following(self, feed: Feed, *, confirms: bool) -> Generator[Step, Any, None]:
+        began_s = time.monotonic()
+        try:
+            yield from feed.steps(partial(self._apply, feed), 0.0 if confirms else LOOK_S)
+        except ClosedError:
+            self.close()
+            raise
+        if confirms:
+            self._confirmed_s = began_s
+
+    def _apply(self, feed: Feed, changes: Changes) -> None:
+        if feed is not self._feed and self._is_running:
+            return  # two threads have begun at once
+        values, versions = ({}, {}) if changes.anew else (self._values, self._versions)
+        for key, version, stored in changes.rows:
+            name = key[len(self.prefix) :]
+            if stored is not None:
+                try:
+                    values[name], versions[name] = self._client._codec.decode(stored), version
+                    continue
+                except ZkvError as error:
+                    logging.getLogger("zkv").warning("%r is left out of its mirror: %s", key, error)
+            values.pop(name, None)
+            versions.pop(name, None)
+        self._values, self._versions = values, versions
+
+
+def _follow(known: weakref.ref[MirrorOperations], feed: Feed) -> Generator[Step, Any, bool]:
+    mirror = known()
+    if mirror is None or mirror._is_closed or mirror._feed is not feed:
+        return False
+    yield from mirror._following(feed, confirms=mirror._wanted_s > mirror._confirmed_s or mirror.age_s > CONFIRM_S)
+    return True
+
+
+class Mirror(MirrorOperations, Blocking):
+    """A read-only mapping, by keys without the prefix, that a thread keeps current. A read asks nobody.
+
+    It is a moment behind, each key by itself; while the cluster is away it keeps what it has. Don't change its values.
+
+    >>> put = kv.put("config:color", "green")
+    >>> with kv.mirror("config:") as config:
+    ...     config["color"], config.get("size", 10)
+    ('green', 10)
+    """
+
+    def __enter__(self) -> Self:
+        self._current()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class AsyncMirror(MirrorOperations, Awaiting):
+    """The same with a task, within `async with`. Only `wait_for` is awaited."""
+
+    async def __aenter__(self) -> Self:
+        await self._client._run(self._beginning())
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
+
+
+_RUNNING: Final[weakref.WeakValueDictionary[int, MirrorOperations]] = weakref.WeakValueDictionary()
+
+
+def _after_fork() -> None:
+    """The child has none of the threads. Its next read begins anew."""
+    for mirror in _RUNNING.values():
+        mirror._is_running = False
+
+
+os.register_at_fork(after_in_child=_after_fork)
+for _face in (Mirror, AsyncMirror):
+    run_with(_face, lambda mirror, plan: mirror._client._run(plan))

@@ -1,0 +1,462 @@
+"""A work queue: each job is with one worker at a time, and comes back unless that says in time that it is done.
+
+Every step is one conditional write of one key (`zkv.client.jobs`). Workers learn of jobs by a watch, and tell the time
+by the cluster's clock. No queue can promise that work is done exactly once: a worker may die between the work and its
+`done`, or sleep past its time. So a job may come again; what is certain is that `done` counts for one worker only.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import secrets
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Generator, Iterable, Sequence
+from contextlib import suppress
+from typing import Any, Final, Self
+
+from zkv.client.background import repeat
+from zkv.client.exchanges import answers, checked_ms, exchange
+from zkv.client.feeds import Feed
+from zkv.client.jobs import INLINE_BYTES, PRIORITY_MOST, Names, State, Table, state_of
+from zkv.client.plans import Awaiting, Blocking, Step, operation, run_with
+from zkv.client.waits import patience
+from zkv.core import operations, wire
+from zkv.errors import LockLost, OutOfMemory, UsageError, ZkvError
+from zkv.net.clock import now_ms
+from zkv.values import check_keys
+
+CLOCK_KEY: Final = "zkv:clock"
+CLOCK_LIFE_MS: Final = 2**41
+"""It expires in seventy years, and its value says when: so what is left of its life tells the time."""
+CLOCK_READ_MS: Final = 60_000.0
+RIVALS_MOST: Final = 15
+
+
+class Job:
+    """A job that was taken: its `value`, its `id`, and the number of its `tries`, this one included.
+
+    During a `with` block (`async with`) it stays hidden from others. Then it is done; after an exception it is given
+    back. The block ends with LockLost if another worker has taken it meanwhile, because this one stood still for too
+    long.
+
+    >>> jobs = kv.queue("jobs")
+    >>> name = jobs.put({"page": 1})
+    >>> with jobs.take() as job:
+    ...     job.value, job.tries
+    ({'page': 1}, 1)
+    """
+
+    __slots__ = ("_held", "_queue", "_stop", "_stored", "_value", "id", "tries")
+
+    def __init__(self, queue: Any, key: str, version: int, state: State) -> None:
+        self.id, self.tries = key.rpartition(":")[2], state.tries
+        self._queue, self._stored = queue, state.value
+        self._held: tuple[int, State] | None = version, state
+        """None once this worker has ended it, or given it back."""
+
+    @property
+    def value(self) -> Any:
+        """What was put. It is decoded here, so one that cannot be fails in the `with` block, as any bad job does.
+
+        >>> name = kv.queue("jobs").put(7)
+        >>> kv.queue("jobs").take().value
+        7
+        """
+        if not hasattr(self, "_value"):
+            if self._stored is None:
+                raise ZkvError(f"the value of job {self.id} is gone: it was evicted or deleted")
+            self._value = self._queue._client._codec.decode(self._stored)
+        return self._value
+
+    def __repr__(self) -> str:
+        return f"<Job {self.id} of {self._queue.name!r}, try {self.tries}>"
+
+    def _begin(self, face: type, how: str) -> Self:
+        queue = self._queue
+        if not isinstance(queue, face):
+            raise UsageError(f"a job of this queue is used with `{how}`")
+        left_ms = self._held[1].due_ms - queue._now_ms() if self._held else 0
+        every_s = max(left_ms, queue._hide_ms / 10) / 3000
+        self._stop = repeat(queue._client, every_s, lambda: queue._extending([self], queue._hide_ms))
+        return self
+
+    def _ending(self, *, failed: bool) -> Generator[Step, Any, None]:
+        self._stop()
+        if failed:
+            with suppress(ZkvError):  # then it comes back by itself
+                yield from self._queue._releasing([self], 0)
+        elif self._held and not (yield from self._queue._changing([self], None)):
+            raise LockLost(f"{self} was not hidden any more, and somebody else has taken it")
+
+    def __enter__(self) -> Self:
+        return self._begin(Blocking, "async with")
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        self._queue._client._run(self._ending(failed=kind is not None))
+
+    async def __aenter__(self) -> Self:
+        return self._begin(Awaiting, "with")
+
+    async def __aexit__(self, kind: object, *_: object) -> None:
+        await self._queue._client._run(self._ending(failed=kind is not None))
+
+
+class _Worker:
+    """What those know who take from one queue in one process. They do so in turn, by `lock`."""
+
+    def __init__(self, client: Any, names: Names, lock: Any) -> None:
+        self.feed, self.table, self.lock = Feed(client, names.jobs, names.shards), Table(), lock
+        self.rivals = 0
+        self.is_idle = False
+        """Whether the one whose turn it is has found nothing. Only then the others may say so, too."""
+
+
+class QueueOperations:
+    """The methods of a queue, for both faces."""
+
+    def __init__(self, client: Any, name: str, hide_s: float, tries: int | None) -> None:
+        if not isinstance(name, str) or not 0 < len(name) <= 256:
+            raise UsageError(f"the name of a queue is a text of 1 to 256 characters, not {name!r}")
+        if tries is not None and (type(tries) is not int or tries < 1):
+            raise UsageError(f"tries is {tries!r}, it must be 1 or more, or None for no limit")
+        check_keys((name,))
+        self.name = name
+        self._client, self._names, self._tries = client, Names(name), tries
+        self._hide_ms = checked_ms("hide_s", hide_s, 0.01)
+        self._workers: dict[object, _Worker] = {}
+        self._offset_ms, self._clocked_ms = 0.0, -math.inf
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self._client!r}, {self.name!r})"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self._client, self.name, self._hide_ms / 1000, self._tries)
+
+    @operation
+    def put(self, value: Any, *, delay_s: float = 0.0, priority: int = 0) -> Generator[Step, Any, str]:
+        """Add a job, and return its id. It is ready after `delay_s`. A higher `priority` (-100 to 100) is taken first.
+
+        >>> jobs = kv.queue("jobs")
+        >>> names = jobs.put("usual"), jobs.put("later", delay_s=60), jobs.put("urgent", priority=1)
+        >>> [job.value for job in jobs.take_many(3)]
+        ['urgent', 'usual']
+        """
+        return (yield from self._putting([value], delay_s, priority))[0]
+
+    @operation
+    def put_many(
+        self, values: Iterable[Any], *, delay_s: float = 0.0, priority: int = 0
+    ) -> Generator[Step, Any, list[str]]:
+        """Add a job for each value, in one call. After an error some of them may be there.
+
+        >>> len(kv.queue("jobs").put_many(range(100)))
+        100
+        """
+        if isinstance(values, str | bytes | dict) or not isinstance(values, Iterable):
+            raise UsageError(f"put_many takes a list of values, not {type(values).__name__}")
+        return self._putting(list(values), delay_s, priority)
+
+    @operation
+    def done(self, *jobs: Job) -> Generator[Step, Any, int]:
+        """Remove these jobs, or dead letters. Returns how many it did: not those that others have taken since.
+
+        >>> jobs = kv.queue("jobs")
+        >>> names = jobs.put_many([1, 2])
+        >>> jobs.done(*jobs.take_many(10))
+        2
+        """
+        return self._changing(jobs, None)
+
+    @operation
+    def extend(self, *jobs: Job, hide_s: float | None = None) -> Generator[Step, Any, int]:
+        """Hide these jobs for `hide_s` from now, by default the queue's. Returns how many are still this worker's.
+
+        >>> jobs = kv.queue("jobs")
+        >>> name = jobs.put(1)
+        >>> jobs.extend(jobs.take(), hide_s=600)
+        1
+        """
+        return self._extending(jobs, self._hide_ms if hide_s is None else checked_ms("hide_s", hide_s))
+
+    @operation
+    def release(self, *jobs: Job, delay_s: float = 0.0) -> Generator[Step, Any, int]:
+        """Give these jobs back, for another try after `delay_s`, if they have one left. Returns how many it did.
+
+        >>> jobs = kv.queue("jobs")
+        >>> name = jobs.put(1)
+        >>> jobs.release(jobs.take()), jobs.take().tries
+        (1, 2)
+        """
+        return self._releasing(jobs, checked_ms("delay_s", delay_s))
+
+    @operation
+    def dead(self, most: int = 100) -> Generator[Step, Any, list[Job]]:
+        """The first dead letters: jobs that have had all their tries. They stay until `done` or `revive`.
+
+        >>> jobs = kv.queue("jobs", tries=1)
+        >>> failed = jobs.put("poison"), jobs.release(jobs.take())
+        >>> [job.value for job in jobs.dead()]
+        ['poison']
+        """
+        table, time_ms = yield from self._reading()
+        keys = sorted(key for key, (_, state) in table.jobs.items() if state.name_at(time_ms) == "dead")
+        return (yield from self._with_values([Job(self, key, *table.jobs[key]) for key in keys[:most]]))
+
+    @operation
+    def revive(self, *jobs: Job) -> Generator[Step, Any, int]:
+        """Make these dead letters ready, with all their tries. Returns how many it did.
+
+        >>> jobs = kv.queue("jobs")
+        >>> jobs.revive(*jobs.dead())
+        0
+        """
+        return self._changing(jobs, lambda state: State(0, 0, False, 0, state.value))
+
+    @operation
+    def counts(self) -> Generator[Step, Any, dict[str, int]]:
+        """How many jobs there are in each state. It reads them all.
+
+        >>> kv.queue("jobs").counts()
+        {'ready': 0, 'delayed': 0, 'taken': 0, 'dead': 0}
+        """
+        table, time_ms = yield from self._reading()
+        found = Counter(state.name_at(time_ms) for _, state in table.jobs.values())
+        return {name: found[name] for name in ("ready", "delayed", "taken", "dead")}
+
+    @operation
+    def clear(self) -> Generator[Step, Any, int]:
+        """Delete all jobs, in whatever state, and return how many there were.
+
+        >>> kv.queue("jobs").clear()
+        0
+        """
+        flush = type(self._client).flush.__wrapped__
+        yield from flush(self._client, self._names.values)  # first: a job that is put meanwhile must not stay without
+        return int((yield from flush(self._client, self._names.jobs)))
+
+    # --- inside ----------------------------------------------------------------------------------------------------
+
+    def _now_ms(self) -> int:
+        return int(now_ms() + self._offset_ms)
+
+    def _setting_clock(self) -> Generator[Step, Any, None]:
+        if now_ms() - self._clocked_ms < CLOCK_READ_MS:
+            return
+        wall_ms, asked_ms = time.time_ns() // 1_000_000, now_ms()
+        ends, left = answers((yield exchange(self._client, bytes((operations.GET, operations.TTL)), [CLOCK_KEY] * 2)))
+        if type(ends.value) is int and (left.value or 0) > 0:
+            if now_ms() - asked_ms < 100 or self._clocked_ms == -math.inf:  # a slow answer says little
+                self._offset_ms = ends.value - left.value - now_ms()
+            self._clocked_ms = now_ms() - (0 if now_ms() - asked_ms < 100 else CLOCK_READ_MS - 1000)
+            return
+        first = {"values": [wall_ms + CLOCK_LIFE_MS], "ttls": [CLOCK_LIFE_MS], "operands": [ends.version]}
+        with suppress(OutOfMemory):
+            answers((yield exchange(self._client, operations.PUT_IF_VERSION, [CLOCK_KEY], **first)))
+        self._offset_ms = wall_ms - asked_ms
+
+    def _putting(self, values: list[Any], delay_s: float, priority: int) -> Generator[Step, Any, list[str]]:
+        if type(priority) is not int or abs(priority) > PRIORITY_MOST:
+            raise UsageError(f"priority is {priority!r}, it must be a whole number from -100 to 100")
+        client, names, due_ms = self._client, self._names, checked_ms("delay_s", delay_s)
+        if not values:
+            return []
+        maker, now_us = secrets.randbits(48), time.time_ns() // 1000
+        stored = {names.new(priority, now_us, maker): one for one in client._codec.encode_column(values)}
+        if apart := {name: one for name, one in stored.items() if len(wire.pack(one)) > INLINE_BYTES}:
+            keys = [names.values + name for name in apart]
+            answers((yield exchange(client, operations.PUT, keys, values=[*apart.values()])))
+        if due_ms:
+            yield from self._setting_clock()
+            due_ms += self._now_ms()
+        states = [State(due_ms, 0, False, 0, None if name in apart else one).packed() for name, one in stored.items()]
+        answers((yield exchange(client, operations.PUT, [names.jobs + name for name in stored], values=states)))
+        return list(stored)
+
+    def _worker(self, owner: object, new_lock: Callable[[], Any]) -> _Worker:
+        """Another one after a fork, or in another loop."""
+        worker = self._workers.get(owner)
+        if worker is None:
+            worker = _Worker(self._client, self._names, new_lock())
+            self._workers = {owner: worker}
+        return worker
+
+    def _taking(self, worker: _Worker, most: int, until_s: float) -> Generator[Step, Any, list[Job]]:
+        table, wait_s = worker.table, 0.0
+        while True:
+            worker.is_idle = wait_s > 0
+            yield from worker.feed.steps(table.apply, wait_s)
+            worker.is_idle = False
+            yield from self._setting_clock()
+            if keys := table.first(most, self._now_ms(), worker.rivals):
+                jobs = yield from self._claiming({key: table.jobs[key] for key in keys})
+                worker.rivals = (
+                    max(0, worker.rivals - 1) if len(jobs) == len(keys) else min(RIVALS_MOST, worker.rivals + 4)
+                )
+                if jobs:
+                    return (yield from self._with_values(jobs))
+                wait_s = 0.0  # others were quicker: they get on, and so the queue does
+            elif (left_s := until_s - time.monotonic()) <= 0:
+                return []
+            else:
+                worker.rivals, wait_s = 0, max(0.001, min(left_s, (table.due_ms - self._now_ms()) / 1000))
+
+    def _claiming(self, known: dict[str, tuple[int, State]]) -> Generator[Step, Any, list[Job]]:
+        due_ms, holder, limit = self._now_ms() + self._hide_ms, 1 + secrets.randbits(62), self._tries or math.inf
+        states = [State(due_ms, one.tries + 1, one.tries + 1 >= limit, holder, one.value) for _, one in known.values()]
+        swaps = {"values": [one.packed() for one in states], "operands": [version for version, _ in known.values()]}
+        outcome = yield exchange(self._client, operations.PUT_IF_VERSION, [*known], **swaps)
+        jobs = [
+            Job(self, key, answer.version, state)
+            for key, state, answer in zip(known, states, outcome, strict=True)
+            if not isinstance(answer, ZkvError) and answer.status == wire.OK
+        ]
+        if not jobs:
+            answers(outcome)
+        return jobs
+
+    def _with_values(self, jobs: list[Job]) -> Generator[Step, Any, list[Job]]:
+        if apart := [job for job in jobs if job._stored is None]:
+            outcome = yield exchange(self._client, operations.GET, [self._names.values + job.id for job in apart])
+            for job, answer in zip(apart, answers(outcome), strict=True):
+                job._stored = answer.value
+        return jobs
+
+    def _reading(self) -> Generator[Step, Any, tuple[Table, int]]:
+        reader = _Worker(self._client, self._names, None)
+        yield from reader.feed.steps(reader.table.apply)
+        if any(state.due_ms for _, state in reader.table.jobs.values()):
+            yield from self._setting_clock()
+        return reader.table, self._now_ms()
+
+    def _extending(self, jobs: Sequence[Job], hide_ms: int) -> Generator[Step, Any, int]:
+        yield from self._setting_clock()
+        return (yield from self._changing(jobs, lambda state: state._replace(due_ms=self._now_ms() + hide_ms)))
+
+    def _releasing(self, jobs: Sequence[Job], delay_ms: int) -> Generator[Step, Any, int]:
+        yield from self._setting_clock()
+        due_ms = delay_ms and self._now_ms() + delay_ms
+        return (
+            yield from self._changing(jobs, lambda one: one._replace(due_ms=0 if one.is_last else due_ms, holder=0))
+        )
+
+    def _changing(self, jobs: Sequence[Job], change: Callable[[State], State] | None) -> Generator[Step, Any, int]:
+        """Change jobs that are still ours, or delete them. Another version alone does not say that one is lost: an
+        extension may have come between, or have had no answer."""
+        if not all(isinstance(job, Job) and job._queue.name == self.name for job in jobs):
+            raise UsageError(f"name jobs that were taken from {self.name!r}, one by one: done(job), done(*jobs)")
+        client, names, changed = self._client, self._names, 0
+        held = {job: known for job in jobs if (known := job._held)}
+        while held:
+            states = [change(state) if change else None for _, state in held.values()]
+            outcome = yield exchange(
+                client,
+                operations.PUT_IF_VERSION if change else operations.DELETE_IF_VERSION,
+                [names.jobs + job.id for job in held],
+                values=[state.packed() for state in states if state] or None,
+                operands=[version for version, _ in held.values()],
+            )
+            orphans = []
+            for job, state, answer in zip([*held], states, outcome, strict=True):
+                if not isinstance(answer, ZkvError) and answer.status == wire.OK:
+                    changed += 1
+                    job._held = (answer.version, state) if state and state.holder else None
+                    if held.pop(job)[1].value is None and not change:
+                        orphans.append(names.values + job.id)
+            if orphans:
+                yield exchange(client, operations.DELETE, orphans)
+            answers(outcome)
+            found = (
+                answers((yield exchange(client, operations.GET, [names.jobs + job.id for job in held]))) if held else []
+            )
+            held = {
+                job: (answer.version, state)
+                for (job, (_, ours)), answer in zip(held.items(), found, strict=True)
+                if (state := state_of(answer.value)) and state.holder == ours.holder != 0
+            }
+        return changed
+
+
+def _deadline_s(most: int, timeout_s: float | None) -> float:
+    if type(most) is not int or most < 1:
+        raise UsageError(f"most is {most!r}, it must be 1 or more")
+    return time.monotonic() + patience(timeout_s, math.inf)
+
+
+def _turn_s(until_s: float) -> float:
+    return min(max(0.02, until_s - time.monotonic()), 3600)
+
+
+class WorkQueue(QueueOperations, Blocking):
+    """The jobs under one name. Threads may share it; keep it, as its first `take` reads all jobs. `for job in queue`
+    takes one after the other, for ever.
+
+    >>> jobs = kv.queue("jobs")
+    >>> name = jobs.put("hello")
+    >>> next(jobs).value
+    'hello'
+    """
+
+    def take(self, timeout_s: float | None = None) -> Job | None:
+        """The next job, which is hidden from others for `hide_s`. None if none is ready within `timeout_s`.
+
+        >>> kv.queue("jobs").take(timeout_s=0.01)
+        """
+        return next(iter(self.take_many(1, timeout_s)), None)
+
+    def take_many(self, most: int, timeout_s: float | None = None) -> list[Job]:
+        """Up to `most` jobs, as soon as one is ready; none after `timeout_s`.
+
+        >>> kv.queue("jobs").take_many(100, timeout_s=0)
+        []
+        """
+        until_s, worker = _deadline_s(most, timeout_s), self._worker(os.getpid(), threading.Lock)
+        while not worker.lock.acquire(timeout=_turn_s(until_s)):
+            if worker.is_idle and time.monotonic() >= until_s:
+                return []
+        try:
+            return list(self._client._run(self._taking(worker, most, until_s)))
+        finally:
+            worker.lock.release()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Job:
+        return self.take_many(1)[0]
+
+
+class AsyncWorkQueue(QueueOperations, Awaiting):
+    """The same for `await` and `async for`. A job whose `take` is cancelled at the last moment comes back after
+    `hide_s`."""
+
+    async def take(self, timeout_s: float | None = None) -> Job | None:
+        return next(iter(await self.take_many(1, timeout_s)), None)
+
+    async def take_many(self, most: int, timeout_s: float | None = None) -> list[Job]:
+        import asyncio
+
+        until_s, worker = _deadline_s(most, timeout_s), self._worker(asyncio.get_running_loop(), asyncio.Lock)
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_turn_s(until_s)):
+                    await worker.lock.acquire()
+                    break
+            if worker.is_idle and time.monotonic() >= until_s:
+                return []
+        try:
+            return list(await self._client._run(self._taking(worker, most, until_s)))
+        finally:
+            worker.lock.release()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Job:
+        return (await self.take_many(1))[0]
+
+
+for _face in (WorkQueue, AsyncWorkQueue):
+    run_with(_face, lambda queue, plan: queue._client._run(plan))
