@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from zkv.client.events import watch_plan
@@ -16,6 +17,8 @@ from zkv.client.plans import LearnMap, Step
 from zkv.client.scanning import Walk
 from zkv.client.watching import WatchOperations
 from zkv.core import wire
+from zkv.core.client.calls import Call
+from zkv.core.shardmap import ShardMap
 from zkv.errors import WatchLost
 
 FULL_BYTES: Final = 60_000
@@ -60,13 +63,10 @@ class _Watch(WatchOperations):
             if (yield LearnMap(None)).cluster != self._cluster:
                 break
             tokens = [self._tokens[shard] for shard in shards]
-            plan = watch_plan([self.prefix] * len(shards), tokens, shards, lambda *outcome: outcome, None)
+            plan = watch_plan([self.prefix] * len(shards), tokens, shards, self._columns, None)
             plan.ack = wire.AT_ONCE
-            call, shard_map = yield plan
-            if call.failures:
-                raise call_error(call, self._client.manager)
-            versions, values, statuses, _ = call.columns()
-            if wire.GONE in statuses or shard_map.cluster != self._cluster:
+            cluster, (versions, values, statuses, _) = yield plan
+            if wire.GONE in statuses or cluster != self._cluster:
                 break
             for answer in zip(shards, versions, values, strict=True):
                 self._take_events(*answer)
@@ -76,6 +76,11 @@ class _Watch(WatchOperations):
             if not shards:
                 return
         raise WatchLost("these keys change faster than they can be followed: raise --watch-history")
+
+    def _columns(self, call: Call, shard_map: ShardMap) -> tuple[int, Any]:
+        if call.failures:
+            raise call_error(call, self._client.manager)
+        return shard_map.cluster, call.columns()
 
     def wait_steps(self, most_s: float) -> Generator[Step, Any, None]:
         if not self._ready:
@@ -91,7 +96,7 @@ class Feed:
     """For one caller at a time. `shards(count)`: those in which the keys are."""
 
     def __init__(self, client: Any, prefix: str, shards: Callable[[int], range] = range) -> None:
-        self._new = lambda: _Watch(client, prefix, shards)
+        self._new = partial(_Watch, client, prefix, shards)
         self._watch: _Watch | None = None
 
     def steps(self, apply: Callable[[Changes], None], wait_s: float = 0.0) -> Generator[Step, Any, None]:

@@ -76,7 +76,7 @@ class Job:
 
     def _begin(self, face: type, how: str) -> Self:
         queue = self._queue
-        if not isinstance(queue, face):
+        if not isinstance(self._queue, face):
             raise UsageError(f"a job of this queue is used with `{how}`")
         left_ms = self._held[1].due_ms - queue._now_ms() if self._held else 0
         every_s = max(left_ms, queue._hide_ms / 10) / 3000
