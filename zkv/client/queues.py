@@ -233,9 +233,12 @@ class QueueOperations:
         >>> kv.queue("jobs").clear()
         0
         """
-        flush = type(self._client).flush.__wrapped__
-        yield from flush(self._client, self._names.values)  # first: a job that is put meanwhile must not stay without
-        return int((yield from flush(self._client, self._names.jobs)))
+        client, face = self._client, type(self._client)
+        values = yield from face.keys.__wrapped__(client, self._names.values)  # not those of jobs that come meanwhile
+        count: int = yield from face.flush.__wrapped__(client, self._names.jobs)
+        if values:
+            answers((yield exchange(client, operations.DELETE, values)))
+        return count
 
     # --- inside ----------------------------------------------------------------------------------------------------
 

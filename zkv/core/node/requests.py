@@ -169,6 +169,9 @@ class Requests:
             local.must_tend = True
             self.watching.ask(reply, keys, operands, at_once=ack == wire.AT_ONCE)
             return
+        if op == operations.WATCH and ack == wire.AT_ONCE:
+            self._refuse(reply, wire.NOT_READY)  # tokens without events would say that there are none
+            return
         self._execute(reply, request)
         local.operations += len(keys)
         if op != operations.SCAN:
