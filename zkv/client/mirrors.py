@@ -14,6 +14,7 @@ from typing import Any, Final, Self
 from zkv.client.background import repeat
 from zkv.client.feeds import Changes, Feed
 from zkv.client.plans import Awaiting, Blocking, Pause, Step, operation, run_with
+from zkv.client.showing import brief, table
 from zkv.client.waits import patience
 from zkv.errors import ClosedError, TimedOut, UsageError, ZkvError
 
@@ -62,6 +63,10 @@ class MirrorOperations(Mapping[str, Any]):
     def __repr__(self) -> str:
         state = "closed" if self._is_closed else f"{len(self._values)} keys"
         return f"<{type(self).__name__} of {self.prefix!r}: {state}>"
+
+    def _repr_html_(self) -> str:
+        rows = [(key, brief(value)) for key, value in sorted(self._values.copy().items())]
+        return table(repr(self)[1:-1], ("key", "value"), rows)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self._client, self.prefix)

@@ -17,6 +17,7 @@ from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
 from zkv.core.operations import label_of
 from zkv.core.settings import DEFAULT_MANAGER, ClusterSettings, managers_in, split_endpoint
+from zkv.core.shardmap import STATE_NAMES
 from zkv.errors import SettingError, UsageError
 from zkv.net.clock import now_ms
 from zkv.net.found import find_manager, find_secret
@@ -176,6 +177,18 @@ class Configured:
 
     def _timeout_ms(self, timeout_s: float | None) -> float:
         return 1000 * (self.timeout_s if timeout_s is None else checked_timeout(timeout_s))
+
+    def _repr_html_(self) -> str:
+        """For notebooks: the cluster as of the last call. Nobody is asked."""
+        from zkv.client.showing import table
+
+        rows = [
+            (member.name, STATE_NAMES[member.state], member.endpoint, len(host.map.by_primary.get(member.boot, ())))
+            for host in self._user.hosts[-1:]
+            for member in host.map.members.values()
+        ]
+        link = getattr(self._origin, "dashboard", None)
+        return table(repr(self), ("node", "at the last call", "endpoint", "primaries"), sorted(rows), link)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.manager!r}{', closed' if self._user.closed else ''})"

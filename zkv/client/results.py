@@ -50,6 +50,12 @@ class Entry(NamedTuple):
     server: str
     """Name of the node that answered."""
 
+    def _repr_html_(self) -> str:
+        from zkv.client.showing import brief, table
+
+        row = brief(self.value), type(self.value).__name__, self.version, self.server
+        return table(repr(self.key), ("value", "type", "version", "server"), [row])
+
 
 class CallReport(NamedTuple):
     """What a client's `on_call` is told of each exchange with the cluster. A scan or a lock has several.

@@ -15,8 +15,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, overload
 
+from zkv.client.showing import bar, of_status, table
 from zkv.core.amounts import as_bytes
-from zkv.errors import SettingError, TimedOut, UsageError
+from zkv.errors import SettingError, TimedOut, UsageError, ZkvError
 from zkv.local.background import Background, start_in_background
 from zkv.local.control import call
 from zkv.local.keeping import as_before, left_in
@@ -277,9 +278,10 @@ class LocalCluster:
 
         deadline = time.monotonic() + timeout_s
         self._disturbed = True
-        with self._admin() as link:
+        with self._admin() as link, bar(f"{name} is drained") as show:
             link.drain(name, force=force)
             for left in draining(link, name) if wait else ():
+                show(left)
                 if time.monotonic() > deadline:
                     raise TimedOut(f"{name} still holds {left} copies after {timeout_s:g} s", outcome_unknown=False)
         while wait and any(node["name"] == name and node["up"] for node in self.status()["nodes"]):
@@ -352,25 +354,27 @@ class LocalCluster:
 
     def _repr_html_(self) -> str:
         """For notebooks."""
-        link = (
-            f' <a href="{self.dashboard}" target="_blank">See it live</a>' if self.dashboard and self._end.alive else ""
-        )
-        return f"<code>{repr(self)[1:-1]}</code>{link}"
+        try:
+            with self._admin(1.0) as link:
+                return of_status(link.status(), self.dashboard)
+        except ZkvError as error:
+            return table(str(error), (), (), self.dashboard if self._end.alive else None)
 
-    def _admin(self) -> AdminLink:
+    def _admin(self, timeout_s: float = 10.0) -> AdminLink:
         from zkv.net.admin import AdminLink
 
         if not self._end.alive:
             raise LaunchError("this cluster has been closed")
-        return AdminLink(self.manager, timeout_s=10.0, secret=self.secret)  # long enough for a restart of the manager
+        return AdminLink(self.manager, timeout_s=timeout_s, secret=self.secret)  # 10 s: the manager may restart
 
     def _wait(self, timeout_s: float, *, healthy: bool) -> dict[str, Any]:
         from zkv.net.waiting import settling
 
         deadline = time.monotonic() + timeout_s
         status: dict[str, Any] = {}
-        with self._admin() as link:
+        with self._admin() as link, bar("copies are made and moved") as show:
             for status in settling(link, self._processes, healthy=healthy):
+                show(status["short_shards"] + int(status["balance"]["copies"]))
                 if time.monotonic() > deadline:
                     moving, draining = status["moving"]["shards"], ", ".join(status["draining"]) or "nobody"
                     what = f"{moving} shards are moving, {draining} is being drained"

@@ -1,0 +1,59 @@
+"""How clusters, clients and entries show themselves in a notebook, and bars for what takes long there."""
+
+from __future__ import annotations
+
+import reprlib
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from html import escape
+from typing import Any, Final
+
+ROWS: Final = 20
+DRAW_S: Final = 0.3
+"""What is done sooner gets no bar."""
+
+
+def table(caption: str, head: Sequence[str], rows: Iterable[Sequence[object]], link: str | None = None) -> str:
+    cells = ["".join(f"<td>{escape(str(cell))}</td>" for cell in row) for row in rows]
+    more = f"… and {len(cells) - ROWS:,} more" * (len(cells) > ROWS)
+    lines = ["".join(f"<th>{name}</th>" for name in head), *cells[:ROWS]] if cells else []
+    page = f' · <a href="{escape(link)}" target="_blank">See it live</a>' if link else ""
+    return (
+        f"<div><b>{escape(caption)}</b>{page}<table>{''.join(f'<tr>{line}</tr>' for line in lines)}</table>{more}</div>"
+    )
+
+
+def brief(value: Any) -> str:
+    short = reprlib.Repr()
+    short.maxstring = short.maxother = 120
+    return short.repr(value)
+
+
+def of_status(status: Mapping[str, Any], link: str | None) -> str:
+    from zkv.cli.clusterview import headline, node_table
+
+    return table(headline(status), *node_table(status), link)
+
+
+@contextmanager
+def bar(label: str) -> Iterator[Callable[[int], None]]:
+    """The block says how much is left. Outside of a notebook nothing is shown."""
+    shell = sys.modules["IPython"].get_ipython() if "IPython" in sys.modules else None
+    handle: Any = None
+    most, drawn_s = 1, time.monotonic()
+
+    def show(left: int) -> None:
+        nonlocal handle, most, drawn_s
+        most = max(most, left)
+        if hasattr(shell, "kernel") and time.monotonic() - drawn_s >= DRAW_S:
+            drawn_s, display = time.monotonic(), sys.modules["IPython.display"]
+            drawn = display.HTML(f'<progress max="{most}" value="{most - left}"></progress> {escape(label)}')
+            handle = handle or display.display(drawn, display_id=True)
+            handle.update(drawn)
+
+    yield show
+    if handle is not None:
+        drawn_s = 0.0
+        show(0)
