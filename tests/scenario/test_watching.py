@@ -475,3 +475,19 @@ def test_a_token_from_the_future_is_answered_with_itself() -> None:
     assert ask.status == "UNANSWERED"
     bench.advance(PAST_MS)
     assert ask.versions == [2**63]
+
+
+def test_a_watch_at_once_tells_all_or_is_refused() -> None:
+    bench = Bench(s="PB", t="BP")
+    token = Watcher(bench, "P").token
+
+    def at_once(*shards: int) -> Ask:
+        count = len(shards)
+        return bench.op(
+            operations.WATCH, "P", [""] * count, None, operands=[token] * count, shards=shards, ack="primary"
+        )
+
+    assert events(at_once(0)) == []
+    bench.put("P", S, "v")
+    assert events(at_once(0)) == [("put", S, "v")]
+    assert at_once(0, 1).statuses == ["NOT_READY"] * 2
