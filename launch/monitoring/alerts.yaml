@@ -17,6 +17,11 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations: {summary: "zkv-web is not scraped."}
+      - alert: ZkvNodeDown
+        expr: zkv_node_up == 0
+        for: 30s
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.node }} on {{ $labels.host }} is not heard."}
       - alert: ZkvCopiesMissing
         expr: zkv_shards{state="short"} > 0
         for: 10m

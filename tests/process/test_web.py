@@ -16,8 +16,9 @@ from prometheus_client.parser import text_string_to_metric_families
 from experiments.shared.browser import CHROMIUM, MISSING, browsing
 from tests.process.pages import ROOT
 from tests.process.support import WAIT_S, eventually, run, succeed
-from zkv import CallReport, LocalCluster, TimedOut
+from zkv import CallReport, LocalCluster, TimedOut, WrongType
 from zkv.monitor.canary import PREFIX, Canary
+from zkv.monitor.caution import one_at_a_time
 
 pytestmark = pytest.mark.process
 in_browser = pytest.mark.skipif(CHROMIUM is None, reason=MISSING)
@@ -81,6 +82,10 @@ def test_the_page_through_a_kill_with_its_keys_and_on_a_phone() -> None:
         eventually(lambda: kv.get(evil) == (1, "two"), "it is saved")
         assert 0 < (kv.ttl(evil) or 0) <= 600
 
+        kv.put("user:19", 10**5000)
+        press("user:19")
+        sees("user:19: not shown")
+
         page.set_viewport_size({"width": 360, "height": 740})
         page.emulate_media(color_scheme="dark")
         page.wait_for_function("document.documentElement.scrollWidth <= 360 && document.body.matches('.body--dark')")
@@ -95,6 +100,10 @@ def test_the_page_goes_on_after_restarts_and_allows_nothing_unasked() -> None:
         browsing(cluster.dashboard) as (page, _),
     ):
         page.get_by_text(WELL).wait_for()
+        os.kill(cluster.status()["web"]["pid"], signal.SIGSTOP)
+        page.get_by_text("zkv-web does not answer").wait_for()
+        os.kill(cluster.status()["web"]["pid"], signal.SIGCONT)
+        page.get_by_text("zkv-web does not answer").wait_for(state="hidden")
         cluster.kill("manager")
         page.get_by_text("no manager answers").wait_for()
         os.kill(cluster.status()["web"]["pid"], signal.SIGKILL)
@@ -141,18 +150,26 @@ def test_metrics_and_who_may_see_more() -> None:
         )
         assert fetch(cluster, "/", Cookie=cookie)[0].status == 200
         assert fetch(cluster, "/", Cookie=cookie, Origin="http://127.0.0.1:1")[0].status == 403
+        assert fetch(cluster, "/", Cookie=cookie, Sec_Fetch_Site="cross-site", Sec_Fetch_Dest="image")[0].status == 403
 
 
 def test_a_drill_and_the_requests_that_it_has_made_slow() -> None:
-    with LocalCluster(3, 2, shards=16) as cluster, cluster.client() as kv:
+    with LocalCluster(3, 2, shards=16, memory_limit="1MiB", eviction="lru") as cluster, cluster.client() as kv:
         assert "--by" in run("admin", "drill", "--yes", ZKV_MANAGER=cluster.manager).stderr
         there = {"ZKV_RUN_DIR": str(cluster.run_dir)}
         assert "say --yes" in run("admin", "drill", **there).stderr
+        assert "not {node}" in run("admin", "drill", "--yes", "--by=echo {node}", **there).stderr
+        with one_at_a_time(kv):
+            assert "another drill" in run("admin", "drill", "--yes", **there).stderr
         receipt = json.loads(succeed("admin", "drill", "--yes", "--fault=pause", "--json", **there))
         assert (receipt["lost"], receipt["errors"], receipt["needed_the_node"]) == (0, 0, False)
         assert [node["state"] for node in cluster.wait_healthy()["nodes"]] == ["up"] * 3
         assert kv.count() == 0
         assert any(one["key"].startswith(PREFIX) for one in json.loads(succeed("admin", "slow", "--json", **there)))
+        for number in range(1500):
+            kv.put(f"key{number}", bytes(1000))
+        eventually(lambda: "NOT all copies would fit" in succeed("admin", "status", **there), "it is full")
+        assert "keys would be evicted" in run("admin", "drill", "--yes", **there).stderr
 
 
 def test_the_canary_notices_what_is_lost_and_a_client_reports_its_calls() -> None:
@@ -162,11 +179,18 @@ def test_the_canary_notices_what_is_lost_and_a_client_reports_its_calls() -> Non
         for key, by in zip(kv.keys(PREFIX), (-3, 2), strict=True):
             kv.incr(key, by)
         eventually(lambda: (canary.lost, canary.doubled) == (3, 2), "it has noticed")
+        kv.mdelete([*kv.keys(PREFIX)])
+        eventually(lambda: canary.vanished == 2, "it has noticed")
         canary.stop()
+        assert canary.lost == 3
 
         with cluster.client(on_call=lambda _: 1 / 0) as broken, pytest.warns(RuntimeWarning, match="ZeroDivision"):
             assert broken.incr("done all the same") == 1
         reports: list[CallReport] = []
+        kv.put("text", "a")
+        with cluster.client(on_call=reports.append) as told, pytest.raises(WrongType):
+            told.incr("text")
+        assert reports.pop().error == "wrong_type"
         cluster.pause("server1")
         with cluster.client(on_call=reports.append) as told, pytest.raises(TimedOut):
             told.put("key", 1, if_absent=True, timeout_s=0.05)

@@ -53,3 +53,10 @@ def test_the_story_of_a_failure(how: str, least_ms: int, most_ms: int) -> None:
     status: dict[str, Any] = manager.status()
     status["nodes"][0] |= {"zone": "<script>", "host": '"><script>'}
     assert "<script>" not in pictures.nodes(status, pictures.strips(manager.map))
+
+
+def test_a_suspicion_that_has_passed_is_no_part_of_a_later_interruption() -> None:
+    story = Story()
+    for kind, time_ms in (("suspect", 10_000), ("death", 15_000), ("takeover", 15_020)):
+        story.tell({"kind": kind, "time_ms": time_ms, "node": "a", "text": "", "silence_ms": 400, "duration_ms": 10})
+    assert story.happenings[-1].writes == "writes interrupted for about 20 ms"

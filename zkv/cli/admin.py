@@ -26,7 +26,7 @@ from zkv.cli.options import (
     manager_of,
     yes_option,
 )
-from zkv.cli.render import as_json, as_text, byte_count, counted, table
+from zkv.cli.render import as_json, byte_count, counted, table
 from zkv.cli.secret import secret
 from zkv.errors import ManagerUnreachable, UsageError
 
@@ -195,12 +195,13 @@ def slow(manager: str | None, timeout: float, json_: bool, limit: int) -> None:
             one["node"],
             one["op"],
             one["keys"],
-            as_text(one["key"]),
+            one["key"] if one["key"].isprintable() else repr(one["key"]),
         )
         for one in slowest
     ]
     text = table(("took ms", "waited ms", "s ago", "node", "op", "keys", "first key"), rows)
-    click.echo(as_json(slowest) if json_ else text if rows else "no node has answered a request in five minutes")
+    nothing = "no node has answered a request in five minutes" if reports else "no node could be asked"
+    click.echo(as_json(slowest) if json_ else text if rows else nothing)
 
 
 @main.command(
@@ -224,7 +225,7 @@ def drill(
     manager: str | None, timeout: float, json_: bool, name: str | None, fault: str, by: str | None, yes: bool
 ) -> None:
     """Kill or pause the node NAME under a small load, and print what that has cost."""
-    from zkv.cli.drill import check_copies, receipt_text, run, victim_of
+    from zkv.cli.drill import receipt_text, run, victim_of
 
     manager = manager_of(manager)
     with _link(manager, timeout) as link:
@@ -233,14 +234,12 @@ def drill(
         if not (yes or sys.stdin.isatty()):
             raise click.UsageError(f"this would {what}: say --yes")
         ask_first(f"Really {what}? Writes of others wait for a moment, too.", yes=yes)
-        node = victim_of(link.status(), node["name"], by)  # the answer may have taken long
-        check_copies(link, node)
         if not json_:
             click.echo(f"drill: {what}, and wait until it has healed")
         with ended_by_signals():
             receipt = run(link, manager, node, fault, by)
     click.echo(as_json(receipt) if json_ else receipt_text(receipt))
-    raise click.exceptions.Exit(int(any(receipt[kind] for kind in ("errors", "lost", "doubled"))))
+    raise click.exceptions.Exit(int(any(receipt[kind] for kind in ("errors", "lost", "doubled", "vanished"))))
 
 
 def _watch(link: AdminLink, interval_s: float, json_: bool) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 import subprocess
 import time
@@ -10,12 +11,15 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
+import click
+
 from zkv.client import Client
 from zkv.errors import TimedOut, Unavailable, UsageError
 from zkv.local.control import call
 from zkv.local.plan import LaunchError
 from zkv.local.rundir import RunDir
 from zkv.monitor.canary import Canary
+from zkv.monitor.caution import check_room, one_at_a_time
 from zkv.monitor.stories import duration
 from zkv.net.admin import AdminLink
 from zkv.net.found import usual_run_dir
@@ -29,6 +33,9 @@ def victim_of(status: dict[str, Any], name: str | None, by: str | None) -> dict[
     """The node to strike. Raises unless the cluster should bear that, and there is a way to do it."""
     if status["health"] != "healthy":
         raise Unavailable(f"the cluster is {status['health']}, and a drill needs a healthy one")
+    check_room(status)
+    if unknown := re.search(r"(?<!\$)\{(?!name\}|host\})\w+\}", by or ""):
+        raise UsageError(f"--by knows {{name}} and {{host}}, but not {unknown[0]}")
     up = {node["name"]: node for node in status["nodes"] if node["state"] == "up"}
     if name is not None and name not in up:
         raise UsageError(f"no node {name} is up: there are {', '.join(up)}")
@@ -44,7 +51,7 @@ def victim_of(status: dict[str, Any], name: str | None, by: str | None) -> dict[
     return node
 
 
-def check_copies(link: AdminLink, node: dict[str, Any]) -> None:
+def _check_copies(link: AdminLink, node: dict[str, Any]) -> None:
     """Raises UsageError if something would be lost with it."""
     if any(shard.replicas == (int(node["boot"], 16),) for shard in link.map().shards):
         raise UsageError(f"{node['name']} has the only copy of some keys, and a drill would lose them")
@@ -95,8 +102,14 @@ def run(link: AdminLink, manager: str, node: dict[str, Any], fault: str, by: str
         stack.callback(canary.stop)
         time.sleep(QUIET_S)
         usual_ms, canary.longest_ms, began_s = canary.longest_ms, 0.0, time.monotonic()
-        with _struck(node, fault, by):
-            _until(link, is_missed, NOTICED_S, f"{node['name']} is still up")
+        with ExitStack() as away:
+            with one_at_a_time(kv):
+                node = victim_of(link.status(), node["name"], by)  # much may have happened since it was chosen
+                _check_copies(link, node)
+                away.enter_context(_struck(node, fault, by))
+                if by is not None:
+                    click.echo(f"waiting {NOTICED_S:g} s at most until {node['name']} is missed", err=True)
+                _until(link, is_missed, NOTICED_S, f"{node['name']} is still up")
             status = _until(link, lambda status: status["health"] != "healing", HEALED_S, "it has not healed")
             healed_s = time.monotonic()
         if needed_it := status["health"] != "healthy":
@@ -111,7 +124,7 @@ def run(link: AdminLink, manager: str, node: dict[str, Any], fault: str, by: str
         "longest_before_ms": round(usual_ms),
         "replicated_ms": round(1000 * (healed_s - began_s)),
         "needed_the_node": needed_it,
-        **{name: getattr(canary, name) for name in ("written", "errors", "lost", "doubled")},
+        **{name: getattr(canary, name) for name in ("written", "errors", "lost", "doubled", "vanished")},
     }
 
 
@@ -124,4 +137,6 @@ def receipt_text(receipt: dict[str, Any]) -> str:
         "done twice": receipt["doubled"],
         "all copies": f"after {duration(receipt['replicated_ms'])}, {how}",
     }
+    if receipt["vanished"]:
+        rows["keys gone"] = f"{receipt['vanished']}: flushed, evicted, or lost with all copies"
     return "\n".join(f"  {name:<14}{value}" for name, value in rows.items())

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 import warnings
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from textwrap import dedent
 from typing import TYPE_CHECKING, Any, Final
@@ -18,7 +20,7 @@ from zkv.core.client.client import ClientCore
 from zkv.core.operations import label_of
 from zkv.core.settings import DEFAULT_MANAGER, ClusterSettings, managers_in, split_endpoint
 from zkv.core.shardmap import STATE_NAMES
-from zkv.errors import SettingError, UsageError
+from zkv.errors import SettingError, UsageError, ZkvError
 from zkv.net.clock import now_ms
 from zkv.net.found import find_manager, find_secret
 from zkv.net.secret import CLIENT, READER, checked_secret, read_secrets
@@ -142,16 +144,27 @@ class Configured:
         """The result of `stats`."""
         return {name: core.counts[name] - self._former[name] for name in COUNTED}
 
-    def _report(self, call: Call) -> None:
-        if self._on_call is None or not call.count:
-            return
-        op = call.op if isinstance(call.op, int) else call.op[0] * (len(set(call.op)) == 1)
+    @contextmanager
+    def _reporting(self, call: Call) -> Iterator[None]:
+        """Tell `on_call` of a finished call, whose outcome the block makes."""
         retries = max([1, *(batch.attempt for batch in call.batches)]) - 1
         error = next((failure.kind.replace(" ", "_") for failure in call.failures.values()), "")
         try:
+            yield
+        except ZkvError as refusal:
+            error = error or re.sub(r"\B(?=[A-Z])", "_", type(refusal).__name__).lower()
+            raise
+        finally:
+            self._report(call, retries, error)
+
+    def _report(self, call: Call, retries: int, error: str) -> None:
+        if self._on_call is None or not call.count:
+            return
+        op = call.op if isinstance(call.op, int) else call.op[0] * (len(set(call.op)) == 1)
+        try:
             self._on_call(CallReport(label_of(op), call.count, (now_ms() - call.started_ms) / 1000, retries, error))
         except Exception as mistake:  # noqa: BLE001  # a write that was done must not look as if it had failed
-            warnings.warn(f"on_call has raised {mistake!r}", RuntimeWarning, stacklevel=4)
+            warnings.warn(f"on_call has raised {mistake!r}", RuntimeWarning, stacklevel=6)
 
     def __reduce__(self) -> tuple[Callable[[], Configured], tuple[()]]:
         """Pickle the client's options: another process gets a client like this one, with its own connection."""

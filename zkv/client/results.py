@@ -73,4 +73,4 @@ class CallReport(NamedTuple):
     duration_s: float
     retries: int
     error: str
-    """Why an operation has no answer, as "timed_out" or "shard_unavailable"; "": all have one."""
+    """Why an operation has no answer, or what the call has raised: "timed_out", "out_of_memory", …; else ""."""

@@ -61,6 +61,7 @@ class Dashboard:
 
     def close(self) -> None:
         if self._child is not None:
-            self._child.signal(signal.SIGKILL)
-            self._child.wait_for_death()
+            for number in (signal.SIGTERM, signal.SIGKILL):
+                self._child.signal(number)
+                self._child.wait_for_death()
         self._listener.close()

@@ -12,12 +12,14 @@ from contextlib import suppress
 from typing import Final
 
 from zkv.client import Client
-from zkv.errors import ZkvError
+from zkv.errors import OutOfMemory, ZkvError
 
 PREFIX: Final = "zkv:canary:"
 PAUSE_S: Final = 0.01
 KEYS_A_NODE: Final = 2
 TRIED_KEYS: Final = 2048
+START: Final = 10**9
+"""So that a key which is gone can be told from one that has fallen back."""
 
 
 class Canary:
@@ -25,6 +27,8 @@ class Canary:
 
     def __init__(self, kv: Client, most_s: float) -> None:
         self.written = self.errors = self.lost = self.doubled = 0
+        self.vanished = 0
+        """Keys that were flushed, evicted, or lost with all copies."""
         self.longest_ms = 0.0
         """For which a write has waited. May be set back."""
         self._kv, self._until_s = kv, time.monotonic() + most_s
@@ -32,10 +36,14 @@ class Canary:
         own = f"{PREFIX}{secrets.token_hex(3)}:"
         for key in (f"{own}{number}" for number in range(TRIED_KEYS)):
             by_node.setdefault(kv.locate(key), []).append(key)
-        self._known = {key: 0 for keys in by_node.values() for key in keys[:KEYS_A_NODE]}
+        self._known = {key: START for keys in by_node.values() for key in keys[:KEYS_A_NODE]}
         self._unsure = dict.fromkeys(self._known, 0)
         """Increments that may have been done, or may yet be."""
-        kv.mput(self._known, ttl_s=most_s + 600)
+        try:
+            kv.mput(self._known, ttl_s=most_s + 600)
+        except OutOfMemory:
+            kv.mdelete([*self._known])
+            raise
         self._over = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
@@ -74,6 +82,9 @@ class Canary:
                 continue
             ahead, self._known[key] = answer - self._known[key] - 1, answer
             self.written += 1
-            self.lost += max(0, -ahead)
+            if ahead < 0 and answer <= 1 + self._unsure[key]:
+                self.vanished += 1
+            else:
+                self.lost += max(0, -ahead)
             self.doubled += max(0, ahead - self._unsure[key])
             self._unsure[key] = max(0, self._unsure[key] - max(0, ahead))

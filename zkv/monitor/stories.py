@@ -14,8 +14,10 @@ _FAILURES: Final = {"death": "died", "down": "fell silent", "isolated": "was cut
 _STEPS: Final = ("move", "fill", "handover")
 """Come by the dozen, and are told as one."""
 _COPIES: Final = ("no copy", "one copy", "two copies", "three copies", "four copies", "five copies")
-SUSPECTED_MS: Final = 10_000
-"""An older suspicion has nothing to do with a failure."""
+SUSPECTED_MS: Final = 1500
+"""A node that has died so long after a silence began has spoken in between, or it had been taken for down."""
+CAUSED_MS: Final = 10_000
+"""An older failure has nothing to do with a takeover."""
 
 
 class Happening(NamedTuple):
@@ -63,7 +65,8 @@ class Story:
         elif kind in _FAILURES and node not in self._failures:
             self._failures[node] = one = one._replace(writes="no takeover has followed")
             heard_ms = self._silent_ms.pop(node, 0)
-            self._unserved[one] = heard_ms if time_ms - heard_ms < SUSPECTED_MS else time_ms
+            was_silent = heard_ms and (kind == "down" or time_ms - heard_ms < SUSPECTED_MS)
+            self._unserved[one] = heard_ms if was_silent else time_ms
         elif kind == "takeover":
             one = one._replace(writes=self._served(time_ms, time_ms - event["duration_ms"]))
         elif kind in ("lost", "reset"):
@@ -82,7 +85,7 @@ class Story:
 
     def _served(self, time_ms: int, decided_ms: float) -> str:
         """Note at the failures that a takeover has ended how long they lasted."""
-        causes = {one: since for one, since in self._unserved.items() if decided_ms - one.time_ms < SUSPECTED_MS}
+        causes = {one: since for one, since in self._unserved.items() if decided_ms - one.time_ms < CAUSED_MS}
         about = "about" if causes and all(one.kind != "isolated" for one in causes) else "at least"
         writes = f"writes interrupted for {about} {duration(time_ms - min([decided_ms, *causes.values()]))}"
         for place, one in enumerate(list(self.happenings)):
@@ -123,7 +126,7 @@ class Story:
         ]
         parts += [f"{len(failed) - 2} more failed before"] * (len(failed) > 2)
         if unserved := lost + status["withheld_shards"]:
-            parts.append(f"{unserved} of {status['shards']} shards are NOT served")
+            parts.insert(0, f"{unserved} of {status['shards']} shards are NOT served")
         elif status["recovery"]:
             parts.append(status["recovery"])
         else:
@@ -133,6 +136,7 @@ class Story:
             )
         if health == "degraded":
             parts.append(f"{counted(status['short_shards'], 'shard lacks', 'shards lack')} a copy until you add a node")
+            parts += ["only ONE node is left"] * (sum(one["state"] == "up" for one in status["nodes"]) == 1)
         elif progress:
             parts.append(progress)
         return "; ".join(parts)

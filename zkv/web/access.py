@@ -40,7 +40,9 @@ def guarded(app: App, token: str, *, any_name: bool) -> App:
 
     def objection(request: HTTPConnection) -> str:
         host = request.headers.get("host", "")
-        if request.headers.get("origin", f"//{host}").partition("//")[2] != host:
+        site, use = (request.headers.get(f"sec-fetch-{what}") for what in ("site", "dest"))
+        is_embedded = site in ("cross-site", "same-site") and use != "document"
+        if is_embedded or request.headers.get("origin", f"//{host}").partition("//")[2] != host:
             return "other sites may not use this page"
         if not (any_name or is_loopback(join_endpoint(urlsplit(f"//{host}").hostname or "", 0))):
             return "this page answers to localhost only: `zkv-web --help` says how to open it to others"

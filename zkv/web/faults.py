@@ -16,6 +16,7 @@ from zkv.errors import UsageError
 from zkv.local.control import call
 from zkv.local.rundir import RunDir
 from zkv.monitor.canary import Canary
+from zkv.monitor.caution import check_room, one_at_a_time
 from zkv.monitor.observer import Observer, View
 from zkv.monitor.stories import duration
 from zkv.net.admin import AdminLink
@@ -59,7 +60,8 @@ class Saboteur:
         return call(self._run_dir, request)
 
     def _strike(self, deed: str, name: str) -> None:
-        with AdminLink(self._kv.manager, secret=self._secret) as link:
+        with AdminLink(self._kv.manager, secret=self._secret) as link, one_at_a_time(self._kv):
+            check_room(link.status())
             found, shard_map = self._ask(do="status"), link.map()
             well = [one for one in found["status"]["nodes"] if one["up"] and found["heard"][one["name"]]]
             others = {int(one["boot"], 16) for one in well if one["name"] != name}
@@ -108,7 +110,8 @@ class Faults:
         offer(self._node, sorted(up, key=natural_order))
         self._load.text = "Stop the load" if self._saboteur.is_loading else "Start a load"
         if (canary := self._saboteur.canary) is not None:
-            self._receipt.content = (
-                f"<b>{canary.lost} lost</b> of {canary.written:,} writes · {canary.errors} errors · "
-                f"longest wait <b>{duration(canary.longest_ms)}</b>"
-            ) + f" · {canary.doubled} done twice" * bool(canary.doubled)
+            parts = [f"<b>{canary.lost} lost</b> of {canary.written:,} writes", f"{canary.errors} errors"]
+            parts += [f"longest wait since the fault <b>{duration(canary.longest_ms)}</b>"]
+            parts += [f"{canary.doubled} done twice"] * bool(canary.doubled)
+            parts += [f"{canary.vanished} keys gone (flushed, evicted or lost)"] * bool(canary.vanished)
+            self._receipt.content = " · ".join(parts)

@@ -31,6 +31,8 @@ from zkv.web.widgets import attempt, button, html, line, section
 PAGE_KEYS: Final = 18
 SHOWN_BYTES: Final = 10_000
 """A longer value is shown in part, and cannot be edited."""
+DECODED_BYTES: Final = 2**18
+"""A longer one could take a hundred times its size as objects."""
 WATCH_S: Final = 0.5
 BYTES_PER_S: Final = 1e6
 """A long value is read again more rarely."""
@@ -61,16 +63,16 @@ def _literal(text: str) -> Any:
         raise UsageError("write it as in Python: 42, 'a text in quotes', [1, 2], {'name': 'Ada'}") from None
 
 
-def _name(key: Key) -> str:
-    return key if isinstance(key, str) and key.isprintable() and key.strip() else repr(key)
+def _name(key: Key, most: int = 2000) -> str:
+    name = key if isinstance(key, str) and key.isprintable() and key.strip() else repr(key)
+    return name if len(name) <= most else f"{name[: most // 2]}…{name[-most // 2 :]}"
 
 
 def _shown(stored: Any, size: int) -> tuple[str, str, bool]:
-    """Its type, its text, and whether that gives it back."""
-    try:
-        value = SHOWN.decode(stored)
-    except ZkvError as error:
-        return "unknown", str(error), False
+    """Its type, its text, and whether that gives it back. Raises ZkvError, ValueError, RecursionError."""
+    if size > DECODED_BYTES and not isinstance(stored, str | bytes):
+        raise ValueError("it is too long to be shown here")
+    value = SHOWN.decode(stored)
     if size > SHOWN_BYTES:
         brief = reprlib.Repr()
         brief.maxstring = brief.maxother = 500
@@ -100,7 +102,8 @@ class Keys:
                 button("List", self._list)
             self._listed = ui.element().classes("keys")
             with line():
-                self._where = html("List keys, and choose one to watch it change.", "small").classes("grow")
+                hint = " To make a key, list its name." * allow_changes
+                self._where = html("List keys, and choose one to watch it change." + hint, "small").classes("grow")
                 self._back, self._on = (
                     button("Previous", partial(self._turn, -1)),
                     button("Next", partial(self._turn, 1)),
@@ -135,7 +138,7 @@ class Keys:
         shown = self._keys[first:last]
         with self._listed.clear():
             for key in shown:
-                button(_name(key)[:60], partial(self._choose, key)).props("flat dense align=left", remove="outline")
+                button(_name(key, 60), partial(self._choose, key)).props("flat dense align=left", remove="outline")
         where = f"keys {first + 1} to {first + len(shown)}" if shown else "no keys"
         self._where.content = "the list is not complete: try again" if more is None else where
         self._back.visible = self._on.visible = len(self._keys) > PAGE_KEYS
@@ -146,7 +149,10 @@ class Keys:
         if entry is None or not shard_map.shards:
             return Found()
         size, ttl_s, shard = len(wire.pack(entry.value)), self._kv.ttl(key), shard_of(key, len(shard_map.shards))
-        kind, text, is_literal = _shown(entry.value, size)
+        try:
+            kind, text, is_literal = _shown(entry.value, size)
+        except (ZkvError, ValueError, RecursionError) as error:
+            kind, text, is_literal = "not shown", str(error), False
         primary, *backups = map(shard_map.name_of, shard_map.shards[shard].replicas)
         life = "does not expire" if ttl_s in (None, float("inf")) else f"expires in {duration(1000 * (ttl_s or 0))}"
         where = f"shard {shard} on {primary}" + f", copies on {', '.join(backups)}" * bool(backups)
@@ -165,6 +171,7 @@ class Keys:
 
     async def _follow(self, key: Key) -> None:
         self._key, self._found, self._edit.visible = key, Found(), False
+        self._facts.text, self._value.text, self._earlier.text = _name(key), "", ""
         earlier: list[str] = []
         while not self._value.is_deleted:
             try:
@@ -192,11 +199,13 @@ class Keys:
             if done := await attempt(how):
                 self._editor.close()
             elif done is not None:
-                ui.notify("Somebody has changed it meanwhile. Nothing was done.", type="warning", position="top")
+                ui.notify("Somebody has changed it meanwhile. Nothing was done.", type="warning", position="center")
 
         with self._editor.clear(), ui.card().style("width: 560px; align-items: stretch"):
             ui.label(_name(key))
             text = ui.textarea("Value, as in Python", value=found.text * found.is_literal).props("outlined autofocus")
+            if not found.is_literal:
+                html("The present value cannot be written that way. Saving replaces it.", "small")
             with line():
                 button("Save", partial(change, save))
                 if found.version:

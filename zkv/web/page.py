@@ -3,6 +3,7 @@ what if. Only what has changed is sent."""
 
 from __future__ import annotations
 
+import time
 from html import escape
 from pathlib import Path
 from typing import Final
@@ -36,6 +37,7 @@ class Page:
         ui.add_head_html(f"<style>{_STYLE}</style>")
         with ui.element("header").classes("top"):
             self._headline = html().classes("headline").props("role=status")
+            self._pulse = html()
             self._about = html(tag="small")
         with section("Where is what?") as heading:
             with heading:
@@ -55,6 +57,8 @@ class Page:
         ui.timer(TICK_S, self._show)
 
     def _show(self) -> None:
+        # Each second a new one, which the style sheet shows once it is old: a page that hears nothing says so.
+        self._pulse.content = f'<p class="silence" data-s="{time.time():.0f}">zkv-web does not answer: this is old</p>'
         former, view = self._view, self._observer.view
         if view is former:
             return

@@ -93,10 +93,14 @@ def _node(node: Mapping[str, Any], strip: str, *, is_small: bool, has_host: bool
     return f'<li class="{state}" title="{told}"><b>{name}</b><small>{shown}</small>{strip}</li>'
 
 
+def _was_felt(one: Happening) -> bool:
+    return "interrupted" in one.writes or one.kind in ("lost", "reset")
+
+
 def timeline(happenings: Sequence[Happening]) -> str:
     rows = [
         f"<li><time>{time.strftime('%H:%M:%S', time.localtime(one.time_ms / 1000))}</time>{sign(one.kind)}"
-        f'<div>{escape(one.text)}<small class="{"felt" * ("interrupted" in one.writes)}">{one.writes}</small>'
+        f'<div>{escape(one.text)}<small class="{"felt" * _was_felt(one)}">{one.writes}</small>'
         "</div></li>"
         for one in reversed(happenings)
     ]
@@ -128,7 +132,8 @@ def chart(view: View, node: str, op: str) -> dict[str, Any]:
         look = {"color": colour, "lineStyle": {"type": dashes}, "symbol": "none"}
         return {"name": name, "type": "line", "data": points, "xAxisIndex": axis, "yAxisIndex": axis, **look}
 
-    kinds = sorted(sorted(totals, key=totals.__getitem__)[-4:]) or [op]
+    busiest = sorted(totals, key=totals.__getitem__)[-4:]
+    kinds = [kind for kind in totals if kind in busiest] or [op]  # by age: a newcomer takes nobody's colour
     series = [line(kind, kind, 0, *look) for kind, *look in zip(kinds, LINES, cycle(("solid", "dashed", "dotted")))]
     series += [line("p50", op, 1, LINES[-1], "solid"), line("p99", op, 2, LINES[-2], "dashed")]
     marks = [

@@ -51,5 +51,5 @@ async def attempt(work: Callable[..., T], *arguments: Any) -> T | None:
     try:
         return await asyncio.to_thread(work, *arguments)
     except ZkvError as error:
-        ui.notify(str(error), type="negative", position="top", multi_line=True)
+        ui.notify(str(error), type="negative", position="center", multi_line=True)
         return None
