@@ -26,6 +26,8 @@ from zipfile import ZipFile
 ROOT: Final = Path(__file__).resolve().parent.parent
 DIST: Final = ROOT / "dist"
 NOT_SHIPPED: Final = (".ci/", ".gitignore")
+NOT_TRIED: Final = ("torch",)
+"""Extras that would download gigabytes."""
 LIMIT_S: Final = 900.0
 """Timeout of one command. Only what hangs takes that long."""
 
@@ -65,6 +67,7 @@ print(render(sys.stdin.read()))
 IMPORT_ZKV: Final = """
 import importlib, pkgutil, zkv
 names = [name for _, name, _ in pkgutil.walk_packages(zkv.__path__, "zkv.") if not name.endswith("__main__")]
+names = [name for name in names if not name.startswith("zkv.integrations.")]  # which need their frameworks
 for name in set(names) - {"zkv.pytest_plugin"}:  # which needs pytest
     importlib.import_module(name)
 print(len(names) - 1)
@@ -262,6 +265,9 @@ def release(asked: list[str]) -> None:
             print(f"\n{run([python, '--version']).strip()}")
             try_alone(wheel, python, work / version, findings)
             for extra in metadata.get_all("Provides-Extra", []):
+                if extra in NOT_TRIED:
+                    print(f"zkv[{extra}] was not tried: it would download gigabytes")
+                    continue
                 place = try_extra(wheel, extra, python, work / f"{version}-{extra}", findings)
                 if extra == "dev":
                     try_tests(place, sdist, findings)
