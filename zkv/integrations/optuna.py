@@ -1,0 +1,79 @@
+"""Optuna's journal in zkv: `optuna.storages.JournalStorage(JournalBackend(kv))`.
+
+Each record is a key with its number. A writer takes the first free number by putting the record there, if absent.
+That is one step: a counter would be a second one, and a worker that died between the two would leave a gap at which all
+readers wait.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import zlib
+from itertools import takewhile
+from typing import Any, Final
+
+from optuna.storages.journal import BaseJournalBackend
+from optuna.storages.journal._base import BaseJournalSnapshot  # exported nowhere else
+
+from zkv import Client, TooLarge
+
+FIRST_PAGE: Final = 2
+"""Records asked for at first. Most reads find one, the worker's own."""
+LARGEST_PAGE: Final = 1024
+
+
+class JournalBackend(BaseJournalBackend, BaseJournalSnapshot):
+    """A journal that any number of threads and processes share. May be pickled.
+
+    Args:
+        kv: the client, which the caller closes. Its `read` and `ack` do not apply: the strictest do.
+        prefix: what the journal's keys begin with. Each worker reads all studies of its journal.
+        snapshots: save Optuna's state every 100 trials, and begin with that instead of the first record. It is a
+            pickle: whoever can write to the cluster can then run code in the workers.
+    """
+
+    def __init__(self, kv: Client, prefix: str = "optuna:", *, snapshots: bool = False) -> None:
+        self._kv, self._prefix, self._snapshots = kv, prefix, snapshots
+        self._taken = 0
+        """All numbers below this one are known to be taken. Threads may set it back, which costs only a read."""
+
+    def append_logs(self, logs: list[dict[str, Any]]) -> None:
+        for record in [json.dumps(log).encode() for log in logs]:
+            number = self._taken
+            while not self._kv.put(self._key(number), record, if_absent=True, ack="all"):
+                number += 1 + len(self._records(number + 1))
+            self._taken = number + 1
+
+    def read_logs(self, log_number_from: int) -> list[dict[str, Any]]:
+        records = self._records(log_number_from)
+        end = log_number_from + len(records)
+        if end > self._taken and (records or self._kv.exists(self._key(end - 1))):
+            self._taken = end
+        return [json.loads(record) for record in records]
+
+    def save_snapshot(self, snapshot: bytes) -> None:
+        if self._snapshots:
+            try:
+                self._kv.put(f"{self._prefix}snapshot", zlib.compress(snapshot, 1))
+            except TooLarge as error:  # no reason to end a study: the records have everything
+                logging.getLogger(__name__).warning("no snapshot was saved: %s", error)
+
+    def load_snapshot(self) -> bytes | None:
+        packed = self._kv.get(f"{self._prefix}snapshot") if self._snapshots else None
+        return None if packed is None else zlib.decompress(packed)
+
+    def _records(self, first: int) -> list[bytes]:
+        """The records from `first` to the first missing one. Any behind that were written during this read."""
+        records: list[bytes] = []
+        size = FIRST_PAGE
+        while True:
+            keys = [self._key(first + len(records) + place) for place in range(size)]
+            page = [*takewhile(bool, self._kv.mget(keys, read="primary"))]
+            records += page
+            if len(page) < size:
+                return records
+            size = min(8 * size, LARGEST_PAGE)
+
+    def _key(self, number: int) -> str:
+        return f"{self._prefix}log:{number}"
