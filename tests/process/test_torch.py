@@ -1,0 +1,160 @@
+"""torch on a real cluster: the recipes, the store beside torch's own, and the rendezvous."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+
+pytest.importorskip("torch")
+
+import torch.distributed as dist
+from torch.distributed.elastic import rendezvous
+
+from tests.process.jobs import no_new_process, printed_by, python, write_recipe
+from tests.process.support import WAIT_S, cluster_of_module, eventually
+from zkv import Client, LocalCluster
+from zkv.integrations.torch import RendezvousBackend, Store
+
+pytestmark = pytest.mark.process
+
+CALLS: Final[list[tuple[Any, ...]]] = [
+    ("set", "a", "7"),
+    ("add", "a", 2),
+    ("append", "a", "1"),
+    ("add", "a", -1),
+    ("compare_set", "a", "wrong", "x"),
+    ("compare_set", "a", "90", b"\xff"),
+    ("compare_set", "b", "wrong", "x"),
+    ("check", ["a", "b"]),
+    ("compare_set", "b", "", "x"),
+    ("append", "c", b"\0\xff"),
+    ("multi_set", ["d", "e"], ["", b"\xfe"]),
+    ("add", "f", 0),
+    ("multi_get", [*"abcdef"]),
+    ("wait", ["d", "f"], timedelta(milliseconds=1)),
+    ("check", []),
+    ("delete_key", "a"),
+    ("delete_key", "a"),
+    ("num_keys",),
+    ("barrier", "alone", 1),
+]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    with cluster_of_module(tmp_path_factory, nodes=2, shards=16, secure=True) as made:
+        yield made
+
+
+@pytest.fixture(autouse=True)
+def nothing_is_left(cluster: LocalCluster) -> Iterator[None]:
+    """Replaces the check of conftest.py after each test, which would find the processes of `cluster`."""
+    yield from no_new_process()
+
+
+@pytest.fixture
+def kv(cluster: LocalCluster) -> Iterator[Client]:
+    with cluster.client(timeout_s=WAIT_S) as client:
+        client.flush("t:")
+        yield client
+
+
+@pytest.mark.parametrize("from_cpp", [False, True])
+def test_the_store_answers_as_torchs_own(kv: Client, from_cpp: bool) -> None:
+    ours = dist.PrefixStore("p", Store(kv, "t:")) if from_cpp else Store(kv, "t:")
+    theirs = dist.HashStore()
+    for name, *arguments in CALLS:
+        assert getattr(ours, name)(*arguments) == getattr(theirs, name)(*arguments), (name, arguments)
+    assert ours.clone().get("b") == b"x"
+
+
+def test_torchs_own_test_for_stores_in_python(kv: Client) -> None:
+    dist._test_python_store(Store(kv, "t:"))
+
+
+def test_ranks_count_together_and_one_wins(kv: Client) -> None:
+    store = Store(kv, "t:", timedelta(0))
+    store.set("count", "0")
+    with ThreadPoolExecutor(5) as pool:
+        awaited = pool.submit(store.get, "winner")
+        counts = sorted(pool.map(store.add, ["count"] * 40, [1] * 40))
+        assert {*pool.map(store.compare_set, ["winner"] * 4, [""] * 4, "abcd")} == {awaited.result(WAIT_S)}
+    assert (counts, sorted(store.list_keys())) == ([*range(1, 41)], ["count", "winner"])
+
+
+def test_errors_are_torchs(kv: Client) -> None:
+    store = dist.PrefixStore("p", Store(kv, "t:"))
+    store.set_timeout(timedelta(milliseconds=20))
+    with pytest.raises(dist.DistStoreError, match="timeout"):
+        store.get("never")
+    kv.put("t:state", 7)
+    with pytest.raises(rendezvous.RendezvousStateError):
+        RendezvousBackend(kv, "t:state").get_state()
+    with Client("tcp://127.0.0.1:1", 0.1) as nobody, pytest.raises(rendezvous.RendezvousConnectionError):
+        RendezvousBackend(nobody, "t:state").set_state(b"")
+
+
+def test_only_the_newest_token_sets_the_state(kv: Client) -> None:
+    backend = RendezvousBackend(kv, "t:state")
+    assert (backend.get_state(), backend.set_state(b"none", 7)) == (None, None)
+    first = backend.set_state(b"first")
+    assert first
+    second = backend.set_state(b"second", first[1])
+    assert second
+    assert (first[2], second[2]) == (True, True)
+    for token in (None, first[1], "nonsense"):
+        assert backend.set_state(b"late", token) == (b"second", second[1], False)
+
+
+def test_torch_finds_the_rendezvous_with_managers_and_secret(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "0")
+    managers = f"127.0.0.1:1,{cluster.manager}"
+    parameters = rendezvous.RendezvousParameters("zkv", managers, "job", 1, 1, "127.0.0.1", secret=cluster.secret)
+    with ExitStack() as stack:
+        with monkeypatch.context() as patch:
+            patch.setattr("atexit.register", stack.callback)  # its client ends with the test
+            handler = rendezvous.registry.get_rendezvous_handler(parameters)
+        assert (handler.next_rendezvous().world_size, handler.use_agent_store, handler.shutdown()) == (1, False, True)
+        with pytest.raises(rendezvous.RendezvousClosedError):
+            handler.next_rendezvous()
+
+
+@pytest.mark.slow
+def test_ranks_meet_though_a_node_dies(local_cluster: Callable[..., LocalCluster], tmp_path: Path) -> None:
+    cluster = local_cluster(3, replicas=2, shards=16)
+    write_recipe("ranks.py", tmp_path)
+    variables = {"ZKV_MANAGER": cluster.manager, "GLOO_SOCKET_IFNAME": "lo"}
+    with cluster.client() as kv, python(tmp_path, "ranks.py", "0", **variables) as first:
+        cluster.kill(kv.locate(eventually(lambda: kv.keys("run7:"), "rank 0 waits")[0]))
+        with python(tmp_path, "ranks.py", "1", **variables) as second:
+            assert printed_by(first) == printed_by(second) == "b'200'\n"
+
+
+@pytest.mark.slow
+def test_a_job_survives_rank_0s_host_and_a_node(local_cluster: Callable[..., LocalCluster], tmp_path: Path) -> None:
+    cluster = local_cluster(3, replicas=2, shards=16)
+    _, *arguments = write_recipe("train.py", tmp_path).split()
+    here = ["--local-addr=127.0.0.1", "--rdzv-conf=keep_alive_interval=2,last_call_timeout=10"]
+    command = ["-m", "torch.distributed.run", *here, *arguments]
+    variables = {"ZKV_MANAGER": cluster.manager, "GLOO_SOCKET_IFNAME": "lo"}
+    with cluster.client(timeout_s=3 * WAIT_S) as kv, ExitStack() as stack:
+        agents = [stack.enter_context(python(tmp_path, *command, **variables)) for _ in range(3)]
+        kv.wait("steps done")
+        first, *others = sorted(agents, key=lambda agent: agent.pid)  # as torch ranks them
+        worker = int(Path(f"/proc/{first.pid}/task/{first.pid}/children").read_text())
+        assert {b"RANK=0", b"WORLD_SIZE=3"} <= {*Path(f"/proc/{worker}/environ").read_bytes().split(b"\0")}
+        first.kill()
+        os.kill(worker, signal.SIGKILL)
+        cluster.kill(kv.locate("torchrun:job42:state"))
+        assert [*map(printed_by, others)] == ["rank 0 of 2 is done\n", "rank 1 of 2 is done\n"]
+        assert kv.get("steps done") == 500
