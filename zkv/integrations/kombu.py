@@ -1,0 +1,264 @@
+"""The transport `zkv://` of kombu, and so a broker for Celery (docs/RECIPES.md). kombu has no entry points for
+transports: importing this module registers it.
+
+A message is a job of a work queue. Until it is acknowledged a thread keeps it hidden, so it comes back `hide_s` after
+the death of its process, and not before. Each queue has a key that says that it exists, each exchange one with its
+bindings. The key of an `auto_delete` queue expires unless that thread renews it: else broadcasts to dead workers would
+fill the cluster.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from math import inf
+from queue import Empty
+from typing import Any, Final
+
+from kombu.transport import TRANSPORT_ALIASES, virtual
+from kombu.utils import json
+
+from zkv import __version__
+from zkv.client import Client
+from zkv.client.queues import Job, WorkQueue
+from zkv.errors import TimedOut, Unavailable, ZkvError
+from zkv.integrations.clients import client_at
+
+QUEUES: Final = "kombu:queue:"
+EXCHANGES: Final = "kombu:exchange:"
+LINGERS: Final = 10
+"""An `auto_delete` queue outlives its connection by so many times `hide_s`."""
+FULL_S: Final = 0.01
+
+Binding = tuple[str, str | None, str]
+"""Routing key, its pattern, queue."""
+
+
+class _Keeper:
+    """What one connection holds in one process, and the thread that renews it."""
+
+    def __init__(self, kv: Client, hide_s: float) -> None:
+        self.kv, self.hide_s, self.pid = kv, hide_s, os.getpid()
+        self.jobs: dict[str, tuple[WorkQueue, Job]] = {}
+        """By delivery tag."""
+        self.transient: dict[str, set[tuple[str, Binding]]] = {}
+        """`auto_delete` queue -> its exchanges and bindings."""
+        self.over = threading.Event()
+        threading.Thread(target=self._run, name="zkv-kombu", daemon=True).start()
+
+    def _run(self) -> None:
+        while not self.over.wait(self.hide_s / 4):
+            held = self.jobs.copy().values()
+            for queue in {queue for queue, _ in held}:
+                with suppress(ZkvError):  # there is time for further tries
+                    queue.extend(*(job for its, job in held if its is queue))
+            for name, bindings in self.transient.copy().items():
+                with suppress(ZkvError):
+                    self.declare(name)
+                    for exchange, binding in bindings.copy():  # they are gone if we were taken for dead
+                        self.rebind(exchange, add=[binding])
+
+    def declare(self, name: str) -> None:
+        self.kv.put(QUEUES + name, True, ttl_s=LINGERS * self.hide_s if name in self.transient else None)
+
+    def rebind(self, exchange: str, *, add: Iterable[Binding] = (), remove: Iterable[Binding] = ()) -> None:
+        while True:
+            entry = self.kv.entry(EXCHANGES + exchange)
+            before, version = (entry.value, entry.version) if entry else (set(), 0)
+            after = before.union(add).difference(remove)
+            if after == before or self.kv.cas(EXCHANGES + exchange, after, version=version):
+                return
+
+    def end(self, tag: str, *, requeue: bool = False) -> None:
+        """After an error the message comes back by itself."""
+        if held := self.jobs.pop(tag, None):
+            queue, job = held
+            (queue.release if requeue else queue.done)(job)
+
+
+class Channel(virtual.Channel):
+    supports_fanout = True
+
+    def __init__(self, connection: Transport, **options: Any) -> None:
+        super().__init__(connection, **options)
+        self._transport, self._kv = connection, connection.kv
+        self._taken_from: dict[str, WorkQueue] = {}
+        self._no_ack: dict[str, bool] = {}
+
+    def _queue(self, name: str) -> WorkQueue:
+        return self._kv.queue(f"kombu.{name}", hide_s=self._transport.hide_s, tries=None)
+
+    # --- messages --------------------------------------------------------------------------------------------------
+
+    def _put(self, queue: str, message: dict[str, Any], **_: Any) -> None:
+        self._queue(queue).put(json.dumps(message), priority=self._get_message_priority(message))
+
+    def _put_fanout(self, exchange: str, message: dict[str, Any], routing_key: str, **_: Any) -> None:
+        for queue in self._lookup(exchange, routing_key):
+            self._put(queue, message)
+
+    def _get(self, queue: str, timeout: float | None = None) -> Any:
+        jobs = self._taken_from[queue] = self._taken_from.get(queue) or self._queue(queue)
+        if (job := jobs.take(timeout or 0)) is None:
+            raise Empty
+        message = json.loads(job.value)
+        tag = message["properties"]["delivery_tag"] = self._next_delivery_tag()  # copies in several queues had the same
+        message["properties"]["delivery_info"]["redelivered"] = job.tries > 1
+        self._transport.keeper.jobs[tag] = jobs, job
+        return message
+
+    def basic_get(self, queue: str, no_ack: bool = False, **options: Any) -> Any:
+        message = super().basic_get(queue, no_ack, **options)
+        if message is not None and no_ack:
+            self._transport.keeper.end(message.delivery_tag)
+        return message
+
+    def basic_consume(
+        self, queue: str, no_ack: bool, callback: Callable[[Any], Any], consumer_tag: str, **options: Any
+    ) -> None:
+        def at_most_once(message: Any) -> Any:
+            self._transport.keeper.end(message.delivery_tag)
+            return callback(message)
+
+        self._no_ack[queue] = no_ack
+        super().basic_consume(queue, no_ack, at_most_once if no_ack else callback, consumer_tag, **options)
+
+    def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
+        self.basic_reject(delivery_tag)
+
+    def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
+        self.qos.ack(delivery_tag)
+        if not self.closed:
+            self._transport.keeper.end(delivery_tag, requeue=requeue)
+
+    def _restore(self, message: Any) -> None:
+        with suppress(ZkvError):
+            self._transport.keeper.end(message.delivery_tag, requeue=True)
+
+    # --- queues and exchanges --------------------------------------------------------------------------------------
+
+    def _new_queue(self, queue: str, auto_delete: bool = False, **_: Any) -> None:
+        if auto_delete:
+            self._transport.keeper.transient.setdefault(queue, set())
+        if auto_delete or not self._has_queue(queue):  # a passive declaration must not make it eternal
+            self._transport.keeper.declare(queue)
+
+    def _has_queue(self, queue: str, **_: Any) -> bool:
+        return self._kv.exists(QUEUES + queue)
+
+    def _size(self, queue: str) -> int:
+        return self._queue(queue).counts()["ready"]
+
+    def _purge(self, queue: str) -> int:
+        """What consumers hold stays theirs."""
+        jobs, count = self._queue(queue), 0
+        while taken := jobs.take_many(1000, 0):
+            count += jobs.done(*taken)
+        return count
+
+    def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> None:
+        if if_empty and self._size(queue):
+            return
+        self._transport.keeper.transient.pop(queue, None)
+        for binding in list(self.state.queue_bindings(queue)):
+            self.queue_unbind(queue, *binding)
+        self._kv.delete(QUEUES + queue)
+        self._queue(queue).clear()
+        self._taken_from.pop(queue, None)
+
+    def queue_bind(
+        self, queue: str, exchange: str | None = None, routing_key: str = "", arguments: Any = None, **_: Any
+    ) -> None:
+        keeper, exchange = self._transport.keeper, exchange or "amq.direct"
+        binding = self.typeof(exchange).prepare_bind(queue, exchange, routing_key, arguments)
+        self.state.binding_declare(queue, exchange, routing_key, arguments)
+        keeper.transient.get(queue, set()).add((exchange, binding))
+        keeper.rebind(exchange, add=[binding])
+
+    def queue_unbind(
+        self, queue: str, exchange: str | None = None, routing_key: str = "", arguments: Any = None, **_: Any
+    ) -> None:
+        keeper, exchange = self._transport.keeper, exchange or "amq.direct"
+        binding = self.typeof(exchange).prepare_bind(queue, exchange, routing_key, arguments)
+        self.state.binding_delete(queue, exchange, routing_key)
+        keeper.transient.get(queue, set()).discard((exchange, binding))
+        keeper.rebind(exchange, remove=[binding])
+
+    def get_table(self, exchange: str) -> list[Binding]:
+        """Whoever finds that a queue has expired clears it away."""
+        table = list(self._kv.get(EXCHANGES + exchange, ()))
+        found = self._kv.mget([QUEUES + queue for *_, queue in table])
+        if gone := [binding for binding, exists in zip(table, found, strict=True) if not exists]:
+            self._transport.keeper.rebind(exchange, remove=gone)
+            for *_, queue in gone:
+                self._queue(queue).clear()
+        return [binding for binding in table if binding not in gone]
+
+
+class Transport(virtual.Transport):
+    """Transport options: `hide_s` (30); `polling_interval` (0.2), at which all queues but the first are looked at."""
+
+    Channel = Channel
+    driver_type = driver_name = "zkv"
+    can_parse_url = True
+    polling_interval = 0.2
+    implements = virtual.Transport.implements.extend(exchange_type=frozenset(["direct", "topic", "fanout"]))
+    connection_errors = (*virtual.Transport.connection_errors, Unavailable, TimedOut)
+
+    def __init__(self, client: Any, **options: Any) -> None:
+        super().__init__(client, **options)
+        self.kv = client_at(client.hostname)
+        self.hide_s: float = client.transport_options.get("hide_s", 30.0)
+        self._keeper: _Keeper | None = None
+
+    @property
+    def keeper(self) -> _Keeper:
+        """A forked child has its own, and so cannot give back what its parent holds."""
+        if self._keeper is None or self._keeper.pid != os.getpid():
+            self._keeper = _Keeper(self.kv, self.hide_s)
+        return self._keeper
+
+    def driver_version(self) -> str:
+        return __version__
+
+    def as_uri(self, uri: str | None, include_password: bool = False, mask: str = "**") -> str:
+        return uri or "zkv://"
+
+    def establish_connection(self) -> Any:
+        self.kv.exists(QUEUES)  # kombu expects to hear now if nobody is there
+        return super().establish_connection()
+
+    def close_connection(self, connection: Any) -> None:
+        try:
+            super().close_connection(connection)
+        finally:
+            if self._keeper is not None and self._keeper.pid == os.getpid():
+                self._keeper.over.set()
+            self._keeper = None
+
+    def drain_events(self, connection: Any, timeout: float | None = None) -> None:
+        until_s = time.monotonic() + (inf if timeout is None else timeout)
+        while True:
+            with suppress(Empty):
+                self.cycle.get(self._deliver)
+                return
+            if (wait_s := min(until_s - time.monotonic(), self.polling_interval or FULL_S)) <= 0:
+                raise TimeoutError
+            consumed = [(channel, queue) for channel in self.channels for queue in channel._active_queues]
+            if not all(channel.qos.can_consume() for channel, _ in consumed):
+                time.sleep(FULL_S)
+                if timeout is not None:
+                    raise TimeoutError  # early, because Celery acknowledges only between two calls
+            elif consumed:
+                channel, queue = min(consumed, key=lambda one: bool(one[0]._no_ack[one[1]]))  # tasks before broadcasts
+                with suppress(Empty):
+                    self._deliver(channel._get(queue, wait_s), queue)
+                    return
+            else:
+                time.sleep(wait_s)
+
+
+TRANSPORT_ALIASES["zkv"] = f"{__name__}:Transport"
