@@ -1,0 +1,42 @@
+"""The recipes for frameworks, as they are written, each in a process of its own, with a node killed in the middle."""
+
+from __future__ import annotations
+
+import builtins
+import os
+import statistics
+import subprocess
+import sys
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from tests.process.pages import ROOT, blocks_of, run_program
+from tests.process.support import environment
+from zkv import LocalCluster
+
+PAGE: Final = "docs/RECIPES.md"
+DEATH: Final = "# a node may die here"
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("framework", ["django", "fastapi", "flask", "dogpile", "celery"])
+def test_recipe(framework: str, tmp_path: Path) -> None:
+    (line,) = (block.line for block in blocks_of(PAGE) if DEATH in block.text and f"from {framework}" in block.text)
+    command = [sys.executable, "-m", "tests.process.integrations.test_frameworks", str(line)]
+    subprocess.run(command, cwd=tmp_path, env=environment() | {"PYTHONPATH": str(ROOT)}, check=True, timeout=100)
+
+
+def play(line: int) -> None:
+    """The node that dies is the primary of most keys."""
+    block = next(block for block in blocks_of(PAGE) if block.line == line)
+    with LocalCluster(nodes=3, replicas=2, shards=16) as cluster, cluster.client() as kv:
+        os.environ["ZKV_MANAGER"] = cluster.manager
+        vars(builtins)["kill_a_node"] = lambda: cluster.kill(statistics.mode(entry.server for entry in kv.scan()))
+        assert not run_program(PAGE, block._replace(text=block.text.replace(DEATH, "kill_a_node()")))
+        assert cluster.disturbed
+
+
+if __name__ == "__main__":
+    play(int(sys.argv[1]))
