@@ -69,6 +69,8 @@ bench: $(STAMP) ## Run every experiment, write results/ (about an hour; has a us
 	@$(PY) experiments/failures/stops.py
 	@$(PY) experiments/failures/standbys.py
 	@$(PY) experiments/failures/machines.py
+	@$(PY) experiments/speed/watched.py
+	@$(PY) experiments/speed/queueing.py
 	@$(PY) experiments/speed/durability.py
 	@$(PY) experiments/security/encryption.py
 	@$(PY) experiments/security/attacks.py
