@@ -45,7 +45,7 @@ fuzz: $(STAMP) ## Give each decoder and core a million changed frames (FRAMES=10
 
 lock: $(STAMP) ## Write constraints.txt anew: the versions with which zkv is developed
 	@$(INSTALL) uv
-	@$(PY) -m uv pip compile --quiet --upgrade --universal --python-version 3.11 --extra dev --no-annotate \
+	@$(PY) -m uv pip compile --quiet --upgrade --universal --python-version 3.11 --extra dev --extra docs --no-annotate \
 	    --custom-compile-command 'make lock' --output-file constraints.txt setup.py
 
 audit: $(STAMP) ## Look for known vulnerabilities in these versions (asks pypi.org)
