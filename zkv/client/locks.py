@@ -65,6 +65,10 @@ class LockOperations:
         self._key = LockKey(self.name, self.ttl_s)
         self._version = 0
         self._until_s = 0.0
+        self._seen: object = None
+        self._seen_s = 0.0
+        """Since when another's lock is as `_seen`. Kept from one try to the next, so that short ones outlast a dead
+        holder."""
         self._in_doubt = False
         """Whether the lock may have been taken by a write that had no answer."""
         self._holder: Any = None
@@ -103,9 +107,9 @@ class LockOperations:
     def acquire(self, timeout_s: float | None = None) -> Generator[Step, Any, int]:
         """Take the lock, waiting up to `timeout_s` (by default the client's; 0: try once); returns the fencing token.
 
-        If the holder has died, the lock is free once its lifetime is over: wait for longer than that. Other threads or
-        tasks that share this object are waited for, too. Raises TimedOut; UsageError if the caller holds the lock
-        already.
+        If the holder has died, the lock is free once its lifetime is over: wait, or keep trying with this object, for
+        longer than that. Other threads or tasks that share this object are waited for, too. Raises TimedOut; UsageError
+        if the caller holds the lock already.
 
         >>> lock = kv.lock("report", ttl_s=5)
         >>> lock.acquire() == lock.token
@@ -183,9 +187,8 @@ class LockOperations:
     def _take_steps(self, deadline: float, limit_s: float) -> Generator[Step, Any, int]:
         """Take the lock once no other holder has it, in this process or elsewhere."""
         pause_s = LOOK_S
-        seen_version, seen_s = 0, 0.0
         silence: TimedOut | None = None
-        looks = self._in_doubt  # else first write without looking: most locks are free
+        looks = self._in_doubt or not limit_s  # else first write without looking: most locks are free
         while True:
             now_s = _now_s()
             step_s = min(max(deadline - now_s, SHORTEST_S), self._client.timeout_s)
@@ -194,11 +197,13 @@ class LockOperations:
                 if looks:
                     entry = yield self._key.look(step_s)
                     version = 0 if entry is None else entry.version
-                    if entry is None or version != seen_version:
+                    if entry is not None and (version, entry.value) != self._seen:
                         # The time of the answer, not of the request: the holder may have renewed it in between.
-                        seen_version, seen_s = version, _now_s()
+                        self._seen, self._seen_s = (version, entry.value), _now_s()
                     is_free = (
-                        entry is None or now_s - seen_s >= self._key.lifetime_s(entry.value) or self._key.is_ours(entry)
+                        entry is None
+                        or now_s - self._seen_s >= self._key.lifetime_s(entry.value)
+                        or self._key.is_ours(entry)
                     )
                 if is_free:
                     self._in_doubt = True

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -213,3 +214,15 @@ def test_a_lock_excludes(kv: Client, face: Face, shared: bool) -> None:
     assert kv.get("count") == 20
     assert len({token for some in tokens for token in some}) == 20
     assert all(some == sorted(some) for some in tokens)
+
+
+def test_short_tries_outlast_a_dead_holder(kv: Client, other: Client) -> None:
+    other.put("zkv:lock:left", ["somebody", 0.2])
+    lock = kv.lock("left")
+
+    def take() -> bool:
+        with suppress(TimedOut):
+            lock.acquire(timeout_s=0)
+        return held(lock)
+
+    eventually(take, "it is taken over")
