@@ -7,8 +7,9 @@ import os
 import subprocess
 import sys
 import time
-from collections import Counter
+from collections import Counter, OrderedDict
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,7 @@ from nbformat import v4
 
 from tests.process.pages import blocks_of
 from tests.process.support import WAIT_S, environment, eventually, marked_processes
-from zkv import AsyncClient, ClosedError, LocalCluster, LockLost, OutOfMemory, UsageError
+from zkv import AsyncClient, Client, ClosedError, LocalCluster, LockLost, OutOfMemory, UsageError
 from zkv.client import caching
 
 pytestmark = pytest.mark.process
@@ -83,7 +84,7 @@ def test_jobs_come_back_and_die_and_a_full_cluster_can_be_emptied() -> None:
         first, second = next(hasty), next(calm)
         assert (second.tries, hasty.extend(first), hasty.done(first)) == (2, 0, 0)
         with pytest.raises(LockLost), first:
-            pass
+            pytest.fail("it is somebody else's")
         with pytest.raises(KeyError), second:
             raise KeyError
         next(hasty)
@@ -171,3 +172,76 @@ def test_forks_deaths_and_a_cluster_that_ends(monkeypatch: pytest.MonkeyPatch) -
     eventually(lambda: "closed" in repr(config), "it ends with its client")
     with pytest.raises(ClosedError):
         config["a"]
+
+
+def test_neither_a_refusal_nor_a_cancellation_nor_a_renewal_costs_anything() -> None:
+    async def cancel_at_each_step(manager: str) -> None:
+        async with AsyncClient(manager, timeout_s=WAIT_S) as kv:
+            jobs = kv.queue("once", tries=1, hide_s=600)
+            await jobs.put_many(range(100))
+            await jobs.done(*await jobs.take_many(1))
+            for step in range(60):
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(step / 10_000):
+                        taken = await jobs.take_many(1)
+                    await jobs.done(*taken)
+            rest = await jobs.take_many(100)
+            assert ({job.tries for job in rest}, (await jobs.counts())["taken"]) == ({1}, len(rest))
+
+    with LocalCluster(1, 1, shards=4, memory_limit="1MiB") as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+        jobs = kv.queue("jobs", hide_s=0.05)
+        with pytest.raises(OutOfMemory):
+            jobs.put_many([bytes(5000)] * 600)
+        assert kv.count("zkv:queue:") == 0
+        jobs.put(1)
+        with next(jobs) as job:
+            jobs.extend(job, hide_s=600)
+            time.sleep(0.2)
+            job._stop()  # as if it stood still
+            assert jobs.take(0.2) is None
+        asyncio.run(cancel_at_each_step(cluster.manager))
+
+
+@pytest.mark.filterwarnings("ignore:.*waits for its cluster")
+def test_workers_sit_out_a_restart(tmp_path: Path) -> None:
+    with LocalCluster(1, 1, shards=4, data_dir=tmp_path) as cluster, Client(cluster.manager) as kv:
+        jobs, port = kv.queue("jobs", hide_s=600), int(cluster.manager.rpartition(":")[2])
+        jobs.put(1)
+        job = next(jobs).__enter__()
+        cluster.close()
+        with ThreadPoolExecutor() as threads:
+            ending, taking = threads.submit(job.__exit__, None), threads.submit(jobs.take_many, 1, WAIT_S)
+            time.sleep(0.5)
+            with LocalCluster(1, 1, shards=4, data_dir=tmp_path, port=port):
+                ending.result()
+                jobs.put(2)
+                assert (taking.result()[0].value, jobs.clear()) == (2, 1)
+
+
+def test_scripts_of_one_name_and_ordered_arguments_are_told_apart(tmp_path: Path) -> None:
+    assert caching._canonical(OrderedDict(a=1, b=2)) != caching._canonical(OrderedDict(b=2, a=1))
+    with LocalCluster(1, 1, shards=4) as cluster:
+        for name in "ab":
+            (script := tmp_path / name / "main.py").parent.mkdir()
+            script.write_text(f"import zkv\n@zkv.Client().cached(60)\ndef f(): return {name!r}\nassert f() == {name!r}")
+            subprocess.run([sys.executable, script], env=environment(ZKV_MANAGER=cluster.manager), check=True)
+
+
+def test_what_a_cache_would_get_wrong_is_refused_and_it_does_not_wait_for_itself() -> None:
+    class Safe(str):
+        __slots__ = ()
+
+    assert caching._canonical(Safe("<b>")) != caching._canonical("<b>")
+    with LocalCluster(1, 1, shards=4) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+
+        @kv.cached(60, name="again", key=lambda *_: 0)
+        def again(self: object, times: int = 0) -> int:
+            return times and 1 + again(self, times - 1)
+
+        assert again(None, 3) == 3
+        with pytest.raises(UsageError, match="name the object"):
+            again.forget(3)
+        with pytest.raises(UsageError, match="plain str"):
+            kv.cached(60, name="safe")(lambda: Safe("<b>"))()
+        with pytest.raises(UsageError, match="name="):
+            kv.cached(60)("abc".upper)

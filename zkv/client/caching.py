@@ -12,8 +12,10 @@ import os
 import secrets
 import sys
 import warnings
-from collections.abc import Callable, Generator
-from contextlib import suppress
+from collections import OrderedDict
+from collections.abc import Callable, Generator, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import wraps
 from typing import Any, Final, ParamSpec, Protocol, TypeVar, cast
 
@@ -33,6 +35,8 @@ CLAIM_MS: Final = 5000
 LOOK_S: Final = 1.0
 """How often those who wait look whether the claim has expired."""
 _MISSING: Final = object()
+_COMPUTING: Final[ContextVar[tuple[str, ...]]] = ContextVar("computing", default=())
+"""The claims of our callers, for which we would wait for ever."""
 
 
 class Cached(Protocol[P, T_co]):
@@ -44,14 +48,16 @@ class Cached(Protocol[P, T_co]):
 
 def _canonical(value: Any) -> bytes:
     """The same for equal values in any process, whatever order their sets and dicts have there."""
-    if isinstance(value, dict):
+    if isinstance(value, OrderedDict):
+        parts = list(map(_canonical, value.items()))
+    elif isinstance(value, dict):
         parts = sorted(map(_canonical, value.items()))
     elif isinstance(value, set | frozenset):
         parts = sorted(map(_canonical, value))
     elif isinstance(value, list | tuple):
         parts = list(map(_canonical, value))
     else:
-        return wire.pack(TYPED.encode(value))
+        parts = [wire.pack(TYPED.encode(value))]
     return wire.pack([type(value).__qualname__, parts])
 
 
@@ -96,13 +102,22 @@ class _Call:
                         return result
                     self._stop = repeat(self._client, CLAIM_MS / 4000, self._renewing)
                     return _MISSING
-                if result is not _MISSING:
+                if result is not _MISSING or claim.value in _COMPUTING.get():
                     return result
                 with suppress(TimedOut):
                     yield from self._client._wait_steps([f"{self._claim}:{claim.value}"], LOOK_S)
         except (Unavailable, TimedOut, OutOfMemory) as error:
             warnings.warn(f"computed without the cache: {type(error).__name__}", RuntimeWarning, stacklevel=5)
             return _MISSING
+
+    @contextmanager
+    def computing(self) -> Iterator[None]:
+        former = _COMPUTING.get()
+        _COMPUTING.set((*former, self._token))
+        try:
+            yield
+        finally:
+            _COMPUTING.set(former)
 
     def _reading(self) -> Generator[Step, Any, tuple[Any, bool]]:
         found, *life = yield from self._ask((operations.GET, operations.TTL)[: 1 + bool(self._stale_ms)], self._key)
@@ -127,6 +142,8 @@ class _Call:
             try:
                 if result is not _MISSING and (yield from self._renewing()):
                     stored, life_ms = self._client._codec.encode(result), self._ttl_ms + self._stale_ms
+                    if type(result) is not str and isinstance(stored, str):
+                        raise UsageError(f"a {type(result).__name__} would come back as a plain str: return one")
                     written = (yield from self._ask((operations.PUT,), self._key, stored, life_ms))[0].version
             except (OutOfMemory, TooLarge) as error:
                 warnings.warn(f"a result was not kept: {type(error).__name__}", RuntimeWarning, stacklevel=5)
@@ -166,15 +183,17 @@ def cached(
             try:
                 return _Call(client, prefix + hashlib.blake2b(_canonical(about), digest_size=16).hexdigest(), *times_ms)
             except UsageError as error:
+                kinds = ", ".join(type(one).__name__ for one in bound.arguments.values())
                 raise UsageError(
-                    "zkv has no type for one of these arguments: say what counts, as key=lambda user: user.id"
+                    f"zkv has no type for one of these arguments ({kinds}): say what counts, as key=lambda x: x.id"
                 ) from error
 
         def blocking(*arguments: Any, **named: Any) -> Any:
             call = call_of(*arguments, **named)
             if (result := client._run(call.finding())) is _MISSING:
                 try:
-                    result = function(*arguments, **named)
+                    with call.computing():
+                        result = function(*arguments, **named)
                 finally:
                     client._run(call.ending(result))
             return result
@@ -183,13 +202,19 @@ def cached(
             call = call_of(*arguments, **named)
             if (result := await client._run(call.finding())) is _MISSING:
                 try:
-                    result = await function(*arguments, **named)
+                    with call.computing():
+                        result = await function(*arguments, **named)
                 finally:
                     await client._run(call.ending(result))
             return result
 
+        def forget(*arguments: Any, **named: Any) -> Any:
+            if "self" in signature.parameters and not (arguments and hasattr(arguments[0], function.__name__)):
+                raise UsageError(f"name the object, too: it.{function.__name__}.forget(it, …)")
+            return client._run(call_of(*arguments, **named).forgetting())
+
         wrapper: Any = wraps(function)(awaiting if isinstance(client, Awaiting) else blocking)
-        wrapper.forget = lambda *arguments, **named: client._run(call_of(*arguments, **named).forgetting())
+        wrapper.forget = forget
         return cast("Cached[P, T]", wrapper)
 
     return decorate
@@ -197,9 +222,9 @@ def cached(
 
 def _name_of(function: Any) -> str:
     """Raises UsageError where different functions would have one name, and get each other's results."""
-    if "<" in getattr(function, "__qualname__", "<") or inspect.ismethod(function):
+    if "<" in getattr(function, "__qualname__", "<") or not inspect.ismodule(getattr(function, "__self__", sys)):
         raise UsageError("other functions may be called as this one is: give it a name of its own, with name=")
     module = function.__module__
     if module in ("__main__", "__mp_main__"):
-        module = os.path.basename(getattr(sys.modules[module], "__file__", "main")).removesuffix(".py")
+        module = os.path.realpath(getattr(sys.modules[module], "__file__", "main"))[-500:]  # many are called main.py
     return f"{module}.{function.__qualname__}"

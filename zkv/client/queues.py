@@ -12,19 +12,21 @@ import os
 import secrets
 import threading
 import time
+import warnings
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import suppress
 from typing import Any, Final, Self
 
-from zkv.client.background import repeat
+from zkv.client.background import AGAIN_S, repeat
 from zkv.client.exchanges import answers, checked_ms, exchange
 from zkv.client.feeds import Feed
 from zkv.client.jobs import INLINE_BYTES, PRIORITY_MOST, Names, State, Table, state_of
-from zkv.client.plans import Awaiting, Blocking, Step, operation, run_with
+from zkv.client.locks import PARTING_S
+from zkv.client.plans import Awaiting, Blocking, Pause, Step, operation, run_with
 from zkv.client.waits import patience
 from zkv.core import operations, wire
-from zkv.errors import LockLost, OutOfMemory, UsageError, ZkvError
+from zkv.errors import LockLost, OutOfMemory, TimedOut, Unavailable, UsageError, ZkvError
 from zkv.net.clock import now_ms
 from zkv.values import check_keys
 
@@ -39,8 +41,8 @@ class Job:
     """A job that was taken: its `value`, its `id`, and the number of its `tries`, this one included.
 
     During a `with` block (`async with`) it stays hidden from others. Then it is done; after an exception it is given
-    back. The block ends with LockLost if another worker has taken it meanwhile, because this one stood still for too
-    long.
+    back. The block begins or ends with LockLost if another worker has taken it meanwhile, because this one stood still
+    for too long.
 
     >>> jobs = kv.queue("jobs")
     >>> name = jobs.put({"page": 1})
@@ -74,13 +76,20 @@ class Job:
     def __repr__(self) -> str:
         return f"<Job {self.id} of {self._queue.name!r}, try {self.tries}>"
 
-    def _begin(self, face: type, how: str) -> Self:
+    def _is_overdue(self, face: type, how: str) -> bool:
         queue = self._queue
         if not isinstance(self._queue, face):
             raise UsageError(f"a job of this queue is used with `{how}`")
+        return bool(self._held and self._held[1].due_ms <= queue._now_ms())
+
+    def _lost(self) -> LockLost:
+        return LockLost(f"{self} was not hidden any more, and somebody else has taken it")
+
+    def _begin(self) -> Self:
+        queue = self._queue
         left_ms = self._held[1].due_ms - queue._now_ms() if self._held else 0
         every_s = max(left_ms, queue._hide_ms / 10) / 3000
-        self._stop = repeat(queue._client, every_s, lambda: queue._extending([self], queue._hide_ms))
+        self._stop = repeat(queue._client, every_s, lambda: queue._extending([self], queue._hide_ms, at_least=True))
         return self
 
     def _ending(self, *, failed: bool) -> Generator[Step, Any, None]:
@@ -88,17 +97,31 @@ class Job:
         if failed:
             with suppress(ZkvError):  # then it comes back by itself
                 yield from self._queue._releasing([self], 0)
-        elif self._held and not (yield from self._queue._changing([self], None)):
-            raise LockLost(f"{self} was not hidden any more, and somebody else has taken it")
+            return
+        may_be_done = False
+        while held := self._held:
+            try:
+                if (yield from self._queue._changing([self], None)) or may_be_done:
+                    return
+                raise self._lost()
+            except (Unavailable, TimedOut) as error:
+                if self._queue._now_ms() > held[1].due_ms:
+                    raise
+                may_be_done |= error.outcome_unknown
+            yield Pause(AGAIN_S)
 
     def __enter__(self) -> Self:
-        return self._begin(Blocking, "async with")
+        if self._is_overdue(Blocking, "async with") and not self._queue.extend(self):
+            raise self._lost()
+        return self._begin()
 
     def __exit__(self, kind: object, *_: object) -> None:
         self._queue._client._run(self._ending(failed=kind is not None))
 
     async def __aenter__(self) -> Self:
-        return self._begin(Awaiting, "with")
+        if self._is_overdue(Awaiting, "with") and not await self._queue.extend(self):
+            raise self._lost()
+        return self._begin()
 
     async def __aexit__(self, kind: object, *_: object) -> None:
         await self._queue._client._run(self._ending(failed=kind is not None))
@@ -110,6 +133,9 @@ class _Worker:
     def __init__(self, client: Any, names: Names, lock: Any) -> None:
         self.feed, self.table, self.lock = Feed(client, names.jobs, names.shards), Table(), lock
         self.rivals = 0
+        self.unsure: list[Job] = []
+        """Those that may have been claimed, and that no caller has got."""
+        self.has_begun = False
         self.is_idle = False
         """Whether the one whose turn it is has found nothing. Only then the others may say so, too."""
 
@@ -268,14 +294,25 @@ class QueueOperations:
             return []
         maker, now_us = secrets.randbits(48), time.time_ns() // 1000
         stored = {names.new(priority, now_us, maker): one for one in client._codec.encode_column(values)}
-        if apart := {name: one for name, one in stored.items() if len(wire.pack(one)) > INLINE_BYTES}:
-            keys = [names.values + name for name in apart]
-            answers((yield exchange(client, operations.PUT, keys, values=[*apart.values()])))
         if due_ms:
             yield from self._setting_clock()
             due_ms += self._now_ms()
+        apart = {name: one for name, one in stored.items() if len(wire.pack(one)) > INLINE_BYTES}
         states = [State(due_ms, 0, False, 0, None if name in apart else one).packed() for name, one in stored.items()]
-        answers((yield exchange(client, operations.PUT, [names.jobs + name for name in stored], values=states)))
+        orphans = [names.values + name for name in apart]
+        try:
+            if apart:
+                answers((yield exchange(client, operations.PUT, orphans, values=[*apart.values()])))
+            orphans = []
+            outcome = yield exchange(client, operations.PUT, [names.jobs + name for name in stored], values=states)
+            for name, one in zip(stored, outcome, strict=True):
+                if isinstance(one, ZkvError) and not one.outcome_unknown and name in apart:
+                    orphans.append(names.values + name)
+            answers(outcome)
+        except ZkvError:
+            if orphans:
+                yield exchange(client, operations.DELETE, orphans)
+            raise
         return list(stored)
 
     def _worker(self, owner: object, new_lock: Callable[[], Any]) -> _Worker:
@@ -287,14 +324,31 @@ class QueueOperations:
         return worker
 
     def _taking(self, worker: _Worker, most: int, until_s: float) -> Generator[Step, Any, list[Job]]:
+        """Who has met the cluster waits for it as he would for a job."""
+        while True:
+            try:
+                yield from self._unclaiming(worker.unsure)
+                worker.unsure = []
+                jobs = yield from self._finding(worker, most, until_s)
+            except (Unavailable, TimedOut):
+                if not worker.has_begun or time.monotonic() + AGAIN_S > until_s:
+                    raise
+                warnings.warn(f"the queue {self.name!r} waits for its cluster", RuntimeWarning, stacklevel=1)
+                worker.is_idle = True
+                yield Pause(AGAIN_S)
+            else:
+                worker.unsure = []
+                return jobs
+
+    def _finding(self, worker: _Worker, most: int, until_s: float) -> Generator[Step, Any, list[Job]]:
         table, wait_s = worker.table, 0.0
         while True:
             worker.is_idle = wait_s > 0
             yield from worker.feed.steps(table.apply, wait_s)
-            worker.is_idle = False
+            worker.is_idle, worker.has_begun = False, True
             yield from self._setting_clock()
             if keys := table.first(most, self._now_ms(), worker.rivals):
-                jobs = yield from self._claiming({key: table.jobs[key] for key in keys})
+                jobs = yield from self._claiming(worker, {key: table.jobs[key] for key in keys})
                 worker.rivals = (
                     max(0, worker.rivals - 1) if len(jobs) == len(keys) else min(RIVALS_MOST, worker.rivals + 4)
                 )
@@ -306,18 +360,20 @@ class QueueOperations:
             else:
                 worker.rivals, wait_s = 0, max(0.001, min(left_s, (table.due_ms - self._now_ms()) / 1000))
 
-    def _claiming(self, known: dict[str, tuple[int, State]]) -> Generator[Step, Any, list[Job]]:
+    def _claiming(self, worker: _Worker, known: dict[str, tuple[int, State]]) -> Generator[Step, Any, list[Job]]:
         due_ms, holder, limit = self._now_ms() + self._hide_ms, 1 + secrets.randbits(62), self._tries or math.inf
         states = [State(due_ms, one.tries + 1, one.tries + 1 >= limit, holder, one.value) for _, one in known.values()]
         swaps = {"values": [one.packed() for one in states], "operands": [version for version, _ in known.values()]}
+        worker.unsure = [Job(self, key, known[key][0], state) for key, state in zip(known, states, strict=True)]
         outcome = yield exchange(self._client, operations.PUT_IF_VERSION, [*known], **swaps)
-        jobs = [
-            Job(self, key, answer.version, state)
-            for key, state, answer in zip(known, states, outcome, strict=True)
-            if not isinstance(answer, ZkvError) and answer.status == wire.OK
-        ]
+        jobs = []
+        for job, state, answer in zip(worker.unsure, states, outcome, strict=True):
+            if not isinstance(answer, ZkvError) and answer.status == wire.OK:
+                job._held = answer.version, state
+                jobs.append(job)
         if not jobs:
             answers(outcome)
+        worker.unsure = jobs
         return jobs
 
     def _with_values(self, jobs: list[Job]) -> Generator[Step, Any, list[Job]]:
@@ -334,9 +390,16 @@ class QueueOperations:
             yield from self._setting_clock()
         return reader.table, self._now_ms()
 
-    def _extending(self, jobs: Sequence[Job], hide_ms: int) -> Generator[Step, Any, int]:
+    def _extending(self, jobs: Sequence[Job], hide_ms: int, *, at_least: bool = False) -> Generator[Step, Any, int]:
+        def hidden(state: State) -> State:
+            return state._replace(due_ms=max(self._now_ms() + hide_ms, state.due_ms * at_least))
+
         yield from self._setting_clock()
-        return (yield from self._changing(jobs, lambda state: state._replace(due_ms=self._now_ms() + hide_ms)))
+        return (yield from self._changing(jobs, hidden))
+
+    def _unclaiming(self, jobs: Sequence[Job]) -> Generator[Step, Any, int]:
+        """As if they had not been taken. A claim that is still on its way finds another version."""
+        return self._changing(jobs, lambda state: State(0, state.tries - 1, False, 0, state.value))
 
     def _releasing(self, jobs: Sequence[Job], delay_ms: int) -> Generator[Step, Any, int]:
         yield from self._setting_clock()
@@ -432,8 +495,7 @@ class WorkQueue(QueueOperations, Blocking):
 
 
 class AsyncWorkQueue(QueueOperations, Awaiting):
-    """The same for `await` and `async for`. A job whose `take` is cancelled at the last moment comes back after
-    `hide_s`."""
+    """The same for `await` and `async for`. A `take` that is cancelled gives back what it has claimed."""
 
     async def take(self, timeout_s: float | None = None) -> Job | None:
         return next(iter(await self.take_many(1, timeout_s)), None)
@@ -451,6 +513,11 @@ class AsyncWorkQueue(QueueOperations, Awaiting):
                 return []
         try:
             return list(await self._client._run(self._taking(worker, most, until_s)))
+        except asyncio.CancelledError:
+            with suppress(ZkvError, TimeoutError):  # then the next take does it
+                async with asyncio.timeout(PARTING_S):
+                    await self._client._run(self._unclaiming(worker.unsure))
+            raise
         finally:
             worker.lock.release()
 

@@ -26,6 +26,8 @@ def client_at(location: str | list[str] | None, **options: Any) -> Client:
             raise UsageError(f"{location!r} has the option {name!r}: a URL takes secret and timeout_s")
         options[name] = text if name == "secret" else float(text)
     managers = managers.replace("zkv://", "").removeprefix("tcp://").rstrip("/")
+    if "://" in managers.replace("tcp://", ""):
+        raise UsageError("a cluster is named as zkv://HOST:PORT, or as zkv:// for the one that Client() finds")
     key = managers, frozenset(options.items())
     return _clients.get(key) or _clients.setdefault(key, Client(f"tcp://{managers}" if managers else None, **options))
 

@@ -14,6 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from math import inf
 from queue import Empty
 from typing import Any, Final
@@ -23,6 +24,7 @@ from kombu.utils import json
 
 from zkv import __version__
 from zkv.client import Client
+from zkv.client.background import AGAIN_S
 from zkv.client.queues import Job, WorkQueue
 from zkv.errors import TimedOut, Unavailable, ZkvError
 from zkv.integrations.clients import client_at
@@ -46,6 +48,7 @@ class _Keeper:
         """By delivery tag."""
         self.transient: dict[str, set[tuple[str, Binding]]] = {}
         """`auto_delete` queue -> its exchanges and bindings."""
+        self._until_s = inf
         self.over = threading.Event()
         threading.Thread(target=self._run, name="zkv-kombu", daemon=True).start()
 
@@ -53,8 +56,8 @@ class _Keeper:
         while not self.over.wait(self.hide_s / 4):
             held = self.jobs.copy().values()
             for queue in {queue for queue, _ in held}:
-                with suppress(ZkvError):  # there is time for further tries
-                    queue.extend(*(job for its, job in held if its is queue))
+                with suppress(ZkvError):
+                    self.patiently(partial(queue.extend, *(job for its, job in held if its is queue)))
             for name, bindings in self.transient.copy().items():
                 with suppress(ZkvError):
                     self.declare(name)
@@ -74,9 +77,27 @@ class _Keeper:
 
     def end(self, tag: str, *, requeue: bool = False) -> None:
         """After an error the message comes back by itself."""
-        if held := self.jobs.pop(tag, None):
+        if held := self.jobs.get(tag):
             queue, job = held
-            (queue.release if requeue else queue.done)(job)
+            try:
+                self.patiently(lambda: (queue.release if requeue else queue.done)(job))
+            finally:
+                self.jobs.pop(tag, None)
+
+    def patiently(self, work: Callable[[], Any]) -> Any:
+        """Wait for a cluster that is started again: at an error Celery gives up the connection, and all that it
+        holds."""
+        while True:
+            try:
+                outcome = work()
+            except (Unavailable, TimedOut):
+                self._until_s = min(self._until_s, time.monotonic() + self.hide_s / 2)
+                if not self.jobs or time.monotonic() > self._until_s:
+                    raise
+                time.sleep(AGAIN_S)
+            else:
+                self._until_s = inf
+                return outcome
 
 
 class Channel(virtual.Channel):
@@ -102,7 +123,7 @@ class Channel(virtual.Channel):
 
     def _get(self, queue: str, timeout: float | None = None) -> Any:
         jobs = self._taken_from[queue] = self._taken_from.get(queue) or self._queue(queue)
-        if (job := jobs.take(timeout or 0)) is None:
+        if (job := self._transport.keeper.patiently(lambda: jobs.take(timeout or 0))) is None:
             raise Empty
         message = json.loads(job.value)
         tag = message["properties"]["delivery_tag"] = self._next_delivery_tag()  # copies in several queues had the same

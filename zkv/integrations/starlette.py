@@ -16,6 +16,7 @@ from starlette.requests import HTTPConnection
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from zkv.client import AsyncClient
+from zkv.errors import UsageError
 
 FORTNIGHT_S: Final = 14 * 86400
 
@@ -47,6 +48,9 @@ class SessionMiddleware:
     https_only: bool = False
     domain: str | None = None
     partitioned: bool = False
+
+    def __post_init__(self) -> None:
+        _check(self.kv)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] not in ("http", "websocket"):
@@ -109,13 +113,14 @@ def _address(request: HTTPConnection) -> str:
 
 
 def rate_limit(
-    kv: AsyncClient, name: str, times: int, per_s: float, *, who: Callable[[HTTPConnection], str] = _address
+    kv: AsyncClient, name: str, times: int, per_s: float, *, who: Callable[[HTTPConnection], object] = _address
 ) -> Callable[[HTTPConnection], Awaitable[None]]:
     """A check that lets a caller pass `times` in the `per_s` seconds from his first request, and answers 429 to the
     rest. For FastAPI's `Depends`, or to be awaited with the request. `who` tells callers apart: by address."""
+    _check(kv)
 
     async def check(request: HTTPConnection) -> None:
-        key = f"starlette:rate:{name}:{_hashed(who(request))}"
+        key = f"starlette:rate:{name}:{_hashed(str(who(request)))}"
         async with kv.pipeline() as p:
             p.put(key, 0, if_absent=True, ttl_s=per_s)
             count, left = p.incr(key), p.ttl(key)
@@ -129,3 +134,8 @@ def rate_limit(
 
 def _hashed(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()
+
+
+def _check(kv: object) -> None:
+    if not isinstance(kv, AsyncClient):
+        raise UsageError(f"kv must be an AsyncClient, not a {type(kv).__name__}")
