@@ -18,7 +18,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -126,6 +126,17 @@ def depose(cluster: Cluster, fault: str, node: str = "", span_s: float = 0.0) ->
         cluster.start(node)
     cluster.settle()
     return began_s, led_s
+
+
+def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
+    """What the report says of these records."""
+    newest = records[-1]
+    return {
+        "standbys_faults": str(newest["faults"] + newest["with_node"]),
+        "standbys_led": f"{max(one['max_ms'] for one in newest['led'].values()) / 1000:.1f} s",
+        "standbys_with_node": f"{newest['longest_call_with_node']['max_ms'] / 1000:.1f} s",
+        "standbys_lost": f"{newest['lost']} of {newest['written']:,}",
+    }
 
 
 @experiment(__doc__)

@@ -93,7 +93,9 @@ def test_port_taken() -> None:
 
 
 def test_a_start_that_fails_leaves_its_logs_and_says_where(tmp_path: Path) -> None:
-    with pytest.raises(LaunchError, match=r"not every shard was served within 0\.01 s; the logs are in ") as failed:
+    with pytest.raises(
+        LaunchError, match=r"not every shard was served within 0\.01 s( \(.+\))?; the logs are in "
+    ) as failed:
         LocalCluster(nodes=2, replicas=2, start_timeout_s=0.01)
     run_dir = Path(str(failed.value).rpartition("the logs are in ")[2])
     assert (run_dir / "manager.log").exists()

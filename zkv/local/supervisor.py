@@ -262,7 +262,8 @@ class Supervisor(ABC):
             self._journal.note("the data of some shards is missing")
             self._begin_to_run()
         else:
-            said = "".join(f" ({last_line(self.run_dir.log(one.name))})" for one in self._managers()[:1])
+            lines = [last_line(self.run_dir.log(one.name)) for one in self._managers()[:1]]
+            said = "".join(f" ({line})" for line in lines if line)
             self._fail(f"not every shard was served within {self.plan.start_timeout_s:g} s{said}")
 
     def _fail(self, message: str, exit_status: int = 3) -> None:
