@@ -19,9 +19,9 @@ from zkv.core.messages import Request, read
 from zkv.core.node.alone import Alone
 from zkv.core.node.node import Node
 
-APART = frozenset(("fired", "must_tend", "seen", "arrivals", "_taken_bytes"))
+APART = frozenset(("fired", "must_tend", "seen", "arrivals", "timed", "_taken_bytes"))
 """Attributes in which the ways may differ: counters of rare paths, whether the periodic tasks run earlier, notes that
-are needed only while a reply is made, and how much of a turn is used up, which small requests never do."""
+are needed only while a reply is made or timed, and how much of a turn is used up, which small requests never do."""
 
 
 def picture(item: Any, seen: dict[int, int]) -> Any:

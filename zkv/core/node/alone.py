@@ -173,7 +173,7 @@ class Alone:
         session.record(batch).attempt = asked.attempt
         reply = Reply(source, asked.request, asked.attempt, shards, asked.deadline_ms, writes=True)
         reply.versions, reply.values = versions, None if results is None else [result]
-        reply.about = op, key, local.now_ms, b""
+        reply.timed = op, key, local.now_ms, b""
         primary.hold(reply, waits)
         return True
 

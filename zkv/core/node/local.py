@@ -296,8 +296,8 @@ class Local:
         if len(body) > wire.SMALL_BYTES:
             self.answered_bytes += len(body)
         self.send_packed(reply.route, wire.REPLY, body)
-        if reply.about is not None:
-            op, key, executed_ms, ticket = reply.about
+        if reply.timed is not None:
+            op, key, executed_ms, ticket = reply.timed
             came_ms = self.timings.arrivals.pop(ticket, executed_ms)
             self.timings.answered.append((op, len(reply.shards), key, came_ms, executed_ms, reply.statuses))
 

@@ -27,7 +27,6 @@ class Reply:
     """The reply to one request: its columns, and what it still waits for."""
 
     __slots__ = (
-        "about",
         "attempt",
         "blocked",
         "busy_ms",
@@ -39,6 +38,7 @@ class Reply:
         "seen",
         "shards",
         "statuses",
+        "timed",
         "values",
         "versions",
         "writes",
@@ -47,7 +47,7 @@ class Reply:
     def __init__(
         self, route: Any, request: int, attempt: int, shards: Sequence[int], deadline_ms: float, *, writes: bool
     ) -> None:
-        self.about: tuple[int | bytes, Any, float, bytes] | None = None
+        self.timed: tuple[int | bytes, Any, float, bytes] | None = None
         """For `timings`: its operation, first key, when it was executed, and its ticket."""
         self.route = route
         self.deadline_ms = deadline_ms

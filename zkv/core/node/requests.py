@@ -119,7 +119,7 @@ class Requests:
             values = [b"" if at in refused else value for at, value in enumerate(values or ())]
             request = request._replace(values=values, too_large=refused)
         reply = Reply(source, number, attempt, shards, deadline_ms, writes=request.writes)
-        reply.about = op, keys[0] if keys else "", local.now_ms, frame[:TICKET_BYTES]
+        reply.timed = op, keys[0] if keys else "", local.now_ms, frame[:TICKET_BYTES]
         if local.now_ms > deadline_ms:
             local.fired["late requests"] += 1
             was_answered = reply.writes and self._was_answered(header.sender, batch, attempt)
