@@ -133,8 +133,8 @@ def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
     newest = records[-1]
     return {
         "standbys_faults": str(newest["faults"] + newest["with_node"]),
-        "standbys_led": f"{max(one['max_ms'] for one in newest['led'].values()) / 1000:.1f} s",
-        "standbys_with_node": f"{newest['longest_call_with_node']['max_ms'] / 1000:.1f} s",
+        "standbys_led": f"{max(one['longest_ms'] for one in newest['led'].values()) / 1000:.1f} s",
+        "standbys_with_node": f"{newest['longest_call_with_node']['longest_ms'] / 1000:.1f} s",
         "standbys_lost": f"{newest['lost']} of {newest['written']:,}",
     }
 
