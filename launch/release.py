@@ -75,8 +75,9 @@ print(len(names))
 IMPORT_PACKAGES: Final = """
 import importlib, importlib.metadata, sys
 homes = importlib.metadata.packages_distributions()
-for package in sys.argv[1:]:
-    modules = [name for name, packages in homes.items() if package in map(str.lower, packages) and name.isidentifier()]
+plain = lambda package: package.lower().replace("_", "-").replace(".", "-")
+for package in map(plain, sys.argv[1:]):
+    modules = [name for name, packages in homes.items() if package in map(plain, packages) and name.isidentifier()]
     assert modules, f"{package} has no module"
     for name in modules:
         importlib.import_module(name)
