@@ -226,5 +226,5 @@ def _name_of(function: Any) -> str:
         raise UsageError("other functions may be called as this one is: give it a name of its own, with name=")
     module = function.__module__
     if module in ("__main__", "__mp_main__"):
-        module = os.path.realpath(getattr(sys.modules[module], "__file__", "main"))[-500:]  # many are called main.py
+        module = os.path.realpath(getattr(sys.modules[module], "__file__", "main"))[-500:]  # scripts share names
     return f"{module}.{function.__qualname__}"
