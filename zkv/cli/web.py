@@ -12,9 +12,9 @@ import click
 
 from zkv import __version__
 from zkv.cli.options import CONTEXT, MANAGER_HELP, SECRET_OPTION, Command, manager_of
-from zkv.core.settings import WILDCARDS, is_loopback, join_endpoint, managers_in
+from zkv.core.settings import WILDCARDS, is_loopback, join_endpoint
 from zkv.errors import SettingError
-from zkv.net.found import find_secret, usual_run_dir
+from zkv.net.found import find_secret, is_launched, usual_run_dir
 from zkv.web import PORT, check_installed
 
 EPILOG = """\
@@ -64,8 +64,7 @@ def main(
     token = token_of(secret)
     if not (token or insecure or is_loopback(join_endpoint(host, port))):
         raise SettingError(f"whoever reaches {host} could read every key: close the cluster, or say --insecure")
-    launched = managers_in((run_dir.read().get("manager") or {}).get("endpoint", ""))
-    if allow_faults and {*launched}.isdisjoint(managers_in(manager.replace("//localhost:", "//127.0.0.1:"))):
+    if allow_faults and not is_launched(manager):
         raise SettingError(f"--allow-faults needs this cluster's launcher, and finds none in {run_dir} (ZKV_RUN_DIR)")
     listener = _listen(host, port) if listen_fd is None else socket.socket(fileno=listen_fd)
     address = address_of(socket.gethostname() if host in WILDCARDS else host, listener.getsockname()[1], token)

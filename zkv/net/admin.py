@@ -207,7 +207,6 @@ class AdminLink:
 
     def _exchange(self, question: tuple[Any, ...], answer: int) -> bytes:
         """The reply of kind `answer` to `question`."""
-        # A random id, which no process and no other request has.
         sender = random_id()
         frame = encode(question, 0, sender, 0, 0)
         look = time.monotonic() + self._absent_s

@@ -59,10 +59,15 @@ def find_secret(manager: str) -> str:
         open(os.path.join(usual_run_dir(), CLUSTER_FILE), "rb") as file,
     ):
         cluster = json.load(file)
-        meant = set(managers_in(manager.replace("//localhost:", "//127.0.0.1:")))
-        if cluster["secret"] and meant.intersection(managers_in(_manager_in(usual_run_dir()) or "")):
+        if cluster["secret"] and is_launched(manager):
             return str(cluster["secret"])
     return ""
+
+
+def is_launched(manager: str) -> bool:
+    """Whether this names the cluster in the usual run directory."""
+    meant = set(managers_in(manager.replace("//localhost:", "//127.0.0.1:")))
+    return not meant.isdisjoint(managers_in(_manager_in(usual_run_dir()) or ""))
 
 
 def _manager_in(run_dir: str) -> str | None:
