@@ -8,6 +8,7 @@ import signal
 import socket
 import threading
 import time
+from contextlib import closing
 from operator import itemgetter
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,7 @@ from zkv import Client, LocalCluster, ShardUnavailable, ZkvError
 from zkv.errors import SettingError
 from zkv.local.keeping import kept, left_in
 from zkv.local.plan import LaunchError, Plan
+from zkv.net.log import Damaged, Log
 
 
 def write_on(manager: str, first: str, acknowledged: dict[str, int], until: threading.Event) -> None:
@@ -111,6 +113,7 @@ def test_a_fresh_start_deletes_what_a_cluster_left_and_nothing_else(tmp_path: Pa
         (directory / "notes.txt").write_text("mine")
     plan = Plan(run_dir=str(tmp_path / "run"), nodes=2, replicas=2, data_dir=str(tmp_path), fresh=True)
     (tmp_path / "server2").mkdir()
+    (tmp_path / "manager" / "manager.sqlite").touch()
     (tmp_path / "server2" / "format").write_text("zkv node log 1\n")
     with kept(plan) as goes_on:
         assert not goes_on
@@ -246,3 +249,39 @@ def test_a_node_that_comes_back_is_not_sent_what_it_has(tmp_path: Path) -> None:
         assert cluster.wait_healthy()["moving"]["fill_bytes"] < 200 * 50_000 / 2
         cluster.kill("server1")
         assert {entry.key: entry.value for entry in kv.scan()} == values
+
+
+@pytest.mark.parametrize("harm", [Path.unlink, lambda file: os.truncate(file, 30)], ids=["lost", "cut"])
+def test_a_lost_extent_hides_no_damage(tmp_path: Path, harm: Any) -> None:
+    tmp_path /= "node"
+    for _ in range(2):
+        with closing(Log(tmp_path)) as log:
+            log.begin(b"a summary of some length")
+    (tmp_path / "extent").unlink()
+    with closing(Log(tmp_path)) as log:
+        assert len([*log.records()]) == 2
+    harm(tmp_path / "00000001.log")
+    with closing(Log(tmp_path)) as log, pytest.raises(Damaged):
+        list(log.records())
+
+
+def test_the_plan_of_somebody_else_is_left_alone(tmp_path: Path) -> None:
+    (tmp_path / "plan.json").write_text("{}")
+    plan = Plan(run_dir=str(tmp_path / "run"), nodes=1, replicas=1, data_dir=str(tmp_path), fresh=True)
+    with pytest.raises(LaunchError, match="is not zkv's"), kept(plan):
+        pass
+
+
+def test_no_slip_at_the_next_start_opens_or_empties_a_cluster(tmp_path: Path) -> None:
+    secret, data, there = str(tmp_path / "own"), tmp_path / "data", ("--run-dir", str(tmp_path / "run"))
+    succeed("admin", "secret", "new", secret)
+    LocalCluster(1, 1, shards=4, data_dir=data, secret=secret).close()
+    start = ("launch", "start", "--nodes=1", "--port=0", "--detach", f"--data-dir={data}", *there)
+    try:
+        assert "do you mean 128MiB" in run(*start, "--memory-limit=128").stderr
+        assert "It is closed" in succeed(*start, "--durability=none")
+        succeed("launch", "stop", *there)
+        (data / "plan.json").unlink()
+        assert "a new one was made" in succeed(*start)
+    finally:
+        run("launch", "stop", *there)

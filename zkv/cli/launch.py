@@ -292,8 +292,8 @@ def start(
         nodes, secure, respawn = size if nodes is None else nodes, True, True
         port = port if on.startswith("ssh:") or was_given(context, "port") else 0  # others share Slurm's machines
         given = memory_of(settings["mem"]) | given
-    former = None if kept is None else left_in(kept)
-    left = None if fresh else former
+    former = left_in(kept or data_dir or str(_directory(run_dir).path / "data"))
+    left = None if fresh or kept is None else former
     shape = as_before(
         left or {name: value for name, value in (former or {}).items() if name in ("secure", "secret")},
         given,

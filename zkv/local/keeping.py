@@ -29,6 +29,10 @@ from zkv.local.rundir import replace_file
 PLAN_FILE: Final = "plan.json"
 PLACES_FILE: Final = "places.json"
 """Instead of the data of nodes, if that is on other machines: where (`zkv.remote.places`)."""
+_CLOSED_FILE: Final = ".zkv-closed"
+"""Says it a second time, so that the loss of `PLAN_FILE` opens no cluster."""
+_LEAST_BYTES: Final = 16 * 1024
+"""A lower memory limit for data that is there has lost its unit."""
 _SERVER: Final = "server"
 
 
@@ -50,7 +54,8 @@ def left_in(data_dir: str) -> dict[str, Any] | None:
     except (OSError, ValueError, TypeError, LookupError, AttributeError):
         if not found:
             return None
-        left = _known_to(Path(data_dir, name) for name in found) | {"secure": Path(data_dir, "secret").exists()}
+        secure = any(Path(data_dir, name).exists() for name in ("secret", _CLOSED_FILE))
+        left = _known_to(Path(data_dir, name) for name in found) | {"secure": secure}
     return left | {"members": {name: found[name] for name in sorted(found, key=natural_order)}, "nodes": len(found)}
 
 
@@ -98,6 +103,10 @@ def remember(plan: Plan, members: Mapping[str, Traits]) -> None:
     if plan.data_dir is not None:
         about = {name: getattr(plan, name) for name in REMEMBERED} | {"members": members}
         replace_file(Path(plan.data_dir, PLAN_FILE), json.dumps(about))
+        if plan.secure:
+            Path(plan.data_dir, _CLOSED_FILE).touch()
+        else:
+            Path(plan.data_dir, _CLOSED_FILE).unlink(missing_ok=True)
 
 
 @contextmanager
@@ -114,6 +123,7 @@ def kept(plan: Plan) -> Iterator[dict[str, Traits]]:
             data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
             lock = os.open(data_dir / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             _take(lock, data_dir)
+            _check_ours(data_dir)
             if plan.fresh:
                 delete(data_dir)
             members = _prepared(plan, data_dir)
@@ -138,13 +148,20 @@ def _take(lock: int, data_dir: Path) -> None:
         ) from None
 
 
+def _check_ours(data_dir: Path) -> None:
+    """Raise LaunchError if a file of somebody else would be overwritten."""
+    file, was_used = data_dir / PLAN_FILE, any(data_dir.glob(f"{_SERVER}*/format")) or (data_dir / PLACES_FILE).exists()
+    if file.exists() and not was_used and not all(name.encode() in file.read_bytes() for name in REMEMBERED):
+        raise LaunchError(f"{file} is not zkv's: name an empty directory with --data-dir", exit_status=2)
+
+
 def delete(data_dir: Path) -> None:
     """Delete what a cluster has left, and nothing else."""
     for node in data_dir.glob(f"{_SERVER}*/format"):
         if node.parent.name.removeprefix(_SERVER).isdigit():
             shutil.rmtree(node.parent)
-    if (data_dir / "manager" / "manager.sqlite").exists():
-        shutil.rmtree(data_dir / "manager")
+    for file in data_dir.glob("manager/manager.sqlite*"):
+        file.unlink()
     (data_dir / PLAN_FILE).unlink(missing_ok=True)
 
 
@@ -153,6 +170,9 @@ def _prepared(plan: Plan, data_dir: Path) -> dict[str, Traits]:
     if left is None:
         return {}
     given = plan.cluster_settings().to_wire()
+    limit = int(given["memory_limit_bytes"])
+    if 0 < limit < _LEAST_BYTES and limit != left["settings"].get("memory_limit_bytes"):
+        raise LaunchError(f"{limit} bytes of memory hold none of the data: do you mean {limit}MiB?", exit_status=2)
     had = ClusterSettings().to_wire() | left["settings"]
     other = [name for name in given if given[name] != had[name] and name not in (*CHANGEABLE, "nodes")]
     if left["nodes"] > plan.nodes:

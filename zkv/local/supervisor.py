@@ -209,6 +209,8 @@ class Supervisor(ABC):
         try:
             if not self.plan.secret and not os.path.exists(self.plan.secret_file):
                 write_secrets(self.plan.secret_file, [Secret.new()], replace=False)
+                if self._goes_on:
+                    self._warnings["secret"] = "a new one was made: clients need new files, or name the old --secret"
             read_secrets(self.plan.secret_file, of_member=True)
         except SettingError as error:
             raise LaunchError(str(error), exit_status=2) from None

@@ -158,14 +158,16 @@ class Log:
         Raises Damaged, and Shortened if whole segments were cut off: then the rest has to be read again.
         """
         extent, numbers = self._extent, [number for number, _ in self.segments]
-        first, last = (extent.first, extent.last) if extent.last else (min(numbers, default=1), max(numbers, default=0))
+        # Without an extent nothing says that a segment was cleaned, or that an end was never synced.
+        first, last = (extent.first, extent.last) if extent.last else (1, max(numbers, default=0))
         if missing := set(range(first, last + 1)).difference(numbers):
             raise Damaged(f"{self._file(min(missing))} is missing")
         for place, (number, size) in enumerate(self.segments):
             end = yield from self.read(number)
             following = numbers[place + 1 : place + 2]
             is_sealed = end == size and following in ([], [number + 1]) and self._leads_on(number, size)
-            if (number, end) < (extent.last, extent.size) and (number == extent.last or not is_sealed):
+            was_synced = not extent.last or (number, end) < (extent.last, extent.size)
+            if was_synced and (number == extent.last or not is_sealed):
                 raise Damaged(f"{self._file(number)} is damaged at byte {end:,}: the disk has lost what it had")
             if is_sealed:
                 continue
@@ -353,6 +355,8 @@ class Log:
                 os.fdatasync(fd)
         finally:
             os.close(fd)
+        if not before.last:
+            _sync_path(self.path)
         for number in range(before.first or first, first):
             self._file(number).unlink(missing_ok=True)
 
