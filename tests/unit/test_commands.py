@@ -9,6 +9,7 @@ import subprocess
 import sys
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
+from pathlib import Path
 from typing import Any
 
 import click
@@ -169,8 +170,8 @@ def test_every_setting_is_a_flag() -> None:
         ("launch", ["add", "2", "--count", "3"], "not both"),
     ],
 )
-def test_wrong_usage(name: str, arguments: list[str], words: str) -> None:
-    result = CliRunner().invoke(command(name), arguments)
+def test_wrong_usage(name: str, arguments: list[str], words: str, tmp_path: Path) -> None:
+    result = CliRunner(env={"HOME": str(tmp_path)}).invoke(command(name), arguments)
     assert result.exit_code == 2
     assert words in result.stderr
     assert "Traceback" not in result.output
