@@ -369,7 +369,8 @@ class Campaign:
             if isinstance(process, NodeProcess):
                 process.crash_in_batches = False
         self.faults.revive_manager()
-        self._wait(lambda: not self._unended(), CALM_MS)
+        left_ms = [call.deadline_ms - client.now_ms() for client in self._unended() for call in client.core.calls]
+        self._wait(lambda: not self._unended(), CALM_MS + max([0.0, *left_ms]))
         # Pauses and cuts from before have ended by now. Mend what was cut after the first `heal`, too.
         world.network.heal()
 
