@@ -78,6 +78,7 @@ bench: $(STAMP) ## Run every experiment, write results/ (about an hour; has a us
 	@$(PY) experiments/elasticity/planning.py
 	@$(PY) experiments/elasticity/large.py
 	@$(PY) experiments/elasticity/scale.py
+	@$(PY) experiments/elasticity/relays.py
 	@$(PY) experiments/memory/sessions.py
 	@$(PY) experiments/speed/threads.py
 	@$(PY) experiments/failures/slow_replica.py

@@ -1,7 +1,8 @@
 """The real core of a manager among many stand-ins for nodes, in virtual time.
 
 Stand-ins send real frames: they join, send heartbeats, and report activations and fills after fixed times. They hold no
-data, accuse nobody and never ask twice. One real core of a node, with a log, is given each change of the map.
+data, accuse nobody and never ask twice. Those without a relay pull what is not published; what relays pass on is not
+counted. One real core of a node, with a log, is given each change of the map.
 
 As in `zkv.net.manager`, the manager steps as soon as something has arrived. A step takes as much virtual time as it
 took processor time, so a slow manager finds more frames at its next step. Sockets and the disk cost nothing.
@@ -19,8 +20,9 @@ from zkv.core import messages, wire
 from zkv.core.addresses import MANAGER
 from zkv.core.manager.effects import Persist, Publish, Send
 from zkv.core.manager.manager import Manager
-from zkv.core.messages import Active, Awake, Filled, Join, Load
+from zkv.core.messages import Active, Awake, Filled, Join, Load, MapPull
 from zkv.core.node.node import Node
+from zkv.core.relays import is_published
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Delta
 
@@ -105,6 +107,7 @@ class Crowd:
             match effect:
                 case Persist() if effect.delta is not None:
                     self._work(effect.delta)
+                    self._spread(effect.delta)
                 case Publish(frame):
                     self._published(frame)
                 case Send(route, frame):
@@ -134,7 +137,15 @@ class Crowd:
             sums["rests"] += 1
             if self.has_clients:
                 self._send(0.0, FIRST_BOOT, Awake())
-        elif kind == wire.MAP_DELTA and self.node.map.version:
+
+    def _spread(self, delta: Delta) -> None:
+        manager, sums = self.manager, self.sums
+        frame = wire.encode(wire.MAP_DELTA, CLUSTER, 1, 0, delta.version, delta.to_wire())
+        if not is_published(delta, len(frame) - wire.HEADER.size, manager.map):
+            for boot in manager.map.members:
+                if not manager.roster.relay_of(boot).boot:
+                    self._send(0.0, boot, MapPull(), delta.base)
+        if self.node.map.version:
             began_s = time.process_time()
             self.node.step([(MANAGER, frame)], self.now_ms)
             sums["logged_bytes"] += len(self.node.take_notes() or b"")
@@ -155,5 +166,5 @@ class Crowd:
             report = Filled(learner, numbers, epochs) if learner else Active(numbers, epochs)
             self._send(FILL_MS if learner else ACTIVE_MS, primary, report)
 
-    def _send(self, after_ms: float, boot: int, message: tuple[Any, ...]) -> None:
-        heapq.heappush(self._coming, (self.now_ms + after_ms, boot, messages.encode(message, CLUSTER, boot, 1, 0)))
+    def _send(self, after_ms: float, boot: int, message: tuple[Any, ...], known: int = 0) -> None:
+        heapq.heappush(self._coming, (self.now_ms + after_ms, boot, messages.encode(message, CLUSTER, boot, 1, known)))

@@ -1,17 +1,23 @@
-"""What only large clusters do: plan in slices, log changes instead of maps, send maps over several steps."""
+"""What only large clusters do: plan in slices, log changes instead of maps, pass maps on."""
 
 from __future__ import annotations
+
+from collections import Counter
+from typing import Any
 
 import pytest
 
 from tests.unit.manager_world import CLUSTER, World, boot_of
-from zkv.core import wire
+from zkv.core import relays, wire
 from zkv.core.addresses import MANAGER
 from zkv.core.manager import manager
+from zkv.core.manager.administration import VERBS
 from zkv.core.manager.effects import Publish, Send
 from zkv.core.node.node import Node
 from zkv.core.placement import rearrange
 from zkv.core.placement.initial import Candidate, form
+from zkv.core.settings import ClusterSettings
+from zkv.sim import world as simulated
 
 
 def test_repairs_are_planned_before_the_balance() -> None:
@@ -59,3 +65,52 @@ def test_the_log_has_changes_and_gives_the_map_back() -> None:
     again = Node("D", boot_of("D'"), "tcp://D:1", disk=True)
     again.recall([(0, 0, body) for body in written], 0.0)
     assert again.map == world.manager.map
+
+
+def test_an_operators_plan_is_made_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rearrange, "SLICE_WORK", 50)
+    world = World("ABCD", shards=64)
+    world.join("F")
+    whole = VERBS["plan"](world.manager, {})
+    monkeypatch.setattr("zkv.core.manager.administration.is_large", lambda *_: True)
+    answers = [VERBS["plan"](world.manager, {}) for _ in range(100)]
+    assert whole["copies"]
+    assert answers[0] == {"planning": True}
+    assert next(one for one in answers if "moves" in one) == whole
+
+
+@pytest.fixture
+def tree(monkeypatch: pytest.MonkeyPatch) -> simulated.World:
+    """Eight nodes in three levels."""
+    monkeypatch.setattr("zkv.core.shardmap.LARGE", 0)
+    monkeypatch.setattr(relays, "FAN", 2)
+    monkeypatch.setattr(relays, "SHORT_BYTES", 0)
+    world = simulated.World(1, ClusterSettings(nodes=8, replicas=1, shards=18))
+    world.run(1500)
+    return world
+
+
+def grown(world: simulated.World, *, passing: bool) -> Counter[int]:
+    """Add a node; return to whom the manager has sent maps. `passing`: whether those of nodes arrive."""
+    told: Counter[int] = Counter()
+
+    def is_lost(kind: Any, sender: Any, receiver: Any, message: Any) -> bool:
+        if kind not in (wire.MAP, wire.MAP_DELTA):
+            return kind in (wire.BEACON, wire.REST) and not receiver.core.contact.map_endpoint  # not subscribed yet
+        told[receiver.boot] += sender is world.manager
+        return sender is not world.manager and not passing
+
+    world.watch = is_lost
+    new = world.start_node("server9")
+    world.run(8000)
+    assert len(new.core.primary.active) == 2
+    assert all(one.core.map == world.map for one in world.nodes.values())
+    return +told
+
+
+def test_the_manager_sends_maps_to_the_roots_only(tree: simulated.World) -> None:
+    assert set(grown(tree, passing=True)) == set(list(tree.map.members)[:2])
+
+
+def test_who_gets_nothing_from_a_relay_asks_the_manager(tree: simulated.World) -> None:
+    assert len(grown(tree, passing=False)) == 9

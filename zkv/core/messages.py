@@ -162,9 +162,20 @@ class Leader(NamedTuple):
     """Why its register does not answer."""
 
 
-@_body(wire.MAP_PULL, nil)
+@_body(wire.MAP_PULL, alone)
 class MapPull(NamedTuple):
     """Asks for the changes since the map in the header."""
+
+    waits: Flag | None = None
+    """Whether a node that has no news yet is to answer once it has."""
+
+
+@_body(wire.RELAY)
+class Relay(NamedTuple):
+    """Whom a node of a large cluster asks for maps, instead of the manager. `boot` 0: nobody."""
+
+    boot: _Name = 0
+    endpoint: Text = ""
 
 
 # --- clients (section 8) --------------------------------------------------------------------------------------------

@@ -42,6 +42,8 @@ LINES_LIMIT: Final = 2 * 256 + 1
 LINE_STEP: Final = 2**20
 """A new line begins at least this far above the former. How far depends on the manager's boot id, so that two lines
 which go on from the same version differ."""
+LARGE: Final = 32 * 1024
+"""Nodes times shards: see `is_large`."""
 
 
 LONG_BYTES: Final = 1024
@@ -100,8 +102,9 @@ class Shard(NamedTuple):
 
 
 def is_large(nodes: int, shards: int) -> bool:
-    """Whether a cluster is so large that it pays to plan in slices, and to log changes instead of whole maps."""
-    return nodes * shards > 32 * 1024
+    """Whether a cluster is so large that it pays to plan in slices, to log changes instead of whole maps, and to have
+    nodes pass maps on."""
+    return nodes * shards > LARGE
 
 
 def shard_of(key: str | bytes, shards: int) -> int:

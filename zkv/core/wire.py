@@ -92,6 +92,8 @@ OFFER: Final = 45
 # Anyone <-> one of several managers
 LEADER_PULL: Final = 46
 LEADER: Final = 47
+# Manager -> node of a large cluster
+RELAY: Final = 48
 
 KIND_NAMES: Final = {
     value: name

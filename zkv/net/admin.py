@@ -48,6 +48,7 @@ M = TypeVar("M", bound=tuple[Any, ...])
 
 _KNOCK_S: Final = 0.1
 """How long a connection may take before the reason is looked for."""
+_PLANNING_S: Final = 120
 _TRY_S: Final = 0.5
 """Time after which a request is sent again. It doubles each time, because the manager may just be slow."""
 
@@ -143,11 +144,18 @@ class AdminLink:
     def plan(self) -> dict[str, Any]:
         """What `rebalance` would do now: {"moves": [{"shard", "from", "to", "keys", "bytes"}], "copies", "primaries",
         "keys", "bytes", "balanced", "bound"}. Raises as `ask`."""
-        return self.ask("plan")
+        return self._planned("plan")
 
     def rebalance(self) -> dict[str, Any]:
         """Place all shards anew; returns what moves, as `plan` does. Raises as `ask`."""
-        return self.ask("rebalance")
+        return self._planned("rebalance")
+
+    def _planned(self, verb: str) -> dict[str, Any]:
+        deadline = time.monotonic() + _PLANNING_S
+        while "planning" in (answer := self.ask(verb)):
+            if time.monotonic() > deadline:
+                raise AdminRefused(f"the manager has no plan after {_PLANNING_S} s: ask again when nothing moves")
+        return answer
 
     def advise(self) -> dict[str, Any]:
         """Whether nodes should be added or could go: {"advice": "add", "drain" or "none", "node", "reason",

@@ -20,7 +20,7 @@ from zkv.sim.faults import Faults
 from zkv.sim.history import COUNTER, EXPIRING, LOG, OK, Violation
 from zkv.sim.narrow import Narrow
 from zkv.sim.processes import ClientProcess, NodeProcess
-from zkv.sim.restless import crowded, is_crowded, limits, relieve, worn_out
+from zkv.sim.restless import crowded, is_crowded, limits, relieve, taken_for_large, worn_out
 from zkv.sim.walks import POLL_MS, Walker, Watcher
 from zkv.sim.world import World
 
@@ -165,7 +165,8 @@ class Campaign:
 
     def run(self, storm_ms: float | None = None) -> World:
         """Do the whole run. Raises `Violation` or AssertionError where a promise or an invariant is broken."""
-        with limits(self.rng), worn_out(self.world.seed, lambda: self.storm), crowded(self.world.seed):
+        seed = self.world.seed
+        with limits(self.rng), worn_out(seed, lambda: self.storm), crowded(seed), taken_for_large(seed):
             return self._run(storm_ms)
 
     def _run(self, storm_ms: float | None) -> World:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
-from zkv.core import fragments
+from zkv.core import fragments, relays, shardmap
 from zkv.core.beginnings import COUNTER_LIMIT
 from zkv.core.client import choosing, retrying, routing, sending
 from zkv.core.manager import rest, steering
@@ -34,6 +34,7 @@ from zkv.core.node import (
     walks,
     watching,
 )
+from zkv.core.placement import rearrange
 from zkv.core.shardmap import UP, Delta, Shard
 from zkv.sim import processes
 
@@ -146,6 +147,26 @@ def limits(rng: random.Random) -> Iterator[None]:
         (contact, "WANTED_MS", rng.choice((0.0, 50.0, 5000.0))),
         (read_leases, "EARLY_MS", aside.choice((0.0, 0.0, 1000.0))),
     ]
+    with _changed(chosen):
+        yield
+
+
+@contextmanager
+def taken_for_large(seed: int) -> Iterator[None]:
+    """In one run of seven the cluster does what large ones do, with a tree as deep as it can be, or nearly."""
+    chosen = [
+        (shardmap, "LARGE", 0),
+        (rearrange, "SLICE_WORK", 50),
+        (relays, "FAN", 1 + seed % 2),
+        (relays, "SHORT_BYTES", 120 * (seed % 3 == 0)),
+        (relays, "URGENT_BYTES", 1000 * (seed % 5 > 1)),
+    ]
+    with _changed(chosen if seed % 7 == 3 else []):
+        yield
+
+
+@contextmanager
+def _changed(chosen: list[tuple[Any, str, Any]]) -> Iterator[None]:
     former = [(module, name, getattr(module, name)) for module, name, _ in chosen]
     for module, name, value in chosen:
         setattr(module, name, value)

@@ -6,7 +6,7 @@ What cannot be done is refused with one line that says why, and what to do inste
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from zkv.core.manager.advice import advise
@@ -16,8 +16,8 @@ from zkv.core.manager.roster import label
 from zkv.core.manager.status import holdings
 from zkv.core.manager.steering import candidates
 from zkv.core.messages import Load
-from zkv.core.placement.rearrange import Bound, rearrange
-from zkv.core.shardmap import DEAD, UP, Member
+from zkv.core.placement.rearrange import Bound, in_slices
+from zkv.core.shardmap import DEAD, UP, Member, is_large
 from zkv.core.wire import Malformed
 
 if TYPE_CHECKING:
@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 MOVES_SHOWN: Final = 1000
 """Moves that a plan lists (its totals count all), and events of one answer."""
+PREVIEW_MS: Final = 2000.0
+"""A plan for which nobody has asked again within this time is dropped."""
 
 
 class Refused(Exception):
@@ -65,31 +67,53 @@ def _join(manager: Manager, args: Mapping[str, Any]) -> dict[str, Any]:
     return {"name": member.name}
 
 
+class Preview:
+    """The plan for which an operator waits. In a large cluster each question gets it one slice further, as a manager
+    that is away for long is taken for lost."""
+
+    def __init__(self) -> None:
+        self._answers: Iterator[dict[str, Any]] = iter(())
+        self._asked_ms = 0.0
+
+    def answer(self, manager: Manager) -> dict[str, Any]:
+        """The moves, or {"planning": True}."""
+        former_ms, self._asked_ms = self._asked_ms, manager.roster.awake_ms
+        if self._asked_ms - former_ms < PREVIEW_MS and (answer := next(self._answers, None)):
+            return answer
+        self._answers = _planning(manager)
+        return next(self._answers)
+
+
 def _plan(manager: Manager, args: Mapping[str, Any]) -> dict[str, Any]:
-    return _moves(manager, *_rebalanced(manager))
+    return manager.preview.answer(manager)
 
 
 def _rebalance(manager: Manager, args: Mapping[str, Any]) -> dict[str, Any]:
-    sets, bound = _rebalanced(manager)
-    manager.roster.end_probations()
-    manager.steering.start_over()
-    return _moves(manager, sets, bound)
+    answer = _plan(manager, args)
+    if "planning" not in answer:
+        manager.roster.end_probations()
+        manager.steering.start_over()
+    return answer
 
 
-def _rebalanced(manager: Manager) -> tuple[list[tuple[int, ...]], Bound | None]:
-    """The sets of a new plan, made from where the copies are now, and the planner's `Bound`."""
+def _planning(manager: Manager) -> Iterator[dict[str, Any]]:
+    """The answers to questions for a new plan, made from where the copies are now."""
     _formed(manager)
     map, layout = manager.map, manager.placement.layout
     holders = manager.roster.holders(on_probation=True)
     if layout is not None:
         names = {member.name: member.boot for member in holders}
-        return [tuple(names[name] for name in row if name in names) for row in layout.shards], None
+        yield _moves(manager, [tuple(names[name] for name in row if name in names) for row in layout.shards], None)
+        return
     if not holders:
         raise Refused("no node is up that could hold shards: start one, or take a drain back")
     holders = manager.pressure.weighed(holders)
     current = [shard.replicas for shard in map.shards]
-    arrangement = rearrange(candidates(holders), current, manager.settings.replicas, manager.settings.scatter_width)
-    return arrangement.sets, arrangement.bound
+    for plan in in_slices(candidates(holders), current, manager.settings.replicas, manager.settings.scatter_width):
+        if plan is not None and plan.is_final:
+            yield _moves(manager, plan.sets, plan.bound)
+        elif is_large(len(holders), len(current)):
+            yield {"planning": True}
 
 
 def _moves(manager: Manager, sets: list[tuple[int, ...]], bound: Bound | None) -> dict[str, Any]:

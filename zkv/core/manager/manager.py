@@ -29,7 +29,7 @@ from zkv.core.addresses import ClientRoute
 from zkv.core.beginnings import COUNTER_WORN, first_epoch
 from zkv.core.deltas import RecentDeltas
 from zkv.core.fragments import Fragments
-from zkv.core.manager.administration import VERBS, Refused
+from zkv.core.manager.administration import VERBS, Preview, Refused
 from zkv.core.manager.clock import ClusterClock
 from zkv.core.manager.effects import Effect, Persist, Publish, Send, Stored, resets_in
 from zkv.core.manager.events import EventLog
@@ -66,8 +66,9 @@ from zkv.core.messages import (
     read,
 )
 from zkv.core.rations import Rations
+from zkv.core.relays import is_published
 from zkv.core.settings import ClusterSettings
-from zkv.core.shardmap import DEAD, LINE_STEP, TAKEN_MOST, Delta, Shard, ShardMap
+from zkv.core.shardmap import DEAD, LINE_STEP, TAKEN_MOST, Delta, Shard, ShardMap, is_large
 from zkv.core.wire import Header, Malformed
 
 _FIRST_CONTACT: Final = frozenset(
@@ -147,6 +148,7 @@ class Manager:
         self.steering.layout = self.placement.layout
         self.losses = Losses(self.settings, self.log)
         self.returns = Returns()
+        self.preview = Preview()
         self._progress = Progress(self.log)
         self._active = [0] * len(self.map.shards)
         """By shard, the newest epoch whose primary reported its activation."""
@@ -241,13 +243,19 @@ class Manager:
         effects += self.log.take()
         effects += roster.take_probes()
         if delta is not None:
-            packed = wire.pack(delta.to_wire())
-            self._deltas.keep(delta, packed, self.map)
-            header = wire.encode_header(wire.MAP_DELTA, self.map.cluster, self.boot, 0, self.map.version)
-            effects.append(Publish(header + packed))
+            effects += self._announce(delta)
         effects += self._keep_pace(changed=delta is not None or text is not None)
         effects += self._answers()
         return effects
+
+    def _announce(self, delta: Delta) -> list[Effect]:
+        """Publish a change, or have a beacon show its version now."""
+        packed = wire.pack(delta.to_wire())
+        self._deltas.keep(delta, packed, self.map)
+        if is_published(delta, len(packed), self.map):
+            return [Publish(wire.encode_header(wire.MAP_DELTA, self.map.cluster, self.boot, 0, delta.version) + packed)]
+        self._beacon_ms = self._now_ms
+        return []
 
     def _keep_pace(self, *, changed: bool) -> list[Effect]:
         """Decide whether the cluster rests, and return the beacon if it is due. `changed`: whether the map or the
@@ -399,10 +407,10 @@ class Manager:
                 self.returns.claim(boot, joining, self.roster.awake_ms)
                 for former in joining.formers or ():
                     self.recovery.heard(former)  # it works by its map
-                self._welcome(route, boot)
+                self._welcome(route, header)
             case wire.HELLO:
                 if header.map_version or not self.map.version or self._repeats.take((route, boot), self._now_ms):
-                    self._welcome(route, boot, header.map_version)
+                    self._welcome(route, header, header.map_version)
             case wire.LEADER_PULL:
                 self._reply(route, boot, messages.Leader(leads=True))
             case wire.MAP_PULL:
@@ -552,9 +560,15 @@ class Manager:
         except Refused as refused:
             return AdminReply(ok=False, result=str(refused))
 
-    def _welcome(self, route: bytes, target: int, known: int = 0) -> None:
-        """Send the settings, the endpoints and the time; also the map, unless the node knows it."""
+    def _welcome(self, route: bytes, header: Header, known: int = 0) -> None:
+        """Send the settings, the endpoints and the time; also the map, unless the node knows it or has a relay."""
+        target, roster = header.sender, self.roster
         self._show(route, target, self._welcoming)
+        if target in roster.members and is_large(len(roster.members), self.settings.shards):
+            relay = roster.relay_of(target)
+            self._reply(route, target, relay)
+            if relay.boot and self.map.has_passed(header.map_version):
+                return
         if not known or known != self.map.version:
             self._send_map(route, target, known)
 

@@ -29,8 +29,9 @@ from zkv.core.manager.events import EventLog
 from zkv.core.manager.reach import ADVICE, CLIENTS, PEERS, Reach, apart
 from zkv.core.manager.reconfigure import leaves_a_primary, neighbours, referenced
 from zkv.core.manager.relapses import Relapses
-from zkv.core.messages import Join, Load
-from zkv.core.settings import BOOT_ID_HIGH, BOOT_ID_LOW, ClusterSettings, NodeConfig
+from zkv.core.messages import Join, Load, Relay
+from zkv.core.relays import Tree
+from zkv.core.settings import BOOT_ID_HIGH, BOOT_ID_LOW, ClusterSettings, NodeConfig, is_loopback
 from zkv.core.shardmap import DEAD, DOWN, UP, Member, ShardMap
 from zkv.errors import SettingError
 
@@ -68,6 +69,23 @@ class Verdict(NamedTuple):
     """(primary, backup): the backup must leave the shards of that primary, as the two cannot work together."""
 
 
+class _Index:
+    """Finds the members with which a JOIN has to be compared: a thousand nodes may join at once."""
+
+    def __init__(self, members: Iterable[Member]) -> None:
+        self.tree = Tree()
+        self.boots: dict[tuple[str, object], list[int]] = {}
+        """(trait, its value) -> who had it when it joined, in that order."""
+        for member in members:
+            self.add(member)
+
+    def add(self, member: Member) -> None:
+        self.tree.add(member.boot)
+        traits = ("name", member.name), ("endpoint", member.endpoint), ("loopback", is_loopback(member.endpoint))
+        for trait in (*traits, *(("former", boot) for boot in member.formers)):
+            self.boots.setdefault(trait, []).append(member.boot)
+
+
 class Roster:
     """The members and their states. The manager copies `members` into the next version of the map."""
 
@@ -79,6 +97,8 @@ class Roster:
         self._log = log
         self.members: dict[int, Member] = dict(map.members)
         self.formed = map.version > 0
+        self._index: _Index | None = None
+        """None after a member has left."""
         self.dirty = False
         """Whether `members` has changed since the manager last copied it."""
         self.load: dict[int, Load] = {}
@@ -154,6 +174,17 @@ class Roster:
         """How long members take to answer a beacon."""
         return self._detector.answers_ms
 
+    def relay_of(self, boot: int) -> Relay:
+        """Whom a member asks for maps, if the cluster is large."""
+        return self._indexed().tree.relay_of(boot, self.members)
+
+    def _indexed(self) -> _Index:
+        self._index = self._index or _Index(self.members.values())
+        return self._index
+
+    def _with(self, trait: str, *values: object) -> list[Member]:
+        return [self.members[boot] for value in values for boot in self._indexed().boots.get((trait, value), ())]
+
     def take_probes(self) -> list[Probe]:
         """Probes since the last call."""
         asked, self._asked = self._asked, []
@@ -186,8 +217,8 @@ class Roster:
             raise Refusal(wire.WRONG_BOOT, text)
         if not asked.member:
             self._check_reach(joining)
-        for other in list(self.members.values()):
-            if other.state == DEAD or other.endpoint != joining.endpoint:
+        for other in self._with("endpoint", joining.endpoint):
+            if other.state == DEAD:
                 continue
             if self._detector.is_speaking(other.boot):
                 # This JOIN may be older than the member at that endpoint. It proves nothing until that member is
@@ -196,8 +227,8 @@ class Roster:
                 raise Refusal(wire.BAD_REQUEST, f"{label(other)} still speaks from {other.endpoint}")
             if _has_its_port(joining, other):
                 self.bury(other.boot, f"a new process, {boot:016x}, listens on its endpoint")
-        for other in list(self.members.values()):
-            if other.name != joining.name or other.state != UP:
+        for other in self._with("name", joining.name):
+            if other.state != UP:
                 continue
             if self._detector.is_speaking(other.boot):
                 # If that member has just died, the probe proves it, and the next attempt to join succeeds.
@@ -212,6 +243,7 @@ class Roster:
             raise Refusal(wire.BAD_REQUEST, f"the table of members is full, with {MEMBER_LIMIT}")
         self._detector.watch(boot, RECONNECT_MS)
         self._detector.heard(boot, heartbeat=False)
+        self._indexed().add(joining)
         self._set(joining)
         count = "" if self.formed else f" ({len(self.members)} of {self._settings.nodes})"
         self._tell("join", joining, f"joins from {joining.endpoint}{count}", endpoint=joining.endpoint)
@@ -224,7 +256,7 @@ class Roster:
         """Bury the earlier starts of a node that has their data. It has locked their directory, so they have ended. But
         a machine can be copied with all its disks: so raises `Refusal` if one of them speaks, or another node came back
         with the same data (SAFETY 36)."""
-        for other in self.members.values():
+        for other in self._with("former", *joining.formers):
             is_rival = other.state == UP and other.boot not in joining.formers
             if is_rival and not set(other.formers).isdisjoint(joining.formers):
                 raise Refusal(wire.BAD_REQUEST, f"{label(other)} came back with the same data")
@@ -239,6 +271,8 @@ class Roster:
     def _check_reach(self, joining: Member) -> None:
         """Raise `Refusal` if the new node and the others could not reach each other, as some have loopback
         addresses."""
+        if not self._with("loopback", not is_loopback(joining.endpoint)):
+            return
         up = [member for member in self.members.values() if member.state == UP]
         hidden = apart([joining, *up])
         if joining.boot in hidden:
@@ -337,7 +371,7 @@ class Roster:
     def _remove(self, boot: int) -> None:
         self._stop_watching(boot)
         del self.members[boot]
-        self._calm = None
+        self._calm = self._index = None
         del self._since_ms[boot]
         self.dirty = True
 

@@ -1,0 +1,68 @@
+"""Who sends the maps of a large cluster? Bytes of the manager and of the busiest node, with relays and without.
+
+Real cores of all nodes in virtual time, with 16 shards a node: a cluster grows from a tenth of its size, and then its
+first two relays fall silent.
+
+\b
+    python experiments/elasticity/relays.py
+    python experiments/elasticity/relays.py --nodes 50 --no-record
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import click
+
+sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
+from experiments.elasticity.large import LargeWorld, settle
+from experiments.shared.record import experiment, record
+from zkv.core import relays, wire
+from zkv.core.addresses import PUBLISH
+from zkv.core.settings import ClusterSettings
+
+
+def traffic(nodes: int) -> dict[str, int]:
+    """The figures of one cluster."""
+    world = LargeWorld(1, ClusterSettings(nodes=nodes // 10, replicas=3, shards=16 * nodes))
+    sent: Counter[str] = Counter()
+
+    def count(kind: Any, sender: Any, receiver: Any, message: Any) -> bool:
+        if message[0] == PUBLISH and not receiver.core.contact.map_endpoint:
+            return True  # a real node has not subscribed yet
+        if kind in (wire.MAP, wire.MAP_DELTA, wire.FRAGMENT):
+            sent[sender.pid] += len(message[1])
+        return False
+
+    settle(world)
+    world.watch = count
+    for number in range(nodes // 10, nodes):
+        world.start_node(f"server{number + 1}")
+    grown_ms = round(1000 * settle(world))
+    figures = {"all_bytes": sent.total(), "manager_bytes": sent.pop(world.manager.pid)}
+    figures |= {"busiest_bytes": max(sent.values(), default=0), "grown_ms": grown_ms}
+    silent = set(list(world.map.members)[:2])
+    for boot in silent:
+        world.by_boot[boot].pause()
+    while any(not silent.isdisjoint(shard.replicas) for shard in world.map.shards):
+        world.run(world.clockwork.now_ms + 10)
+    return figures | {"healed_ms": round(1000 * settle(world))}
+
+
+@experiment(__doc__)
+@click.option("--nodes", "sizes", multiple=True, type=click.IntRange(50, 1000), default=(100, 200, 400))
+def main(sizes: tuple[int, ...]) -> None:
+    usual = {"FAN": relays.FAN, "SHORT_BYTES": relays.SHORT_BYTES, "URGENT_BYTES": relays.URGENT_BYTES}
+    for nodes in sizes:
+        for side, limits in (("without", dict.fromkeys(usual, 2**40)), ("with", usual)):
+            vars(relays).update(limits)
+            figures = traffic(nodes)
+            click.echo(f"{nodes} nodes, {side} relays: {figures}")
+            record("relays", nodes=nodes, side=side, **figures)
+
+
+if __name__ == "__main__":
+    main()
