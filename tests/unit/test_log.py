@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from zkv.core.wire import Malformed
 import os
 import shutil
 from pathlib import Path
@@ -293,6 +294,13 @@ def test_a_node_that_starts_again_and_again_remembers_each_thing_once() -> None:
         again.recall([(place, 0, body) for place, body in enumerate(bodies)], 0.0)
         bodies.append(again.summary())
     assert len(bodies[-1]) < len(bodies[1]) + 8 * 20, "it grows with each start"
+
+
+def test_a_segment_of_another_node_is_noticed_whatever_its_length() -> None:
+    bench = Bench(s="PB", t="PB")
+    segments = [(1, 0, bench.node("B").summary()), (2, 0, bench.node("P").summary())]
+    with pytest.raises(Malformed, match="not all of one node"):
+        Node("P", bench.node("P").boot + 9, "tcp://P:2", disk=True).recall(segments, 0.0)
 
 
 def test_a_node_whose_disk_is_nearly_full_refuses_writes_and_nothing_else() -> None:

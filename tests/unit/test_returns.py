@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from collections.abc import Sequence
 from typing import Any
 
@@ -167,3 +168,15 @@ def test_lost_shards_wait_for_disks_instead_of_being_reset() -> None:
     came_back(world, "B'", ["B"])
     world.run(10_000)
     assert all("B'" in members for members in sets(world))
+
+
+@pytest.mark.parametrize(("back", "is_doubted"), [("A", True), ("AB", False)])
+def test_nobody_vouches_for_a_lone_disk_if_the_state_was_lost(back: str, is_doubted: bool) -> None:
+    world = stopped("AB", replicas=2)
+    world.manager.recovery.adopted = True
+    world.proof("B")
+    for name in back:
+        came_back(world, f"{name}'", [name])
+    world.run(2 * returns.TERM_MS)
+    assert all("A'" in one for one in sets(world))
+    assert ("the data of B" in world.manager.status().get("doubt", "")) == is_doubted

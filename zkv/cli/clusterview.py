@@ -44,7 +44,7 @@ def headline(status: Mapping[str, Any]) -> str:
 
 def remarks(status: Mapping[str, Any]) -> list[str]:
     """What is unusual about the cluster, a line for each."""
-    lines = [status["recovery"]] if status["recovery"] else []
+    lines = [status[name] for name in ("recovery", "doubt") if status.get(name)]
     if "leader" in status:
         lines.append(f"the manager at {status['leader']} leads")
     apart = [f"{name} reads its data: {100 * part:.0f} % so far" for name, part in sorted(status["reading"].items())]

@@ -19,6 +19,7 @@ of an unknown cluster.
 
 from __future__ import annotations
 
+from zkv.core.manager.events import listed
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
@@ -149,6 +150,8 @@ class Manager:
         self.losses = Losses(self.settings, self.log)
         self.returns = Returns()
         self.preview = Preview()
+        self._doubt: str | None = None
+        """Why shards may have gone on from old data."""
         self._progress = Progress(self.log)
         self._active = [0] * len(self.map.shards)
         """By shard, the newest epoch whose primary reported its activation."""
@@ -331,7 +334,7 @@ class Manager:
             "secrets": self.secrets,
             "rejected": dict(self.rejections.counts),
             "visitors": self._strangers.visitors(self._now_ms),
-        } | ({"leader": self._elected} if self._elected else {})
+        } | ({"leader": self._elected} if self._elected else {}) | ({"doubt": self._doubt} if self._doubt else {})
 
     def survey(self) -> Survey:
         """The cluster's health, with counts of shards."""
@@ -475,7 +478,7 @@ class Manager:
             self._send_map(route, boot)
             return False
         text = f"this manager went on from map {self.map.since}, and never knew map {version}"
-        why = f"is kept apart: {text}; start it again to give up what it holds"
+        why = f"is kept apart: {text}; start it again, without its data directory, to give up what it holds"
         self._strangers.mention(boot, f"{self.map.name_of(boot)} {why}")
         raise Refusal(wire.WRONG_BOOT, text)
 
@@ -726,6 +729,13 @@ class Manager:
         if regained:
             self.losses.known = False  # look again
             text = f"{len(regained)} shards go on with the data that was on disks"
+            if self.recovery.adopted and (missed := self.returns.missed(self.map.shards[n] for n in regained)):
+                names = listed(sorted(map(self.map.name_of, missed)))
+                self._doubt = (
+                    f"DATA MAY BE OLD: the manager's state was lost, and so was the data of {names}, which may have "
+                    'gone on alone. If it turns up: see "What survives what" in docs/OPERATIONS.md'
+                )
+                text += f"; {self._doubt}"
             self.log.add("regained", text, shards=len(regained), first=min(regained))
         return regained
 

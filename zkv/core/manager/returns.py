@@ -102,6 +102,11 @@ class Returns:
             changes[number] = entry._replace(epoch=max(entry.epoch, wire.epoch_of(furthest) + 1))
         return changes
 
+    def missed(self, shards: Iterable[Shard]) -> set[int]:
+        """The holders of these entries with whose data nobody has come back."""
+        holders = {boot for shard in shards for boot in shard.replicas}
+        return holders.difference(*(claim.formers for claim in self._claims.values()))
+
     def _may_go_on(
         self, holders: AbstractSet[int], back: Iterable[int], members: Mapping[int, Member], awake_ms: float
     ) -> bool:
