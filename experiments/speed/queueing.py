@@ -28,7 +28,9 @@ from zkv import Client, LocalCluster
 
 WORKERS: Final = 4
 VALUE: Final = bytes(100)
-IDLE_S: Final = 5.0
+IDLE_S: Final = 30.0
+REST_S: Final = 10.0
+"""After this time a cluster without clients rests."""
 
 
 def _work(end: Connection, manager: str, batch: int, wait_s: float) -> None:
@@ -59,17 +61,24 @@ def through(kv: Client, batch: int, count: int) -> tuple[float, float]:
     return count / took_s, count / (time.monotonic() - began_s)
 
 
+def resting(pids: list[int]) -> float:
+    """Processor time of these processes, ms a second, once they could rest."""
+    time.sleep(REST_S)
+    used_s = cpu_s(pids)
+    time.sleep(IDLE_S)
+    return round(1000 * (cpu_s(pids) - used_s) / IDLE_S, 1)
+
+
 @experiment(__doc__)
 @click.option("--runs", default=3, show_default=True)
 def main(runs: int) -> None:
     figures: dict[str, Any] = {}
     with LocalCluster(3, 3) as cluster, cluster.client(timeout_s=30) as kv:
         pids = [node["pid"] for node in cluster.status()["nodes"]]
-        with working(_work, *[(kv.manager, 1, IDLE_S)] * WORKERS) as reports:
-            used_s = cpu_s(pids)
-            time.sleep(IDLE_S)
-            figures["idle_nodes_ms_a_second"] = round(1000 * (cpu_s(pids) - used_s) / IDLE_S)
-        figures["idle_worker_ms_a_second"] = round(1000 * median(report[2] for report in reports) / IDLE_S, 1)
+        figures["nodes_without_workers_ms_a_second"] = resting(pids)
+        with working(_work, *[(kv.manager, 1, REST_S + IDLE_S)] * WORKERS) as reports:
+            figures["idle_nodes_ms_a_second"] = resting(pids)
+        figures["idle_worker_ms_a_second"] = round(1000 * median(one[2] for one in reports) / (REST_S + IDLE_S), 1)
         for batch, count in ((1, 500), (100, 20_000), (500, 30_000)):
             jobs, floor = zip(*(through(kv, batch, count) for _ in range(runs)), strict=True)
             figures[f"batches_of_{batch}"] = {"jobs_per_s": round(median(jobs)), "floor_per_s": round(median(floor))}

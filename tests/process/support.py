@@ -177,3 +177,13 @@ def cluster_of_module(tmp_path_factory: pytest.TempPathFactory, **options: Any) 
         with LocalCluster(**options) as cluster:
             yield cluster
         assert not [*temporary.iterdir()]
+
+
+def own_network() -> list[str]:
+    """The prefix that runs a command in a network namespace of its own; empty if the system does not allow that."""
+    command = ["unshare", "--user", "--map-root-user", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
+    try:
+        allowed = subprocess.run([*command, "true"], capture_output=True, check=False).returncode == 0
+    except FileNotFoundError:
+        allowed = False
+    return command if allowed else []

@@ -24,7 +24,7 @@ from typing import Final
 import pytest
 
 from tests.process.pages import ROOT, Block, Comparison, blocks_of
-from tests.process.support import environment
+from tests.process.support import environment, own_network
 
 PAGES: Final = [
     str(path.relative_to(ROOT))
@@ -117,16 +117,6 @@ class Shell:
         self._bash.communicate()
         if Path("~/.zkv/default/cluster.json").expanduser().exists():
             subprocess.run([sys.executable, "-m", "zkv.cli.launch", "stop"], env=environment(), check=False)
-
-
-def own_network() -> list[str]:
-    """The prefix that runs a command in a network namespace of its own; empty if the system does not allow that."""
-    command = ["unshare", "--user", "--map-root-user", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
-    try:
-        allowed = subprocess.run([*command, "true"], capture_output=True, check=False).returncode == 0
-    except FileNotFoundError:
-        allowed = False
-    return command if allowed else []
 
 
 @pytest.mark.parametrize("page", PAGES)

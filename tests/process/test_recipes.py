@@ -21,6 +21,7 @@ from tests.process.pages import blocks_of
 from tests.process.support import WAIT_S, environment, eventually, marked_processes
 from zkv import AsyncClient, Client, ClosedError, LocalCluster, LockLost, OutOfMemory, UsageError
 from zkv.client import caching
+from zkv.client.queues import wait_for_any
 
 pytestmark = pytest.mark.process
 
@@ -245,3 +246,16 @@ def test_what_a_cache_would_get_wrong_is_refused_and_it_does_not_wait_for_itself
             kv.cached(60, name="safe")(lambda: Safe("<b>"))()
         with pytest.raises(UsageError, match="name="):
             kv.cached(60)("abc".upper)
+
+
+@pytest.mark.parametrize("limit_ms", [120_000, 3000])
+def test_workers_that_have_grown_patient_hear_of_jobs_in_any_queue(limit_ms: int) -> None:
+    with LocalCluster(2, 2, shards=128, timeout_limit_ms=limit_ms) as cluster, cluster.client() as kv:
+        queues = [kv.queue(name) for name in "ab"]
+        assert not wait_for_any(queues, 1.0)
+        with ThreadPoolExecutor() as threads:
+            waiting = threads.submit(wait_for_any, queues, WAIT_S)
+            cluster.kill("server1")
+            kv.queue("b").put(1, delay_s=0.2)
+            assert waiting.result()
+        assert [len(queue.take_many(1, 0)) for queue in queues] == [0, 1]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -12,6 +14,8 @@ from pathlib import Path
 from typing import Any, Final
 
 import pytest
+
+from tests.process.support import own_network
 
 pytest.importorskip("torch")
 
@@ -141,7 +145,15 @@ def test_ranks_meet_though_a_node_dies(local_cluster: Callable[..., LocalCluster
 
 
 @pytest.mark.slow
-def test_a_job_survives_rank_0s_host_and_a_node(local_cluster: Callable[..., LocalCluster], tmp_path: Path) -> None:
+def test_a_job_survives_rank_0s_host_and_a_node(
+    local_cluster: Callable[..., LocalCluster], tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    if "ZKVTEST_ISOLATED" not in os.environ:  # torch's workers listen on all interfaces
+        if not (isolated := own_network()):
+            pytest.skip("needs a network namespace")
+        again = [sys.executable, "-m", "pytest", "-q", "-m", "slow", request.node.nodeid]
+        subprocess.run([*isolated, *again], env=os.environ | {"ZKVTEST_ISOLATED": "1"}, check=True)
+        return
     cluster = local_cluster(3, replicas=2, shards=16)
     _, *arguments = write_recipe("train.py", tmp_path).split()
     here = ["--local-addr=127.0.0.1", "--rdzv-conf=keep_alive_interval=2,last_call_timeout=10"]

@@ -412,7 +412,7 @@ class Bench:
             wire.pack_u16(ask.shards or [shard_of(key, 2) for key in ask.keys]),
             ask.keys,
             ask.values,
-            wire.ACK_LEVELS[ask.ack],
+            {**wire.ACK_LEVELS, "patient": wire.PATIENT}[ask.ack],
             None if ask.operands is None else wire.pack_u64(ask.operands),
             None if ask.ttls is None else wire.pack_u64(ask.ttls),
         ]

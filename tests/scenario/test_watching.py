@@ -491,3 +491,15 @@ def test_a_watch_at_once_tells_all_or_is_refused() -> None:
     bench.put("P", S, "v")
     assert events(at_once(0)) == [("put", S, "v")]
     assert at_once(0, 1).statuses == ["NOT_READY"] * 2
+
+
+def test_a_patient_watch_waits_long_and_does_not_keep_its_node_awake() -> None:
+    bench = Bench(s="PB", t="BP")
+    watcher, contact = Watcher(bench, "P"), bench.node("P").contact
+    wanted_ms = contact.wanted_ms
+    bench.advance(10)
+    ask = bench.watch("P", {"s": watcher.token}, ack="patient")
+    bench.advance(wire.PATIENT_MS - 1000)
+    assert (ask.status, contact.wanted_ms) == ("UNANSWERED", wanted_ms)
+    bench.put("P", S, "new")
+    assert watcher.take(ask) == [("put", S, "new")]

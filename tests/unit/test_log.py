@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from zkv.core.wire import Malformed
 import os
 import shutil
 from pathlib import Path
@@ -12,6 +11,7 @@ import pytest
 from tests.scenario.bench import Bench
 from zkv.core.addresses import MANAGER
 from zkv.core.node.node import Node
+from zkv.core.wire import Malformed
 from zkv.errors import UsageError, ZkvError
 from zkv.net import log
 from zkv.net.cleaning import Cleaner

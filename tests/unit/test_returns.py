@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import pytest
 from collections.abc import Sequence
 from typing import Any
+
+import pytest
 
 from tests.unit.manager_world import World, boot_of
 from zkv.core import wire

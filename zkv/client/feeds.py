@@ -6,7 +6,7 @@ If the watch is lost it begins anew.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -26,6 +26,8 @@ FULL_BYTES: Final = 60_000
 ROUNDS: Final = 64
 BEGINNINGS: Final = 5
 WAIT_S: Final = 0.5
+REST_S: Final = 2.0
+"""Intervals at which it looks for requests that were answered in part: the second while all are patient."""
 
 
 class Changes(NamedTuple):
@@ -39,12 +41,15 @@ class _Watch(WatchOperations):
     def __init__(self, client: Any, prefix: str, shards: Callable[[int], range]) -> None:
         super().__init__(client, prefix, None)
         self._shards = shards
+        self._may_rest = client._subscribe  # else only a timeout would tell of a node that has fallen silent
 
     def _watched(self, shards: int) -> range:
         return self._shards(shards)
 
     def _rest_s(self) -> float:
-        return super()._rest_s() if self._trouble else WAIT_S
+        if self._trouble or self._idle:
+            return super()._rest_s()
+        return REST_S if all(poll.is_patient for poll in self._polls.values()) else WAIT_S
 
     def scan_steps(self) -> Generator[Step, Any, list[tuple[Any, int, Any]]]:
         yield from self._begin_steps()
@@ -82,9 +87,9 @@ class _Watch(WatchOperations):
             raise call_error(call, self._client.manager)
         return shard_map.cluster, call.columns()
 
-    def wait_steps(self, most_s: float) -> Generator[Step, Any, None]:
+    def wait_steps(self, most_s: float, beside: Sequence[Feed]) -> Generator[Step, Any, None]:
         if not self._ready:
-            yield from self._fetch_steps(most_s)
+            yield from self._fetch_steps(most_s, [feed._watch for feed in beside if feed._watch is not None])
 
     def rows(self) -> list[tuple[Any, int, Any]]:
         rows = [(event[1], version, event[2]) for _, version, event in self._ready if event is not None]
@@ -99,11 +104,14 @@ class Feed:
         self._new = partial(_Watch, client, prefix, shards)
         self._watch: _Watch | None = None
 
-    def steps(self, apply: Callable[[Changes], None], wait_s: float = 0.0) -> Generator[Step, Any, None]:
-        """Apply all that was committed before now; or wait a while, `wait_s` at most, and apply what has come."""
+    def steps(
+        self, apply: Callable[[Changes], None], wait_s: float = 0.0, beside: Sequence[Feed] = ()
+    ) -> Generator[Step, Any, None]:
+        """Apply all that was committed before now; or wait a while, `wait_s` at most, and apply what has come.
+        News for a feed `beside` this one ends the wait, too."""
         if self._watch is not None:
             with suppress(WatchLost):
-                yield from (self._watch.wait_steps(wait_s) if wait_s > 0 else self._watch.catch_up_steps())
+                yield from (self._watch.wait_steps(wait_s, beside) if wait_s > 0 else self._watch.catch_up_steps())
                 watch, self._watch = self._watch, None  # after an interrupt in between it begins anew
                 apply(Changes(False, watch.rows()))
                 self._watch = watch

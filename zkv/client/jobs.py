@@ -110,6 +110,11 @@ class Table:
         """No further job is ready before."""
         return self._later[0][0] if self._later else math.inf
 
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a job may be ready, now or later."""
+        return bool(self._ready or self._later)
+
     def first(self, most: int, now_ms: float, rivals: int) -> list[str]:
         """Keys that are ready. With `rivals`, who go for the same, any of as many times more of the same priority."""
         ready, later = self._ready, self._later

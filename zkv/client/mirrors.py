@@ -192,6 +192,11 @@ class AsyncMirror(MirrorOperations, Awaiting):
     async def __aexit__(self, *_: object) -> None:
         self.close()
 
+    def __enter__(self) -> Self:
+        raise UsageError("the mirror of an AsyncClient is entered with `async with`")
+
+    def __exit__(self, *_: object) -> None: ...
+
 
 _RUNNING: Final[weakref.WeakValueDictionary[int, MirrorOperations]] = weakref.WeakValueDictionary()
 

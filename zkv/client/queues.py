@@ -35,6 +35,8 @@ CLOCK_LIFE_MS: Final = 2**41
 """It expires in seventy years, and its value says when: so what is left of its life tells the time."""
 CLOCK_READ_MS: Final = 60_000.0
 RIVALS_MOST: Final = 15
+GLANCE_S: Final = 1e-6
+"""A wait that only takes what has come."""
 
 
 class Job:
@@ -346,7 +348,8 @@ class QueueOperations:
             worker.is_idle = wait_s > 0
             yield from worker.feed.steps(table.apply, wait_s)
             worker.is_idle, worker.has_begun = False, True
-            yield from self._setting_clock()
+            if table.is_waiting:
+                yield from self._setting_clock()
             if keys := table.first(most, self._now_ms(), worker.rivals):
                 jobs = yield from self._claiming(worker, {key: table.jobs[key] for key in keys})
                 worker.rivals = (
@@ -492,6 +495,30 @@ class WorkQueue(QueueOperations, Blocking):
 
     def __next__(self) -> Job:
         return self.take_many(1)[0]
+
+
+def wait_for_any(queues: Sequence[WorkQueue], timeout_s: float) -> bool:
+    """Wait until one of these queues of one client has a job ready; return whether one has. Unlike a `take` that finds
+    nothing, it lets the cluster rest. No other thread may use them meanwhile."""
+    until_s, workers = time.monotonic() + timeout_s, [one._worker(os.getpid(), threading.Lock) for one in queues]
+
+    def steps() -> Generator[Step, Any, bool]:
+        while True:
+            ready_s = math.inf
+            for queue, worker in zip(queues, workers, strict=True):
+                yield from worker.feed.steps(worker.table.apply, GLANCE_S)
+                if worker.table.is_waiting:
+                    yield from queue._setting_clock()
+                    if worker.table.first(1, queue._now_ms(), 0):
+                        return True
+                    ready_s = min(ready_s, (worker.table.due_ms - queue._now_ms()) / 1000)
+            if (left_s := until_s - time.monotonic()) <= 0:
+                return False
+            first, *others = workers
+            wait_s = max(GLANCE_S, min(left_s, ready_s))
+            yield from first.feed.steps(first.table.apply, wait_s, [other.feed for other in others])
+
+    return bool(queues[0]._client._run(steps()))
 
 
 class AsyncWorkQueue(QueueOperations, Awaiting):

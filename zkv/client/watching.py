@@ -48,6 +48,7 @@ class _Poll(NamedTuple):
     standing: Any
     shards: Sequence[int]
     begun_s: float
+    is_patient: bool
 
 
 class _Answer(NamedTuple):
@@ -98,6 +99,10 @@ class WatchOperations:
         self._lost: int | None = None
         """A shard whose history is lost."""
         self._waiting: Callable[[], _Mark | None] = lambda: None
+        self._may_rest = False
+        """Whether requests become patient when nothing happens. Tokens grow old then, so the watch is lost sooner."""
+        self._quiet: set[int] = set()
+        """Primaries whose last answer had no events."""
         self._closed = False
 
     @property
@@ -219,8 +224,8 @@ class WatchOperations:
 
     # --- fetching --------------------------------------------------------------------------------------------------
 
-    def _fetch_steps(self, left_s: float) -> Generator[Step, Any, None]:
-        """Ask the nodes that have no request, and wait for an answer."""
+    def _fetch_steps(self, left_s: float, beside: Sequence[WatchOperations] = ()) -> Generator[Step, Any, None]:
+        """Ask the nodes that have no request, and wait for an answer; or for one to a watch `beside` this."""
         if self._lost is not None:
             raise WatchLost(
                 f"the history of shard {self._lost} does not reach back to where this watch is: it was away for too "
@@ -235,8 +240,8 @@ class WatchOperations:
             if self._map.cluster != self._cluster:
                 raise WatchLost("the cluster that was watched is gone, and another is in its place: watch anew")
             yield from self._ask_steps(self._map)
-            polls = [poll.standing for poll in self._polls.values()]
-            self._map = yield AnyOf(polls, min(left_s, self._rest_s()))
+            polls = [poll.standing for watch in (self, *beside) for poll in watch._polls.values()]
+            self._map = yield AnyOf(polls, min(left_s, *(watch._rest_s() for watch in (self, *beside))))
         except (Unavailable, TimedOut) as error:
             # No node is there, or the connection has ended (a fork, an interrupt elsewhere), and the requests with it.
             self._polls.clear()
@@ -261,10 +266,19 @@ class WatchOperations:
                 group = shard_map.shards[shard].primary, trouble is not None, shard // SHARDS_AT_ONCE
                 groups.setdefault(group, []).append(shard)
         for group, shards in groups.items():
+            if (former := self._polls.get(group)) is not None and former.is_patient:
+                shards.extend(set(former.shards).difference(shards))
+                self._idle.update(former.shards)
+                del self._polls[group]
+                self._quiet.discard(group[0])
+                yield GiveUp([former.standing])
             if group not in self._polls:
                 tokens = [self._tokens[shard] for shard in shards]
-                standing = yield Begin(watch_plan([self.prefix] * len(shards), tokens, shards, _as_it_is, POLL_S))
-                self._polls[group] = _Poll(standing, shards, now_s)
+                plan = watch_plan([self.prefix] * len(shards), tokens, shards, _as_it_is, POLL_S)
+                if is_patient := self._may_rest and group[0] in self._quiet and not self._trouble:
+                    plan.ack, plan.timeout_s = wire.PATIENT, POLL_S + wire.PATIENT_MS / 1000
+                self._quiet.discard(group[0])
+                self._polls[group] = _Poll((yield Begin(plan)), shards, now_s, is_patient)
                 self._idle.difference_update(shards)
 
     def _rest_s(self) -> float:
@@ -281,6 +295,7 @@ class WatchOperations:
         for group, poll in list(self._polls.items()):
             call: Call = poll.standing.call
             if call.done and self._take_quiet(poll, call):
+                self._quiet.add(group[0])
                 self._idle.update(poll.shards)
                 del self._polls[group]
                 continue
@@ -311,7 +326,9 @@ class WatchOperations:
             answer = answers.get(place)
             if failure is not None or answer is None:
                 if failure is not None and failure.kind == REFUSED:
-                    raise error_of(failure, self._client.manager)
+                    if not poll.is_patient:
+                        raise error_of(failure, self._client.manager)
+                    self._may_rest = False  # this cluster allows no such timeout
                 times = self._trouble.get(shard, (0, 0.0))[0]
                 pause_s = min(PAUSE_S * 2.0 ** min(times, 10), PAUSE_MAX_S)
                 self._trouble[shard] = times + 1, now_s + pause_s

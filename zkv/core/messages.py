@@ -223,7 +223,7 @@ class Request(NamedTuple):
     shards: U16s
     keys: Keys
     values: Items | None
-    ack: Annotated[int, number_to(wire.ACK_PRIMARY)]
+    ack: Annotated[int, number_to(wire.PATIENT)]
     operands: U64s | None
     ttls: U64s | None
 

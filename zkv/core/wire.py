@@ -140,6 +140,9 @@ ACK_ALL: Final = 1
 ACK_PRIMARY: Final = 2
 AT_ONCE: Final = ACK_PRIMARY
 """In that place of a WATCH: it does not wait for events."""
+PATIENT: Final = 3
+PATIENT_MS: Final = 10_000.0
+"""In that place of a WATCH: its first try waits this long, and lets the cluster rest."""
 ACK_LEVELS: Final = {"all": ACK_ALL, "primary": ACK_PRIMARY}
 
 # What a SCAN returns: the two lowest bits of its value. The other bits identify one walk of a client.

@@ -5,12 +5,14 @@ These make a backend for each thread or request, and close none. So the clients 
 
 from __future__ import annotations
 
+from inspect import signature
 from typing import Any
 from urllib.parse import parse_qsl
 
 from zkv.client import Client
 from zkv.errors import UsageError
 
+_OPTIONS = signature(Client).parameters.keys() - {"manager"}
 _clients: dict[object, Client] = {}
 
 
@@ -28,6 +30,8 @@ def client_at(location: str | list[str] | None, **options: Any) -> Client:
     managers = managers.replace("zkv://", "").removeprefix("tcp://").rstrip("/")
     if "://" in managers.replace("tcp://", ""):
         raise UsageError("a cluster is named as zkv://HOST:PORT, or as zkv:// for the one that Client() finds")
+    if unknown := options.keys() - _OPTIONS:
+        raise UsageError(f"zkv has no option {min(unknown)!r}: there are {', '.join(sorted(_OPTIONS))}")
     key = managers, frozenset(options.items())
     return _clients.get(key) or _clients.setdefault(key, Client(f"tcp://{managers}" if managers else None, **options))
 

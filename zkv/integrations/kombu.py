@@ -25,7 +25,7 @@ from kombu.utils import json
 from zkv import __version__
 from zkv.client import Client
 from zkv.client.background import AGAIN_S
-from zkv.client.queues import Job, WorkQueue
+from zkv.client.queues import Job, WorkQueue, wait_for_any
 from zkv.errors import TimedOut, Unavailable, ZkvError
 from zkv.integrations.clients import client_at
 
@@ -34,6 +34,8 @@ EXCHANGES: Final = "kombu:exchange:"
 LINGERS: Final = 10
 """An `auto_delete` queue outlives its connection by so many times `hide_s`."""
 FULL_S: Final = 0.01
+LOOK_S: Final = 1.0
+"""So soon a wait notices consumers that another thread has added."""
 
 Binding = tuple[str, str | None, str]
 """Routing key, its pattern, queue."""
@@ -107,10 +109,13 @@ class Channel(virtual.Channel):
         super().__init__(connection, **options)
         self._transport, self._kv = connection, connection.kv
         self._taken_from: dict[str, WorkQueue] = {}
-        self._no_ack: dict[str, bool] = {}
 
     def _queue(self, name: str) -> WorkQueue:
         return self._kv.queue(f"kombu.{name}", hide_s=self._transport.hide_s, tries=None)
+
+    def _source(self, name: str) -> WorkQueue:
+        self._taken_from[name] = self._taken_from.get(name) or self._queue(name)
+        return self._taken_from[name]
 
     # --- messages --------------------------------------------------------------------------------------------------
 
@@ -122,7 +127,7 @@ class Channel(virtual.Channel):
             self._put(queue, message)
 
     def _get(self, queue: str, timeout: float | None = None) -> Any:
-        jobs = self._taken_from[queue] = self._taken_from.get(queue) or self._queue(queue)
+        jobs = self._source(queue)
         if (job := self._transport.keeper.patiently(lambda: jobs.take(timeout or 0))) is None:
             raise Empty
         message = json.loads(job.value)
@@ -144,7 +149,6 @@ class Channel(virtual.Channel):
             self._transport.keeper.end(message.delivery_tag)
             return callback(message)
 
-        self._no_ack[queue] = no_ack
         super().basic_consume(queue, no_ack, at_most_once if no_ack else callback, consumer_tag, **options)
 
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
@@ -220,12 +224,11 @@ class Channel(virtual.Channel):
 
 
 class Transport(virtual.Transport):
-    """Transport options: `hide_s` (30); `polling_interval` (0.2), at which all queues but the first are looked at."""
+    """Transport options: `hide_s` (30)."""
 
     Channel = Channel
     driver_type = driver_name = "zkv"
     can_parse_url = True
-    polling_interval = 0.2
     implements = virtual.Transport.implements.extend(exchange_type=frozenset(["direct", "topic", "fanout"]))
     connection_errors = (*virtual.Transport.connection_errors, Unavailable, TimedOut)
 
@@ -262,24 +265,24 @@ class Transport(virtual.Transport):
 
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
         until_s = time.monotonic() + (inf if timeout is None else timeout)
+        is_ready = timeout is not None and timeout < LOOK_S  # news of what was just put may take longer
         while True:
-            with suppress(Empty):
-                self.cycle.get(self._deliver)
-                return
-            if (wait_s := min(until_s - time.monotonic(), self.polling_interval or FULL_S)) <= 0:
-                raise TimeoutError
-            consumed = [(channel, queue) for channel in self.channels for queue in channel._active_queues]
-            if not all(channel.qos.can_consume() for channel, _ in consumed):
-                time.sleep(FULL_S)
-                if timeout is not None:
-                    raise TimeoutError  # early, because Celery acknowledges only between two calls
-            elif consumed:
-                channel, queue = min(consumed, key=lambda one: bool(one[0]._no_ack[one[1]]))  # tasks before broadcasts
+            if is_ready:
                 with suppress(Empty):
-                    self._deliver(channel._get(queue, wait_s), queue)
+                    self.cycle.get(self._deliver)
                     return
+            consuming = [channel for channel in self.channels if channel._active_queues]
+            willing = [channel for channel in consuming if channel.qos.can_consume()]
+            is_full = len(willing) < len(consuming)
+            wait_s = max(0.0, min(until_s - time.monotonic(), FULL_S if is_full else LOOK_S))
+            if queues := [channel._source(name) for channel in willing for name in channel._active_queues]:
+                is_ready = self.keeper.patiently(partial(wait_for_any, queues, wait_s))
             else:
+                is_ready = False
                 time.sleep(wait_s)
+            # If it is full then early, because Celery acknowledges only between two calls.
+            if not is_ready and (time.monotonic() >= until_s or (is_full and timeout is not None)):
+                raise TimeoutError
 
 
 TRANSPORT_ALIASES["zkv"] = f"{__name__}:Transport"

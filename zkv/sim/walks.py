@@ -165,6 +165,8 @@ class Watcher:
         call: Call = self.client.submit(
             operations.WATCH, [""] * len(shards), None, POLL_MS, ([], news_came), operands=tokens, shards=shards
         )
+        if self.world.seed % 7 > 4:
+            call.ack = wire.PATIENT
 
     def _take(self, shard: int, token: int, status: int, version: int, news: Any, began_ms: float) -> None:
         world = self.world

@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from math import inf
 from pathlib import Path
 from typing import Any, Final
@@ -78,6 +79,8 @@ def cache(url: str) -> Iterator[Any]:
 
 
 def test_locations() -> None:
+    with pytest.raises(UsageError, match="no option 'MAX_ENTRIES'"):
+        client_at(None, MAX_ENTRIES=5)
     assert client_at(["tcp://a:1", "b:2"]) is client_at("zkv://a:1,b:2/")
     assert client_at("zkv://") is client_at(None) is not client_at(None, timeout_s=1)
     with pytest.raises(UsageError, match="secrte"):
@@ -196,6 +199,23 @@ def test_a_message_is_given_back_by_its_holder_and_not_by_a_child(url: str) -> N
             assert other.default_channel.queue_purge("jobs") == 1
         message = other.default_channel.basic_get("jobs")
         assert (message.payload, message.delivery_info["redelivered"]) == (1, True)
+
+
+def test_a_message_stays_with_its_holder_while_the_cluster_starts_again(tmp_path: Path) -> None:
+    with LocalCluster(1, 1, shards=4, data_dir=tmp_path) as first, ThreadPoolExecutor() as threads:
+        port = int(first.manager.rpartition(":")[2])
+        with Connection(f"zkv://127.0.0.1:{port}", transport_options={"hide_s": 600}) as connection:
+            jobs = connection.SimpleQueue("jobs")
+            jobs.put(1)
+            held = jobs.get(timeout=WAIT_S)
+            first.close()
+            waiting = threads.submit(jobs.get, timeout=WAIT_S)
+            with LocalCluster(1, 1, shards=4, data_dir=tmp_path, port=port):
+                jobs.put(2)
+                assert waiting.result().payload == 2
+                held.ack()
+                waiting.result().ack()
+                assert not connection.transport.kv.keys("zkv:queue:")
 
 
 def test_broadcasts_do_not_pile_up_for_those_who_are_gone(url: str, kv: Client) -> None:

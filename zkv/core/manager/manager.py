@@ -19,7 +19,6 @@ of an unknown cluster.
 
 from __future__ import annotations
 
-from zkv.core.manager.events import listed
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
@@ -33,7 +32,7 @@ from zkv.core.fragments import Fragments
 from zkv.core.manager.administration import VERBS, Preview, Refused
 from zkv.core.manager.clock import ClusterClock
 from zkv.core.manager.effects import Effect, Persist, Publish, Send, Stored, resets_in
-from zkv.core.manager.events import EventLog
+from zkv.core.manager.events import EventLog, listed
 from zkv.core.manager.health import Moved, Survey, mender, survey
 from zkv.core.manager.losses import Losses
 from zkv.core.manager.moves import Guests, Kind
@@ -323,18 +322,24 @@ class Manager:
         shown = status(self.map, self.settings, members, pressure.weighed(members), self.survey(), self.roster.load)
         waits = self.recovery.story(self.roster.members) if self.map.version else self._strangers.story()
         awaited = self.losses.awaited(self.map, self.roster.members, self.perhaps_filled)
-        return {
-            **shown,
-            "resets": self.resets,
-            "layout": self.placement.status(),
-            "recovery": waits,
-            "reading": self.returns.reading(self.roster.awake_ms),
-            "unreachable": self.roster.unreachable(),
-            "awaited": [{"name": one.name, "boot": f"{one.boot:016x}", "endpoint": one.endpoint} for one in awaited],
-            "secrets": self.secrets,
-            "rejected": dict(self.rejections.counts),
-            "visitors": self._strangers.visitors(self._now_ms),
-        } | ({"leader": self._elected} if self._elected else {}) | ({"doubt": self._doubt} if self._doubt else {})
+        return (
+            {
+                **shown,
+                "resets": self.resets,
+                "layout": self.placement.status(),
+                "recovery": waits,
+                "reading": self.returns.reading(self.roster.awake_ms),
+                "unreachable": self.roster.unreachable(),
+                "awaited": [
+                    {"name": one.name, "boot": f"{one.boot:016x}", "endpoint": one.endpoint} for one in awaited
+                ],
+                "secrets": self.secrets,
+                "rejected": dict(self.rejections.counts),
+                "visitors": self._strangers.visitors(self._now_ms),
+            }
+            | ({"leader": self._elected} if self._elected else {})
+            | ({"doubt": self._doubt} if self._doubt else {})
+        )
 
     def survey(self) -> Survey:
         """The cluster's health, with counts of shards."""

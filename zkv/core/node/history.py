@@ -202,15 +202,16 @@ class History:
                 rows = [row for row in _events(part) if number >= begun.get(row[0], self._count)]
                 yield rows, len(part.shards)
 
-    def track(self, tokens: Mapping[int, int], now_ms: float) -> None:
-        """Begin to track these shards, each at least from its token on, as far as the events are known."""
+    def track(self, tokens: Mapping[int, int], used_ms: float) -> None:
+        """Begin to track these shards, each at least from its token on, as far as the events are known. `used_ms`:
+        until when they are in use."""
         lacking = {}
         for shard, token in tokens.items():
             known = self.tracks.get(shard)
             if known is None or (token < known.floor and self.floor(shard) < known.floor):
-                lacking[shard] = Track(max(self.floor(shard), token), now_ms)
+                lacking[shard] = Track(max(self.floor(shard), token), max(known.used_ms, used_ms) if known else used_ms)
             else:
-                known.used_ms = now_ms
+                known.used_ms = max(known.used_ms, used_ms)
         if not lacking:
             return
         for shard, track in lacking.items():

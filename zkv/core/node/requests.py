@@ -11,7 +11,7 @@ Requests that are better executed later wait in `parking`.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 from zkv.core import messages, operations, wire
@@ -74,7 +74,10 @@ class Requests:
         expiring: Expiring,
         memory: Memory,
         watching: Watching,
+        wanted: Callable[[], None],
     ) -> None:
+        """`wanted` is called for each new request that needs the node awake."""
+        self._wanted = wanted
         self.local = local
         self.primary = primary
         self.read_leases = read_leases
@@ -109,6 +112,11 @@ class Requests:
             header.sender, header.map_version, batch, watermark, op, asked.indices, keys, values, operands, expiries
         )
         check_request(local.settings, request, shards)
+        if ack == wire.PATIENT and op != operations.WATCH:
+            raise Malformed("only a watch can be patient: ack is 0, 1 or 2")
+        is_patient = ack == wire.PATIENT and attempt == 1 and self._has_events(request, shards)
+        if may_wait and not is_patient:
+            self._wanted()
         if type(source) is ReaderRoute and request.writes:
             local.rejections.counts["read-only"] += 1  # an honest mistake, which does not cost the connection
             local.send(source, messages.Refused(number, wire.FORBIDDEN, ONLY_READS))
@@ -150,7 +158,7 @@ class Requests:
                 self.surveys.answer(survey, request)
             return
         unserved = not self.primary.active.issuperset(shards) or local.now_ms >= self.primary.covered_until_ms
-        if unserved and may_wait and self.parking.park(shards, source, header, frame):
+        if unserved and may_wait and not is_patient and self.parking.park(shards, source, header, frame):
             return
         if op == operations.SCAN:
             if may_wait and self.parking.pace(shards, source, header, frame):
@@ -164,10 +172,10 @@ class Requests:
             elif may_wait and self.parking.park(shards, source, header, frame, elsewhere):
                 self.read_leases.recall(shards)
                 return
-        if op == operations.WATCH and self._is_served(reply, request):
+        if op == operations.WATCH and (is_patient or self._is_served(reply, request)):
             assert operands is not None
             local.must_tend = True
-            self.watching.ask(reply, keys, operands, at_once=ack == wire.AT_ONCE)
+            self.watching.ask(reply, keys, operands, ack if is_patient or ack == wire.AT_ONCE else wire.ACK_DEFAULT)
             return
         if op == operations.WATCH and ack == wire.AT_ONCE:
             self._refuse(reply, wire.NOT_READY)  # tokens without events would say that there are none
@@ -218,6 +226,11 @@ class Requests:
             raise Malformed(f"a time to live is at most {TTL_LIMIT_MS} ms")
         cluster_ms = self.local.cluster_ms
         return [cluster_ms + ttl if ttl else 0 for ttl in ttls] if any(ttls) else None
+
+    def _has_events(self, watch: Request, shards: Sequence[int]) -> bool:
+        """Whether this node has the events that a watch goes on with. (To begin one takes leases.)"""
+        is_ours = self.primary.active.issuperset(shards) and watch.routed_by == self.local.map.version
+        return is_ours and wire.NOW not in (watch.operands or ())
 
     def _is_served(self, reply: Reply, request: Request) -> bool:
         """Whether all shards of a request are served here now, and its route is new enough."""

@@ -6,6 +6,9 @@ every replica keeps anyway. So a slow client costs nothing, and one whose node h
 tokens. If the history does not reach back to a token the answer is GONE, instead of leaving a gap.
 
 Events are sent once they are committed, in the order of versions within a shard, so in order for each key.
+
+A *patient* request needs no lease, and so does not end a rest: what is committed stays so, and its answer does not say
+that there is nothing newer.
 """
 
 from __future__ import annotations
@@ -65,7 +68,7 @@ class Watching:
         """Requests that wait for an event."""
         return len(self._polls)
 
-    def ask(self, reply: Reply, prefixes: Sequence[Key], tokens: Sequence[int], *, at_once: bool) -> None:
+    def ask(self, reply: Reply, prefixes: Sequence[Key], tokens: Sequence[int], ack: int) -> None:
         """A WATCH on shards that are all served here: answer it, or let it wait."""
         local, history = self.local, self.local.history
         reply.versions, reply.values = list(tokens), [None] * len(tokens)
@@ -75,9 +78,10 @@ class Watching:
                 reply.versions[place] = self.begin(waits, shard, token)
             self.primary.hold(reply, waits)
             return
-        until_ms = local.now_ms if at_once else min(local.now_ms + WAIT_MS, reply.deadline_ms - MARGIN_MS)
+        wait_ms = {wire.AT_ONCE: 0.0, wire.PATIENT: wire.PATIENT_MS}.get(ack, WAIT_MS)
+        until_ms = min(local.now_ms + wait_ms, reply.deadline_ms - MARGIN_MS)
         poll = Poll(reply, prefixes, tokens, until_ms)
-        history.track(dict(zip(reply.shards, tokens, strict=True)), local.now_ms)
+        history.track(dict(zip(reply.shards, tokens, strict=True)), local.now_ms + (ack == wire.PATIENT) * wait_ms)
         if self._tell(poll, self._that_moved(poll)) or len(self._polls) >= POLLS_LIMIT or until_ms <= local.now_ms:
             self._answer(poll)
         else:
@@ -90,6 +94,11 @@ class Watching:
             return token
         self.primary.depend_on_all(waits, shard)
         return max(self.local.store.positions[shard], self.local.history.floor(shard))
+
+    def hurry(self) -> None:
+        """The map has changed: patient requests may be waiting at the wrong node."""
+        for poll in self._polls:
+            poll.until_ms = min(poll.until_ms, self.local.now_ms + WAIT_MS)
 
     def tend(self) -> float:
         """Answer requests that have events or have waited long enough. Return when the next of the others is due."""
