@@ -75,7 +75,7 @@ def settle(world: World) -> float:
         world.run(world.clockwork.now_ms + world.settings.heartbeat_ms)
         status = world.manager.core.status()
         whole = status["health"] == "healthy" and not status["moving"]["shards"] and not status["draining"]
-        if not whole or status["map_version"] != version:
+        if not whole or world.manager.core.steering.is_planning or status["map_version"] != version:
             version, since_ms = status["map_version"], world.clockwork.now_ms
         elif world.clockwork.now_ms - since_ms >= 2 * LEISURE_BEATS * world.settings.heartbeat_ms:
             return (since_ms - began_ms) / 1000

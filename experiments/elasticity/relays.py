@@ -53,7 +53,7 @@ def traffic(nodes: int) -> dict[str, int]:
 
 
 @experiment(__doc__)
-@click.option("--nodes", "sizes", multiple=True, type=click.IntRange(50, 1000), default=(100, 200, 400))
+@click.option("--nodes", "sizes", multiple=True, type=click.IntRange(50, 1000), default=(50, 100, 200))
 def main(sizes: tuple[int, ...]) -> None:
     usual = {"FAN": relays.FAN, "SHORT_BYTES": relays.SHORT_BYTES, "URGENT_BYTES": relays.URGENT_BYTES}
     for nodes in sizes:
