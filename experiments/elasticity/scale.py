@@ -101,7 +101,7 @@ def rest(nodes: int) -> dict[str, float]:
 
 @experiment(__doc__)
 @click.option("--nodes", "sizes", multiple=True, type=click.IntRange(50, 4096), default=(100, 250, 500, 1000))
-@click.option("--label", default="now", show_default=True, help="Name of the curve in the figure.")
+@click.option("--label", default="relays", show_default=True, help="Name of the curve in the figure.")
 def main(sizes: tuple[int, ...], label: str) -> None:
     for nodes in sizes:
         figures = formed(nodes) | {"rest": rest(nodes), "at_once": grow(nodes, 0.0), "in_turn": grow(nodes, 10_000.0)}

@@ -561,6 +561,7 @@ SCALE_CURVES: Final = (
     ("Growing tenfold at once, s", "at_once", "took_ms", 1e3),
 )
 """Title, part of the line, figure, divisor."""
+SCALE_STATES: Final = {"before": ("at first", GREY), "now": ("with slices", ORANGE), "relays": ("with relays", BLUE)}
 
 
 @figure("scale", size=(8.4, 7.0), each=lambda line: (line["label"], line["nodes"]))
@@ -570,7 +571,8 @@ def scale(drawn: Figure, line: Line) -> None:
     for axes, (title, part, name, divisor) in zip(drawn.subplots(3, 3).flat, SCALE_CURVES, strict=True):
         for label in sorted({one["label"] for one in lines}):
             points = [(one["nodes"], one[part][name] / divisor) for one in lines if one["label"] == label]
-            axes.plot(*zip(*points, strict=True), marker=".", color=BLUE if label == "now" else GREY, label=label)
+            legend, color = SCALE_STATES.get(label, (label, GREEN))
+            axes.plot(*zip(*points, strict=True), marker=".", color=color, label=legend)
         axes.set(title=title, xlabel="nodes", xlim=(0, None), ylim=(0, 1.1 * axes.get_ylim()[1]))
     drawn.axes[0].legend()
 
