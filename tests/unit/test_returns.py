@@ -181,3 +181,13 @@ def test_nobody_vouches_for_a_lone_disk_if_the_state_was_lost(back: str, is_doub
     world.run(2 * returns.TERM_MS)
     assert all("A'" in one for one in sets(world))
     assert ("the data of B" in world.manager.status().get("doubt", "")) == is_doubted
+
+
+@pytest.mark.parametrize(("dead", "goes_on"), [("C", True), ("BC", False)])
+def test_a_disk_is_not_awaited_if_most_nodes_have_outlived_the_manager(dead: str, goes_on: bool) -> None:
+    world = stopped()
+    world.speaking.update(set("ABC") - set(dead))
+    for name in dead:
+        world.proof(name)
+    world.run(300)
+    assert world.manager.recovery.over == goes_on

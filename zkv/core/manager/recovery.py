@@ -84,7 +84,8 @@ class Recovery:
         if not self._heard and not missing and awake_ms < DESERTED_MS:
             return False
         if missing:
-            if any(members[boot].state != DOWN for boot in missing):
+            given_up = (DOWN, DEAD) if self._has_gone_on(members) else (DOWN,)
+            if any(members[boot].state not in given_up for boot in missing):
                 return False
             heard = len(self._heard.intersection(self._expected))
             # Half of them are enough if the map is our own, which they confirm. An adopted map takes a majority.
@@ -94,6 +95,12 @@ class Recovery:
         self.certain = not missing
         self.over = True
         return True
+
+    def _has_gone_on(self, members: Mapping[int, Member]) -> bool:
+        """Whether most members have outlived the former manager, or one if our map is sure. Then this was no full stop,
+        and a dead member's disk is awaited no more than a silent member."""
+        living = sum(boot in self._heard and boot in members and members[boot].state == UP for boot in self._expected)
+        return 2 * living > (0 if self.is_sure else len(self._expected))
 
     def _missing(self, members: Mapping[int, Member]) -> list[int]:
         """Members that were not heard, and may be: of the dead those that may come back with the map on their disks."""
