@@ -259,3 +259,15 @@ def test_workers_that_have_grown_patient_hear_of_jobs_in_any_queue(limit_ms: int
             kv.queue("b").put(1, delay_s=0.2)
             assert waiting.result()
         assert [len(queue.take_many(1, 0)) for queue in queues] == [0, 1]
+
+
+def test_a_worker_gets_its_jobs_though_other_writes_outrun_the_history() -> None:
+    with LocalCluster(1, 1, shards=1, history_bytes=4096) as cluster, cluster.client() as other:
+
+        def outrun(_: object) -> None:
+            for _ in range(12):
+                other.put("noise", bytes(4096))
+
+        other.queue("jobs").put(1)
+        with cluster.client(on_call=outrun) as kv:
+            assert next(kv.queue("jobs")).value == 1

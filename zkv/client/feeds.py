@@ -1,11 +1,12 @@
 """All keys with a prefix, and then each change of them: what queues and mirrors keep their tables by.
 
 It begins a watch, scans, and hands out the scan and then the events. Applied in this order they give the present state.
-If the watch is lost it begins anew.
+If the watch is lost it begins anew. Where the nodes' history is shorter than a scan takes, scans are all that it has.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -13,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from zkv.client.events import watch_plan
 from zkv.client.operations import call_error
-from zkv.client.plans import LearnMap, Step
+from zkv.client.plans import LearnMap, Pause, Step
 from zkv.client.scanning import Walk
 from zkv.client.watching import WatchOperations
 from zkv.core import wire
@@ -24,7 +25,7 @@ from zkv.errors import WatchLost
 FULL_BYTES: Final = 60_000
 """A shorter answer for a shard has left nothing out."""
 ROUNDS: Final = 64
-BEGINNINGS: Final = 5
+RESCAN_S: Final = 0.5
 WAIT_S: Final = 0.5
 REST_S: Final = 2.0
 """Intervals at which it looks for requests that were answered in part: the second while all are patient."""
@@ -89,7 +90,8 @@ class _Watch(WatchOperations):
 
     def wait_steps(self, most_s: float, beside: Sequence[Feed]) -> Generator[Step, Any, None]:
         if not self._ready:
-            yield from self._fetch_steps(most_s, [feed._watch for feed in beside if feed._watch is not None])
+            others = [feed._watch for feed in beside if feed._watch is not None and feed._watch._lost is None]
+            yield from self._fetch_steps(most_s if len(others) == len(beside) else min(most_s, RESCAN_S), others)
 
     def rows(self) -> list[tuple[Any, int, Any]]:
         rows = [(event[1], version, event[2]) for _, version, event in self._ready if event is not None]
@@ -103,6 +105,8 @@ class Feed:
     def __init__(self, client: Any, prefix: str, shards: Callable[[int], range] = range) -> None:
         self._new = partial(_Watch, client, prefix, shards)
         self._watch: _Watch | None = None
+        self._scan_s = 0.0
+        """Who only waits does not scan again before."""
 
     def steps(
         self, apply: Callable[[Changes], None], wait_s: float = 0.0, beside: Sequence[Feed] = ()
@@ -117,11 +121,16 @@ class Feed:
                 self._watch = watch
                 return
         self._watch = None
-        for tries_left in reversed(range(BEGINNINGS)):
-            watch = self._new()
-            rows = yield from watch.scan_steps()
-            with suppress(*[WatchLost] * bool(tries_left)):
-                yield from watch.catch_up_steps()
-                apply(Changes(True, rows + watch.rows()))
-                self._watch = watch
-                return
+        if wait_s > 0 and (pause_s := self._scan_s - time.monotonic()) > 0:
+            yield Pause(min(wait_s, pause_s))
+            return
+        watch = self._new()
+        rows = yield from watch.scan_steps()
+        self._scan_s = time.monotonic() + RESCAN_S
+        try:
+            yield from watch.catch_up_steps()
+        except WatchLost:
+            apply(Changes(True, rows))
+        else:
+            apply(Changes(True, rows + watch.rows()))
+            self._watch = watch

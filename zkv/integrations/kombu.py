@@ -26,7 +26,7 @@ from zkv import __version__
 from zkv.client import Client
 from zkv.client.background import AGAIN_S
 from zkv.client.queues import Job, WorkQueue, wait_for_any
-from zkv.errors import TimedOut, Unavailable, ZkvError
+from zkv.errors import ClosedError, TimedOut, Unavailable, ZkvError
 from zkv.integrations.clients import client_at
 
 QUEUES: Final = "kombu:queue:"
@@ -266,7 +266,8 @@ class Transport(virtual.Transport):
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
         until_s = time.monotonic() + (inf if timeout is None else timeout)
         is_ready = timeout is not None and timeout < LOOK_S  # news of what was just put may take longer
-        while True:
+        keeper = self.keeper
+        while not keeper.over.is_set():
             if is_ready:
                 with suppress(Empty):
                     self.cycle.get(self._deliver)
@@ -276,13 +277,14 @@ class Transport(virtual.Transport):
             is_full = len(willing) < len(consuming)
             wait_s = max(0.0, min(until_s - time.monotonic(), FULL_S if is_full else LOOK_S))
             if queues := [channel._source(name) for channel in willing for name in channel._active_queues]:
-                is_ready = self.keeper.patiently(partial(wait_for_any, queues, wait_s))
+                is_ready = keeper.patiently(partial(wait_for_any, queues, wait_s))
             else:
                 is_ready = False
                 time.sleep(wait_s)
             # If it is full then early, because Celery acknowledges only between two calls.
             if not is_ready and (time.monotonic() >= until_s or (is_full and timeout is not None)):
                 raise TimeoutError
+        raise ClosedError("this connection was closed meanwhile")
 
 
 TRANSPORT_ALIASES["zkv"] = f"{__name__}:Transport"

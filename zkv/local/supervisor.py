@@ -232,6 +232,8 @@ class Supervisor(ABC):
         if not formed or any(child.up and child.endpoint is None for child in self.children()):
             self.later(_LOOK_S, self._look)
             return
+        if "doubt" in status:
+            self._warnings[MANAGER] = status["doubt"]
         self._journal.note("every shard is served")
         self._begin_to_run()
 

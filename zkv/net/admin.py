@@ -224,7 +224,8 @@ class AdminLink:
         try:
             while (now := time.monotonic()) < deadline:
                 if now >= knock and MANAGER in dict(self._links.unconnected()):
-                    if self._absence() is not None and time.monotonic() >= look:
+                    if (absent := self._absence()) is not None and time.monotonic() >= look:
+                        trouble = trouble or self._links.leaders.trouble or absent
                         break
                     try_s, again, knock = _TRY_S, 0.0, time.monotonic() + _KNOCK_S
                 links = self._links

@@ -13,8 +13,8 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from itertools import islice
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping
+from itertools import compress, islice
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
@@ -199,7 +199,7 @@ class History:
             if begun.keys().isdisjoint(part.shards):
                 yield [], 1
             else:
-                rows = [row for row in _events(part) if number >= begun.get(row[0], self._count)]
+                rows = [row for row in _events(part, begun) if number >= begun[row[0]]]
                 yield rows, len(part.shards)
 
     def track(self, tokens: Mapping[int, int], used_ms: float) -> None:
@@ -208,8 +208,11 @@ class History:
         lacking = {}
         for shard, token in tokens.items():
             known = self.tracks.get(shard)
-            if known is None or (token < known.floor and self.floor(shard) < known.floor):
-                lacking[shard] = Track(max(self.floor(shard), token), max(known.used_ms, used_ms) if known else used_ms)
+            if known is None:
+                lacking[shard] = Track(max(self.floor(shard), token), used_ms)
+            elif self.floor(shard) <= token < known.floor:
+                # All that is known, once: after a failover many watches come, each with a token of its own.
+                lacking[shard] = Track(self.floor(shard), max(known.used_ms, used_ms))
             else:
                 known.used_ms = max(known.used_ms, used_ms)
         if not lacking:
@@ -235,10 +238,9 @@ class History:
 
     def _track(self, part: WritesPart, tracks: dict[int, Track], number: int | None = None) -> None:
         """Add a part's events to the tracks. `number`: of an old part, which may be of a former copy."""
-        for row in _events(part):
-            shard, event = row
-            track = tracks.get(shard)
-            if track is None or (number is not None and number < self._begun.get(shard, (0, 0))[0]):
+        for shard, event in _events(part, tracks):
+            track = tracks[shard]
+            if number is not None and number < self._begun.get(shard, (0, 0))[0]:
                 continue
             if event.version > track.floor:
                 track.events.append(event)
@@ -253,11 +255,10 @@ class History:
             del track.events[: bisect_right(track.events, track.floor, key=_version_of)]
 
 
-def _events(part: WritesPart) -> Iterator[tuple[int, Event]]:
+def _events(part: WritesPart, shards: Container[int]) -> Iterator[tuple[int, Event]]:
     removal = part.batch if part.client == SYSTEM else wire.DELETE_EVENT
     expiries = part.expiries or (0,) * len(part.shards)
-    for shard, version, key, value, expires_ms in zip(
-        part.shards, part.versions, part.keys, part.values, expiries, strict=True
-    ):
+    rows = zip(part.shards, part.versions, part.keys, part.values, expiries, strict=True)
+    for shard, version, key, value, expires_ms in compress(rows, map(shards.__contains__, part.shards)):
         kind = removal if value is None else wire.PUT_EVENT
         yield shard, Event(version, kind, key, value, expires_ms)
