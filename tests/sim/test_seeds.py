@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Sequence
 from itertools import count
 
+from tests.process.support import eventually
 from zkv.sim.__main__ import (
     DISKS_MUST_FIRE,
     DUMPS_MUST_FIRE,
@@ -82,6 +83,4 @@ def test_a_run_that_is_stopped_ends_at_once_and_leaves_no_process() -> None:
     outcomes = run_seeds(count(1), 2)
     assert [next(outcomes).seed, next(outcomes).seed] == [1, 2]
     outcomes.close()  # type: ignore[attr-defined]  # a generator
-    for worker in multiprocessing.active_children():
-        worker.join(60.0)
-    assert not multiprocessing.active_children()
+    eventually(lambda: not multiprocessing.active_children(), "all are reaped")  # the pool's thread does so, too
