@@ -84,3 +84,7 @@ def test_a_run_that_is_stopped_ends_at_once_and_leaves_no_process() -> None:
     assert [next(outcomes).seed, next(outcomes).seed] == [1, 2]
     outcomes.close()  # type: ignore[attr-defined]  # a generator
     eventually(lambda: not multiprocessing.active_children(), "all are reaped")  # the pool's thread does so, too
+
+
+def test_a_patient_watch_leaves_a_dead_node_at_its_deadline() -> None:
+    assert not run_seed(1679, variant="standbys").failure

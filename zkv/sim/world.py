@@ -205,7 +205,7 @@ class World:
 
     def may_crash(self, name: str) -> bool:
         """Whether each shard of this node has another living node with all its data."""
-        if not self.map.version or not self.nodes[name].alive:
+        if not self.map.version or name not in self.nodes or not self.nodes[name].alive:
             return False
         boot = self.nodes[name].boot
         return all(

@@ -177,7 +177,7 @@ class Sending:
         if len(body) + wire.HEADER.size > wire.SMALL_BYTES:
             one.large, one.timeout_ms = True, TRY_MAX_MS * 2 ** min(one.attempt - 1, 8)
         if one.op == operations.WATCH and batch.ack == wire.PATIENT and one.attempt == 1:
-            one.timeout_ms += wire.PATIENT_MS
+            one.timeout_ms += min(wire.PATIENT_MS, deadline_ms - common.now_ms)
         one.timeout_ms += len(body) // 2**20 * MIB_MS
         common.send_packed(boot, wire.REQUEST, body)
 
