@@ -322,24 +322,20 @@ class Manager:
         shown = status(self.map, self.settings, members, pressure.weighed(members), self.survey(), self.roster.load)
         waits = self.recovery.story(self.roster.members) if self.map.version else self._strangers.story()
         awaited = self.losses.awaited(self.map, self.roster.members, self.perhaps_filled)
-        return (
-            {
-                **shown,
-                "resets": self.resets,
-                "layout": self.placement.status(),
-                "recovery": waits,
-                "reading": self.returns.reading(self.roster.awake_ms),
-                "unreachable": self.roster.unreachable(),
-                "awaited": [
-                    {"name": one.name, "boot": f"{one.boot:016x}", "endpoint": one.endpoint} for one in awaited
-                ],
-                "secrets": self.secrets,
-                "rejected": dict(self.rejections.counts),
-                "visitors": self._strangers.visitors(self._now_ms),
-            }
-            | ({"leader": self._elected} if self._elected else {})
-            | ({"doubt": self._doubt} if self._doubt else {})
-        )
+        rare = {"leader": self._elected, "doubt": self._doubt}
+        return {
+            **shown,
+            "resets": self.resets,
+            "layout": self.placement.status(),
+            "recovery": waits,
+            "reading": self.returns.reading(self.roster.awake_ms),
+            "unreachable": self.roster.unreachable(),
+            "awaited": [{"name": one.name, "boot": f"{one.boot:016x}", "endpoint": one.endpoint} for one in awaited],
+            "secrets": self.secrets,
+            "rejected": dict(self.rejections.counts),
+            "visitors": self._strangers.visitors(self._now_ms),
+            **{name: text for name, text in rare.items() if text},
+        }
 
     def survey(self) -> Survey:
         """The cluster's health, with counts of shards."""
