@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from zkv.local.plan import LaunchError
     from zkv.net.admin import AdminRefused
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 __all__ = [
     "AccessDenied",
