@@ -20,6 +20,7 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from zkv.errors import UsageError
+from zkv.net.atomic import sync_path
 
 SUFFIX: Final = ".partial"
 _ENDING: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -65,11 +66,7 @@ class WholeFile:
             os.replace(self.partial, self.path)
             self.kept = True
             self._close()
-        directory = os.open(self.path.parent, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(directory)  # or a crash of the machine may bring the former FILE back
-        finally:
-            os.close(directory)
+        sync_path(self.path.parent)  # or a crash of the machine may bring the former FILE back
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

@@ -24,7 +24,7 @@ from zkv.core.placement.initial import natural_order
 from zkv.core.settings import CHANGEABLE, ClusterSettings
 from zkv.errors import SettingError, ZkvError
 from zkv.local.plan import LaunchError, Plan, Traits
-from zkv.local.rundir import replace_file
+from zkv.net.atomic import write_atomically
 
 PLAN_FILE: Final = "plan.json"
 PLACES_FILE: Final = "places.json"
@@ -102,7 +102,7 @@ def remember(plan: Plan, members: Mapping[str, Traits]) -> None:
     """Write down what the next start has to know. Raises OSError."""
     if plan.data_dir is not None:
         about = {name: getattr(plan, name) for name in REMEMBERED} | {"members": members}
-        replace_file(Path(plan.data_dir, PLAN_FILE), json.dumps(about))
+        write_atomically(Path(plan.data_dir, PLAN_FILE), json.dumps(about))
         if plan.secure:
             Path(plan.data_dir, _CLOSED_FILE).touch()
         else:

@@ -26,9 +26,10 @@ from typing import Any
 
 from zkv.local.plan import LaunchError
 from zkv.local.processes import signal_process, start_time_of
+from zkv.net.atomic import TEMPORARY_SUFFIX, write_atomically
 from zkv.net.found import CLUSTER_FILE, CONTROL_SOCKET, usual_run_dir
 
-__all__ = ["RunDir", "replace_file", "shown"]
+__all__ = ["RunDir", "shown"]
 
 _SWEEP_TIMEOUT_S = 5.0
 _OLD_LOG = ".log.old"
@@ -39,15 +40,6 @@ def shown(path: Path) -> str:
     with contextlib.suppress(ValueError, RuntimeError):
         return f"~/{path.relative_to(Path.home())}"
     return str(path)
-
-
-def replace_file(path: Path, text: str) -> None:
-    """Replace a file at once: a reader sees the old or the new text, never half of it. Raises OSError."""
-    temporary = path.with_name(f"{path.name}.new")
-    fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-    with open(fd, "w", encoding="utf-8") as file:
-        file.write(f"{text}\n")
-    temporary.replace(path)
 
 
 class RunDir:
@@ -116,11 +108,11 @@ class RunDir:
 
     def write(self, cluster: dict[str, Any]) -> None:
         """Replace `cluster.json`."""
-        replace_file(self.cluster_file, json.dumps(cluster, indent=1))
+        write_atomically(self.cluster_file, json.dumps(cluster, indent=1))
 
     def write_cuts(self, text: str) -> None:
         """Replace `cuts.json`. Raises OSError."""
-        replace_file(self.cuts_file, text)
+        write_atomically(self.cuts_file, text)
 
     def read(self) -> dict[str, Any]:
         """What `cluster.json` says, or an empty dict."""
@@ -153,7 +145,7 @@ class RunDir:
 
     def _clear(self, *, logs: bool) -> None:
         shutil.rmtree(self.state, ignore_errors=True)
-        for path in [self.cluster_file, self.cuts_file, self.socket, *self.path.glob("*.json.new")]:
+        for path in [self.cluster_file, self.cuts_file, self.socket, *self.path.glob(f"*.json*{TEMPORARY_SUFFIX}")]:
             with contextlib.suppress(OSError):
                 path.unlink()
         for log in self.path.glob("*.log") if logs else ():

@@ -15,14 +15,15 @@ import os
 import re
 import stat
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import lru_cache
+from pathlib import Path
 from typing import Final, NamedTuple
 
 import zmq
 from zmq.utils import z85
 
 from zkv.errors import SettingError
+from zkv.net.atomic import write_atomically
 
 MEMBER: Final = "member"
 CLIENT: Final = "client"
@@ -136,25 +137,13 @@ def checked_secret(given: object, *, of_member: bool = False) -> str:
 
 def write_secrets(path: str, secrets: Sequence[Secret], *, replace: bool) -> None:
     """Write a file that only its owner can read; readers see all of it or nothing. Raises SettingError."""
-    target = os.path.realpath(path)
-    new = f"{target}.{os.urandom(4).hex()}.new"
+    lines = "".join(f"{_MARK} {one.role} {one.number} {one.content.hex()}\n" for one in secrets)
     try:
-        with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="ascii") as file:
-            file.writelines(f"{_MARK} {one.role} {one.number} {one.content.hex()}\n" for one in secrets)
-            file.flush()
-            os.fsync(file.fileno())
-        if replace and os.path.exists(target):  # who has read it up to now has to go on
-            former = os.stat(target)
-            os.chown(new, former.st_uid, former.st_gid)
-            os.chmod(new, former.st_mode & 0o640)
-        (os.replace if replace else os.link)(new, target)
+        write_atomically(Path(os.path.realpath(path)), lines, replace=replace, keep_access=replace)
     except FileExistsError:
         raise SettingError(f"{path} exists already, and a cluster may depend on it: name another file") from None
     except OSError as error:
         raise SettingError(f"{path} cannot be written: {error.strerror}") from None
-    finally:
-        with suppress(OSError):
-            os.unlink(new)
 
 
 class Keyring:

@@ -28,8 +28,8 @@ from zkv.core.wire import PROTOCOL
 from zkv.local.journal import last_line
 from zkv.local.loop import Loop
 from zkv.local.processes import Child, Process, python_command, signal_process, start_time_of
-from zkv.local.rundir import replace_file
 from zkv.net.addresses import is_listened_on, route_to, stack_id
+from zkv.net.atomic import write_atomically
 from zkv.net.found import address_of
 from zkv.net.lifeline import BOOT_ID_ENV, DRAINED, random_id
 from zkv.net.places import OUTSIDE
@@ -150,7 +150,7 @@ class Keeper:
         self._pipes.send("pong", closed=[port for port in ports if not is_listened_on(port)])
 
     def on_secret(self, text: str) -> None:
-        replace_file(self._file(SECRET), text)
+        write_atomically(self._file(SECRET), text)
 
     def on_start(self, name: str, module: str, arguments: list[str], environment: dict[str, str]) -> None:
         """Start a process, unless it runs."""
@@ -194,7 +194,9 @@ class Keeper:
     def _record(self) -> None:
         own = {"name": "keeper", "pid": os.getpid(), "start_time": start_time_of(os.getpid())}
         with suppress(OSError):  # a full disk must not end what runs
-            replace_file(self._file(_RECORD), json.dumps([own, *(one.record() for one in self._processes.values())]))
+            write_atomically(
+                self._file(_RECORD), json.dumps([own, *(one.record() for one in self._processes.values())])
+            )
 
     def _ready(self, process: Process) -> None:
         self._record()

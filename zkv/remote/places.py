@@ -15,7 +15,7 @@ from typing import Final
 from zkv.errors import SettingError
 from zkv.local.keeping import PLACES_FILE
 from zkv.local.plan import Remote
-from zkv.local.rundir import replace_file
+from zkv.net.atomic import write_atomically
 
 HOME: Final = "~/.zkv/clusters"
 RETIRED_MOST: Final = 16
@@ -43,7 +43,7 @@ class Places:
 
     def write(self, data_dir: Path) -> None:
         """Raises OSError."""
-        replace_file(data_dir / PLACES_FILE, json.dumps(asdict(self)))
+        write_atomically(data_dir / PLACES_FILE, json.dumps(asdict(self)))
 
     @classmethod
     def read(cls, data_dir: Path) -> Places | None:
