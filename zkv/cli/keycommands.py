@@ -360,7 +360,7 @@ def mput(
             raise click.UsageError(f"{pair!r} has no '=': write KEY=VALUE")
         values[word(key)] = typed(value, kind)
     session = Session(ctx, options)
-    with session.client() as kv:
+    with session.client(each=list(values)) as kv:
         results = kv.mput(values, ttl_s=ttl_s, ack=ack, return_exceptions=True)
 
     def show(key: str | bytes, result: PutResult) -> None:
@@ -387,7 +387,7 @@ def _get(session: Session, words: tuple[str, ...], verbose: bool, read: str | No
     keys = list(map(word, words))
     results: list[Any]
     found_all = True
-    with session.client() as kv:
+    with session.client(each=keys) as kv:
         if read in (None, "primary"):
             # Not mget(): the server that answered is part of the output.
             with kv.pipeline(return_exceptions=True) as pipeline:
@@ -428,7 +428,7 @@ def mdelete(ctx: click.Context, /, keys: tuple[str, ...], ack: str | None, **opt
     """Delete several keys in one go; prints a line for each."""
     session, names = Session(ctx, options), list(map(word, keys))
     existed_all = True
-    with session.client() as kv:
+    with session.client(each=names) as kv:
         results = kv.mdelete(names, ack=ack, return_exceptions=True)
 
     def show(key: str | bytes, result: DeleteResult) -> None:

@@ -191,11 +191,14 @@ class Session:
         return manager_of(self._named)
 
     @contextmanager
-    def client(self, *, limit_s: float | None = None, subscribe: bool = False, **about: Any) -> Iterator[Client]:
+    def client(
+        self, *, limit_s: float | None = None, subscribe: bool = False, each: Sequence[Any] = (), **about: Any
+    ) -> Iterator[Client]:
         """Open the client. Errors in the block are also printed as JSON, if --json is given, with `about` (`key=…`).
 
         `limit_s`: longest deadline of one call, if the whole operation may take longer. `subscribe`: to the shard map,
-        for operations that may last long.
+        for operations that may last long. `each`: the keys of an operation that prints one result for each key; an
+        error is then printed once for each of them.
         """
         try:
             manager = self.manager
@@ -207,7 +210,8 @@ class Session:
                 kv._codec = SHOWN
                 yield kv
         except ZkvError as error:
-            self.show_error(error, **about)
+            for fields in [{"key": key} for key in each] or [about]:
+                self.show_error(error, **fields)
             raise
 
     def show(self, text: str, **fields: Any) -> None:
