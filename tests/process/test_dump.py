@@ -481,7 +481,7 @@ def test_a_load_that_is_interrupted_can_be_repeated(tmp_path: Path) -> None:
 
         err = interrupted(signal.SIGINT, feed, "load", str(tmp_path / "pipe"), "--manager", one.manager)
         fed[0].close()
-        assert err == "interrupted: keys may have been loaded; to load again does the rest\n"
+        assert err == "interrupted: nothing was changed\n"
         assert loaded(one, tmp_path / "file")["keys"] == 1000
         with one.client(timeout_s=WAIT_S) as kv:
             assert kv.count() == 1000

@@ -6,18 +6,17 @@ import re
 import sys
 import time
 from collections import deque
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from zkv import __version__
 from zkv.cli.dump import dump, load
-from zkv.cli.ending import ended_by_signals
 from zkv.cli.options import (
     CONTEXT,
-    EXIT_INTERRUPTED,
     EXIT_UNAVAILABLE,
     MANAGER_HELP,
     SECRET_OPTION,
@@ -26,8 +25,10 @@ from zkv.cli.options import (
     manager_of,
     yes_option,
 )
+from zkv.cli.partial import Report, announce, report_of, reporting
 from zkv.cli.render import as_json, byte_count, counted, table
 from zkv.cli.secret import secret
+from zkv.dump.tally import Tally
 from zkv.errors import ManagerUnreachable, UsageError
 
 if TYPE_CHECKING:
@@ -225,7 +226,7 @@ def drill(
     manager: str | None, timeout: float, json_: bool, name: str | None, fault: str, by: str | None, yes: bool
 ) -> None:
     """Kill or pause the node NAME under a small load, and print what that has cost."""
-    from zkv.cli.drill import receipt_text, run, victim_of
+    from zkv.cli.drill import Steps, receipt_text, run, victim_of
 
     manager = manager_of(manager)
     with _link(manager, timeout) as link:
@@ -236,9 +237,10 @@ def drill(
         ask_first(f"Really {what}? Writes of others wait for a moment, too.", yes=yes)
         if not json_:
             click.echo(f"drill: {what}, and wait until it has healed")
-        with ended_by_signals():
-            receipt = run(link, manager, node, fault, by)
-    click.echo(as_json(receipt) if json_ else receipt_text(receipt))
+        steps = Steps(node["name"])
+        with reporting(steps.report, json=json_, about=[{"node": node["name"]}]):
+            receipt = run(link, manager, node, fault, by, steps)
+    announce(as_json(receipt) if json_ else receipt_text(receipt))
     raise click.exceptions.Exit(int(any(receipt[kind] for kind in ("errors", "lost", "doubled", "vanished"))))
 
 
@@ -395,35 +397,49 @@ Examples:
 def drain(manager: str | None, timeout: float, json_: bool, name: str, force: bool, wait: bool) -> None:
     """Empty the node NAME, then let it go."""
     manager = manager_of(manager)
-    with _link(manager, timeout) as link:
-        answer = link.drain(name, force=force)
+    tally = Tally(1)
+
+    def report() -> Report:
+        text, fields = report_of(tally, "drain", "begun")
+        if tally.counts.done:
+            text = f"the drain of {name} has begun: `zkv-admin status --watch` shows it"
+            text += f", and `zkv-admin join {name}` cancels it"
+        return Report(text, fields)
+
+    with reporting(report, json=json_, about=[{"name": name}]), _link(manager, timeout) as link:
+        with tally.atomically(1):
+            answer = link.drain(name, force=force)
         if not json_:
             held = f"{counted(answer['shards'], 'copy', 'copies')}, {byte_count(answer['bytes'])}"
             click.echo(f"{name} of the cluster at {manager} is being drained: it holds {held}")
         if wait:
-            _await_drain(link, name, answer["shards"], quiet=json_)
+            _await_drain(link, name, answer["boot"], answer["shards"], quiet=json_)
     if json_:
-        click.echo(as_json({**answer, "drained": wait}))
+        announce(as_json({**answer, "drained": wait}))
     elif wait:
-        click.echo(f"{name} has left")
+        announce(f"{name} has left")
 
 
-def _await_drain(link: AdminLink, name: str, total: int, *, quiet: bool) -> None:
+def _await_drain(link: AdminLink, name: str, boot: str | None, total: int, *, quiet: bool) -> None:
     from zkv.cli.live import progress
     from zkv.net.waiting import draining
 
-    try:
-        if quiet:
-            deque(draining(link, name), maxlen=0)
-            return
-        with progress(f"{name} emptied", "copies") as show:
-            for left in draining(link, name):
-                show(max(0, total - left), total)
-            show(total, total)
-    except KeyboardInterrupt:
-        back = f"`zkv-admin join {name}` takes it back"
-        click.echo(f"\nThe drain of {name} goes on, as `zkv-admin status --watch` shows; {back}.", err=True)
-        raise click.exceptions.Exit(EXIT_INTERRUPTED) from None
+    if quiet:
+        deque(draining(link, name, boot), maxlen=0)
+        return
+    with progress(f"{name} emptied", "copies") as show:
+        for left in draining(link, name, boot):
+            show(max(0, total - left), total)
+        show(total, total)
+
+
+@contextmanager
+def _changing(number: int, noun: str, verb: str, json_: bool) -> Iterator[None]:
+    """Report the outcome if the block, which changes `number` things with one request, ends early."""
+    tally = Tally(number)
+    report = partial(report_of, tally, noun, verb, "`zkv-admin events` shows what happened")
+    with reporting(report, json=json_), tally.atomically(number):
+        yield
 
 
 @main.command(
@@ -439,9 +455,9 @@ A new node joins by itself: zkv-launch add, or zkv-node --name NAME --manager EN
 @_common
 def join(manager: str | None, timeout: float, json_: bool, name: str) -> None:
     """Take the drain of the node NAME back."""
-    with _link(manager, timeout) as link:
+    with _link(manager, timeout) as link, _changing(1, "drain", "cancelled", json_):
         answer = link.join(name)
-    click.echo(as_json(answer) if json_ else f"{name} stays")
+    announce(as_json(answer) if json_ else f"{name} stays")
 
 
 @main.command(
@@ -459,14 +475,15 @@ Examples:
 @_patient
 def rebalance(manager: str | None, timeout: float, json_: bool, dry_run: bool) -> None:
     """Move shards until each node has its share."""
-    with _link(manager, timeout) as link:
+    with _link(manager, timeout) as link, nullcontext() if dry_run else _changing(1, "rebalance", "begun", json_):
         answer = link.plan() if dry_run else link.rebalance()
+    show = click.echo if dry_run else announce
     if json_:
-        click.echo(as_json(answer))
+        show(as_json(answer))
     else:
         from zkv.cli.clusterview import plan_text
 
-        click.echo(plan_text(answer, begun=not dry_run))
+        show(plan_text(answer, begun=not dry_run))
 
 
 @main.command(
@@ -539,11 +556,12 @@ def reset_shards(
             raise UsageError(f"nobody can be asked here: repeat it with --yes to give up this data of {where}")
         ask_first(f"Give up this data of {where}?", yes=yes)
         # Only the shards that were shown, not those lost since then.
-        done = link.reset(numbers)
+        with _changing(len(numbers), "shard", "reset", json_):
+            done = link.reset(numbers)
     if json_:
-        click.echo(as_json({"reset": done}))
+        announce(as_json({"reset": done}))
     else:
-        click.echo(f"{counted(len(done), 'shard')} created anew, empty: {spans(done)}")
+        announce(f"{counted(len(done), 'shard')} created anew, empty: {spans(done)}")
 
 
 def _numbers(words: tuple[str, ...]) -> list[int]:
@@ -592,11 +610,12 @@ def declare_dead(manager: str | None, timeout: float, json_: bool, nodes: tuple[
         if not yes and (json_ or not sys.stdin.isatty()):
             raise UsageError(f"nobody can be asked here: repeat it with --yes to declare this dead in {where}")
         ask_first(f"Have these processes ended for good, in {where}?", yes=yes)
-        answer = link.declare_dead([member.boot for member in meant])
+        with _changing(len(meant), "node", "declared dead", json_):
+            answer = link.declare_dead([member.boot for member in meant])
     if json_:
-        click.echo(as_json({"dead": answer}))
+        announce(as_json({"dead": answer}))
     else:
-        click.echo(f"declared dead: {', '.join(one['name'] for one in answer)}")
+        announce(f"declared dead: {', '.join(one['name'] for one in answer)}")
 
 
 # --- saving -------------------------------------------------------------------------------------------------------

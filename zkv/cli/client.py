@@ -41,9 +41,9 @@ The server named is the one that answered. Each command has --help with examples
 
 Exit status: 0 done; 1 the key does not exist; 2 wrong usage; 3 no manager, no server for the key,
 or no room there; 4 the deadline passed (a write may or may not have been done); 5 the condition did not
-hold, nothing was changed; 6 the stored value is of the wrong type, or would become too large, nothing was changed;
-130 interrupted; 141 nobody reads the output any more. `lock` has the exit status of its command, and those that
-its --help names.
+hold, nothing was changed; 6 the stored value is of the wrong type, or would become too large, and that key
+was not changed; 130 interrupted; 141 nobody reads the output any more. `lock` has the exit status of its command,
+and those that its --help names. When mput, mdelete or flush fails, it says how many keys it has changed.
 """
 
 
@@ -106,6 +106,8 @@ def lock(
     ctx: click.Context, /, name: str, command: tuple[str, ...], ttl_s: float, wait_s: float | None, **options: Any
 ) -> None:
     """Run COMMAND while holding the lock NAME."""
+    from zkv.cli.partial import announce, error_fields
+
     session = Session(ctx, options)
     with session.client(limit_s=REQUEST_LIMIT_S, subscribe=True, lock=name) as kv:
         held = kv.lock(name, ttl_s)
@@ -116,14 +118,26 @@ def lock(
         except UsageError:
             raise
         except ZkvError as error:
-            session.show_error(error, lock=name)
-            raise Failure(f"{error}: the command was not run", EXIT_NOT_LOCKED) from None
+            session.show_error(error, lock=name, ran=False)
+            doubt = f"; the lock may have been taken, and then expires in {ttl_s:g} s" if error.outcome_unknown else ""
+            raise Failure(f"{error}: the command was not run{doubt}", EXIT_NOT_LOCKED) from None
+        except KeyboardInterrupt as error:
+            if session.json:
+                click.echo(as_json({"lock": name, **error_fields(error), "outcome_unknown": True, "ran": False}))
+            click.echo("interrupted: the command was not run", err=True)
+            raise
         from zkv.cli.locking import run_locked  # only now: a command that does not get the lock should end fast
 
-        outcome = run_locked(kv, held, command)
+        try:
+            outcome = run_locked(kv, held, command)
+        except Failure as error:
+            if session.json:
+                click.echo(as_json({"lock": name, **error_fields(error), "outcome_unknown": False, "ran": False}))
+            raise
     if session.json:
         fields = {"lock": name, "ok": not outcome.lost, "token": outcome.token, "status": outcome.status}
-        click.echo(as_json(fields | ({"error": "LockLost", "message": outcome.lost} if outcome.lost else {})))
+        fields |= {"ran": True, "released": outcome.released}
+        announce(as_json(fields | ({"error": "LockLost", "message": outcome.lost} if outcome.lost else {})))
     raise click.exceptions.Exit(EXIT_LOCK_LOST if outcome.lost else outcome.status)
 
 

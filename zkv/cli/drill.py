@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import click
 
+from zkv.cli.partial import Report
 from zkv.client import Client
 from zkv.errors import TimedOut, Unavailable, UsageError
 from zkv.local.control import call
@@ -21,12 +22,31 @@ from zkv.local.rundir import RunDir
 from zkv.monitor.canary import Canary
 from zkv.monitor.caution import check_room, one_at_a_time
 from zkv.monitor.stories import duration
-from zkv.net.admin import AdminLink
+from zkv.net.admin import AdminLink, retried
 from zkv.net.found import usual_run_dir
 
 QUIET_S: Final = 1.0
 NOTICED_S: Final = 60.0
 HEALED_S: Final = 3600.0
+
+
+class Steps:
+    """How far a drill has got. For each step, None means that it was attempted and its outcome is unknown."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.struck: bool | None = False
+        self.restored: bool | None = False
+
+    def report(self) -> Report:
+        """Describe what was done to the node."""
+        text = f"the fault was not applied to {self.name}"
+        if self.struck is not False:
+            text = f"the fault {'was' if self.struck else 'may have been'} applied to {self.name}, and the drill "
+            text += {True: "has", False: "has not", None: "may not have"}[self.restored] + " brought the node back"
+            text += ": see `zkv-admin status`"
+        unknown = None in (self.struck, self.restored)
+        return Report(text, {"outcome_unknown": unknown, "struck": self.struck, "restored": self.restored})
 
 
 def victim_of(status: dict[str, Any], name: str | None, by: str | None) -> dict[str, Any]:
@@ -62,37 +82,43 @@ def _launcher(**request: Any) -> dict[str, Any]:
 
 
 @contextmanager
-def _struck(node: dict[str, Any], fault: str, by: str | None) -> Iterator[None]:
+def _struck(node: dict[str, Any], fault: str, by: str | None, steps: Steps) -> Iterator[None]:
     """The node is away during the block."""
-    name = node["name"]
+    name, steps.struck = node["name"], None
     if by is not None:
         command = by.replace("{name}", shlex.quote(name)).replace("{host}", shlex.quote(node["host"]))
         if status := subprocess.call(command, shell=True, stdout=2):
             raise UsageError(f"`{command}` has ended with status {status}")
+        steps.struck = True
         yield
         return
     try:
         _launcher(do="kill", names=[name], signal="KILL" if fault == "kill" else "STOP")
+        steps.struck = True
         yield
     finally:
+        steps.restored = None
         with suppress(LaunchError):  # the launcher may have replaced it by itself
             if fault == "kill":
                 _launcher(do="restart", name=name)
             else:
                 _launcher(do="kill", names=[name], signal="CONT")
+            steps.restored = True
 
 
 def _until(link: AdminLink, holds: Callable[[dict[str, Any]], bool], most_s: float, what: str) -> dict[str, Any]:
     deadline_s = time.monotonic() + most_s
-    while not holds(status := link.status()):
+    while not holds(status := retried(link.status)):
         if time.monotonic() > deadline_s:
             raise TimedOut(f"{what} after {most_s:g} s", outcome_unknown=False)
         time.sleep(0.05)
     return status
 
 
-def run(link: AdminLink, manager: str, node: dict[str, Any], fault: str, by: str | None) -> dict[str, Any]:
-    """Returns the receipt."""
+def run(
+    link: AdminLink, manager: str, node: dict[str, Any], fault: str, by: str | None, steps: Steps | None = None
+) -> dict[str, Any]:
+    """Run the drill, record its progress in `steps`, and return the receipt."""
 
     def is_missed(status: dict[str, Any]) -> bool:
         return not any((one["boot"], one["state"]) == (node["boot"], "up") for one in status["nodes"])
@@ -106,7 +132,7 @@ def run(link: AdminLink, manager: str, node: dict[str, Any], fault: str, by: str
             with one_at_a_time(kv):
                 node = victim_of(link.status(), node["name"], by)  # much may have happened since it was chosen
                 _check_copies(link, node)
-                away.enter_context(_struck(node, fault, by))
+                away.enter_context(_struck(node, fault, by, steps or Steps(node["name"])))
                 if by is not None:
                     click.echo(f"waiting {NOTICED_S:g} s at most until {node['name']} is missed", err=True)
                 _until(link, is_missed, NOTICED_S, f"{node['name']} is still up")

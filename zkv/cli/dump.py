@@ -11,17 +11,21 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from zkv.cli.ending import ended_by_signals
 from zkv.cli.options import CONTEXT, Command, ask_first, held_by, manager_of, yes_option
+from zkv.cli.partial import announce, report_of, reporting
 from zkv.cli.render import as_json, byte_count, counted
 from zkv.cli.session import word
+from zkv.dump.tally import Tally
 from zkv.errors import Unavailable, UsageError
 
 if TYPE_CHECKING:
+    from zkv.core.settings import ClusterSettings
     from zkv.dump.dumping import Dumped
     from zkv.dump.format import Sink
     from zkv.dump.loading import Contents, Loaded
@@ -83,7 +87,11 @@ def dump(file: str, manager: str | None, timeout: float, json_: bool) -> None:
     again = f"; the pictures of {counted(done.begun_anew, 'shard')} were begun anew" if done.begun_anew else ""
     text = f"{counted(done.keys, 'key')} of {counted(done.shards, 'shard')} dumped to {file}: "
     text += f"{byte_count(done.bytes)} within {seconds:.1f} s{again}"
-    click.echo(as_json(fields) if json_ else text, err=file == STANDARD)
+    summary = as_json(fields) if json_ else text
+    if file == STANDARD:
+        click.echo(summary, err=True)
+    else:
+        announce(summary)
 
 
 def _what_is_left(file: str, whole: WholeFile) -> str:
@@ -113,7 +121,8 @@ def _dump(sink: Sink, manager: str, timeout_s: float, quiet: bool) -> Dumped:
 The file is first read to its end: from one that is damaged, or was cut short, nothing is loaded. (What comes
 from a pipe is kept in a temporary file until then.) Keys that exist are overwritten, others stay; on a terminal
 it asks first where there are any. Times to live go on: what has expired since the dump is not loaded. To load
-again, after an error or an interruption, ends in the same state.
+again, after an error or an interruption, ends in the same state. Keys and values are compared with the cluster's
+size limits before the first write. A load that ends early says how many keys were loaded, were not, or may have been.
 
 Examples:
 
@@ -133,16 +142,17 @@ def load(
     file: str, if_absent: bool, prefix: str, dry_run: bool, yes: bool, manager: str | None, timeout: float, json_: bool
 ) -> None:
     """Put the keys in FILE, or standard input (-), into the cluster."""
-    to = "" if dry_run else manager_of(manager)
     from zkv.client.arguments import warn_of_pattern
-    from zkv.dump.loading import Spool, count, verify
+    from zkv.dump.loading import Spool, check_limits, count, verify
 
     started_s = time.monotonic()
-    left = "" if dry_run else "keys may have been loaded; to load again does the rest"
+    tally = Tally()
+    report = partial(report_of, tally, "key", "loaded", "repeat the command to load the rest")
     start = word(prefix)
     warn_of_pattern(start)
     with ExitStack() as stack:
-        stack.enter_context(ended_by_signals(lambda: left))
+        stack.enter_context(reporting(report, json=json_, about=[{"file": file, "dry_run": dry_run}]))
+        to = "" if dry_run else manager_of(manager)
         stream = sys.stdin.buffer if file == STANDARD else stack.enter_context(_opened(file))
         spool = None if stream.seekable() else stack.enter_context(Spool(stream))
         begin = 0 if spool else stream.tell()
@@ -153,31 +163,33 @@ def load(
                 size=size,
                 show=lambda done, total: bar(done, total, f"of {byte_count(total)}" if total else byte_count(done)),
             )
+        source = spool.again() if spool else stream
+        if not dry_run:
+            tally.total = None if start else contents.keys
+            settings, cluster_ms = _settings(to, timeout), _known_time(to, timeout, contents)
+            source.seek(begin)
+            with _key_bar("compared with the limits", json_) as show:
+                tally.total = check_limits(source, contents, settings, cluster_ms, prefix=start, show=show)
         asks = not (dry_run or if_absent or yes or json_) and sys.stdin.isatty()
         if asks and (held := held_by(to)):
             what = f"{counted(contents.keys, 'key')} into the cluster at {to}, which holds {held}"
             ask_first(f"Load {what}? Those that exist are overwritten.", yes=yes)
-        source = spool.again() if spool else stream
-        source.seek(0 if spool else begin)
-        with _bar("counted" if dry_run else "loaded", json_) as bar:
-
-            def show(done: int, total: int) -> None:
-                bar(done, total, f"of {counted(total, 'key')}")
-
+        source.seek(begin)
+        with _key_bar("counted" if dry_run else "loaded", json_) as show:
             if dry_run:
                 done = count(source, contents, prefix=start, show=show)
             else:
-                done = _load(source, contents, to, timeout, if_absent=if_absent, prefix=start, show=show)
-    seconds = time.monotonic() - started_s
-    fields = {
-        "file": file,
-        "dry_run": dry_run,
-        **done._asdict(),
-        "bytes": contents.bytes,
-        "seconds": round(seconds, 3),
-        "in_file": _about(contents),
-    }
-    click.echo(as_json(fields) if json_ else _text(file, contents, done, dry_run, seconds))
+                done = _load(source, contents, to, timeout, if_absent=if_absent, prefix=start, show=show, tally=tally)
+        seconds = time.monotonic() - started_s
+        fields = {
+            "file": file,
+            "dry_run": dry_run,
+            **done._asdict(),
+            "bytes": contents.bytes,
+            "seconds": round(seconds, 3),
+            "in_file": _about(contents),
+        }
+        click.echo(as_json(fields) if json_ else _text(file, contents, done, dry_run, seconds))
 
 
 TIME_S: Final = 0.1
@@ -189,14 +201,34 @@ def _load(source: Any, contents: Contents, manager: str, timeout_s: float, **opt
     from zkv.dump.loading import ClusterTime
     from zkv.dump.loading import load as load_from
 
+    clock = ClusterTime(_known_time(manager, timeout_s, contents))
+    with Client(manager, timeout_s=timeout_s) as kv:
+        return load_from(kv, source, contents, clock.now_ms, **options)
+
+
+def _known_time(manager: str, timeout_s: float, contents: Contents) -> int:
+    """Return the cluster's time. If the dump has expiries, wait until the manager knows it."""
     ends_s = time.monotonic() + timeout_s
     while not (cluster_ms := _cluster_ms(manager, timeout_s)) and contents.expiring:
         if time.monotonic() >= ends_s:
             why = "`zkv-admin status` shows what is missing"
             raise Unavailable(f"the manager at {manager} has not learned the cluster's time in {timeout_s:g} s: {why}")
         time.sleep(TIME_S)
-    with Client(manager, timeout_s=timeout_s) as kv:
-        return load_from(kv, source, contents, ClusterTime(cluster_ms).now_ms, **options)
+    return cluster_ms
+
+
+def _settings(manager: str, timeout_s: float) -> ClusterSettings:
+    from zkv.net.admin import AdminLink
+
+    with AdminLink(manager, timeout_s=min(timeout_s, MANAGER_S)) as link:
+        return link.settings()
+
+
+@contextmanager
+def _key_bar(label: str, quiet: bool) -> Iterator[Callable[[int, int], None]]:
+    """A progress bar that counts keys: the body calls `show(done, total)`."""
+    with _bar(label, quiet) as bar:
+        yield lambda done, total: bar(done, total, f"of {counted(total, 'key')}")
 
 
 def _opened(file: str) -> Any:

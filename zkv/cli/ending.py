@@ -30,6 +30,9 @@ def ended_by_signals(remark: Callable[[], str] = str) -> Iterator[None]:
 
     Then the command prints "interrupted" and the remark, if there is one, and exits with 128 + the signal's number.
     """
+    if threading.current_thread() is not threading.main_thread():  # only the main thread can handle signals
+        yield
+        return
 
     def end(number: int, _: FrameType | None) -> NoReturn:
         for each in former:

@@ -360,15 +360,15 @@ def mput(
             raise click.UsageError(f"{pair!r} has no '=': write KEY=VALUE")
         values[word(key)] = typed(value, kind)
     session = Session(ctx, options)
-    with session.client(each=list(values)) as kv:
-        results = kv.mput(values, ttl_s=ttl_s, ack=ack, return_exceptions=True)
 
     def show(key: str | bytes, result: PutResult) -> None:
         session.show(
             f"{as_text(key)}, OK, {result.server}", key=key, ok=True, server=result.server, version=result.version
         )
 
-    session.show_all(list(values), results, show)
+    session.write_all(
+        list(values), "stored", lambda kv: kv.mput(values, ttl_s=ttl_s, ack=ack, return_exceptions=True), show
+    )
 
 
 @operation("""\
@@ -428,8 +428,6 @@ def mdelete(ctx: click.Context, /, keys: tuple[str, ...], ack: str | None, **opt
     """Delete several keys in one go; prints a line for each."""
     session, names = Session(ctx, options), list(map(word, keys))
     existed_all = True
-    with session.client(each=names) as kv:
-        results = kv.mdelete(names, ack=ack, return_exceptions=True)
 
     def show(key: str | bytes, result: DeleteResult) -> None:
         nonlocal existed_all
@@ -441,7 +439,7 @@ def mdelete(ctx: click.Context, /, keys: tuple[str, ...], ack: str | None, **opt
             f"{as_text(key)}, OK, {result.server}", key=key, ok=True, server=result.server, version=result.version
         )
 
-    session.show_all(names, results, show)
+    session.write_all(names, "deleted", lambda kv: kv.mdelete(names, ack=ack, return_exceptions=True), show)
     if not existed_all:
         end_missing()
 

@@ -45,6 +45,8 @@ class Outcome(NamedTuple):
     token: int
     lost: str
     """Why the lock was lost before the command ended; empty if it was not."""
+    released: bool
+    """Whether the cluster confirmed the release. If not, the lock was lost, or stays until it expires."""
 
 
 def run_locked(kv: Client, lock: Lock, command: Sequence[str]) -> Outcome:
@@ -64,21 +66,22 @@ def run_locked(kv: Client, lock: Lock, command: Sequence[str]) -> Outcome:
         status = child.wait()
         keeper.end()
         # Also if it counts as lost: if nobody else has taken it, the next one need not wait until its time is over.
-        lost_at_last = _release(lock) if lock.token is not None else ""
+        released, lost_at_last = _release(lock) if lock.token is not None else (False, "")
     if lost_at_last and not keeper.lost:
         click.echo(lost_at_last, err=True)
-    return Outcome(status if status >= 0 else 128 - status, token, keeper.lost or lost_at_last)
+    return Outcome(status if status >= 0 else 128 - status, token, keeper.lost or lost_at_last, released)
 
 
-def _release(lock: Lock) -> str:
-    """Release the lock; returns why it had been lost, or an empty string."""
+def _release(lock: Lock) -> tuple[bool, str]:
+    """Release the lock. Returns whether that succeeded, and why the lock had been lost, or an empty string."""
     try:
         lock.release()
     except LockLost as error:
-        return str(error)
+        return False, str(error)
     except ZkvError as error:
         click.echo(f"the lock could not be released, and stays for {lock.ttl_s:g} s: {error}", err=True)
-    return ""
+        return False, ""
+    return True, ""
 
 
 class _Keeper:

@@ -58,6 +58,7 @@ __all__ = [
     "Failure",
     "Size",
     "ask_first",
+    "cause_of",
     "chosen",
     "held_by",
     "manager_of",
@@ -124,7 +125,17 @@ def _one_line_errors() -> Iterator[None]:
 
 
 def failure_of(error: Exception) -> Failure:
-    """The line and the status for an error."""
+    """Return the line and the status for an error of a command that makes at most one write."""
+    cause = cause_of(error)
+    if isinstance(error, ZkvError) and error.outcome_unknown:
+        return Failure(f"{cause.message}: the write may or may not have been done", cause.status)
+    if isinstance(error, WrongType | TooLarge):
+        return Failure(f"{cause.message}; nothing was changed", cause.status)
+    return cause
+
+
+def cause_of(error: Exception) -> Failure:
+    """Return the line and the status for an error, without a statement about what was changed."""
     if isinstance(error, ManagerUnreachable):
         text, advice, rest = str(error).partition(": start a cluster")
         if advice:  # the same advice, with the flag that commands have
@@ -138,10 +149,9 @@ def failure_of(error: Exception) -> Failure:
     if isinstance(error, Unavailable):
         return Failure(f"{error}: `zkv-admin status` shows what is missing", EXIT_UNAVAILABLE)
     if isinstance(error, TimedOut):
-        hint = ": the write may or may not have been done" if error.outcome_unknown else ""
-        return Failure(f"{error}{hint}", EXIT_TIMED_OUT)
+        return Failure(str(error), EXIT_TIMED_OUT)
     if isinstance(error, WrongType | TooLarge):
-        return Failure(f"{error}; nothing was changed", EXIT_VALUE)
+        return Failure(str(error), EXIT_VALUE)
     if isinstance(error, LockLost):
         return Failure(str(error), EXIT_LOCK_LOST)
     if isinstance(error, ZkvError):

@@ -6,6 +6,8 @@ Keys are read, printed and deleted a page at a time, so that any number of them 
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 import click
@@ -15,11 +17,12 @@ from zkv.cli.options import ask_first, yes_option
 from zkv.cli.render import as_json, as_text, counted
 from zkv.cli.session import REQUEST_LIMIT_S, Session, operation, word
 from zkv.core import wire
-from zkv.errors import UsageError
+from zkv.errors import UsageError, ZkvError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from zkv.client import Client, Event
+    from zkv.dump.tally import Tally
 
 _prefix_argument = click.argument("prefix", default="")
 _bytes_option = click.option(
@@ -131,22 +134,43 @@ def flush(ctx: click.Context, /, prefix: str, everything: bool, yes: bool, of_by
         raise click.UsageError("name a PREFIX, or say --all to delete every key" + " (not both)" * bool(prefix))
     session, start = Session(ctx, options), _start(prefix, of_bytes)
     prefixes: list[str | bytes] = [start] if prefix or of_bytes else ["", b""]
-    with session.client(prefix=start) as kv:
+    from zkv.cli.partial import report_of, reporting
+    from zkv.dump.tally import Tally
+
+    tally = Tally()
+    report = partial(report_of, tally, "key", "deleted", "repeat the command to delete the rest")
+    with reporting(report, json=session.json, about=[{"prefix": start}]), session.open() as kv:
         where = f"from the cluster at {session.manager}"
         if not yes:
             what = counted(sum(map(kv.count, prefixes)), "key") + f" that begin with {as_text(start)}" * bool(prefix)
             if session.json or not sys.stdin.isatty():
                 raise UsageError(f"nobody can be asked here: repeat it with --yes to delete {what} {where}")
             ask_first(f"Delete {what} {where}?", yes=yes)
-        deleted = 0
         with counter("{:,} keys deleted") as show:
-
-            def progress(number: int) -> None:
-                show(deleted + number)
-
             for each in prefixes:
-                deleted += kv.flush(each, progress=progress)
-    session.show(f"{counted(deleted, 'key')} deleted {where}", prefix=start, ok=True, deleted=deleted)
+                _delete_all(kv, each, tally, show)
+        deleted = tally.counts.done
+        tally.total = sum(tally.counts)
+        session.show(f"{counted(deleted, 'key')} deleted {where}", prefix=start, ok=True, deleted=deleted)
+
+
+def _delete_all(kv: Client, prefix: str | bytes, tally: Tally, show: Callable[[int], None]) -> None:
+    """Delete the keys with a prefix. Unlike `Client.flush`, this also counts the keys of a page that fails in part."""
+    from zkv.client.scanning import Walk
+    from zkv.dump.tally import Counts, main_error
+
+    walk = Walk(wire.SCAN_KEYS, prefix)
+    while not walk.over:
+        if found := [key for page in kv._walk_on(walk) for key in page.keys]:
+            with tally.sending(len(found)):
+                results: list[Any] = kv.mdelete(found, return_exceptions=True)
+            # Keys that another client has deleted meanwhile are not counted.
+            ours = [result for result in results if isinstance(result, ZkvError) or result.existed]
+            tally.end(len(found) - len(ours), Counts())
+            tally.end_each(ours)
+            if error := main_error(ours):
+                raise error
+            show(tally.counts.done)
 
 
 @operation("""\

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from zkv.cli.options import SECRET_OPTION, Commands, manager_of
+from zkv.cli.partial import announce
 from zkv.errors import UsageError
 
 if TYPE_CHECKING:
@@ -39,7 +40,7 @@ def new(file: str) -> None:
     from zkv.net.secret import Secret, write_secrets
 
     write_secrets(file, [Secret.new()], replace=False)
-    click.echo(f"{file} is the secret of a cluster: start its manager and its nodes with --secret {file}")
+    announce(f"{file} is the secret of a cluster: start its manager and its nodes with --secret {file}")
 
 
 @secret.command()
@@ -59,7 +60,7 @@ def client(file: str, read_only: bool) -> None:
         advice = {MEMBER: "", CLIENT: ", or leave out --read-only", READER: ", or say --read-only"}[had]
         raise UsageError(f"{file} holds the secret of a {had}: name another file{advice}")
     write_secrets(file, [one.narrowed(role) for one in read_secrets(source, of_member=True)], replace=True)
-    click.echo(f"{file} lets clients {'read' if read_only else 'read and write'}: ZKV_SECRET_FILE={file}")
+    announce(f"{file} lets clients {'read' if read_only else 'read and write'}: ZKV_SECRET_FILE={file}")
 
 
 @secret.command()
@@ -73,7 +74,7 @@ def add(file: str) -> None:
         step = "switch" if had[0].number < had[1].number else "retire"
         raise UsageError(f"{file} has two secrets already: go on with `zkv-admin secret {step} {file}`")
     write_secrets(file, [*had, Secret.new(had[0].number + 1)], replace=True)
-    click.echo(f"{file} has a second secret. Copy it to all machines, and make the clients' files anew.")
+    announce(f"{file} has a second secret. Copy it to all machines, and make the clients' files anew.")
     _say_next(file, "switch")
 
 
@@ -85,7 +86,7 @@ def switch(file: str, back: bool) -> None:
     from zkv.net.secret import write_secrets
 
     write_secrets(file, sorted(_both(file), reverse=not back), replace=True)
-    click.echo(f"{file} lets in only those who have the {'OLD' if back else 'new'} secret. Copy it to all machines.")
+    announce(f"{file} lets in only those who have the {'OLD' if back else 'new'} secret. Copy it to all machines.")
     _say_next(file, "switch" if back else "retire")
 
 
@@ -99,7 +100,7 @@ def retire(file: str) -> None:
     if used.number < other.number:
         raise UsageError(f"the old secret is still in use: first `zkv-admin secret switch {file}`")
     write_secrets(file, [used], replace=True)
-    click.echo(f"{file} has one secret again. Copy it to all machines, and make the clients' files anew.")
+    announce(f"{file} has one secret again. Copy it to all machines, and make the clients' files anew.")
 
 
 def _both(file: str) -> tuple[Secret, ...]:

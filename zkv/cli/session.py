@@ -11,7 +11,7 @@ import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, Final, NoReturn, TypeVar
 
 import click
@@ -201,18 +201,43 @@ class Session:
         error is then printed once for each of them.
         """
         try:
-            manager = self.manager
-            from zkv.cli.portraits import SHOWN
-            from zkv.client import Client  # after the check, which needs no ZeroMQ
-
-            timeout_s = self.timeout_s if limit_s is None else min(self.timeout_s, limit_s)
-            with Client(manager, timeout_s=timeout_s, subscribe=subscribe) as kv:
-                kv._codec = SHOWN
+            with self.open(limit_s=limit_s, subscribe=subscribe) as kv:
                 yield kv
         except ZkvError as error:
             for fields in [{"key": key} for key in each] or [about]:
                 self.show_error(error, **fields)
             raise
+
+    def open(self, *, limit_s: float | None = None, subscribe: bool = False) -> Client:
+        """Return a new client, for a command that prints its own errors. The arguments are those of `client`."""
+        manager = self.manager
+        from zkv.cli.portraits import SHOWN
+        from zkv.client import Client  # after the check, which needs no ZeroMQ
+
+        timeout_s = self.timeout_s if limit_s is None else min(self.timeout_s, limit_s)
+        kv = Client(manager, timeout_s=timeout_s, subscribe=subscribe)
+        kv._codec = SHOWN
+        return kv
+
+    def write_all(
+        self, keys: Sequence[Any], verb: str, write: Callable[[Client], Sequence[Any]], show: Callable[[Any, Any], None]
+    ) -> None:
+        """Run `write`, which returns a result or an error for each key, and show those. If the command does not
+        succeed, report how many keys were written; `verb` is the word for that, such as "stored"."""
+        from zkv.cli.partial import report_of, reporting
+        from zkv.dump.tally import Tally, main_error
+
+        tally = Tally(len(keys))
+        report = partial(report_of, tally, "key", verb)
+        with reporting(report, json=self.json, about=[{"key": key} for key in keys]), self.open() as kv:
+            with tally.sending(len(keys)):
+                results = write(kv)
+            tally.end_each(results)
+        with reporting(report, json=False):
+            totals = {name: value for name, value in report().fields.items() if name != "outcome_unknown"}
+            self._show_each(keys, results, show, **totals)
+            if error := main_error(results):
+                raise error
 
     def show(self, text: str, **fields: Any) -> None:
         """A result on stdout, for people or for programs; with --raw its value alone."""
@@ -229,17 +254,26 @@ class Session:
 
     def show_all(self, keys: Sequence[Any], results: Sequence[Any], show: Callable[[Any, Any], None]) -> None:
         """Show the results of several keys, in their order; then raise the first error, if there is one."""
+        if errors := self._show_each(keys, results, show):
+            raise errors[0]
+
+    def _show_each(
+        self, keys: Sequence[Any], results: Sequence[Any], show: Callable[[Any, Any], None], **totals: Any
+    ) -> list[ZkvError]:
+        """Show the results of several keys, and return the errors among them. Errors in JSON also get `totals`."""
         failed = []
         for key, result in zip(keys, results, strict=True):
             if isinstance(result, ZkvError):
                 failed.append((key, result))
-                self.show_error(result, key=key)
+                self.show_error(result, key=key, **totals)
             else:
                 show(key, result)
-        if failed:
-            if len(failed) < len(keys):
-                click.echo(f"failed: {', '.join(as_text(key) for key, _ in failed)}", err=True)
-            raise failed[0][1]
+        if 0 < len(failed) < len(keys):
+            click.echo(f"failed: {', '.join(as_text(key) for key, _ in failed)}", err=True)
+        unknown = [key for key, error in failed if error.outcome_unknown]
+        if 0 < len(unknown) < len(failed):
+            click.echo(f"outcome unknown: {', '.join(map(as_text, unknown))}", err=True)
+        return [error for _, error in failed]
 
     def missing(self, key: str | bytes) -> None:
         """Say that a key does not exist."""

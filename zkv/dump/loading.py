@@ -11,22 +11,26 @@ import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import IO, TYPE_CHECKING, Final, NamedTuple
+from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple
 
-from zkv.client.failures import refusal_of
-from zkv.client.operations import call_error
+from msgpack import ExtType
+
+from zkv.client.failures import error_of, refusal_of
 from zkv.client.plans import Many
 from zkv.core import operations, wire
 from zkv.core.shardmap import ShardMap
 from zkv.dump.format import Source
 from zkv.dump.puts import BATCH_KEYS, Batch, Batches, Contents, CountedTime, Show, gone, ignore, put_of, verify
-from zkv.errors import ProtocolError
+from zkv.dump.tally import Counts, Tally, main_error
+from zkv.errors import ProtocolError, TooLarge, ZkvError
+from zkv.values.codes import short
 
 if TYPE_CHECKING:
     from zkv.client import Client
     from zkv.core.client.calls import Call
+    from zkv.core.settings import ClusterSettings
 
-__all__ = ["BATCH_KEYS", "ClusterTime", "Contents", "Loaded", "Spool", "count", "load", "verify"]
+__all__ = ["BATCH_KEYS", "ClusterTime", "Contents", "Loaded", "Spool", "check_limits", "count", "load", "verify"]
 
 CALLS_AT_ONCE: Final = 3
 
@@ -82,6 +86,45 @@ def count(source: Source, contents: Contents, *, prefix: str | bytes = "", show:
     return Loaded(keys, expired, 0, batches.left_out)
 
 
+def check_limits(
+    source: Source,
+    contents: Contents,
+    settings: ClusterSettings,
+    now_ms: int,
+    *,
+    prefix: str | bytes = "",
+    show: Show = ignore,
+) -> int:
+    """Return the number of entries that `prefix` selects. Raises TooLarge if the cluster would refuse one of them."""
+    batches = Batches(source, contents, prefix)
+    selected = 0
+    for batch in batches:
+        put = put_of(batch, now_ms)
+        for what, items, limit in (
+            ("key", put.keys, settings.key_limit_bytes),
+            ("value", put.values, settings.value_limit_bytes),
+        ):
+            sizes = list(map(_size, items))
+            if (size := max(sizes, default=0)) > limit:
+                raise TooLarge(
+                    f"the {what} of the entry {short(put.keys[sizes.index(size)])} has {size:,} bytes, and this "
+                    f"cluster's limit is {limit:,}: load into a cluster with a higher --{what}-limit-bytes, or select "
+                    "other keys with --prefix"
+                )
+        selected += len(batch.keys)
+        show(selected + batches.left_out, contents.keys)
+    return selected
+
+
+def _size(item: Any) -> int:
+    """Return the size of a key or an encoded value in bytes, as nodes count it for their limits."""
+    if isinstance(item, str):
+        return len(item.encode())
+    if isinstance(item, bytes):
+        return len(item)
+    return len(item.data) if isinstance(item, ExtType) else 0
+
+
 # --- putting ------------------------------------------------------------------------------------------------------
 
 
@@ -102,37 +145,61 @@ def load(
     prefix: str | bytes = "",
     timeout_s: float | None = None,
     show: Show = ignore,
+    tally: Tally | None = None,
 ) -> Loaded:
     """Put the entries of a verified dump. `source` is at its beginning again; it is read to its end, and not closed.
 
     `now_ms`: the cluster's time. `if_absent`: keys that exist are left as they are. `prefix`: only keys that begin with
     it; a str also selects bytes keys that begin with its UTF-8 bytes. `timeout_s`: for each call.
 
-    Raises ZkvError. Then some keys were put, and others not: to load again does the rest.
+    Raises ZkvError. Then `tally` says how many keys were put; to load again does the rest.
     """
     batches = Batches(source, contents, prefix, most_keys=BATCH_KEYS)
     put = _Put(kv, now_ms, operations.PUT_IF_ABSENT if if_absent else operations.PUT, timeout_s)
-    pending: deque[Future[Loaded]] = deque()
+    pending: deque[tuple[int, Future[_Outcome]]] = deque()
+    errors: list[ZkvError] = []
+    tally = tally or Tally()
     total = Loaded(0, 0, 0, 0)
 
     def settle(most: int) -> None:
         nonlocal total
         while len(pending) > most:
-            total = Loaded(*map(sum, zip(total, pending.popleft().result(), strict=True)))
-            total = total._replace(left_out=batches.left_out)
+            size, future = pending.popleft()
+            loaded, unknown, error = future.result()
+            tally.end(size, Counts(loaded.keys, unknown, loaded.expired + loaded.kept))
+            errors.extend([error] if error else [])
+            total = Loaded(*map(sum, zip(total, loaded, strict=True)))._replace(left_out=batches.left_out)
             show(sum(total), contents.keys)
 
     pool = ThreadPoolExecutor(CALLS_AT_ONCE, thread_name_prefix="zkv-load")
     try:
-        for batch in batches:
-            pending.append(pool.submit(put, batch))
-            settle(CALLS_AT_ONCE)
-        settle(0)
+        try:
+            for batch in batches:
+                settle(CALLS_AT_ONCE - 1)
+                if errors:
+                    break
+                tally.begin(len(batch.keys))
+                pending.append((len(batch.keys), pool.submit(put, batch)))
+        except (ZkvError, OSError):  # the file has changed, or cannot be read any more
+            settle(0)
+            raise
+        settle(0)  # also after an error, to learn the outcome of the calls in flight
     finally:
-        # After an error or Ctrl-C, calls that have not begun are dropped. Those under way are not waited for: they end
-        # when the client is closed, or with their deadline.
+        # After Ctrl-C, calls in flight are not waited for. They end when the client is closed, or at their deadline.
         pool.shutdown(wait=False, cancel_futures=True)
+    if failure := main_error(errors):
+        failure.outcome_unknown = bool(tally.counts.done or tally.counts.unknown)  # as for any call with many writes
+        raise failure
     return total._replace(left_out=batches.left_out)
+
+
+class _Outcome(NamedTuple):
+    """The outcome of one batch."""
+
+    loaded: Loaded
+    unknown: int = 0
+    """The number of keys that may or may not have been put."""
+    error: ZkvError | None = None
 
 
 class _Put:
@@ -144,26 +211,33 @@ class _Put:
         self._op = op
         self._timeout_s = timeout_s
 
-    def __call__(self, batch: Batch) -> Loaded:
+    def __call__(self, batch: Batch) -> _Outcome:
         put = put_of(batch, self._now_ms())
-        if not put.keys:
-            return Loaded(0, put.expired, 0, 0)
-        plan = Many(self._op, put.keys, self._finish, values=put.values, ttls=put.ttls, timeout_s=self._timeout_s)
-        kept: int = self._kv._run(plan)
-        return Loaded(len(put.keys) - kept, put.expired, kept, 0)
+        outcome = _Outcome(Loaded(0, 0, 0, 0))
+        if put.keys:
+            plan = Many(self._op, put.keys, self._finish, values=put.values, ttls=put.ttls, timeout_s=self._timeout_s)
+            try:
+                outcome = self._kv._run(plan)
+            except ZkvError as error:
+                outcome = outcome._replace(unknown=len(put.keys), error=error)
+        return outcome._replace(loaded=outcome.loaded._replace(expired=put.expired))
 
-    def _finish(self, call: Call, shard_map: ShardMap) -> int:
-        """Return how many keys existed already. Raises if a put was refused."""
-        if call.failures:
-            raise call_error(call, self._kv.manager)
+    def _finish(self, call: Call, shard_map: ShardMap) -> _Outcome:
+        """Count the operations of a finished call by their outcome."""
         _, results, statuses, sources = call.columns()
         call.batches.clear()  # calls and batches refer to each other: large ones would wait for the garbage collector
-        if not any(statuses):
-            return 0
-        for key, result, status, source in zip(call.keys, results, statuses, sources, strict=True):
-            error = refusal_of(status, result, source, key, shard_map)
-            if error is not None:
-                raise error
-            if status not in (wire.OK, wire.UNMET):
-                raise ProtocolError(f"{shard_map.name_of(source)} answered a put with status {status}")
-        return sum(status == wire.UNMET for status in statuses)
+        if not call.failures and not any(statuses):
+            return _Outcome(Loaded(call.count, 0, 0, 0))
+        errors: list[ZkvError] = []
+        kept = 0
+        for place, (key, result, status, source) in enumerate(zip(call.keys, results, statuses, sources, strict=True)):
+            if place in call.failures:
+                errors.append(error_of(call.failures[place], self._kv.manager))
+            elif status == wire.UNMET:
+                kept += 1
+            elif status != wire.OK:
+                text = f"{shard_map.name_of(source)} answered a put with status {status}"
+                refusal = refusal_of(status, result, source, key, shard_map)
+                errors.append(refusal or ProtocolError(text, outcome_unknown=True))
+        loaded = Loaded(call.count - kept - len(errors), 0, kept, 0)
+        return _Outcome(loaded, sum(error.outcome_unknown for error in errors), main_error(errors))

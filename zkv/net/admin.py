@@ -34,8 +34,9 @@ from zkv.core.messages import (
     encode,
     read,
 )
-from zkv.core.shardmap import ShardMap
-from zkv.errors import AccessDenied, ManagerUnreachable, ProtocolError, UsageError, unreachable
+from zkv.core.settings import ClusterSettings
+from zkv.core.shardmap import DEAD, ShardMap
+from zkv.errors import AccessDenied, ManagerUnreachable, ProtocolError, Unavailable, UsageError, ZkvError, unreachable
 from zkv.net import sockets
 from zkv.net.found import find_secret
 from zkv.net.knocking import FULL, look_at
@@ -51,10 +52,27 @@ _KNOCK_S: Final = 0.1
 _PLANNING_S: Final = 120
 _TRY_S: Final = 0.5
 """Time after which a request is sent again. It doubles each time, because the manager may just be slow."""
+SILENCE_S: Final = 30.0
+"""How much longer a manager is given after it has missed a deadline in the middle of a change or a wait."""
+_RETRY_S: Final = 0.1
 
 
 class AdminRefused(UsageError):
     """The manager refuses the request; the text says why, and what to do instead."""
+
+
+def retried(ask: Callable[[], T]) -> T:
+    """Return what `ask` returns. If it raises ManagerUnreachable, repeat it for up to `SILENCE_S` before raising."""
+    deadline: float | None = None
+    while True:
+        try:
+            return ask()
+        except ManagerUnreachable:
+            if deadline is None:
+                deadline = time.monotonic() + SILENCE_S
+            if time.monotonic() >= deadline:
+                raise
+        time.sleep(_RETRY_S)
 
 
 class AdminLink:
@@ -72,6 +90,8 @@ class AdminLink:
         self._absent_s = timeout_s if absent_s is None else min(absent_s, timeout_s)
         secret = find_secret(endpoint) if secret is None else secret
         self._keyring = Keyring(secret, MEMBER) if secret else None
+        self._sends = 0
+        """The number of times that a request was sent, repeats included."""
         self.connect()
 
     def connect(self, managers: str = "") -> None:
@@ -119,6 +139,10 @@ class AdminLink:
         """
         return self._ask(Hello(None), Welcome).cluster_ms
 
+    def settings(self) -> ClusterSettings:
+        """Return the cluster's settings. Raises ManagerUnreachable, ProtocolError."""
+        return ClusterSettings.from_wire(self._ask(Hello(None), Welcome).settings)
+
     def ask(self, verb: str, **args: Any) -> dict[str, Any]:
         """Send an operator's request, and return the manager's answer. docs/PROTOCOL.md lists the verbs and their
         arguments.
@@ -132,27 +156,67 @@ class AdminLink:
             raise ProtocolError("the manager's ADMIN_REPLY is not a map")
         return result
 
+    def _change(self, verb: str, recover: Callable[[], dict[str, Any] | None], **args: Any) -> dict[str, Any]:
+        """Like `ask`, for a request that changes the cluster. Errors have `outcome_unknown` set unless it was refused.
+
+        If a reply is lost, the manager may refuse the repeated request because it has carried out the first one. Then
+        `recover` looks at the cluster, and returns the lost answer, or None if the change was not made.
+        """
+        sends = self._sends
+        try:
+            try:
+                return retried(lambda: self.ask(verb, **args))
+            except AdminRefused:
+                if self._sends - sends > 1 and (answer := retried(recover)) is not None:
+                    return answer
+                raise
+        except ZkvError as error:
+            error.outcome_unknown |= not isinstance(error, AdminRefused | AccessDenied)
+            raise
+
+    def _members(self, name: str) -> dict[str, dict[str, Any]]:
+        """Return the status of each node with this name, by boot id."""
+        return {node["boot"]: node for node in self.status()["nodes"] if node["name"] == name}
+
     def drain(self, name: str, *, force: bool = False) -> dict[str, Any]:
-        """Begin to drain a node; returns {"name", "shards": copies that it holds, "bytes"}. `force`: even if the other
-        nodes are too few to hold all copies. Raises as `ask`."""
-        return self.ask("drain", name=name, force=force)
+        """Begin to drain a node; returns {"name", "boot", "shards": copies that it holds, "bytes"}. "boot" is None if
+        the node was not up just before. `force`: even if the other nodes are too few to hold all copies. Raises as
+        `ask`."""
+        node = next((one for one in self._members(name).values() if one["state"] == "up"), None)
+
+        def recover() -> dict[str, Any] | None:
+            if node is None or (node["draining"] and not force):
+                return None
+            now = self._members(name).get(node["boot"])
+            if now is not None and not now["draining"]:
+                return None
+            return {"name": name, "shards": node["primaries"] + node["backups"], "bytes": node["bytes"]}
+
+        return {**self._change("drain", recover, name=name, force=force), "boot": node and node["boot"]}
 
     def join(self, name: str) -> dict[str, Any]:
         """Cancel a drain; returns {"name"}. Raises as `ask`."""
-        return self.ask("join", name=name)
+        boots = [boot for boot, node in self._members(name).items() if node["draining"]]
+
+        def recover() -> dict[str, Any] | None:
+            now = self._members(name)
+            return {"name": name} if any(boot in now and not now[boot]["draining"] for boot in boots) else None
+
+        return self._change("join", recover, name=name)
 
     def plan(self) -> dict[str, Any]:
         """What `rebalance` would do now: {"moves": [{"shard", "from", "to", "keys", "bytes"}], "copies", "primaries",
         "keys", "bytes", "balanced", "bound"}. Raises as `ask`."""
-        return self._planned("plan")
+        return self._planned(lambda: self.ask("plan"))
 
     def rebalance(self) -> dict[str, Any]:
         """Place all shards anew; returns what moves, as `plan` does. Raises as `ask`."""
-        return self._planned("rebalance")
+        self.events(limit=0)  # if no manager answers this, it is certain that nothing was changed
+        return self._planned(lambda: self._change("rebalance", lambda: None))
 
-    def _planned(self, verb: str) -> dict[str, Any]:
+    def _planned(self, ask: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         deadline = time.monotonic() + _PLANNING_S
-        while "planning" in (answer := self.ask(verb)):
+        while "planning" in (answer := ask()):
             if time.monotonic() > deadline:
                 raise AdminRefused(f"the manager has no plan after {_PLANNING_S} s: ask again when nothing moves")
         return answer
@@ -164,13 +228,33 @@ class AdminLink:
 
     def reset(self, shards: Sequence[int] | None) -> list[int]:
         """Create lost shards anew, empty (None: all that are lost); returns their numbers. Raises as `ask`."""
-        numbers: list[int] = self.ask("reset", shards=None if shards is None else list(shards))["reset"]
+        last = self.events(limit=0)[1]
+        asked = None if shards is None else sorted(set(shards))
+
+        def recover() -> dict[str, Any] | None:
+            resets = [(one["first"], one["shards"]) for one in self.events(last)[0] if one["kind"] == "reset"]
+            if asked and (asked[0], len(asked)) in resets:
+                return {"reset": asked}
+            if resets:
+                text = "the manager's reply was lost, and shards were reset meanwhile: see `zkv-admin events`"
+                raise Unavailable(text, outcome_unknown=True)
+            return None
+
+        numbers: list[int] = self._change("reset", recover, shards=None if shards is None else list(shards))["reset"]
         return numbers
 
     def declare_dead(self, boots: Sequence[int]) -> list[dict[str, str]]:
         """Declare, on an operator's word, that these silent members have ended for good; returns [{"name", "boot"}].
         Raises as `ask`."""
-        dead: list[dict[str, str]] = self.ask("declare-dead", boots=list(boots))["dead"]
+        members = self.map().members
+
+        def recover() -> dict[str, Any] | None:
+            now = self.map().members  # the manager forgets dead members, and then refuses their boot ids
+            if all(boot in members and (boot not in now or now[boot].state == DEAD) for boot in boots):
+                return {"dead": [{"name": members[boot].name, "boot": f"{boot:016x}"} for boot in boots]}
+            return None
+
+        dead: list[dict[str, str]] = self._change("declare-dead", recover, boots=list(boots))["dead"]
         return dead
 
     def events(self, after: int = 0, limit: int = 1000) -> tuple[list[dict[str, Any]], int]:
@@ -232,6 +316,7 @@ class AdminLink:
                 if now >= again or links.moved:
                     links.drop_waiting(lambda address: address == MANAGER)
                     links.send(MANAGER, frame)
+                    self._sends += 1
                     links.moved, again, try_s = False, now + try_s, 2 * try_s
                 links.seek()
                 stood_by = bool(links.leaders.trouble)

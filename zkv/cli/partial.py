@@ -1,0 +1,84 @@
+"""Reports how much a command has done when an error, a signal or a closed pipe ends it."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any, NamedTuple
+
+import click
+
+from zkv.cli.ending import ended_by_signals
+from zkv.cli.options import Failure, cause_of
+from zkv.cli.render import as_json, counted
+from zkv.dump.tally import Tally
+
+
+class Report(NamedTuple):
+    """What a command has done so far."""
+
+    text: str
+    fields: dict[str, Any]
+    """For --json. They include `outcome_unknown`."""
+
+
+def report_of(tally: Tally, noun: str, verb: str, advice: str = "") -> Report:
+    """Describe a tally, as in "3 keys stored, 1 not stored, 0 unknown". `advice` is added if the work is incomplete."""
+    done, unknown, skipped = tally.counts
+    fields = {"outcome_unknown": bool(unknown), "done": done, "not_done": tally.not_done, "unknown": unknown}
+    if not done and not unknown:
+        return Report("nothing was changed", fields)
+    rest = "any others" if tally.not_done is None else tally.not_done
+    text = f"{counted(done, noun)} {verb}, {unknown} unknown (may or may not be {verb}), {rest} not {verb}"
+    text += f", {skipped} skipped" if skipped else ""
+    return Report(f"{text}; {advice}" if advice and (unknown or tally.not_done != 0) else text, fields)
+
+
+def error_fields(error: BaseException) -> dict[str, Any]:
+    """Return the JSON fields that every error has."""
+    if isinstance(error, KeyboardInterrupt):
+        return {"ok": False, "error": "Interrupted", "message": "interrupted"}
+    return {"ok": False, "error": type(error).__name__, "message": str(error)}
+
+
+@contextmanager
+def reporting(
+    report: Callable[[], Report], *, json: bool, about: Sequence[Mapping[str, Any]] = ({},)
+) -> Iterator[None]:
+    """Add `report()` to the line on stderr if the block ends early. The exit status is that of the cause.
+
+    With `json`, also print an error object on stdout for each item of `about`, with that item's fields.
+    """
+
+    def show_json(error: BaseException) -> None:
+        with suppress(BrokenPipeError):  # the cause and the report still belong on stderr
+            for fields in about if json else ():
+                click.echo(as_json({**fields, **error_fields(error), **report().fields}))
+
+    with ended_by_signals(lambda: report().text):
+        try:
+            yield
+        except (click.exceptions.Exit, click.Abort):
+            raise
+        except BrokenPipeError:
+            click.echo(f"the output was closed: {report().text}", err=True)
+            raise
+        except KeyboardInterrupt as error:
+            show_json(error)
+            raise
+        except Exception as error:
+            show_json(error)
+            if os.environ.get("ZKV_DEBUG"):
+                raise
+            cause = error if isinstance(error, click.ClickException) else cause_of(error)
+            raise Failure(f"{cause.message}; {report().text}", cause.exit_code) from None
+
+
+def announce(text: str) -> None:
+    """Print the result of a change that has been made. If stdout is closed, print it on stderr instead."""
+    try:
+        click.echo(text)
+    except BrokenPipeError:
+        click.echo(f"the output was closed: {text}", err=True)
+        raise

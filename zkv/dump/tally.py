@@ -1,0 +1,75 @@
+"""Counts the writes of a command by their outcome."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+from zkv.errors import ZkvError
+
+
+class Counts(NamedTuple):
+    """Numbers of writes."""
+
+    done: int = 0
+    unknown: int = 0
+    """In flight, or ended without an answer."""
+    skipped: int = 0
+    """Not needed, for example because the key had expired."""
+
+
+class Tally:
+    """The outcomes of a command's writes so far. For one thread.
+
+    Invariant: a write counts as unknown from before it is sent until its outcome is known. `counts` is replaced in one
+    assignment, so this also holds when a signal handler raises an exception.
+    """
+
+    def __init__(self, total: int | None = None) -> None:
+        self.total = total
+        """The number of writes that the command intends; None if that is not known."""
+        self.counts = Counts()
+
+    @property
+    def not_done(self) -> int | None:
+        """The number of writes that were refused or never sent; None if `total` is not known."""
+        return None if self.total is None else self.total - sum(self.counts)
+
+    def begin(self, number: int) -> None:
+        """Count writes that are about to be sent."""
+        self.counts = self.counts._replace(unknown=self.counts.unknown + number)
+
+    def end(self, number: int, outcome: Counts) -> None:
+        """Record the outcome of `number` writes that were begun. Those that it does not count were not done."""
+        done, unknown, skipped = self.counts
+        self.counts = Counts(done + outcome.done, unknown - number + outcome.unknown, skipped + outcome.skipped)
+
+    def end_each(self, results: Sequence[Any]) -> None:
+        """Record the results of a call with `return_exceptions`."""
+        errors = [result for result in results if isinstance(result, ZkvError)]
+        self.end(len(results), Counts(len(results) - len(errors), sum(error.outcome_unknown for error in errors)))
+
+    @contextmanager
+    def sending(self, number: int) -> Iterator[None]:
+        """Begin `number` writes, and end them as not done if the block raises an error that is certain of that."""
+        self.begin(number)
+        try:
+            yield
+        except ZkvError as error:
+            if not error.outcome_unknown:
+                self.end(number, Counts())
+            raise
+
+    @contextmanager
+    def atomically(self, number: int) -> Iterator[None]:
+        """Like `sending`, for one request that does all `number` writes if the block ends without an error."""
+        with self.sending(number):
+            yield
+        self.end(number, Counts(number))
+
+
+def main_error(results: Sequence[Any]) -> ZkvError | None:
+    """Return the first error among `results` whose outcome is unknown, or else the first error, if there is one."""
+    errors = (result for result in results if isinstance(result, ZkvError))
+    return min(errors, key=lambda error: not error.outcome_unknown, default=None)
