@@ -474,7 +474,14 @@ def test_command_under_a_lock(shell: Shell, kv: Client) -> None:
     assert 0 < first < second
     assert not kv.exists(LOCK_KEY)
     lines = shell("lock", "job", "--json", "--", *PRINT_TOKEN).splitlines()
-    assert json.loads(lines[1]) == {"lock": "job", "ok": True, "token": int(lines[0]), "status": 0}
+    assert json.loads(lines[1]) == {
+        "lock": "job",
+        "ok": True,
+        "token": int(lines[0]),
+        "status": 0,
+        "ran": True,
+        "released": True,
+    }
 
 
 @pytest.mark.parametrize(
