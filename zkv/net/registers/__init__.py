@@ -1,6 +1,7 @@
 """Where managers keep their state: a value that is read with its version, and replaced if that is still the same.
 
     sqlite     a file that one manager has for itself; the default
+    format4    migrates such a file from an older format
     etcd       for several managers
     relay      that of a launcher, for the managers that it has started on other machines
     errands    a thread that waits for a register, so that the manager need not

@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Final
 
 from zkv.core.manager.election import HEAD
-from zkv.core.manager.pages import Book, Damaged, Pages
+from zkv.core.manager.pages import FORMAT, Book, Damaged, Pages
 from zkv.errors import SettingError, UsageError
-from zkv.net.registers import Unanswered
+from zkv.net.registers import Unanswered, format4
 
 logger = logging.getLogger("zkv.manager")
 
@@ -26,7 +26,8 @@ FILE_NAME: Final = "manager.sqlite"
 class Sqlite:
     """In `directory`, which is made if necessary; None: in memory.
 
-    Raises SettingError if another manager uses it, Damaged if it is invalid, UsageError if it cannot be opened.
+    Raises SettingError if another manager uses it, Damaged if it is invalid, UsageError if it cannot be opened or
+    has an unknown format.
     """
 
     def __init__(self, directory: str | Path | None) -> None:
@@ -54,19 +55,44 @@ class Sqlite:
             raise Damaged(f"{self._path} is not the state of a zkv manager: {error}") from error
 
     def _open(self) -> None:
-        """Take the lock, which is kept until the end, and read everything."""
+        """Take the lock, which is kept until the end, migrate an older format, and read everything."""
         try:
-            for pragma in ("locking_mode=EXCLUSIVE", "journal_mode=WAL", "synchronous=FULL"):
+            self._db.execute("PRAGMA locking_mode=EXCLUSIVE").fetchall()
+            has_format4 = self._check_tables()  # before the first write: a refused file stays as it is
+            for pragma in ("journal_mode=WAL", "synchronous=FULL"):
                 self._db.execute(f"PRAGMA {pragma}").fetchall()
             self._db.execute("BEGIN EXCLUSIVE")
             self._db.execute("CREATE TABLE IF NOT EXISTS pages (name TEXT PRIMARY KEY, version INTEGER, body BLOB)")
-            self._db.execute("COMMIT")
+            # A release that ignored format 4 may have stored a later cluster beside it. That one is current.
+            migrates = has_format4 and not self._db.execute("SELECT 1 FROM pages WHERE name = 'cluster'").fetchone()
+            if migrates:
+                format4.migrate(self._db)
             self._version: int = self._db.execute("SELECT max(version) FROM pages").fetchone()[0] or 0
             self._pages = dict(self._db.execute("SELECT name, body FROM pages"))
             Book(self._pages)
+            self._db.execute("COMMIT")
         except BaseException:
             self.close()
             raise
+        if migrates:
+            logger.info("migrated %s from format %s to format %d", self._path, format4.FORMAT, FORMAT)
+
+    def _check_tables(self) -> bool:
+        """Return whether the file has the tables of format 4. Raises UsageError if its format is unknown."""
+        tables = sorted(name for (name,) in self._db.execute("SELECT name FROM sqlite_master WHERE type = 'table'"))
+        if "meta" in tables:
+            (number,) = self._db.execute("SELECT max(value) FROM meta WHERE key = 'format'").fetchone()
+            if number == format4.FORMAT:
+                return True
+            found = f"format {number}"
+        elif tables and "pages" not in tables:
+            found = f"an unknown format (tables: {', '.join(tables)})"
+        else:
+            return False
+        raise UsageError(
+            f"the manager's state in {self._path} has {found}, and this version of zkv reads formats {format4.FORMAT} "
+            f"and {FORMAT}: use the version of zkv that wrote it, or name another directory with --state-dir"
+        )
 
     @classmethod
     def sound(cls, directory: str | Path | None) -> Sqlite:

@@ -1,0 +1,79 @@
+"""Converts manager state of format 4, which has one SQLite table for each kind of record, into pages.
+
+Invariant: the file holds either the whole old state or the whole new state. The caller runs `migrate` inside one
+transaction, so a crash or a full disk leaves format 4 in place, and the next start migrates it again.
+
+Format 4 does not record a member's network stack, so the manager cannot prove such a member dead by probing its port
+(SAFETY 32). An operator removes it with `zkv-admin declare-dead`.
+"""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+from typing import Final
+
+from zkv.core.manager.effects import Event, Persist, Stored
+from zkv.core.manager.events import KEPT
+from zkv.core.manager.pages import Book, Damaged
+from zkv.core.settings import ClusterSettings
+from zkv.core.shardmap import Member, Shard, ShardMap
+from zkv.core.wire import UNPARSABLE, unpack_u64
+from zkv.errors import UsageError
+
+FORMAT: Final = "4"
+TABLES: Final = ("meta", "members", "shards", "filled", "events")
+
+
+def migrate(db: sqlite3.Connection) -> None:
+    """Fill the table `pages` from the old tables, and drop those.
+
+    Without its tables the release that wrote format 4 refuses the file, instead of using an outdated map. Raises
+    Damaged, or SettingError if this version does not accept the stored settings.
+    """
+    meta = dict(db.execute("SELECT key, value FROM meta"))
+    try:
+        pages = Book({}).write([Persist(None, _stored(db, meta)), *_events(db)]) if "cluster" in meta else {}
+        if "ports" in meta:
+            pages["ports"] = b"%d %d" % tuple(map(int, meta["ports"].split()))
+    except UsageError:
+        raise
+    except (*UNPARSABLE, LookupError) as error:
+        raise Damaged(f"its tables of format {FORMAT} do not parse ({error!r})") from error
+    db.executemany("REPLACE INTO pages VALUES (?, 1, ?)", pages.items())
+    for table in TABLES:
+        db.execute(f"DROP TABLE {table}")
+
+
+def _stored(db: sqlite3.Connection, meta: dict[str, str]) -> Stored:
+    cluster, version = int(meta["cluster"], 16), int(meta["version"])
+    settings = ClusterSettings.from_wire(json.loads(meta["settings"]))
+    rows = db.execute("SELECT boot, name, endpoint, zone, weight, state, draining FROM members")
+    members = {row[0]: Member(*row)._replace(draining=bool(row[6])) for row in rows}
+    shards = _shards(db, settings.shards if version else 0)
+    filled: dict[int, frozenset[int]] = {}
+    for shard, learner in db.execute("SELECT shard, learner FROM filled"):
+        filled[shard] = filled.get(shard, frozenset()) | {learner}
+    return Stored(
+        cluster,
+        settings,
+        ShardMap(cluster, version, members, shards),
+        layout=meta.get("layout", ""),
+        resets=int(meta.get("resets", 0)),
+        filled=filled,
+        factors=json.loads(meta.get("factors", "{}")),
+    )
+
+
+def _shards(db: sqlite3.Connection, expected: int) -> tuple[Shard, ...]:
+    shards = {}
+    query = "SELECT number, epoch, changed, born, withheld, replicas, learners, wait FROM shards"
+    for number, epoch, changed, born, withheld, *boots in db.execute(query):
+        replicas, learners, wait = (tuple(unpack_u64(column)) for column in boots)
+        shards[number] = Shard(epoch, changed, replicas, learners, wait, born, bool(withheld))
+    return tuple(shards[number] for number in range(expected))
+
+
+def _events(db: sqlite3.Connection) -> list[Event]:
+    rows = db.execute("SELECT kind, text, data, number, time_ms FROM events ORDER BY number").fetchall()
+    return [Event(kind, text, json.loads(data), number, time_ms) for kind, text, data, number, time_ms in rows[-KEPT:]]
