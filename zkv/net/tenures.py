@@ -10,6 +10,7 @@ from collections.abc import Callable, Container, Sequence
 from typing import Final, NamedTuple
 
 from zkv.core.manager.effects import Effect
+from zkv.core.manager.election import Read
 from zkv.core.manager.manager import Manager
 from zkv.core.manager.office import Office
 from zkv.core.manager.pages import Book, Damaged, Pages
@@ -90,6 +91,8 @@ class Elected:
         self._errands = Errands(shared_register(url))
         self.fd = self._errands.fd
         self._leader = 0
+        self._knows_format = False
+        """Until this is true every read fetches all pages, so that no swap changes state of an unknown format."""
         self._told_ms: float | None = None
 
     def begin(self, appoint: Appoint, ports: list[int], now_ms: float) -> None:
@@ -100,12 +103,17 @@ class Elected:
         return self.core.manager
 
     def step(self, turn: Turn, ready: Container[int]) -> list[Effect]:
-        """Raises Damaged."""
+        """Raises Damaged, or UsageError if the state has an unknown format."""
+        answer = self._errands.take() if self.fd in ready else None
         try:
-            effects, request = self.core.step(*turn, self._errands.take() if self.fd in ready else None)
+            if answer is not None and not self._knows_format:
+                self._knows_format = Book(answer.pages).stored is not None
+            effects, request = self.core.step(*turn, answer)
         except Damaged as error:
             advice = "give all managers another NAME there, and they learn the cluster from its nodes"
             raise Damaged(f"{self._url} is not the state of a zkv manager: {error}; {advice}") from error
+        if isinstance(request, Read) and not self._knows_format:
+            request = Read(whole=True)
         if request is not None:
             self._errands.ask(request)
         self._tell(turn.now_ms)
