@@ -104,6 +104,7 @@ def read_secrets(path: str, *, of_member: bool = False) -> tuple[Secret, ...]:
             raise SettingError(f"the secret {path} is no regular file")
         with open(path, "rb") as file:
             lines = [line.split() for line in file.read(_FILE_BYTES).decode("utf-8-sig").strip().splitlines()]
+        _check_format(path, lines)
         found = tuple(
             Secret(role, int(number), bytes.fromhex(text)) for mark, role, number, text in lines if mark == _MARK
         )
@@ -122,6 +123,15 @@ def read_secrets(path: str, *, of_member: bool = False) -> tuple[Secret, ...]:
     if of_member and found[0].role != MEMBER:
         raise SettingError(f"{path} holds a client's secret, and this needs that of the cluster's members")
     return found
+
+
+def _check_format(path: str, lines: list[list[str]]) -> None:
+    """Raise SettingError if a line has another format. Skipping it would lose that secret at the next rewrite."""
+    for words in lines:
+        if words and words[0] != _MARK and re.fullmatch("zkv[0-9]{1,6}", words[0]):
+            raise SettingError(
+                f"the secret {path} has format {words[0]}, and this version of zkv reads format {_MARK}: upgrade zkv"
+            )
 
 
 def checked_secret(given: object, *, of_member: bool = False) -> str:
