@@ -34,9 +34,12 @@ Exit status: 0 after SIGTERM or SIGINT, and when it was drained; 2 for wrong set
 @click.command(cls=Command, epilog=EPILOG, context_settings=CONTEXT)
 @setting_options(NodeConfig, skip=("manager",))
 @click.option("--manager", metavar="ENDPOINT", envvar="ZKV_MANAGER", show_envvar=True, help=MANAGER_HELP)
+@click.option("--boot-id", metavar="HEX", hidden=True)
 @click.version_option(__version__, prog_name="zkv-node")
 def main(**options: Any) -> None:
     """Run one storage node."""
+    if options["boot_id"] is not None:  # accepted for old scripts; a reused boot id would break SAFETY 2
+        click.echo("Warning: --boot-id is ignored, because each start of a node needs a new id: remove it", err=True)
     config = NodeConfig(**chosen(NodeConfig, options | {"manager": manager_of(options["manager"])}))
 
     from zkv.net.node import run  # after the checks: `--help` and usage errors need no ZeroMQ
