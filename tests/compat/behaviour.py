@@ -1,0 +1,215 @@
+"""Runs commands against a small cluster, and records their exit codes and JSON fields for the interface snapshot."""
+
+import asyncio
+import os
+import re
+import shlex
+import socket
+import threading
+import time
+from contextlib import ExitStack, closing, contextmanager
+from http.client import HTTPConnection
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from click.testing import CliRunner
+
+from tests.compat.support import WAIT_S, parse_json
+
+COMMANDS = """
+zkv-client put key value --json
+zkv-client put key value --if-absent --json
+zkv-client put number 18446744073709551615 --type int --ttl 1000 --json
+zkv-client put number text --type int --json
+zkv-client get key --json
+zkv-client get absent --json
+zkv-client exists key --json
+zkv-client exists absent --json
+zkv-client getset key other --json
+zkv-client getset new other --json
+zkv-client cas key value --version 1 --json
+zkv-client incr counter --json
+zkv-client incr key --json
+zkv-client incr number --json
+zkv-client append key more --json
+zkv-client touch key --ttl 1000 --json
+zkv-client touch absent --ttl 1000 --json
+zkv-client ttl key --json
+zkv-client ttl absent --json
+zkv-client persist key --json
+zkv-client mput a=1 b=2 --json
+zkv-client mget a absent --json
+zkv-client mdelete a b --json
+zkv-client keys key --json
+zkv-client scan key --json
+zkv-client count key --json
+zkv-client wait key --json
+zkv-client wait absent --timeout 1 --json
+zkv-client watch changing --count 1 --json
+zkv-client lock free --json -- true
+zkv-client lock free --json -- sh -c 'exit 9'
+zkv-client lock held --wait 0 --json -- true
+zkv-client lock {long} --json -- true
+zkv-client put {long} value --json
+zkv-client delete new --json
+zkv-client get key --manager {closed} --timeout 0.2 --json
+zkv-client put key value --manager {closed} --timeout 0.2 --json
+zkv-client get
+zkv-admin status --json
+zkv-admin map --json
+zkv-admin events --json
+zkv-admin advise --json
+zkv-admin rebalance --dry-run --json
+zkv-admin ready
+zkv-admin slow --json
+zkv-admin dump backup.zkv --json
+zkv-admin load backup.zkv --dry-run --json
+zkv-admin load backup.zkv --yes --json
+zkv-admin load absent.zkv --yes
+zkv-admin drain absent
+zkv-admin status --manager {closed} --timeout 0.2
+zkv-admin secret new cluster.secret
+zkv-admin status --secret absent.secret
+zkv-client flush key --yes --json
+zkv-bench --operations 20 --keys 10 --json
+zkv-manager --replicas 0
+zkv-node --name server9 --weight -1
+zkv-launch status --json
+zkv-launch status --run-dir absent
+zkv-launch start --port 0
+zkv-launch kill absent
+zkv-launch add --wait
+zkv-admin drain server3 --json
+"""
+LONG_KEY = "k" * 100_000
+FAILING_CALLS = {
+    "put of a key that is too long": lambda kv: kv.put(LONG_KEY, 1),
+    "put of a value that is too large": lambda kv: kv.put("large", bytes(16 * 2**20 + 1)),
+    "put of an unsupported type": lambda kv: kv.put("object", object()),
+    "put with a negative TTL": lambda kv: kv.put("key", 1, ttl_s=-1),
+    "get of a key that is no string": lambda kv: kv.get(1),
+    "incr of a string": lambda kv: (kv.put("text", "a"), kv.incr("text")),
+    "incr beyond 64 bits": lambda kv: (kv.put("highest", 2**64 - 1), kv.incr("highest")),
+    "acquire of a held lock": lambda kv: kv.lock("held").acquire(0),
+}
+
+
+def fields_of(value, path, found):
+    """Add the path and the JSON type of everything in `value` to `found`. Keys that are data become `*`."""
+    kind = "number" if type(value) in (int, float) else type(value).__name__
+    types = found.setdefault(path, {"types": []})["types"]
+    if value is not None:
+        types[:] = sorted({*types, kind})
+    if isinstance(value, dict):
+        for key, inner in value.items():
+            fields_of(inner, f"{path}.{'*' if re.fullmatch(r'(server)?[0-9]+', key) else key}", found)
+    elif isinstance(value, list | tuple):
+        for inner in value:
+            fields_of(inner, f"{path}[]", found)
+
+
+class Probe(ExitStack):
+    """A cluster in the working directory, and the commands by name."""
+
+    def __init__(self, commands):
+        super().__init__()
+        self.commands = commands
+
+    def __enter__(self):
+        from zkv import LocalCluster
+
+        # Long timeouts keep a busy machine from causing a failover, which would change the output.
+        timing = {"suspect_ms": 10_000, "dead_ms": 20_000}
+        web = {"web": True} if "zkv-web" in self.commands else {}
+        run_dir = Path("run").absolute()
+        self.cluster = self.enter_context(LocalCluster(2, 2, shards=8, run_dir=run_dir, **timing, **web))
+        self.kv = self.enter_context(self.cluster.client())
+        os.environ.update(ZKV_MANAGER=self.cluster.manager, ZKV_RUN_DIR=str(self.cluster.run_dir))
+        return self
+
+    def objects(self):
+        """Return the objects that public methods return, each with the expression that makes it."""
+        from zkv import AsyncClient
+
+        def made_by(name, kv):
+            yield f"{name}()", kv
+            yield f"{name}.pipeline()", kv.pipeline()
+            yield f"{name}.pipeline().get()", kv.pipeline().get("key")
+            for method in ("lock", "scan", "watch", "queue", "mirror"):
+                if hasattr(kv, method):
+                    yield f"{name}.{method}()", getattr(kv, method)("name")
+
+        async def made_by_async_client():
+            async with AsyncClient(self.cluster.manager) as kv:
+                return list(made_by("AsyncClient", kv))
+
+        found = [("LocalCluster()", self.cluster), *made_by("Client", self.kv), *asyncio.run(made_by_async_client())]
+        if hasattr(self.kv, "queue"):
+            queue = self.kv.queue("name")
+            queue.put(1)
+            found += [("Client.queue().take()", queue.take()), ("Client.cached()()", self.kv.cached(1, name="f")(abs))]
+        return found
+
+    @contextmanager
+    def writing(self, key):
+        """Keep writing the key during the block, so that a watch has something to print."""
+        stop = threading.Event()
+
+        def write():
+            with self.cluster.client(timeout_s=WAIT_S) as kv:
+                while not stop.wait(0.05):
+                    kv.put(key, 1)
+
+        thread = threading.Thread(target=write)
+        thread.start()
+        try:
+            yield
+        finally:
+            stop.set()
+            thread.join()
+
+    def metrics(self):
+        """Return the name and type of each Prometheus metric, once the dashboard has heard from the nodes."""
+        if "zkv-web" not in self.commands:
+            return {}
+        deadline_s, text = time.monotonic() + WAIT_S, ""
+        while "server2" not in text:
+            assert time.monotonic() < deadline_s, text
+            time.sleep(0.05)
+            with closing(HTTPConnection(urlsplit(self.cluster.dashboard).netloc, timeout=WAIT_S)) as connection:
+                connection.request("GET", "/metrics")
+                text = connection.getresponse().read().decode()
+        return {f"metric {name}": {"type": kind} for name, kind in re.findall(r"# TYPE (zkv_\w+) (\w+)", text)}
+
+    def exceptions(self):
+        """Return the classes by which a program can catch the error of each failing call."""
+        import zkv
+
+        for name, call in FAILING_CALLS.items():
+            try:
+                call(self.kv)
+            except zkv.ZkvError as error:
+                classes = [cls for cls in type(error).__mro__[:-3] if not cls.__name__.startswith("_")]
+                yield f"error of {name}", {"bases": sorted(cls.__name__ for cls in classes)}
+
+    def run(self):
+        """Return the exit codes and JSON fields of the commands, and the fields of dictionaries that methods return."""
+        found = {}
+        self.kv.lock("held", 1000).acquire()
+        fields_of(self.cluster.status(), "json LocalCluster.status() ", found)
+        fields_of(self.cluster.wait_healthy(), "json LocalCluster.wait_healthy() ", found)
+        fields_of(self.kv.stats(), "json Client.stats() ", found)
+        found |= self.metrics()
+        found |= self.exceptions()
+        with socket.socket() as closed, self.writing("changing"):
+            closed.bind(("127.0.0.1", 0))  # reserves a port on which nothing listens
+            for line in COMMANDS.strip().splitlines():
+                endpoint = f"tcp://127.0.0.1:{closed.getsockname()[1]}"
+                name, *arguments = shlex.split(line.format(closed=endpoint, long=LONG_KEY))
+                result = CliRunner().invoke(self.commands[name], arguments, catch_exceptions=False)
+                if "No such" in result.stderr and "Usage:" in result.stderr:
+                    continue  # this version does not have the command or flag
+                found[f"exit {line}"] = {"status": result.exit_code}
+                for document in parse_json(result.stdout) if "--json" in arguments else ():
+                    fields_of(document, f"json {line} ", found)
+        return found

@@ -1,0 +1,5 @@
+"""These tests start real processes, and get the same isolation and checks for leftovers as those in tests/process."""
+
+from tests.process.conftest import nothing_is_left
+
+__all__ = ["nothing_is_left"]

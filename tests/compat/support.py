@@ -1,0 +1,88 @@
+"""Runs zkv's commands for the fixture writer and the tests, in whichever version is on the module path."""
+
+import json
+import os
+import select
+import shutil
+import subprocess
+import sys
+from base64 import b64encode
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection
+from pathlib import Path
+
+FIXTURES = Path(__file__).resolve().parent / "fixtures"
+WAIT_S = 60
+
+
+def versions_with(name):
+    """Return the names of the fixture sets that contain this file or directory."""
+    return sorted(path.relative_to(FIXTURES).parts[0] for path in FIXTURES.glob(f"*/{name}"))
+
+
+def copy_of(version, name, directory):
+    """Copy a fixture directory, because opening it changes it. Git does not keep the permissions of secrets."""
+    copy = shutil.copytree(FIXTURES / version / name, directory / Path(name).name)
+    for secret in copy.rglob("secret"):
+        secret.chmod(0o600)
+    return copy
+
+
+def read_json(version, name):
+    return json.loads((FIXTURES / version / name).read_text(encoding="utf-8"))
+
+
+def write_json(path, mapping):
+    """Write a JSON object with one line for each key, which keeps diffs readable."""
+    lines = [f"{json.dumps(key)}: {json.dumps(value)}" for key, value in sorted(mapping.items())]
+    path.write_text("{\n" + ",\n".join(lines) + "\n}\n", encoding="utf-8")
+
+
+def command_line(name, *arguments):
+    return [sys.executable, "-P", "-m", f"zkv.cli.{name}", *map(str, arguments)]
+
+
+def cli(name, *arguments, status=0):
+    """Run `zkv-NAME`, and check its exit status unless `status` is None."""
+    line = command_line(name, *arguments)
+    result = subprocess.run(line, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=WAIT_S)
+    assert status in (None, result.returncode), result
+    return result
+
+
+def cli_json(name, *arguments):
+    """Run `zkv-NAME --json`, and return the objects that it prints."""
+    return parse_json(cli(name, *arguments, "--json").stdout)
+
+
+def parse_json(text):
+    """Parse one JSON document, or one for each line, into a list."""
+    try:
+        return [json.loads(text)]
+    except ValueError:
+        return [json.loads(line) for line in text.splitlines()]
+
+
+@contextmanager
+def server(name, *arguments, stderr=subprocess.DEVNULL):
+    """Run `zkv-manager` or `zkv-node` during the block, and yield its endpoint."""
+    reading, writing = os.pipe()
+    line = command_line(name, *arguments, "--ready-fd", writing)
+    with open(reading) as ready, subprocess.Popen(line, pass_fds=[writing], stderr=stderr) as process:
+        os.close(writing)
+        try:
+            endpoint = ready.readline().strip() if select.select([ready], [], [], WAIT_S)[0] else ""
+            assert endpoint, f"zkv-{name} did not start"
+            yield endpoint
+        finally:
+            process.kill()
+
+
+def etcd_call(url, call, **fields):
+    """Send a `range` or `put` to the etcd at `url`, without zkv's own client."""
+    body = json.dumps({name: b64encode(value).decode() for name, value in fields.items()})
+    with closing(HTTPConnection(url.split("/")[2], timeout=WAIT_S)) as connection:
+        connection.request("POST", f"/v3/kv/{call}", body)
+        response = connection.getresponse()
+        assert response.status == 200, response.read()
+        return json.load(response)

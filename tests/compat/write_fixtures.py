@@ -1,0 +1,181 @@
+"""Writes the fixtures and the interface snapshot of one version of zkv into `fixtures/NAME`.
+
+    python -m tests.compat.write_fixtures COMMIT               a commit; NAME is COMMIT
+    python -m tests.compat.write_fixtures --working-tree NAME  the working tree
+
+The script runs itself again with that version first on the module path, so that version writes every file. It refuses
+to replace existing fixtures; with --interface it rewrites only the interface snapshot.
+"""
+
+import argparse
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from base64 import b64decode
+from pathlib import Path
+
+from tests.compat import contents, interface
+from tests.compat.releases import ROOT, extract
+from tests.compat.support import FIXTURES, WAIT_S, cli, cli_json, etcd_call, server, write_json
+
+
+def store_values(kv):
+    """Store values, the results of every kind of write, and a held lock. Return the facts that differ between runs."""
+    for key, value in contents.BASIC_VALUES.items():
+        kv.put(key, value)
+    kv.put("overwritten", "first")
+    kv.put("overwritten", "second")
+    kv.incr("counter", 2)
+    kv.incr("counter", 3)
+    kv.put("appended", "one")
+    kv.append("appended", "two")
+    kv.put("deleted", 1)
+    kv.delete("deleted")
+    kv.put("persisted", 1, ttl_s=100)
+    kv.persist("persisted")
+    kv.put("expiring", "later", ttl_s=contents.LONG_S)
+    return {"expires_at_s": time.time() + contents.LONG_S, "lock_token": kv.lock("held", contents.LONG_S).acquire()}
+
+
+def store_recipes(kv):
+    """Store the extended value types, a cached result, and a queue with a job in every state. Return the job ids."""
+    for key, value in contents.extended_values().items():
+        kv.put(key, value)
+    kv.cached(contents.LONG_S, name="function")(lambda a, b, c: contents.CACHED_RESULT)(*contents.CACHED_ARGUMENTS)
+
+    ids = {}
+    queue = kv.queue("jobs", hide_s=contents.LONG_S)
+    queue.put("done")
+    queue.done(queue.take())
+    ids["taken"] = queue.put("taken")
+    queue.take()
+    single_attempt = kv.queue("jobs", tries=1)
+    ids["dead"] = single_attempt.put("dead")
+    single_attempt.release(single_attempt.take())
+    ids["abandoned"] = queue.put("abandoned", priority=-1)
+    kv.queue("jobs", hide_s=1).take()
+    ids["delayed"] = queue.put("delayed", delay_s=contents.LONG_S)
+    ids["ready"] = queue.put({"page": 1})
+    ids["long"] = queue.put(contents.LONG_JOB)
+    ids["urgent"] = queue.put("urgent", priority=5)
+    return ids
+
+
+def manager_view(endpoint):
+    """Return the manager's state as this version's own commands report it."""
+    return {name: cli_json("admin", name, "--manager", endpoint) for name in ("status", "map", "events")}
+
+
+def write_cluster(target, scratch):
+    """Write a dump and the state of a cluster that has replaced a node: a run directory, or else the manager's file."""
+    from zkv import Client, LocalCluster
+
+    is_durable = hasattr(Client, "queue")
+    run_dir = scratch / "run"
+    options = {"secure": True, "data_dir": run_dir / "data"} if is_durable else {}
+    options |= {"shards": contents.SHARDS, "zones": ["a", "b", "c"], "weights": [1, 1, 2], "tombstone_ms": 70_000}
+    with LocalCluster(3, 2, run_dir=run_dir, manager_restart=False, **options) as cluster:
+        if is_durable:
+            from zkv.codecs import PickleCodec
+
+            os.environ["ZKV_SECRET_FILE"] = str(run_dir / "data" / "secret")
+        with cluster.client(**({"codec": PickleCodec()} if is_durable else {})) as kv:
+            facts = store_values(kv)
+            cluster.add()
+            cluster.drain("server1")
+            cluster.wait_healthy()
+            if is_durable:
+                facts["jobs"] = store_recipes(kv)
+            facts["version"] = kv.entry("overwritten").version
+            kv.put("expired", "soon", ttl_s=2)
+        cli("admin", "dump", target / "dump.zkv", "--manager", cluster.manager)
+        facts["manager"] = manager_view(cluster.manager)
+        if not is_durable:  # this launcher deletes the state when it stops
+            cluster.kill("manager", signal="TERM")
+            deadline_s = time.monotonic() + WAIT_S
+            while cluster.status()["manager"]["up"]:
+                assert time.monotonic() < deadline_s, "the manager did not stop"
+                time.sleep(0.05)
+            shutil.copytree(run_dir / "state", target / "manager")
+    if is_durable:
+        cli("admin", "secret", "client", target / "client-secret")
+        del os.environ["ZKV_SECRET_FILE"]
+        shutil.copytree(run_dir / "data", target / "run" / "data")
+        shutil.copy(run_dir / "lock", target / "run")
+        for lock in target.glob("run/data/server*/lock"):
+            lock.unlink()  # it holds an inode number and the machine's boot id
+    write_json(target / "facts.json", facts)
+
+
+def write_etcd(target):
+    """Write the keys that a manager stores in etcd."""
+    from experiments.shared.engines import start_etcd
+    from experiments.shared.processes import Children
+    from zkv import Client
+
+    with Children() as children:
+        url, _ = start_etcd(children, 1)
+        flags = ["--bind=tcp://127.0.0.1:0", "--nodes=2", "--replicas=2", f"--shards={contents.SHARDS}", "--founding"]
+        with (
+            server("manager", "--state", url, *flags) as manager,
+            server("node", "--name=server1", "--manager", manager),
+            server("node", "--name=server2", "--manager", manager),
+            Client(manager, timeout_s=60) as kv,
+        ):
+            kv.count()  # returns when every shard is served
+            view = manager_view(manager)
+            rows = etcd_call(url, "range", key=b"\0", range_end=b"\0")["kvs"]
+    keys = {b64decode(row["key"]).decode(): row["value"] for row in rows}
+    write_json(target / "etcd.json", {"keys": keys, "manager": view})
+
+
+def write_places(target):
+    from zkv.local.plan import Remote
+    from zkv.remote.places import Places
+
+    remote = Remote("ssh:/etc/zkv/hosts", "/opt/zkv/bin/python", "", "/srv/zkv", ["-i", "key"])
+    Places(remote, "0a1b2c3d", {"server1": "host1", "server2": "host2"}, ["/srv/zkv/99887766"]).write(target)
+
+
+def write_all(target):
+    with tempfile.TemporaryDirectory() as scratch:
+        write_cluster(target, Path(scratch))
+    if (target / "run").exists():  # these features are as old as data directories
+        write_etcd(target)
+        write_places(target)
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("name", metavar="COMMIT|NAME")
+    parser.add_argument("--working-tree", action="store_true", help="use the working tree instead of a commit")
+    parser.add_argument("--interface", action="store_true", help="rewrite only the interface snapshot")
+    parser.add_argument("--into", type=Path, help=argparse.SUPPRESS)
+    arguments = parser.parse_args()
+    if arguments.into:
+        write_all(arguments.into)
+        return
+    target = FIXTURES / arguments.name
+    if target.exists() != arguments.interface:
+        parser.error(f"{target} exists: choose another name" if target.exists() else f"{target} does not exist")
+    with tempfile.TemporaryDirectory() as scratch:
+        source = ROOT if arguments.working_tree else extract(arguments.name, Path(scratch, "source"))
+        if not arguments.working_tree:
+            show = ["git", "-C", ROOT, "show", f"{arguments.name}:setup.cfg"]
+            (source / "setup.cfg").write_bytes(subprocess.check_output(show))
+        written = Path(scratch, "fixtures")
+        written.mkdir()
+        if not arguments.interface:
+            command = [sys.executable, "-P", "-m", __spec__.name, arguments.name, "--into", written]
+            # Nodes record the name of their host, and prefer this variable to the real name.
+            environment = interface.environment_for(source, scratch) | {"SLURMD_NODENAME": "host1"}
+            subprocess.run(command, env=environment, check=True)
+        write_json(written / "interface.json", interface.snapshot(source))
+        shutil.copytree(written, target, dirs_exist_ok=True)
+
+
+if __name__ == "__main__":
+    main()
