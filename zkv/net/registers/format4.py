@@ -23,6 +23,7 @@ from zkv.errors import UsageError
 
 FORMAT: Final = "4"
 TABLES: Final = ("meta", "members", "shards", "filled", "events")
+_UNPARSABLE: Final[tuple[type[Exception], ...]] = (*UNPARSABLE, LookupError)
 
 
 def migrate(db: sqlite3.Connection) -> None:
@@ -38,7 +39,7 @@ def migrate(db: sqlite3.Connection) -> None:
             pages["ports"] = b"%d %d" % tuple(map(int, meta["ports"].split()))
     except UsageError:
         raise
-    except (*UNPARSABLE, LookupError) as error:
+    except _UNPARSABLE as error:
         raise Damaged(f"its tables of format {FORMAT} do not parse ({error!r})") from error
     db.executemany("REPLACE INTO pages VALUES (?, 1, ?)", pages.items())
     for table in TABLES:
