@@ -93,7 +93,8 @@ def cleaning(keys: int, size: int, batch: int, seconds: float) -> dict[str, Any]
         children.start_listening("manager", [sys.executable, "-m", "zkv.cli.manager", *options], port)
         config = NodeConfig(name="server1", manager=manager, data_dir=home)
         host = NodeHost(config, find_place(config), context)
-        timed = host.cleaner = Timed(host.log, host.core)
+        assert host.maintenance is not None
+        timed = host.maintenance.cleaner = Timed(host.log, host.core)
         running = writers(manager, keys, size, batch, seconds)
         try:
             while any(one.is_alive() for one in running):

@@ -29,7 +29,7 @@ class Disk:
         if notes := self.node.take_notes():
             self.number += 1
             self.segments[self.number] = b"head" + notes
-            self.node.noted(self.number, 4)
+            self.node.noted((self.number, 4))
 
     def clean(self, number: int) -> None:
         """Write again what is still needed of a segment, and drop it."""

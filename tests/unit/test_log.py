@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 from pathlib import Path
@@ -12,10 +13,11 @@ from tests.scenario.bench import Bench
 from zkv.core.addresses import MANAGER
 from zkv.core.node.node import Node
 from zkv.core.wire import Malformed
-from zkv.errors import UsageError, ZkvError
+from zkv.errors import UsageError
 from zkv.net import log
 from zkv.net.cleaning import Cleaner
-from zkv.net.log import Damaged, Log, Shortened
+from zkv.net.log import Log
+from zkv.net.segments import Damaged
 
 
 def written(path: Path, *notes: bytes, killed: bool = False) -> Log:
@@ -75,7 +77,7 @@ def test_what_follows_on_a_torn_record_is_gone_if_nothing_was_synced(tmp_path: P
 
 
 def test_segments_behind_a_torn_record_are_gone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The last summary is gone with them, so all is read again by the one before."""
+    """The last summary is gone with them, so the one before counts."""
     monkeypatch.setattr(log, "SEGMENT_BYTES", 300)
     written(tmp_path, b"one", b"two" * 100, b"three", killed=True)
     first, *_, last = sorted(tmp_path.glob("*.log"))
@@ -86,8 +88,6 @@ def test_segments_behind_a_torn_record_are_gone(tmp_path: Path, monkeypatch: pyt
     content[content.index(b"two")] ^= 1
     first.write_bytes(content)
     one = Log(tmp_path)
-    with pytest.raises(Shortened):
-        list(one.records())
     assert one.newest() == (1, b"summary")
     assert [notes for _, _, notes in one.records()] == [b"summary", b"one"]
     one.close()
@@ -148,10 +148,7 @@ def test_what_is_missing_of_a_segment_is_noticed(tmp_path: Path, number: int, lo
 def test_a_segment_that_was_hardly_begun_does_no_harm(tmp_path: Path) -> None:
     written(tmp_path, b"one")
     (tmp_path / "00000002.log").touch()
-    one = Log(tmp_path)
-    with pytest.raises(Shortened):
-        list(one.records())
-    one.close()
+    assert read(tmp_path) == [b"summary", b"one"]
     written(tmp_path, b"two")
     assert read(tmp_path) == [b"summary", b"one", b"summary", b"two"]
 
@@ -184,7 +181,7 @@ def test_a_copied_directory_is_not_used(tmp_path: Path) -> None:
     assert (original.is_copy, original.whole) == (False, True)
     copy.close()
     original.close()
-    (tmp_path / "two" / "lock").unlink()  # what its warning tells to do if the original is gone
+    (tmp_path / "two" / "lock").unlink()  # as earlier releases advised
     mine = Log(tmp_path / "two")
     assert not mine.is_copy
     mine.close()
@@ -220,15 +217,22 @@ def test_directories_that_are_not_ours_are_refused(tmp_path: Path) -> None:
         Log(tmp_path / "file")
 
 
-def test_a_full_disk_ends_the_node_and_loses_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_append_on_full_disk_sets_failure_and_keeps_earlier_records(tmp_path, monkeypatch) -> None:
     one = Log(tmp_path)
     one.begin(b"summary")
     one.append(b"one", lambda: b"summary")
     write = os.write
-    monkeypatch.setattr(os, "write", lambda fd, record: write(fd, record[:5]))
-    with pytest.raises(ZkvError, match="the disk is full"):
-        one.append(b"two", lambda: b"summary")
+
+    def write_five_bytes(fd, record):
+        if len(record) < 8:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return write(fd, record[:5])
+
+    monkeypatch.setattr(os, "write", write_five_bytes)
+    assert one.append(b"two", lambda: b"summary") is None
     monkeypatch.undo()
+    assert one.failure is not None
+    assert one.append(b"three", lambda: b"summary") is None
     one.close()
     assert read(tmp_path) == [b"summary", b"one"]
 
@@ -237,6 +241,7 @@ def test_a_log_stays_short_and_keeps_everything(tmp_path: Path, monkeypatch: pyt
     """Keys are overwritten again and again, deleted, and read back at the end."""
     monkeypatch.setattr(log, "SEGMENT_BYTES", 20_000)
     monkeypatch.setattr(log, "SYNC_S", 0.01)
+    monkeypatch.setattr(log, "RETIRED_S", 0.0)
     bench = Bench(s="P", t="P")
     node = bench.node("P")
     node.local.notes = []
@@ -274,7 +279,8 @@ def test_a_damaged_segment_is_not_cleaned_away(tmp_path: Path, monkeypatch: pyte
         bench.put("P", "key1", "value" * 40)
         kept.append(node.take_notes() or b"", node.summary)
     first = tmp_path / "00000001.log"
-    first.write_bytes(first.read_bytes().replace(b"valuevalue", b"valueVALUE", 1))
+    with first.open("r+b") as file:  # in place: a truncation would be noticed as such
+        file.write(first.read_bytes().replace(b"valuevalue", b"valueVALUE", 1))
     cleaner = Cleaner(kept, node)
     with pytest.raises(Damaged, match="segment 1"):
         finish(cleaner)

@@ -1,7 +1,7 @@
 """Keeps a node's log below twice its live data and a segment, in steps that clients hardly notice.
 
 The oldest segment is read, the entries in it that are still the newest of their keys are written again, and it is
-deleted. That begins when the log is `CROWDED`. At worst all old segments are alive, and have to be copied before the
+retired. That begins when the log is `CROWDED`. At worst all old segments are alive, and have to be copied before the
 first byte is won: so for each byte that is written meanwhile `PACE` bytes are cleaned. Where writers are faster than
 that allows, they wait for some turns.
 """
@@ -15,7 +15,8 @@ from typing import Final
 from zkv.core.node.node import Node
 from zkv.core.node.notes import entries_in
 from zkv.net import log as files
-from zkv.net.log import Damaged, Log
+from zkv.net.log import Log
+from zkv.net.segments import Damaged
 
 CROWDED: Final = 1.4
 """The log is cleaned beyond this many times the size of the live data, and half a segment."""
@@ -51,9 +52,13 @@ class Cleaner:
         """Whether the next step should follow without a wait."""
         return self._work is not None
 
+    def abandon(self) -> None:
+        """Drop the work in progress, because the WAL has failed."""
+        self._work, self._owed_bytes, self._core.backlog.is_held = None, 0, False
+
     def step(self, written_bytes: int, now_ms: float) -> None:
         """Clean a little if that is necessary. Called at the end of each turn, with the size of its notes. Raises
-        ZkvError."""
+        Damaged."""
         if written_bytes:
             self._written = self._log.number
         if self._work is None:
@@ -86,9 +91,10 @@ class Cleaner:
     def _segments(self) -> Iterator[None]:
         """Clean segments as long as that is necessary. Yields where a step may end."""
         log, core = self._log, self._core
-        while self._is_due():
+        while log.failure is None and self._is_due():
             if not log.segments:
                 log.roll(core.summary())
+                continue
             number, size = log.segments[0]
             fetching = log.prefetch(number)
             while fetching.is_alive():
@@ -98,25 +104,30 @@ class Cleaner:
                 for entries in entries_in(bodies):
                     core.salvage(entries)
                     if notes := core.take_notes():
-                        core.noted(*log.append(notes, core.summary, is_awaited=False))
+                        core.noted(log.append(notes, core.summary, is_awaited=False))
                     yield
                 self._owed_bytes -= sum(map(len, bodies))
-            core.local.overflow.oldest = number + 1
-            log.drop_oldest()
+            if log.failure is None:
+                core.local.overflow.oldest = number + 1
+                log.retire(number + 1)
             yield
 
     def _gathered(self, number: int, size: int) -> Iterator[list[bytes]]:
         """The records of a segment behind its summary, a few at a time. Raises Damaged."""
         bodies: list[bytes] = []
         began = end = 0
+        records = self._log.read(number)
         try:
-            for _, begin, body in self._log.read(number):
+            while True:
+                _, begin, body = next(records)
                 if end:
                     bodies.append(body)
                 end = begin + len(body)
                 if end - began >= GATHERED_BYTES:
                     yield bodies
                     bodies, began = [], end
+        except StopIteration as stop:
+            end = stop.value
         except OSError as error:
             raise Damaged(f"segment {number} in {self._log.path} cannot be read: {error.strerror}") from error
         if end != size:  # to delete it would hide from the next start that entries are missing

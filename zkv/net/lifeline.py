@@ -18,6 +18,8 @@ PARENT_PID_ENV: Final = "ZKV_PARENT_PID"
 
 WITHOUT_DATA: Final = "this node starts without data"
 """The launcher shows its user the lines of a node's log that say this."""
+INCOMPLETE_DATA: Final = "this node's data may lack acknowledged writes"
+"""A node logs this if it starts on a WAL that has gaps, or that was not written to the end."""
 DRAINED: Final = "was drained: its shards are held by others, and it leaves"
 """The last words of a node that is not to be started again."""
 BOOT_ID_ENV: Final = "ZKV_BOOT_ID"

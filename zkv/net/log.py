@@ -1,214 +1,205 @@
-"""A node's log: what `Node.take_notes` returns, in files of a directory, so that the next start has the data.
+"""Writes a node's WAL: what `Node.take_notes` returns, so that the next start has the data.
 
-    lock              locked (flock) while a node uses the directory; says which directory and start of the machine
-    format            the number of this format
-    extent            from where to where the log is certainly on the disk
-    00000001.log …    segments, the last of which is appended to
+`zkv.net.segments` defines the files. Each segment begins with a summary, so an older one is needed for its entries
+only, and `zkv.net.cleaning` can retire it. (An append-only log with its index in memory, as in Bitcask: Sheehy & Smith,
+2010.) A retired segment is kept for a while, because a file backup in progress may still need it.
 
-A record is its length, a checksum, and the notes of one turn. Each segment begins with a summary, so an older one is
-needed for its entries only, and `zkv.net.cleaning` can do away with it. (An append-only log with its index in memory,
-as in Bitcask: Sheehy & Smith, 2010.)
-
-What is written survives the death of the process at once, and that of the machine once it was synced. A second thread
-does that every second, and then notes the *extent* (as Kafka notes its recovery point). So at the next start what does
-not read is either beyond the extent, the torn end of what was never synced, and is cut off; or the disk has lost what
-it had. Then the node says so, puts the log aside and starts empty: others have the data, or an operator has to look.
+What is written survives the end of the process at once, and that of the machine once it was synced. A second thread
+syncs every second, records the extent (as Kafka records its recovery point), and checks that the files still exist.
+After any I/O error the WAL has `failure` set and drops what it is given, until `zkv.net.rewriting` starts it again.
 """
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import logging
 import os
 import threading
 import time
-import zlib
 from collections import deque
 from collections.abc import Callable, Generator, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from struct import Struct
-from typing import Final, NamedTuple
+from typing import Final
 
 from zkv.errors import UsageError, ZkvError
-from zkv.net.reading import segment_name
+from zkv.net import segments as layout
+from zkv.net.atomic import TEMPORARY_SUFFIX, sync_path, write_atomically
+from zkv.net.segments import BEFORE, FORMAT, HEAD, INCOMPLETE, Checkpoint, Extent, Record, Wal, framed, segment_name
 
 logger = logging.getLogger("zkv.node")
 
-FORMAT: Final = "zkv node log 2\n"
-SEGMENTS: Final = "[0-9]" * 8 + ".log"
 SEGMENT_BYTES: Final = 16 * 1024 * 1024
 SPARE_BYTES: Final = 4 * SEGMENT_BYTES
 """Free space below which a disk counts as full."""
 SYNC_S: Final = 1.0
 """How long written data may wait to be on the disk."""
-_HEAD: Final = Struct("<II")
-"""Length and checksum of a record."""
-_BEFORE: Final = Struct("<QQ")
-"""The beginning of a segment: number and size of the one before."""
-_EXTENT: Final = Struct("<QQQ")
-
-
-class Extent(NamedTuple):
-    """What is certainly on the disk: from segment `first` up to `size` bytes of segment `last`. All 0: not known."""
-
-    first: int = 0
-    last: int = 0
-    size: int = 0
+PROBE_S: Final = 5.0
+"""Interval at which the disk is tested with a synced write, so that an idle node notices its failure."""
+RETIRED_S: Final = 600.0
+"""How long a retired segment is kept for file backups in progress."""
+RETIRED_PART: Final = 0.1
+"""Retired segments take at most this part of the free space beyond `SPARE_BYTES`."""
+RETIRED_BYTES: Final = 64 * SEGMENT_BYTES
+"""They also take at most this much, or the size of the WAL if that is more."""
 
 
 class Log:
-    """The log of one node. Raises UsageError if the directory cannot be used."""
+    """The WAL of one node. Raises UsageError if the directory cannot be used."""
 
     def __init__(self, directory: str | Path, *, durability: str = "process") -> None:
         self.path = Path(directory)
-        self._durability = durability
+        self.durability = durability
+        self._lock = self._directory = self._fd = -1
         try:
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self._check_format()
-            self.is_copy, self.whole = self._take_lock()
-            self._extent = self._read_extent()
-            found = sorted((int(file.stem), file.stat().st_size) for file in self.path.glob(SEGMENTS))
-            for number, _ in found:
-                if number < self._extent.first:  # it was cleaned, and the process ended before it could delete it
-                    self._file(number).unlink()
+            self.format = self._check_format()
+            self._take_lock()
+            inode, machine, _ = self._identity()
+            words = os.read(self._lock, 200).decode(errors="replace").split()
+            self.is_copy = bool(words) and words[0] != inode
+            """Whether this is a copy of the directory of earlier starts, which may still run."""
+            is_original = words[:1] == [inode]
+            self._found = Wal(self.path, is_original=is_original)
+            self.is_full = self.free_bytes() < SPARE_BYTES
+            """Whether writes have to be refused: the remaining space is for replication and compaction."""
         except OSError as error:
+            self._release()
             raise UsageError(
-                f"the data directory {directory} cannot be used: {error.strerror}; name another one with --data-dir"
+                f"the data directory {directory} cannot be used: {_reason(error)}; name another one with --data-dir"
             ) from error
-        self.segments = deque(one for one in found if one[0] >= self._extent.first)
-        """(number, bytes) of the segments that are complete, oldest first."""
-        self.whole &= bool(self._extent.last or not found)
-        self._fd = -1
+        self.is_incomplete = self._found.is_incomplete
+        """Whether the directory is marked, so that no later start takes it for up to date (SAFETY 35)."""
+        is_synced = words[1:2] == [machine] or words[2:] == ["disk"]
+        self.whole = not self._found.files or (
+            is_original and is_synced and bool(self._found.extent.last) and not self.is_incomplete
+        )
+        """Whether nothing is missing that earlier starts wrote: the machine has not stopped, or all was synced."""
+        self.segments = deque(self._found.sizes.items())
+        """(number, bytes) of the finished segments that are needed, oldest first."""
         self.number = 0
         self._size = 0
-        """The segment that is written: its descriptor, number and bytes."""
+        """The segment that is written, and its bytes."""
         self._roll_at = 0
-        """At how many bytes it is complete: a summary may be long."""
+        """At how many bytes it is finished: a summary may be long."""
+        self._created_ns = self._found.created_ns or time.time_ns()
+        self._extent = Extent()
         self._synced = 0, 0
         """(segment, bytes) up to which all is on the disk."""
         self._unsynced: list[int] = []
-        """Descriptors of complete segments that are not synced yet."""
+        """Descriptors of finished segments that are not synced yet."""
+        self._retired: deque[tuple[int, int, float]] = deque()
+        """(number, bytes, when it may be deleted) of segments that are no longer needed, oldest first."""
+        self._pinned: dict[int, int] | None = None
+        """Segment -> descriptor for reading; None: no descriptors are kept."""
         self._appended = self.kept = 0
-        """How many notes were written, and how many of them are on the disk."""
+        """How many notes were passed to `append`, and how many of them are on the disk."""
+        self.failure: str | None = None
+        """Why the WAL is not written at present."""
+        self._rewritten_from = 0
+        """The segment with which the last rewrite began."""
+        self._lacks_entries = False
+        """Whether that rewrite is unfinished. Until then nothing counts as `kept`."""
+        self._probe_s = 0.0
+        self._settling = threading.Lock()
+        """Held while files are checked, renamed or deleted."""
         self._syncing = threading.Lock()
         self._changing = threading.Lock()
-        """Held while another segment is begun."""
-        self.is_full = self._free_bytes() < SPARE_BYTES
-        """Whether writes have to be refused: what is left is for what others send, and for cleaning."""
-        self._failure: OSError | None = None
+        """Held while the list of segments changes."""
         self._is_closing = False
         self._wake = threading.Event()
         """Set to have the second thread sync now."""
         self._syncer = threading.Thread(target=self._sync_regularly, name="log-sync", daemon=True)
 
-    def _take_lock(self) -> tuple[bool, bool]:
-        """Lock the directory. Returns whether it is a copy of the one that earlier starts have used, which may still
-        run; and whether nothing is missing that they wrote, as the machine has not ended since, or all was synced."""
-        self._lock = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    def _take_lock(self) -> None:
+        lock = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
-            os.close(self._lock)
+            os.close(lock)
             raise UsageError(
                 f"another node uses the data directory {self.path}: end it, or name another with --data-dir"
             ) from None
-        inode, machine, _ = ours = self._identity()
-        words = os.read(self._lock, 200).decode(errors="replace").split() or ours
-        is_copy = words[0] != inode
-        return is_copy, not is_copy and (words[1:2] == [machine] or words[2:] == ["disk"])
+        self._release()
+        self._lock = lock
+        self._directory = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+
+    def _release(self) -> None:
+        _close(self._lock, self._directory)
+        self._lock = self._directory = -1
 
     def _identity(self) -> list[str]:
-        return [str(os.fstat(self._lock).st_ino), _machine_start(), self._durability]
+        return [str(os.fstat(self._lock).st_ino), _machine_start(), self.durability]
 
-    def _check_format(self) -> None:
-        file = self.path / "format"
-        found = file.read_text(errors="replace") if file.exists() else ""
-        if not found:
-            names = {one.name for one in self.path.iterdir()} - {"format", "lock", "lost+found"}
-            if names and "extent" not in names:
+    def _sign_lock(self) -> None:
+        if not self.is_copy:
+            os.pwrite(self._lock, " ".join(self._identity()).ljust(100).encode(), 0)
+            os.fsync(self._lock)
+
+    def _check_format(self) -> int:
+        version, files = layout.read_format(self.path), layout.segment_files(self.path).values()
+        if any(file.suffix == layout.SUFFIXES[FORMAT] for file in files):
+            found = FORMAT  # a copy may have been given `format` before a migration
+        else:
+            found = version or 2
+        if version is None:
+            names = {one.name for one in self.path.iterdir() if one.suffix != TEMPORARY_SUFFIX}
+            names -= {"format", "lock", "lost+found", INCOMPLETE}
+            if names and "extent" not in names and not (files and found == FORMAT):
                 raise UsageError(
                     f"{self.path} holds {min(names)}, and is no data directory of zkv: name another with --data-dir"
                 )
-            file.write_text(FORMAT)
-            _sync_path(file)
+        if found != version:
+            write_atomically(self.path / "format", layout.format_line(found))
             with suppress(PermissionError):
-                _sync_path(self.path.parent)
-        elif found != FORMAT:
-            raise UsageError(
-                f"{self.path} was written by another version of zkv: {found.strip()[:40]!r}, this one knows "
-                f"{FORMAT.strip()!r}; start that version, or name another directory with --data-dir"
-            )
+                sync_path(self.path.parent)
+        return found
 
-    def _read_extent(self) -> Extent:
-        file = self.path / "extent"
-        content = file.read_bytes() if file.exists() else b""
-        body = content[_HEAD.size :]
-        return Extent(*_EXTENT.unpack(body)) if len(body) == _EXTENT.size and _record(body) == content else Extent()
+    def upgrade_format(self) -> None:
+        """Migrate the directory to the newest format, which earlier releases cannot open. May be called at any time
+        after `begin`, and costs nothing once it has succeeded. An I/O error sets `failure`."""
+        if self.format == FORMAT or self.failure is not None:
+            return
+        with self._settling, self._guarded():
+            # The format comes first: an earlier release must refuse the directory before any segment is renamed.
+            write_atomically(self.path / "format", layout.format_line(FORMAT))
+            self.format = FORMAT
+            self._rename_segments()
+            self._write(self._checkpoint())
+
+    def _rename_segments(self) -> None:
+        """Give all segments the suffix of format 3. A start finishes this if the process ends meanwhile."""
+        for file in sorted(self.path.glob("[0-9]" * 8 + layout.SUFFIXES[2])):
+            if (renamed := self._file(int(file.stem))).exists():
+                file.unlink()
+            else:
+                file.rename(renamed)
+        sync_path(self.path)
 
     def size(self) -> int:
-        """What it takes on the disk."""
+        """Return the bytes of the segments that are needed."""
         return self._size + sum(size for _, size in self.segments)
+
+    def free_bytes(self) -> int:
+        """Return the free space of the disk. Raises OSError."""
+        found = os.statvfs(self._lock)
+        return found.f_bavail * found.f_frsize
 
     # --- reading -----------------------------------------------------------------------------------------------------
 
-    def records(self) -> Iterator[tuple[int, int, bytes]]:
-        """All records, oldest first: (segment, begin, notes). What follows on a torn one is cut off.
-
-        Raises Damaged, and Shortened if whole segments were cut off: then the rest has to be read again.
-        """
-        extent, numbers = self._extent, [number for number, _ in self.segments]
-        # Without an extent nothing says that a segment was cleaned, or that an end was never synced.
-        first, last = (extent.first, extent.last) if extent.last else (1, max(numbers, default=0))
-        if missing := set(range(first, last + 1)).difference(numbers):
-            raise Damaged(f"{self._file(min(missing))} is missing")
-        for place, (number, size) in enumerate(self.segments):
-            end = yield from self.read(number)
-            following = numbers[place + 1 : place + 2]
-            is_sealed = end == size and following in ([], [number + 1]) and self._leads_on(number, size)
-            was_synced = not extent.last or (number, end) < (extent.last, extent.size)
-            if was_synced and (number == extent.last or not is_sealed):
-                raise Damaged(f"{self._file(number)} is damaged at byte {end:,}: the disk has lost what it had")
-            if is_sealed:
-                continue
-            logger.info("%s was not finished: what follows on byte %d is cut off", self._file(number), end)
-            while len(self.segments) > place + 1:
-                self._file(self.segments.pop()[0]).unlink()
-            if end <= _BEFORE.size:
-                self._file(self.segments.pop()[0]).unlink()
-                raise Shortened(f"{self._file(number)} was hardly begun")
-            os.truncate(self._file(number), end)
-            self.segments[place] = number, end
-            if following:
-                raise Shortened(f"{self._file(number)} is the last that is whole")
-            return
-
-    def _leads_on(self, number: int, size: int) -> bool:
-        """Whether a segment has the size that the next one says: it may have lost its end between two records."""
-        if number == self.segments[-1][0]:
-            return True
-        with self._file(number + 1).open("rb") as file:
-            return file.read(_BEFORE.size) == _BEFORE.pack(number, size)
+    def records(self) -> Iterator[Record]:
+        """Yield the records that earlier starts have left, oldest first. Raises Damaged and OSError."""
+        return self._found.records()
 
     def newest(self) -> tuple[int, bytes] | None:
-        """The last segment whose summary is whole, and that summary."""
-        for number, _ in reversed(self.segments):
-            for _, _, summary in self.read(number):
-                return number, summary
-        return None
+        """Return the last of their segments whose summary is valid, and that summary."""
+        return self._found.newest()
 
-    def read(self, number: int) -> Generator[tuple[int, int, bytes], None, int]:
-        """The records of a segment, as far as they can be read. Returns up to which byte that is."""
-        with self._file(number).open("rb") as file:
-            size, end = os.fstat(file.fileno()).st_size, len(file.read(_BEFORE.size))
-            while (begin := end + _HEAD.size) < size:
-                length, checksum = _HEAD.unpack(file.read(_HEAD.size))
-                # No record is empty: zeros, as a power cut leaves them, would have the right checksum.
-                if not 0 < length <= size - begin or zlib.crc32(body := file.read(length)) != checksum:
-                    break
-                yield number, begin, body
-                end = begin + length
-        return end
+    def read(self, number: int) -> Generator[Record, None, int]:
+        """Yield the records of a segment as far as they are valid. Return the number of valid bytes."""
+        file = self._file(number)
+        return layout.read_segment(number, file if file.exists() else self._found.files.get(number, file))
 
     def prefetch(self, number: int) -> threading.Thread:
         """Have a thread bring a segment into the page cache, so that `read` need not wait for the disk."""
@@ -223,142 +214,224 @@ class Log:
         thread.start()
         return thread
 
+    def pin(self) -> None:
+        """Keep every needed segment open from now on, so that its values stay readable if its file is deleted."""
+        if self._pinned is None:
+            self._pinned = {}
+            for number in (*(number for number, _ in self.segments), self.number):
+                self._pin(number)
+
+    def _pin(self, number: int) -> None:
+        if self._pinned is not None:
+            with suppress(OSError):  # then it is opened by name when it is needed
+                self._pinned[number] = layout.open_segment(self.path, number)
+
+    def open_segment(self, number: int) -> int:
+        """Return a new descriptor for reading a segment. May be called from any thread. Raises OSError."""
+        with self._changing:
+            if self._pinned is not None and number in self._pinned:
+                return os.dup(self._pinned[number])
+        return layout.open_segment(self.path, number)
+
     def _file(self, number: int) -> Path:
-        return self.path / segment_name(number)
+        return self.path / segment_name(number, self.format)
 
     def set_aside(self) -> Path:
-        """Move all segments into a directory of their own, so that the node can start empty; returns that."""
-        number = 1
-        while (aside := self.path / f"damaged{number}").exists():
-            number += 1
-        aside.mkdir()
-        for segment, _ in self.segments:
-            self._file(segment).rename(aside / self._file(segment).name)
+        """Move all segments into a directory of their own, so that the node can start empty. Return that directory."""
+        aside = layout.set_aside(self.path)
+        self._found = Wal(self.path, is_original=True)
         self.segments.clear()
-        (self.path / "extent").unlink(missing_ok=True)
-        self._extent = Extent()
+        self.is_incomplete, self._created_ns = False, time.time_ns()
         return aside
 
     # --- writing -----------------------------------------------------------------------------------------------------
 
     def begin(self, summary: bytes) -> None:
         """Begin to write, with this summary. Raises ZkvError."""
-        try:
-            for number, _ in self.segments:
-                if number >= self._extent.last:  # a process that was killed has left it to the system
-                    _sync_path(self._file(number))
-            self.number, self._size = self.segments[-1] if self.segments else (0, 0)
-            self.roll(summary)
+        with self._guarded():
+            self._tidy()
+            self._roll(summary)
             self._settle()  # without it the next start would not know this one
-            if not self.is_copy:  # only now: the summary says what followed from a log that was not whole
-                os.pwrite(self._lock, " ".join(self._identity()).ljust(100).encode(), 0)
-                os.fsync(self._lock)
-        except OSError as error:
-            raise self._unwritable(error.strerror) from error
+            self._sign_lock()  # only now: the summary says what followed from a WAL that was not whole
+        if self.failure is not None:
+            raise ZkvError(f"the node cannot write to its data directory {self.path}: {self.failure}")
         self._syncer.start()
 
-    def append(self, notes: bytes, summary: Callable[[], bytes], *, is_awaited: bool = True) -> tuple[int, int]:
-        """Write the notes of a turn. Return their place: (segment, begin). `summary` makes the beginning of another
-        segment. `is_awaited`: somebody is told of them next.
+    def _tidy(self) -> None:
+        """Make the files agree with what was read: cut off a torn end, and retire the segments that are not needed."""
+        found = self._found
+        if found.foreign:
+            aside = layout.new_aside(self.path)
+            for file in found.foreign:
+                file.rename(aside / file.name)
+        if self.format == FORMAT:
+            self._rename_segments()
+        self.number, self._size = self.segments[-1] if self.segments else (0, 0)
+        for number in found.files:
+            file = self._file(number)
+            size = file.stat().st_size
+            if number > self.number:
+                logger.info("%s was never synced, and is deleted", file)
+                file.unlink()
+            elif number not in found.sizes:
+                self._retired.append((number, size, time.monotonic() + RETIRED_S))
+            else:
+                if size > found.sizes[number]:
+                    logger.info("%s was not finished: it is cut off at byte %d", file, found.sizes[number])
+                    os.truncate(file, found.sizes[number])
+                if number >= found.extent.last or not self.whole:
+                    sync_path(file)  # a killed process or a copy may have left it in the page cache
 
-        Raises ZkvError if they cannot be written: then the node must stop, and say nothing of this turn.
+    def append(self, notes: bytes, summary: Callable[[], bytes], *, is_awaited: bool = True) -> tuple[int, int] | None:
+        """Write the notes of a turn, and return their place: (segment, begin). Return None if the WAL has failed.
+
+        `summary` makes the beginning of another segment. `is_awaited`: frames that depend on the notes are sent next.
         """
-        if self._failure is not None:
-            raise self._unwritable(self._failure.strerror)
-        place = self.number, self._size + _HEAD.size
-        self._write(_record(notes))
-        self._appended += 1
-        if is_awaited and self._durability == "disk":
+        place = self.number, self._size + HEAD.size
+        if self.failure is None:
             try:
-                self._sync()
+                self._write(framed(notes))
             except OSError as error:
-                raise self._unwritable(error.strerror) from error
-        if self._size >= self._roll_at:
+                self.fail(_reason(error))
+        self._appended += 1
+        if is_awaited and self.durability == "disk" and self.failure is None:
+            with self._guarded():
+                self._sync()
+        if self._size >= self._roll_at and self.failure is None:
             self.roll(summary())
-        return place
+        return place if self.failure is None else None
 
     def hurry(self) -> None:
-        """Have the second thread sync now: a peer waits for it."""
+        """Have the second thread sync now."""
         self._wake.set()
 
     def roll(self, summary: bytes) -> None:
-        """Begin another segment. Raises ZkvError."""
-        flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND | os.O_CLOEXEC
+        """Begin another segment. An I/O error sets `failure`."""
+        with self._guarded():
+            self._roll(summary)
+
+    def _roll(self, summary: bytes) -> None:
+        file = self._file(self.number + 1)
+        start = BEFORE.pack(self.number, self._size) + self._checkpoint() + framed(summary)
+        fd = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC, 0o600)
         try:
-            fd = os.open(self._file(self.number + 1), flags, 0o600)
-        except OSError as error:
-            raise self._unwritable(error.strerror) from error
-        before = _BEFORE.pack(self.number, self._size)
+            _write_all(fd, start)
+        except OSError:
+            _close(fd)
+            file.unlink()
+            raise
         with self._changing:
             if self._fd >= 0:
                 self.segments.append((self.number, self._size))
                 self._unsynced.append(self._fd)
-            self._fd, self.number, self._size = fd, self.number + 1, 0
-            self._write(before + _record(summary))
+            self._fd, self.number, self._size = fd, self.number + 1, len(start)
+            self._pin(self.number)
         self._roll_at = self._size + SEGMENT_BYTES
-        self.is_full = self._free_bytes() < SPARE_BYTES  # more than that can be written between two regular looks
+        self.is_full = self.free_bytes() < SPARE_BYTES  # more than that can be written between two regular checks
         self._wake.set()
 
-    def drop_oldest(self) -> None:
-        """Have the oldest segment deleted, as soon as all that was written up to now is on the disk."""
-        with self._changing:
-            self.segments.popleft()
-        self._wake.set()
+    def _checkpoint(self) -> bytes:
+        if self.format < FORMAT:
+            return b""
+        first = self.segments[0][0] if self.segments else self.number + (self._fd < 0)
+        return Checkpoint(first, self._created_ns).packed()
 
-    def _unwritable(self, why: str | None) -> ZkvError:
-        return ZkvError(f"the node cannot write to its data directory {self.path}: {why}")
+    def retire(self, before: int, *, keep: bool = True) -> None:
+        """Give up the segments before this one, whose live entries have all been written again. They are deleted after
+        the next sync, or with `keep` after `RETIRED_S`. An I/O error sets `failure`."""
+        if self.failure is not None:
+            return
+        with self._changing, self._guarded():
+            while self.segments and self.segments[0][0] < before:
+                number, size = self.segments.popleft()
+                self._retired.append((number, size, time.monotonic() + RETIRED_S * keep))
+                if self._pinned is not None:
+                    _close(self._pinned.pop(number, -1))
+            self._write(self._checkpoint())
+        self._wake.set()
 
     def _write(self, record: bytes) -> None:
-        try:
-            written, why = os.write(self._fd, record), "the disk is full"
-        except OSError as error:
-            written, why = 0, error.strerror or str(error)
-        if written < len(record):
-            if written:
-                os.ftruncate(self._fd, self._size)
-            raise self._unwritable(why)
+        _write_all(self._fd, record)
         self._size += len(record)
 
     def _sync(self) -> None:
-        """Return when all that was written before is on the disk."""
+        """Return when all that was written before is on the disk. Raises OSError."""
         with self._syncing:
             with self._changing:
                 appended = self._appended
-                complete, self._unsynced = self._unsynced, []
+                finished, self._unsynced = self._unsynced, []
                 fd, upto = self._fd, (self.number, self._size)
-            try:
-                for former in complete:
-                    os.fdatasync(former)
-                    os.close(former)
+            with self._guarded():
+                try:
+                    for former in finished:
+                        os.fdatasync(former)
+                finally:
+                    _close(*finished)
                 if upto > self._synced:
                     os.fdatasync(fd)
+                    if not os.fstat(fd).st_nlink:
+                        raise FileNotFoundError(errno.ENOENT, f"{self._file(upto[0]).name} was deleted")
                 if upto[0] > self._synced[0]:
-                    _sync_path(self.path)  # a new file is on the disk only with its name
-            except OSError as error:
-                self._failure = error
-            if self._failure is not None:
-                raise self._failure  # for good: the system says it once, and drops what it could not write
-            self._synced, self.kept = upto, appended
+                    sync_path(self.path)  # a new file is on the disk only with its name
+            if self.failure is not None:
+                # The kernel reports a failed sync once and drops the data, so a later success proves nothing.
+                raise OSError(errno.EIO, self.failure)
+            self._synced = upto
+            if not self._lacks_entries:
+                self.kept = appended
 
     def _settle(self) -> None:
-        """Sync, note the extent, and then delete the segments before it."""
+        """Sync, record the extent, and then delete the retired segments that are due. Raises OSError."""
         with self._changing:
             first = self.segments[0][0] if self.segments else self.number
         self._sync()
-        before, self._extent = self._extent, Extent(first, *self._synced)
-        if self._extent == before:
-            return
-        fd = os.open(self.path / "extent", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        try:
-            os.write(fd, _record(_EXTENT.pack(*self._extent)))
-            if first != before.first:  # else an older extent is true as well
-                os.fdatasync(fd)
-        finally:
-            os.close(fd)
-        if not before.last:
-            _sync_path(self.path)
-        for number in range(before.first or first, first):
-            self._file(number).unlink(missing_ok=True)
+        before, extent = self._extent, Extent(first, *self._synced)
+        is_probe = time.monotonic() >= self._probe_s
+        if extent != before or is_probe:
+            fd = os.open(self.path / "extent", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            try:
+                _write_all(fd, extent.packed())
+                if first != before.first or is_probe:  # else an older extent is true as well
+                    os.fdatasync(fd)
+                    self._probe_s = time.monotonic() + PROBE_S
+            finally:
+                os.close(fd)
+            if not before.last:
+                sync_path(self.path)
+            self._extent = extent
+        self._delete_retired()
+
+    def _delete_retired(self, *, everything: bool = False) -> None:
+        with self._changing:
+            retired = [one for one in self._retired if one[0] < self._extent.first]
+            most_bytes = max(RETIRED_BYTES, self.size())
+        kept_bytes = sum(size for _, size, _ in retired)
+        most_bytes = min(most_bytes, int(RETIRED_PART * (self.free_bytes() - SPARE_BYTES)))
+        for one in retired:
+            number, size, until_s = one
+            if everything or kept_bytes > most_bytes or time.monotonic() >= until_s:
+                self._file(number).unlink(missing_ok=True)
+                kept_bytes -= size
+                with self._changing:
+                    self._retired.remove(one)
+
+    def _check_files(self) -> None:
+        """Raise OSError if a file of the WAL was deleted, replaced or truncated, or the disk became read-only."""
+        with self._changing:
+            needed = [(self.number, self._size), *self.segments]
+            written = os.fstat(self._fd)
+        if os.statvfs(self._lock).f_flag & os.ST_RDONLY:
+            raise OSError(errno.EROFS, os.strerror(errno.EROFS))
+        if not self._holds_lock() or not _is_same(written, self._file(needed[0][0])):
+            raise FileNotFoundError(errno.ENOENT, "its files were deleted or replaced")
+        for name in ("format", "extent"):
+            (self.path / name).stat()
+        for number, size in needed:
+            if number >= self._rewritten_from and self._file(number).stat().st_size < size:
+                raise OSError(errno.EIO, f"{self._file(number).name} was truncated")
+
+    def _holds_lock(self) -> bool:
+        return _is_same(os.fstat(self._lock), self.path / "lock")
 
     def _sync_regularly(self) -> None:
         """The work of the second thread."""
@@ -367,56 +440,134 @@ class Log:
             self._wake.clear()
             if self._is_closing:
                 return
-            try:
-                self._settle()
-                self.is_full = self._free_bytes() < SPARE_BYTES
-            except OSError as error:
-                self._failure = error
-                return
+            with self._settling, self._guarded():
+                if self.failure is None:
+                    self._check_files()
+                    self._settle()
+                elif self._holds_lock():
+                    self._delete_retired(everything=True)
+                self.is_full = self.free_bytes() < SPARE_BYTES
 
-    def _free_bytes(self) -> int:
-        found = os.statvfs(self._lock)
-        return found.f_bavail * found.f_frsize
+    # --- failures ----------------------------------------------------------------------------------------------------
+
+    def fail(self, reason: str) -> None:
+        """Stop writing."""
+        self.failure = self.failure or reason
+
+    @contextmanager
+    def _guarded(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            self.fail(_reason(error))
+
+    def mark_incomplete(self) -> None:
+        """Try to record on the disk that the WAL lacks writes; `is_incomplete` says whether that has succeeded."""
+        self.is_incomplete = False
+        with suppress(OSError):
+            # By descriptor: the directory may have been moved, and another may have its name.
+            if os.fstat(self._directory).st_nlink:
+                os.close(os.open(INCOMPLETE, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600, dir_fd=self._directory))
+                os.fsync(self._directory)
+            self.is_incomplete = True
+
+    def mark_complete(self) -> None:
+        """Remove that mark. An I/O error sets `failure`."""
+        self.is_incomplete = False
+        with self._guarded():
+            (self.path / INCOMPLETE).unlink(missing_ok=True)
+            sync_path(self.path)
+
+    def start_rewrite(self, summary: bytes, needed_bytes: int) -> None:
+        """Begin a segment from which on all entries will be written again, and clear `failure`. The older segments stay
+        until `finish_rewrite`. Raises OSError or UsageError if the directory still cannot be written."""
+        with self._settling, self._syncing:
+            if not self._holds_lock():
+                self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+                if layout.segment_files(self.path) and not _is_same(os.fstat(self._directory), self.path):
+                    raise UsageError(f"{self.path} was replaced by a directory with other data")
+                self._take_lock()
+            self.mark_incomplete()
+            if not self.is_incomplete:
+                raise OSError(errno.EIO, self.failure or f"cannot create {INCOMPLETE}")
+            if (free_bytes := self.free_bytes()) < needed_bytes:
+                raise OSError(errno.ENOSPC, f"the disk is full: {needed_bytes:,} bytes are needed, {free_bytes:,} free")
+            write_atomically(self.path / "format", layout.format_line(self.format))
+            self._sign_lock()
+            with self._changing:
+                if self._fd >= 0:
+                    self.segments.append((self.number, self._size))
+                _close(self._fd, *self._unsynced)
+                for number in layout.segment_files(self.path):
+                    if number > self.number:
+                        self.segments.append((number, 0))
+                        self.number = number
+                # No segment has size 0, so a copy that lacks the mark is not mistaken for a complete WAL either.
+                self._fd, self._unsynced, self._size = -1, [], 0
+            self._roll(summary)
+            self._rewritten_from, self._lacks_entries = self.number, True
+            self._extent, self.failure = Extent(), None
+        with self._settling, self._guarded():
+            self._settle()
+
+    def finish_rewrite(self) -> None:
+        """Declare that all entries have been written again. `is_rewritten` becomes true when they are on the disk."""
+        self.retire(self._rewritten_from, keep=False)
+        self._lacks_entries = False
+
+    @property
+    def is_rewritten(self) -> bool:
+        """Whether the synced part of the WAL needs no segment from before the last rewrite."""
+        return self.failure is None and self._extent.first >= self._rewritten_from
 
     # --- the end -----------------------------------------------------------------------------------------------------
 
     def close(self, *, remove: bool = False) -> None:
-        """Sync, and give the directory free. `remove`: delete the log, as the node holds nothing any more."""
+        """Sync, and release the directory. `remove`: delete the WAL, as the node holds nothing any more."""
         self._is_closing = True
         self._wake.set()
         if self._syncer.ident is not None:
             self._syncer.join()
-            try:
-                self._settle()
-            except OSError as error:
-                logger.error("%s", self._unwritable(error.strerror))
-        if self._fd >= 0:
-            os.close(self._fd)
-            self._fd = -1
-        if remove:
-            for file in (*sorted(self.path.glob(SEGMENTS)), self.path / "extent"):
-                file.unlink(missing_ok=True)
-        os.close(self._lock)
+            if self.failure is None:
+                with self._guarded():
+                    self._check_files()
+                    self._settle()
+            if self.failure is not None:
+                logger.error("the WAL in %s is not up to date: %s", self.path, self.failure)
+        _close(self._fd, *self._unsynced, *(self._pinned or {}).values())
+        self._fd, self._unsynced, self._pinned = -1, [], None
+        if remove and self._holds_lock():
+            with suppress(OSError):
+                for file in (*layout.segment_files(self.path).values(), self.path / "extent", self.path / INCOMPLETE):
+                    file.unlink(missing_ok=True)
+        self._release()
 
 
-class Damaged(ZkvError):
-    """The disk has lost what was synced to it."""
+def _write_all(fd: int, content: bytes) -> None:
+    while content:  # after a short write, the next one reports the error
+        content = content[os.write(fd, content) :]
 
 
-class Shortened(ZkvError):
-    """There are fewer segments than there were."""
+def _close(*fds: int) -> None:
+    for fd in fds:
+        if fd >= 0:
+            with suppress(OSError):
+                os.close(fd)
 
 
-def _record(body: bytes) -> bytes:
-    return _HEAD.pack(len(body), zlib.crc32(body)) + body
-
-
-def _sync_path(path: Path) -> None:
-    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+def _is_same(opened: os.stat_result, path: Path) -> bool:
     try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
+        return os.path.samestat(opened, path.stat())
+    except OSError:
+        return False
+
+
+def _reason(error: OSError) -> str:
+    if isinstance(error, FileNotFoundError) and error.filename:
+        return f"{Path(error.filename).name} was deleted"
+    if error.errno in (errno.ENOSPC, errno.EDQUOT):
+        return f"the disk is full ({error.strerror})"
+    return error.strerror or str(error)
 
 
 def _machine_start() -> str:

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import os
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from pathlib import Path
 from typing import Final
 
 from zkv.core.node.entries import Place
@@ -24,9 +23,9 @@ _AT_ONCE: Final = getattr(os, "RWF_NOWAIT", 0)
 class Reader:
     """The values that one node has asked for."""
 
-    def __init__(self, log: Path) -> None:
-        """`log`: the directory of its segments."""
-        self._log = log
+    def __init__(self, open_segment: Callable[[int], int]) -> None:
+        """`open_segment` returns a new descriptor of a segment, in any thread."""
+        self._open_segment = open_segment
         self._threads = ThreadPoolExecutor(THREADS, "log-read")
         self._done: deque[tuple[bytes, bytes | None]] = deque()
         self.fd, self._bell = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
@@ -50,7 +49,7 @@ class Reader:
         """The bytes at a place; None if they cannot be read, or not in this way."""
         content = bytearray(place.length)
         try:
-            file = os.open(self._log / segment_name(place.segment), os.O_RDONLY | os.O_CLOEXEC)
+            file = self._open_segment(place.segment)
             try:
                 length = os.preadv(file, [content], place.begin, how)
             finally:
@@ -75,8 +74,3 @@ class Reader:
         self._threads.shutdown(cancel_futures=True)
         os.close(self.fd)
         os.close(self._bell)
-
-
-def segment_name(number: int) -> str:
-    """The file of a segment of the log."""
-    return f"{number:08}.log"

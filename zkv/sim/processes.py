@@ -228,7 +228,7 @@ class NodeProcess(Process):
         core, world = self.core, self.world
         if notes := core.take_notes():
             drive.append(notes)
-            core.noted(len(drive) - 1, 0)
+            core.noted((len(drive) - 1, 0))
             if core.local.must_sync:
                 core.local.must_sync = False
                 world.clockwork.after(world.whims.uniform(*READ_MS), partial(self._sync, len(drive), core.local.noted))

@@ -4,6 +4,9 @@ If everybody who had a shard is gone, its entry in the map stays as it is, and s
 starts with the data of one of them may take its place. The manager waits a short while for the others, and takes those
 that have come furthest. All others are filled from them, as any new member is.
 
+An incomplete copy (its WAL has gaps, or was not written to the end) is the last resort. It is used only when no holder
+can still come back with a complete one, and then only one of them: equal positions do not imply equal contents.
+
 As long as one member of a shard's set is up, nobody takes a place in it: what is on a disk is older.
 """
 
@@ -34,6 +37,8 @@ class Claim(NamedTuple):
     formers: frozenset[int]
     positions: Mapping[int, int]
     """By shard."""
+    is_incomplete: bool
+    """Whether the node knows that its copies may lack acknowledged writes."""
     since_ms: float
     """When it was first made, on the awake clock."""
 
@@ -45,14 +50,17 @@ class Returns:
         self._claims: dict[int, Claim] = {}
         self._reading: dict[str, tuple[float, float]] = {}
         """Node name -> (part of its data that it has read, when it said so, on the awake clock)."""
+        self.incomplete: list[int] = []
+        """The shards that the last `regain` gave to incomplete copies."""
 
     def claim(self, boot: int, joining: Join, awake_ms: float) -> None:
         """Note what a node offers with its JOIN."""
         self._reading.pop(joining.name, None)
         if joining.formers and joining.shards and joining.positions is not None:
-            positions = dict(zip(joining.shards, joining.positions, strict=True))
+            positions = dict(reversed([*zip(joining.shards, joining.positions, strict=True)]))
+            is_incomplete = len(positions) < len(joining.shards)  # see `Memoir.offered`
             since_ms = self._claims[boot].since_ms if boot in self._claims else awake_ms
-            self._claims[boot] = Claim(frozenset(joining.formers), positions, since_ms)
+            self._claims[boot] = Claim(frozenset(joining.formers), positions, is_incomplete, since_ms)
         else:
             self._claims.pop(boot, None)
 
@@ -83,6 +91,7 @@ class Returns:
         for boot in [boot for boot in self._claims if boot not in members or members[boot].state == DEAD]:
             del self._claims[boot]
         changes: dict[int, Shard] = {}
+        self.incomplete = []
         load = Counter(shard.primary for shard in map.shards)
         for number in lost:
             shard = map.shards[number]
@@ -94,13 +103,38 @@ class Returns:
             }
             if not back or not self._may_go_on(holders, back, members, awake_ms):
                 continue
+            latest = max(back.values(), default=0)
+            complete = {boot: back[boot] for boot in back if self._is_complete(boot, holders, members)}
+            if not complete and self._may_be_complete(holders, members, fresh):
+                continue
+            back = complete or back
             furthest = max(back.values())
             chosen = sorted((boot for boot in back if back[boot] == furthest), key=lambda boot: (load[boot], boot))
+            if not complete:
+                del chosen[1:]
+                self.incomplete.append(number)
             load[chosen[0]] += 1
             entry = next_entry(shard, version, members, active[number], tuple(chosen))
             # If this manager's state is old, versions may come from a later epoch than it knows.
-            changes[number] = entry._replace(epoch=max(entry.epoch, wire.epoch_of(furthest) + 1))
+            changes[number] = entry._replace(epoch=max(entry.epoch, wire.epoch_of(latest) + 1))
         return changes
+
+    def _is_complete(self, boot: int, holders: AbstractSet[int], members: Mapping[int, Member]) -> bool:
+        """Whether neither the node nor the map says that the WAL of its former start lacks writes (SAFETY 35)."""
+        claim = self._claims[boot]
+        return not claim.is_incomplete and all(members[former].disk for former in claim.formers & holders)
+
+    def _may_be_complete(
+        self, holders: AbstractSet[int], members: Mapping[int, Member], fresh: AbstractSet[int]
+    ) -> bool:
+        """Whether some holder may still bring a complete copy: it is not proven dead, or it had a working disk and no
+        node has come back with its data or under its name."""
+        names = {members[boot].name for boot in fresh}
+        formers = {former for boot, claim in self._claims.items() if boot in fresh for former in claim.formers}
+        return any(
+            members[boot].name not in names and (members[boot].disk or members[boot].state != DEAD)
+            for boot in holders - formers
+        )
 
     def missed(self, shards: Iterable[Shard]) -> set[int]:
         """The holders of these entries with whose data nobody has come back."""

@@ -81,6 +81,11 @@ class Local:
         self.disk_full = False
         """Whether the disk of the log is nearly full. Then writes are refused here, like those without memory. The host
         sets it."""
+        self.disk_trouble = ""
+        """The state of the WAL: "" (fine), "full" (writes are refused for lack of space), "failed" (it cannot be
+        written, so data is in memory only) or "rewriting". Set by `Node.report_disk`."""
+        self.refuses_writes = False
+        """Whether no write may be acknowledged here: that would promise a disk which the node does not have."""
         self.leases = Leases(settings.lease_ms)
         self.given = Given()
         self.outgoing: dict[int, OutStream] = {}
@@ -289,6 +294,8 @@ class Local:
 
     def answer(self, reply: Reply) -> None:
         """Queue a REPLY, with as many of its values as there is room for."""
+        if self.refuses_writes and reply.writes and (reply.statuses is None or wire.OK in reply.statuses):
+            return  # executed before the disk failed: the client retries, or reports an unknown outcome (SAFETY 34)
         if self.answered_bytes > TURN_ANSWERS_BYTES and (reply.values or reply.entries):
             reply.withhold()
         reply.cut()

@@ -51,6 +51,8 @@ class Memoir:
         """Shard -> its entry in the map, which names one of the formers."""
         self.is_copy = False
         """Whether this may be a copy of their data, while they go on elsewhere. Then nobody is told of it."""
+        self.is_incomplete = False
+        """Whether the data may lack acknowledged writes. Then the manager prefers any complete copy."""
         self.spoiled: set[tuple[int, int]] = set()
         """(shard, former start) whose copy was not whole, and was cleared."""
 
@@ -107,9 +109,12 @@ class Memoir:
         if not self.formers or self.is_copy:
             return about._replace(formers=None, shards=None, positions=None)
         shards = sorted(self.kept)
-        return about._replace(
-            formers=sorted(self.formers), shards=shards, positions=[positions[shard] for shard in shards]
-        )
+        reached = [positions[shard] for shard in shards]
+        if self.is_incomplete:
+            # A shard that is listed again, at position 0, is incomplete. Managers of earlier releases use the last
+            # position of a shard, so they prefer other copies too.
+            shards, reached = shards * 2, reached + [0] * len(shards)
+        return about._replace(formers=sorted(self.formers), shards=shards, positions=reached)
 
 
 def read_back(written: Iterable[Record], newest: int) -> Iterator[tuple[Sequence[Note], Record]]:

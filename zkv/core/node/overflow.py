@@ -179,6 +179,11 @@ class Overflow:
                 store.exchange(*name, other)
         held.update(pinned)
 
+    def forget_places(self) -> None:
+        """Keep the values that are in memory there: the segments that hold them may be lost."""
+        self._held.clear()
+        self.loose_bytes = self._checked = 0
+
     def used(self, names: Iterable[Name]) -> None:
         """Note that clients have named these keys."""
         held = self._held

@@ -214,6 +214,16 @@ class Requests:
                 session.record(request.batch).attempt = reply.attempt
         self._refuse(reply, status)
 
+    def _refuse_undurable(self, reply: Reply, request: Request) -> None:
+        """Refuse a write that could not be put on the disk. If an earlier attempt was executed, its outcome is open."""
+        session = self.local.sessions.find(request.client)
+        record = session.records.get(request.batch) if session is not None else None
+        if record is not None and record.of_shards(set(reply.shards)) is not None:
+            self._turn_away(reply, request, wire.MAYBE)
+        else:
+            reply.values = [self._figures(wire.NO_ROOM)] * len(reply.shards)
+            self._turn_away(reply, request, wire.NO_ROOM)
+
     def _refuse(self, reply: Reply, status: int) -> None:
         """Refuse all operations of a request with one status."""
         count = len(reply.shards)
@@ -249,6 +259,9 @@ class Requests:
         """Execute a checked request, or refuse it, operation by operation if necessary. Send or hold its reply."""
         local, op = self.local, request.op
         shards = reply.shards
+        if reply.writes and local.refuses_writes and self._is_served(reply, request):
+            self._refuse_undurable(reply, request)
+            return
         session: Session | None = None
         unknown = wire.OK
         if reply.writes:

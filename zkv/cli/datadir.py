@@ -1,0 +1,180 @@
+"""`zkv-admin verify` and `zkv-admin recover`: check and repair stored data while no cluster runs on it."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from zkv.cli.options import CONTEXT, Command
+from zkv.cli.render import as_json, byte_count, counted
+from zkv.errors import UsageError
+
+EXIT_FAULTS: Final = 1
+_PATH: Final = click.Path(exists=True, path_type=Path)
+_json_option: Final = click.option("--json", "json_", is_flag=True, help="Print the result as one JSON object.")
+
+
+@click.command(
+    cls=Command,
+    context_settings=CONTEXT,
+    epilog="""\
+PATH is a dump file, a run directory, a cluster's data directory or the directory of one node. Every checksum is
+checked. For a cluster, the result also says whether every shard has a complete copy. No cluster is contacted.
+
+Examples:
+
+  zkv-admin verify backup.zkv
+  zkv-admin verify /backups/data --json
+
+Exit status: 0 if there is no fault; 1 if there is one; 2 if PATH does not exist or is a directory without zkv data.
+""",
+)
+@click.argument("path", type=_PATH)
+@_json_option
+def verify(path: Path, json_: bool) -> None:
+    """Check a dump or a data directory offline, without changing it."""
+    result = _check_directory(path) if path.is_dir() else _check_dump(path)
+    lines = _describe(result)
+    if result["faults"] and result["kind"] != "dump":
+        lines.append(f"To use what is readable: zkv-admin recover {shlex.quote(str(path))}")
+    click.echo(as_json(result) if json_ else "\n".join(lines))
+    if result["faults"]:
+        raise click.exceptions.Exit(EXIT_FAULTS)
+
+
+@click.command(
+    cls=Command,
+    context_settings=CONTEXT,
+    epilog="""\
+PATH is a run directory, a cluster's data directory or the directory of one node. Its nodes must be stopped.
+
+A file copy is adopted: its nodes take the place of the originals, which must not run any more. A WAL with gaps
+is marked so that its node reads past them. Such a node serves a shard only if no node has a complete copy; keys
+may then be missing or have older values, and deleted keys may be back. No segment is deleted.
+
+Examples:
+
+  zkv-admin recover ~/.zkv/default
+  zkv-admin recover /var/lib/zkv/server1
+
+Exit status: 0 if every directory opens and every shard has a copy; 1 otherwise; 2 if a node is running on PATH,
+or PATH holds no zkv data.
+""",
+)
+@click.argument("path", type=_PATH)
+@_json_option
+def recover(path: Path, json_: bool) -> None:
+    """Make a copied or damaged data directory start with all that is readable."""
+    from zkv.net import datadir
+    from zkv.net.segments import read_format
+    from zkv.net.verifying import node_directories
+
+    if not path.is_dir():
+        raise UsageError(f"{path} is not a directory: a dump is restored with `zkv-admin load`")
+    directories = node_directories(path)
+    for directory in directories:  # refuse before anything is changed
+        read_format(directory)
+        datadir.check_unused(directory)
+    actions = []
+    for directory in directories:
+        done = []
+        if datadir.is_copy(directory):
+            datadir.adopt_copy(directory)
+            done.append("adopted the copy; do not start its original again")
+        for action in (*done, *datadir.salvage(directory)):
+            actions.append({"path": str(directory), "action": action})
+            if not json_:
+                click.echo(f"{directory}: {action}")
+    result = _check_directory(path)
+    is_usable = not any(node["problem"] for node in result["nodes"]) and result.get("shards") != 0
+    is_usable = is_usable and not result.get("missing_shards")
+    if json_:
+        click.echo(as_json(result | {"actions": actions, "usable": is_usable}))
+    else:
+        click.echo("\n".join(["Nothing was changed."] * (not actions) + _describe(result)))
+    if not is_usable:
+        raise click.exceptions.Exit(EXIT_FAULTS)
+
+
+def _check_dump(path: Path) -> dict[str, Any]:
+    from zkv.dump import puts
+    from zkv.dump.format import BadDump
+
+    result: dict[str, Any] = {"path": str(path), "kind": "dump"}
+    try:
+        with path.open("rb") as file:
+            contents = puts.verify(file)
+    except BadDump as error:
+        return result | {"ok": False, "faults": [str(error)]}
+    except OSError as error:
+        return result | {"ok": False, "faults": [f"{path} cannot be read: {error.strerror}"]}
+    return result | {"ok": True, "faults": [], "keys": contents.keys, "shards": contents.head.shards}
+
+
+def _check_directory(path: Path) -> dict[str, Any]:
+    from zkv.net.verifying import check_node, coverage, node_directories
+
+    directories = node_directories(path)
+    reports = [check_node(directory) for directory in directories]
+    nodes: list[dict[str, Any]] = [
+        {
+            "path": str(directory),
+            "problem": files.problem,
+            "copy": files.is_copy,
+            "incomplete": files.is_incomplete,
+            "format": files.format,
+            "segments": files.segments,
+            "bytes": files.bytes,
+            "shards": len(held.keys) if held else 0,
+            "keys": sum(held.keys.values()) if held else 0,
+            "set_aside": list(map(str, files.set_aside)),
+        }
+        for directory, files, held in reports
+    ]
+    faults = [node["problem"] for node in nodes if node["problem"]]
+    faults += [f"{node['path']} may lack acknowledged writes" for node in nodes if node["incomplete"]]
+    faults += [
+        f"{node['path']} has no keys, and an earlier WAL is set aside in {node['set_aside'][-1]}"
+        for node in nodes
+        if node["set_aside"] and not node["shards"] and not node["problem"]
+    ]
+    result: dict[str, Any] = {"path": str(path), "kind": "node", "nodes": nodes, "keys": nodes[0]["keys"]}
+    if directories != [path]:
+        found = coverage(reports, directories[0].parent / "manager")
+        result |= {
+            "kind": "cluster",
+            "keys": found.keys,
+            "shards": found.shards,
+            "complete": bool(found.shards) and not found.missing and not found.incomplete,
+            "incomplete_shards": list(found.incomplete),
+            "missing_shards": list(found.missing),
+        }
+        if not found.shards:
+            faults.append("no directory holds a shard map")
+        if found.absent:
+            faults.append(f"there is no usable data of {', '.join(found.absent)}")
+        if found.missing:
+            faults.append(f"no usable copy of {len(found.missing)} of {found.shards} shards: their keys are missing")
+        if found.incomplete:
+            faults.append(
+                f"only incomplete copies of {len(found.incomplete)} of {found.shards} shards: "
+                "keys may be missing or have older values, and deleted keys may be back"
+            )
+    return result | {"ok": not faults, "faults": faults}
+
+
+def _describe(result: dict[str, Any]) -> list[str]:
+    lines = []
+    for node in result.get("nodes", ()):
+        held = f"{counted(node['keys'], 'key')} in {counted(node['shards'], 'shard')}, {byte_count(node['bytes'])}"
+        lines.append(f"{node['path']}: {'does not open' if node['problem'] else held}{' (a copy)' * node['copy']}")
+        lines += [f"  an earlier WAL is set aside in {aside}" for aside in node["set_aside"]]
+    lines += [f"Fault: {fault}" for fault in result["faults"]]
+    if result.get("complete") or (result["kind"] == "dump" and result["ok"]):
+        lines.append(f"Every shard has a complete copy: {counted(result['keys'], 'key')}.")
+    elif result["ok"]:
+        lines.append("No fault was found.")
+    return lines
