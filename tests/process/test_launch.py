@@ -9,6 +9,7 @@ import re
 import signal
 import socket
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -27,10 +28,10 @@ from tests.process.support import (
     is_up,
     marked_processes,
     run,
-    sleeper,
     succeed,
 )
 from zkv import Client
+from zkv.local.processes import start_time_of
 from zkv.net.admin import AdminLink
 
 pytestmark = [
@@ -296,18 +297,22 @@ def test_sigkill_of_the_launcher_leaves_nothing_and_hinders_nobody(launch: Launc
     assert run("client", "get", "key1", ZKV_MANAGER=again.manager).returncode == 1  # a new, empty cluster
 
 
-@pytest.mark.parametrize("ours", [True, False])
-def test_what_a_killed_launcher_recorded(launch: Launch, tmp_path: Path, ours: bool) -> None:
-    """A child that it left is ended before a new start; another process that now has its pid is left alone."""
+@pytest.mark.parametrize("differs", ["nothing", "start_time", "directory", "program"])
+def test_start_kills_a_recorded_process_only_if_it_is_a_server_of_this_directory(
+    launch: Launch, tmp_path: Path, differs: str
+) -> None:
+    """Another directory or program with the same pid and start time is what a copy or a reboot leads to."""
     run_dir = tmp_path / "run"
     run_dir.mkdir()
     (run_dir / "lock").touch()
-    with sleeper() as process:
-        start_time = Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()[19]
-        entry = {"name": "server1", "pid": process.pid, "start_time": start_time if ours else "1"}
+    program = [sys.executable, "-c", "input()", "other" if differs == "program" else "zkv.cli.node"]
+    with subprocess.Popen(program, stdin=subprocess.PIPE, cwd=tmp_path if differs == "directory" else run_dir) as left:
+        start_time = "1" if differs == "start_time" else start_time_of(left.pid)
+        entry = {"name": "server1", "pid": left.pid, "start_time": start_time}
         (run_dir / "cluster.json").write_text(json.dumps({"format": 1, "manager": None, "nodes": [entry]}))
-        launch()
-        assert is_up(process.pid) is not ours
+        launch("--nodes", "1", "--shards", "4", "--port", "0")
+        assert left.poll() == (-signal.SIGKILL if differs == "nothing" else None)
+        left.kill()
 
 
 # --- what cannot be -----------------------------------------------------------------------------------------------

@@ -68,6 +68,26 @@ def test_over_ssh_a_cluster_outlives_its_launcher_and_keeps_its_data(site: Site)
 
 
 @on_ssh
+@pytest.mark.slow
+def test_copy_of_run_directory_takes_over_only_a_stopped_cluster(site: Site) -> None:
+    as_written(site, "sshd")
+    trial, start = Trial(site), "zkv-launch start --on ssh:hosts --detach --port 0 --run-dir"
+    before = trial.status()
+    site.run("cp -a .zkv/default copy; cp -a copy other")
+    site.run("ZKV_RUN_DIR=copy zkv-client get key1", 3)
+    assert "--restore" in site.run(f"{start} copy", 2)
+    site.run(f"{start} copy --restore", 2)
+    site.run(f"{start} other --fresh && zkv-launch stop --run-dir other")
+    assert trial.status() == before
+    site.run("zkv-launch stop")
+    site.run("for data in ~/*/.zkv/clusters/*/*/data; do cp -a $data $data.2; rm -r $data; mv $data.2 $data; done")
+    site.run(f"{start} copy --restore")
+    assert site.run("ZKV_RUN_DIR=copy zkv-client get key1 --raw") == "value1"
+    site.run("zkv-launch stop --run-dir copy")
+    nothing_runs(site)
+
+
+@on_ssh
 @pytest.mark.parametrize(
     ("line", "says"),
     [

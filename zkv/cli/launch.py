@@ -2,38 +2,26 @@
 
 from __future__ import annotations
 
-import os
 import shlex
 import sys
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
 import click
 
 from zkv import __version__
-from zkv.cli.machines import check_options, machine_options, memory_of, remote_of
-from zkv.cli.options import (
-    EXIT_INTERRUPTED,
-    Commands,
-    Failure,
-    Size,
-    ask_first,
-    chosen,
-    held_by,
-    setting_options,
-    was_given,
-    yes_option,
-)
-from zkv.cli.render import counted
-from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV, ClusterSettings, split_endpoint
-from zkv.errors import SettingError
-from zkv.local.plan import MANAGER, Autoscale, LaunchError, Plan, Remote, nodes_of_shard_map, web_flags
-from zkv.local.rundir import RunDir, shown
-from zkv.net.found import usual_run_dir
+from zkv.cli.launching import ask_launcher, export_lines, process_table, run_dir_of, run_dir_option, secret_of
+from zkv.cli.options import EXIT_INTERRUPTED, Commands, Failure, Size, ask_first, held_by, yes_option
+from zkv.cli.render import as_json, counted
+from zkv.cli.start import start
+from zkv.errors import ZkvError
+from zkv.local.plan import MANAGER, LaunchError, NoAnswer
 
 _QUEUE_S: Final = 86_400.0
 """How long `add` waits for a machine."""
+_START_S: Final = 600.0
+"""How long `add` and `restart` wait for a node to listen, which takes long on an overloaded machine."""
+_STOP_S: Final = 60.0
 
 EPILOG = """\
 Examples:
@@ -57,379 +45,13 @@ one run directory); 3 no cluster runs, or the cluster could not be started.
 """
 
 
-def _run_dir_option(command: Callable[..., Any]) -> Callable[..., Any]:
-    return click.option(
-        "--run-dir",
-        type=click.Path(file_okay=False, path_type=Path),
-        default=None,
-        envvar="ZKV_RUN_DIR",
-        show_envvar=True,
-        metavar="DIR",
-        help="The cluster's run directory.  [default: ~/.zkv/default]",
-    )(command)
-
-
-def _directory(run_dir: Path | None) -> RunDir:
-    return RunDir(run_dir or Path(usual_run_dir()))
-
-
-def _secret_of(run_dir: Path | None) -> str:
-    return str(_directory(run_dir).read().get("secret", ""))
-
-
-def _ask(run_dir: Path | None, *, until_gone: bool = False, timeout_s: float = 15.0, **request: Any) -> dict[str, Any]:
-    from zkv.local.control import call
-
-    try:
-        return call(_directory(run_dir), request, until_gone=until_gone, timeout_s=timeout_s)
-    except LaunchError as error:
-        raise Failure(str(error), error.exit_status) from None
-
-
 @click.group(cls=Commands, epilog=EPILOG, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(__version__, prog_name="zkv-launch")
 def main() -> None:
     """Start, watch, disturb and stop a cluster of processes, on this machine or on others."""
 
 
-@main.command(
-    epilog="""\
-It starts a manager on --port, and server1 ... serverN on ports that the system chooses. It is ready when all
-nodes have joined and every shard is served. The data is kept in the run directory: after zkv-launch stop, or
-whatever ends the processes, the next start has it again. With --fresh it begins empty.
-
-A manager that dies is started again on its port
-with its state. When a node dies the others take over, and make new copies of what it held; with --respawn a
-new node takes its name and its place. A node that was drained, or asked to end, stays away.
-
-Examples:
-
-  zkv-launch start --nodes 7 --rep 3 --detach --respawn
-  zkv-launch start --nodes 6 --rep 3 --zones rack1,rack2,rack3      no two copies of a key in one rack
-  zkv-launch start --nodes 3 --rep 2 --autoscale 3:8                nodes come and go with the load
-  zkv-launch start --shard-map launch/shardmaps/three.json          the file says who holds what
-  zkv-launch start --web --allow-faults                             see it, and kill nodes by a click
-  zkv-launch start --secure                                         closed to other users of this machine
-  zkv-launch start --on-loss reset --loss-grace 5                   for a cache
-  zkv-launch start --memory-limit 256MiB --eviction lru             each node makes room by itself
-  zkv-launch start --memory-limit 256MiB --overflow disk            values beyond it are on the disk only
-  zkv-launch start --on ssh:hosts --detach                          a node on each host of that file
-  zkv-launch start --on slurm --nodes 12 --cpus 2 --mem 8G --time 2:00:00 --detach
-  zkv-launch start --on allocation --detach                         in a script of sbatch
-
-On other machines a cluster is always closed by a secret, has three managers, and replaces nodes that die.
-
-Ctrl-C, `zkv-launch stop` and even SIGKILL of the launcher end all of it. Only over ssh a cluster outlives a
-launcher that is killed, and the next start takes it up.
-"""
-)
-@click.option(
-    "--nodes",
-    type=int,
-    default=None,
-    envvar="ZKV_NODES",
-    show_envvar=True,
-    metavar="N",
-    help="Number of storage nodes.  [default: 5, one for each host, or as --shard-map says]",
-)
-@click.option(
-    "--rep",
-    "--replicas",
-    "replicas",
-    type=int,
-    default=None,
-    envvar="ZKV_REPLICAS",
-    show_envvar=True,
-    metavar="K",
-    help="Copies of each key, at most N. With K copies, K - 1 nodes may die at once.  [default: 3, or as --shard-map "
-    "says]",
-)
-@click.option(
-    "--port",
-    type=click.IntRange(0, 65535),
-    default=split_endpoint(DEFAULT_MANAGER)[1],
-    show_default=True,
-    envvar="ZKV_PORT",
-    show_envvar=True,
-    help="The manager's port; 0 takes any free one.",
-)
-@click.option("--detach", is_flag=True, help="Go to the background; return when the cluster is ready.")
-@click.option("--no-manager-restart", is_flag=True, help="Leave a manager that dies dead.")
-@click.option("--respawn", is_flag=True, help="Replace a node that dies by a new one under its name.")
-@click.option(
-    "--zones",
-    default="",
-    metavar="A,B,...",
-    envvar="ZKV_ZONES",
-    show_envvar=True,
-    help="What fails together: given to the nodes in turn. Copies of a key are kept in different zones.",
-)
-@click.option(
-    "--weights",
-    default="",
-    metavar="W,...",
-    envvar="ZKV_WEIGHTS",
-    show_envvar=True,
-    help="Given to the nodes in turn: one of weight 2 is given twice the share of one of weight 1.",
-)
-@click.option(
-    "--autoscale",
-    metavar="MIN:MAX",
-    envvar="ZKV_AUTOSCALE",
-    show_envvar=True,
-    help="Add and drain nodes as `zkv-admin advise` says, within these numbers of nodes.",
-)
-@click.option(
-    "--autoscale-hold",
-    "hold_s",
-    type=click.FloatRange(min=0),
-    default=10.0,
-    show_default=True,
-    metavar="SECONDS",
-    envvar="ZKV_AUTOSCALE_HOLD",
-    show_envvar=True,
-    help="How long the same advice must last before it is followed.",
-)
-@click.option(
-    "--autoscale-cooldown",
-    "cooldown_s",
-    type=click.FloatRange(min=0),
-    default=30.0,
-    show_default=True,
-    metavar="SECONDS",
-    envvar="ZKV_AUTOSCALE_COOLDOWN",
-    show_envvar=True,
-    help="The pause after each such change.",
-)
-@click.option(
-    "--shard-map",
-    type=click.Path(dir_okay=False),
-    metavar="FILE",
-    envvar="ZKV_SHARD_MAP",
-    show_envvar=True,
-    help="JSON file that says which nodes hold which shard, watched while the cluster runs.",
-)
-@click.option(
-    "--data-dir",
-    type=click.Path(file_okay=False),
-    metavar="DIR",
-    envvar="ZKV_DATA_DIR",
-    show_envvar=True,
-    help="Where the data is kept when the cluster ends.  [default: data in the run directory; over ssh "
-    "~/.zkv/clusters on each host; on Slurm nowhere]",
-)
-@click.option(
-    "--durability",
-    type=click.Choice(("process", "disk", "none")),
-    default="process",
-    show_default=True,
-    envvar="ZKV_DURABILITY",
-    show_envvar=True,
-    help="What an acknowledged write survives. process: the end of all processes, and a second later a power cut. "
-    "disk: a power cut of everything at once. none: it is in memory only.",
-)
-@click.option(
-    "--secure/--no-secure",
-    default=None,
-    help="Encrypt all connections, and let in only those who have the cluster's secret, which is made for it.  "
-    "[default: as the last cluster in its data directory; without one, not]",
-)
-@click.option(
-    "--secret", metavar="FILE", envvar=SECRET_ENV, show_envvar=True, help="The same with a secret that you have made."
-)
-@click.option("--fresh", is_flag=True, help="Begin anew, and delete the data of an earlier cluster.")
-@click.option("--web", is_flag=True, help="Also start zkv-web: a live page of the cluster, and its metrics.")
-@click.option("--allow-changes", is_flag=True, help="The same, and the page may edit keys.")
-@click.option("--allow-faults", is_flag=True, help="The same, and the page may kill, pause, add and drain nodes.")
-@machine_options
-@_run_dir_option
-@setting_options(ClusterSettings, skip=("nodes", "replicas"))
-@click.pass_context
-def start(
-    context: click.Context,
-    /,
-    nodes: int | None,
-    replicas: int | None,
-    port: int,
-    detach: bool,
-    no_manager_restart: bool,
-    respawn: bool,
-    zones: str,
-    weights: str,
-    autoscale: str | None,
-    hold_s: float,
-    cooldown_s: float,
-    shard_map: str | None,
-    data_dir: str | None,
-    durability: str,
-    secure: bool | None,
-    secret: str | None,
-    fresh: bool,
-    web: bool,
-    allow_changes: bool,
-    allow_faults: bool,
-    run_dir: Path | None,
-    **settings: Any,
-) -> None:
-    """Start a manager and N storage nodes."""
-    from zkv.local.keeping import as_before, left_in
-
-    given = {name: value for name, value in chosen(ClusterSettings, settings).items() if was_given(context, name)}
-    if shard_map is not None:
-        shard_map, nodes, replicas = nodes_of_shard_map(shard_map, nodes, replicas)
-    kept = None if durability == "none" else str(Path(data_dir or _directory(run_dir).path / "data").absolute())
-    check_options(settings)
-    remote = None
-    lasting = _directory(run_dir).read().get("on") or ""
-    if lasting.startswith("ssh:") and not (settings["on"] or "").startswith("ssh:"):
-        raise Failure(f"the cluster in {_directory(run_dir)} still runs --on {lasting}: name another --run-dir", 2)
-    if on := settings["on"]:
-        if secure is False or shard_map or no_manager_restart:
-            raise click.UsageError("--no-secure, --shard-map and --no-manager-restart are for one machine only")
-        kept = str(_directory(run_dir).path / ("ssh" if on.startswith("ssh:") else "slurm"))
-        said = durability if was_given(context, "durability") else None
-        remote, size, fresh = _elsewhere(settings, kept, data_dir, said, fresh=fresh)
-        nodes, secure, respawn = size if nodes is None else nodes, True, True
-        port = port if on.startswith("ssh:") or was_given(context, "port") else 0  # others share Slurm's machines
-        given = memory_of(settings["mem"]) | given
-    former = left_in(kept or data_dir or str(_directory(run_dir).path / "data"))
-    left = None if fresh or kept is None else former
-    shape = as_before(
-        left or {name: value for name, value in (former or {}).items() if name in ("secure", "secret")},
-        given,
-        nodes=nodes,
-        replicas=replicas,
-        secure=secure,
-        secret=secret,
-        durability=durability if durability != "none" and was_given(context, "durability") else None,
-        zones=tuple(zones.split(",")) if zones else None,
-        weights=_weights(weights) or None,
-    )
-    plan = Plan(
-        run_dir=str(_directory(run_dir).path),
-        **shape,
-        port=port,
-        manager_restart=not no_manager_restart,
-        respawn=respawn,
-        autoscale=Autoscale.parse(autoscale, hold_s, cooldown_s) if autoscale is not None else None,
-        shard_map=shard_map,
-        data_dir=kept,
-        fresh=fresh,
-        remote=remote,
-        web=web_flags(web, allow_changes, allow_faults),
-    )
-    try:
-        if detach:
-            from zkv.local.background import start_in_background
-
-            _announce(plan, start_in_background(plan, click.echo).status, detached=True, goes_on=left is not None)
-        else:
-            from zkv.local.supervisor import supervisor_of
-
-            def ready(status: dict[str, Any]) -> None:
-                _announce(plan, status, detached=False, goes_on=left is not None)
-
-            supervisor_of(plan, on_ready=ready, say=click.echo).run()
-    except LaunchError as error:
-        raise Failure(str(error), error.exit_status) from None
-
-
-def _elsewhere(
-    given: dict[str, Any], kept: str, data_dir: str | None, durability: str | None, *, fresh: bool
-) -> tuple[Remote, int | None, bool]:
-    """How to run on other machines; on how many, if that is not as before; and whether the cluster begins anew."""
-    from zkv.local.keeping import PLACES_FILE, PLAN_FILE, left_in
-    from zkv.remote.engines import engine_of
-    from zkv.remote.places import Places
-
-    places = Places.read(Path(kept))
-    if places is None and not fresh and Path(kept, PLAN_FILE).exists():
-        raise SettingError(f"{kept}/{PLACES_FILE} said where the data is, and is gone: restore it, or say --fresh")
-    if places is None or not places.hosts or not (places.remote.directory or places.remote.on.startswith("ssh:")):
-        fresh = True  # none has run, or it has left nothing
-    remote = remote_of(given, data_dir, durability, places.remote if places and not fresh else None)
-    size = engine_of(remote).size()
-    return remote, size if fresh or left_in(kept) is None else None, fresh
-
-
-_LACKS_DATA: Final = "But some shards are not served: their data is missing. `zkv-admin status` says what to do."
-
-
-def _announce(plan: Plan, status: dict[str, Any], *, detached: bool, goes_on: bool) -> None:
-    directory = RunDir(Path(plan.run_dir))
-    manager = status["manager"]["endpoint"]
-    # What other commands need to find this cluster, if they would choose another by default.
-    exports = []
-    if directory.path != _directory(None).path:
-        exports.append(f"  export ZKV_RUN_DIR={shlex.quote(str(directory.path))}")
-    if os.environ.get("ZKV_MANAGER", manager) != manager:
-        exports.append(f"  export ZKV_MANAGER={manager}")
-    copies = f"with {counted(plan.replicas, 'copy', 'copies')} of each key"
-    if plan.shard_map is not None:
-        copies = f"with its shards where {plan.shard_map} says"
-    lines = [
-        f"A cluster of {counted(plan.nodes, 'node')} {copies} is ready.",
-        *([_LACKS_DATA] if "lacks_data" in status else []),
-        *(f"Warning: {name}: {why}" for name, why in status.get("warnings", {}).items()),
-        "",
-        _table(status, with_state=False),
-        "",
-        *exports,
-        "  zkv-client put key1 value1",
-        "  zkv-client get key1",
-        "  zkv-admin status",
-        "  zkv-launch stop" + ("" if detached else "   (or Ctrl-C here)"),
-        "",
-        f"Logs are in {directory}." + _fate(plan, goes_on=goes_on and "lacks_data" not in status),
-    ]
-    if plan.remote is not None:
-        kept = f"stays in {status['data']} on its machine" if status["data"] else "is in memory, and ends with it"
-        lines[-1] = f"Logs are in {directory}.\nWhat a node stores {kept}."
-        lines += ["Clients on other machines need this, and that file (`zkv-launch env` says it again):", ""]
-        lines += [f"  {line}" for line in _exports(manager, status["client_secret"])]
-    elif plan.secure:
-        lines.append(f"It is closed by {shown(Path(plan.secret_file))}, which your own commands and programs find.")
-        lines.append("For others: zkv-admin secret client FILE")
-    if plan.remote is None and any(directory.path.glob("s*/plan.json")):
-        lines.append("This is not the cluster that ran on other machines from here: that one needs --on again.")
-    try:
-        click.echo("\n".join(lines))
-    except OSError:
-        pass  # nobody reads the output; the cluster runs all the same
-
-
-def _exports(manager: str, secret: str) -> list[str]:
-    named = {"ZKV_MANAGER": manager, SECRET_ENV: secret}
-    return [f"export {name}={shlex.quote(value)}" for name, value in named.items() if value]
-
-
-def _fate(plan: Plan, *, goes_on: bool) -> str:
-    """What becomes of the data."""
-    from zkv.local.keeping import left_in
-
-    if plan.data_dir is None:
-        before = Path(plan.run_dir, "data")
-        return f"\nIt does not use the data in {shown(before)}, which stays." if left_in(str(before)) else ""
-    had = "It has the data of the last time. " if goes_on else ""
-    return f"\n{had}What you store stays in {shown(Path(plan.data_dir))} for the next start."
-
-
-def _weights(text: str) -> tuple[float, ...]:
-    try:
-        return tuple(float(word) for word in text.split(",")) if text else ()
-    except ValueError:
-        raise SettingError(f"weights is {text!r}, it must be numbers: 1,1,2") from None
-
-
-def _table(status: dict[str, Any], *, with_state: bool) -> str:
-    from zkv.cli.render import table
-
-    rows = [*status.get("managers", [{"name": MANAGER, **status["manager"]}]), *status["nodes"]]
-    rows = [{"state": "up" if row["up"] else "dead"} | row for row in rows]
-    where = [name for name in ("host", "job") if any(row.get(name) for row in rows)]
-    head = ("name", *where, "pid", *["state"] * with_state, "endpoint")
-    page = f"\n\nSee it live: {status['web']['address']}" if "web" in status else ""
-    return table(head, [tuple(str(row[name] or "-") for name in head) for row in rows]) + page
+main.add_command(start)
 
 
 @main.command(
@@ -441,7 +63,7 @@ Examples:
 """
 )
 @click.option("--json", "json_", is_flag=True, help="Print JSON.")
-@_run_dir_option
+@run_dir_option
 def status(json_: bool, run_dir: Path | None) -> None:
     """Print the processes: names, pids, states, endpoints.
 
@@ -450,7 +72,7 @@ def status(json_: bool, run_dir: Path | None) -> None:
 
     This is about processes. What the cluster itself says (health, who serves what): zkv-admin status.
     """
-    answer = _ask(run_dir, do="status")
+    answer = ask_launcher(run_dir, do="status")
     if json_:
         import json
 
@@ -458,17 +80,17 @@ def status(json_: bool, run_dir: Path | None) -> None:
         return
     if answer["phase"] != "running":
         click.echo(f"The cluster is {answer['phase']}.\n")
-    click.echo(_table(answer["status"], with_state=True))
+    click.echo(process_table(answer["status"], with_state=True))
 
 
 @main.command(epilog='Example:\n\n  (eval "$(zkv-launch env)"; srun python train.py)\n')
-@_run_dir_option
+@run_dir_option
 def env(run_dir: Path | None) -> None:
     """Print the variables by which clients find the cluster, as commands for a shell."""
-    found = _ask(run_dir, do="status")["status"]
+    found = ask_launcher(run_dir, do="status")["status"]
     if not found["manager"]["endpoint"]:
         raise Failure("the cluster still waits for its machines", 3)
-    click.echo("\n".join(_exports(found["manager"]["endpoint"], found.get("client_secret") or _secret_of(run_dir))))
+    click.echo("\n".join(export_lines(found["manager"]["endpoint"], found.get("client_secret") or secret_of(run_dir))))
 
 
 @main.command(
@@ -491,7 +113,7 @@ Examples:
 @click.option("--memory-limit", type=Size(), metavar="SIZE", help="What it may hold: 2GiB.  [default: as start says]")
 @click.option("--wait", is_flag=True, help="Return when the cluster is at rest again.")
 @click.option("--json", "json_", is_flag=True, help="Print JSON.")
-@_run_dir_option
+@run_dir_option
 def add(
     count: int | None,
     count_: int | None,
@@ -505,24 +127,39 @@ def add(
     """Start N further nodes."""
     if count is not None and count_ is not None:
         raise click.UsageError("say N or --count N, not both")
-    wish: dict[str, Any] = {"zone": zone, "weight": weight, "memory_limit_bytes": memory_limit}
-    if _directory(run_dir).read().get("on"):
+    wish: dict[str, Any] = {"zone": zone, "weight": weight, "memory_limit_bytes": memory_limit, "timeout_s": _START_S}
+    if run_dir_of(run_dir).read().get("on"):
         wish["timeout_s"] = _QUEUE_S
         if not json_:
             click.echo("asking for machines; that goes on after Ctrl-C, as `zkv-launch status` shows")
-    answer = _ask(run_dir, do="add", count=count or count_ or 1, **wish)
-    nodes = answer["nodes"]
+    try:
+        nodes = ask_launcher(run_dir, do="add", count=count or count_ or 1, **wish)["nodes"]
+    except Failure as error:
+        if json_ and isinstance(error.__cause__, LaunchError) and error.__cause__.nodes:
+            _print_nodes(error.__cause__.nodes)
+        raise
+    names = [node["name"] for node in nodes]
     if not json_:
         for node in nodes:
             click.echo(f"{node['name']} listens on {node['endpoint']} (pid {node['pid']})")
-    if wait:
-        health = _await_rest(run_dir, [node["name"] for node in nodes], quiet=json_)
-        if not json_:
-            click.echo(f"Everything is where it should be; the cluster is {health}.")
-    if json_:
-        from zkv.cli.render import as_json
+    try:
+        if wait:
+            health = _await_rest(run_dir, names, quiet=json_)
+            if not json_:
+                click.echo(f"Everything is where it should be; the cluster is {health}.")
+    except (ZkvError, Failure) as error:
+        raise Failure(
+            f"added {', '.join(names)}, but could not wait for the rebalancing ({error}): do not repeat the command, "
+            "and check `zkv-admin status`",
+            3,
+        ) from None
+    finally:
+        if json_:
+            _print_nodes(nodes)
 
-        click.echo(as_json({"nodes": nodes}))
+
+def _print_nodes(nodes: list[dict[str, Any]]) -> None:
+    click.echo(as_json({"nodes": nodes}))
 
 
 def _await_rest(run_dir: Path | None, names: list[str], *, quiet: bool) -> str:
@@ -534,13 +171,16 @@ def _await_rest(run_dir: Path | None, names: list[str], *, quiet: bool) -> str:
     from zkv.net.admin import AdminLink
     from zkv.net.waiting import settling
 
-    manager = _ask(run_dir, do="status")["status"]["manager"]["endpoint"]
+    def launched() -> Any:
+        return ask_launcher(run_dir, do="status", timeout_s=_START_S)["status"]
+
+    manager = launched()["manager"]["endpoint"]
     label = f"{', '.join(names)} given {'its' if len(names) == 1 else 'their'} share"
     bar = nullcontext(lambda done, total: None) if quiet else progress(label, "copies")
     health, total = "", 0
     try:
-        with AdminLink(manager, timeout_s=30.0, secret=_secret_of(run_dir)) as link, bar as show:
-            for status in settling(link, lambda: _ask(run_dir, do="status")["status"]["nodes"]):
+        with AdminLink(manager, timeout_s=30.0, secret=secret_of(run_dir)) as link, bar as show:
+            for status in settling(link, lambda: launched()["nodes"]):
                 share = {} if status["layout"] else shares(status)
                 held = {node["name"]: node["primaries"] + node["backups"] for node in status["nodes"]}
                 total = round(sum(share.get(name, 0) for name in names))
@@ -557,44 +197,57 @@ def _await_rest(run_dir: Path | None, names: list[str], *, quiet: bool) -> str:
 
 @main.command()
 @yes_option
-@_run_dir_option
+@run_dir_option
 def stop(yes: bool, run_dir: Path | None) -> None:
     """End all processes of the cluster; returns when none is left. The next start has its data again.
 
     If it was started with --durability none its data is gone then: on a terminal it asks first, if there are any keys.
     """
-    where = f"the cluster in {_directory(run_dir)}"
-    data_dir, on = map(_directory(run_dir).read().get, ("data_dir", "on"))
-    if on and not _ask(run_dir, do="status")["status"]["data"]:
+    from zkv.local.datacheck import has_node_data
+
+    where = f"the cluster in {run_dir_of(run_dir)}"
+    data_dir, on = map(run_dir_of(run_dir).read().get, ("data_dir", "on"))
+    if on and not ask_launcher(run_dir, do="status")["status"]["data"]:
         data_dir = None
     if not yes and data_dir is None and sys.stdin.isatty():
-        answer = _ask(run_dir, do="status")
+        answer = ask_launcher(run_dir, do="status")
         if answer["phase"] == "running" and (
-            held := held_by(answer["status"]["manager"]["endpoint"], _secret_of(run_dir))
+            held := held_by(answer["status"]["manager"]["endpoint"], secret_of(run_dir))
         ):
             ask_first(f"Stop {where}, which holds {held}?", yes=yes)
-    unreached = _ask(run_dir, do="stop", until_gone=True).get("unreached")
+    outcome = ask_launcher(run_dir, do="stop", until_gone=True, timeout_s=_STOP_S)
+    unreached = outcome.get("unreached")
+    if outcome.get("killed"):
+        click.echo(f"Warning: killed because they did not end in time: {', '.join(outcome['killed'])}", err=True)
+    for file, why in outcome.get("unsaved", {}).items():
+        click.echo(f"Warning: {file} could not be written ({why}): the next start may lack recent changes", err=True)
     start = f"zkv-launch start --on {shlex.quote(on)}" if on else "zkv-launch start"
     if on and run_dir is not None:
         start += f" --run-dir {shlex.quote(str(run_dir))}"
     if unreached:
         text = f"what runs on {', '.join(unreached)} is out of reach: start and stop once more when that is back"
         click.echo(f"Warning: {text}", err=True)
-    if not on and data_dir not in (None, str(_directory(run_dir).path / "data")):
+    if not on and data_dir not in (None, str(run_dir_of(run_dir).path / "data")):
         start += f" --data-dir {shlex.quote(str(data_dir))}"
-    click.echo(f"{where} is stopped" + ("" if data_dir is None else f"; {start} gives it back, with its data"))
+    state = f"is stopped except on {', '.join(unreached)}" if unreached else "is stopped"
+    if data_dir is None:
+        click.echo(f"{where} {state}")
+    elif on or has_node_data(Path(data_dir)):
+        click.echo(f"{where} {state}; {start} gives it back, with its data")
+    else:
+        click.echo(f"{where} {state}, but no data is left in {data_dir}")
 
 
 @main.command()
 @click.argument("what", metavar="manager|NAME")
-@_run_dir_option
+@run_dir_option
 def restart(what: str, run_dir: Path | None) -> None:
     """Start the manager again, on its port and with its state, or a node that has ended; returns when it listens.
 
     A manager that runs is ended first. A node comes back with the data on its disk, which is used if no other node has
     them; else the others fill it.
     """
-    answer = _ask(run_dir, do="restart", name=what)
+    answer = ask_launcher(run_dir, do="restart", name=what, timeout_s=_START_S)
     started = answer if what == MANAGER else answer["nodes"][0]
     click.echo(f"{what} listens on {started['endpoint']} (pid {started['pid']})")
 
@@ -627,20 +280,25 @@ Examples:
     help="Let the launcher do it that much later; the command returns at once.",
 )
 @yes_option
-@_run_dir_option
+@run_dir_option
 def kill(names: tuple[str, ...], signal_name: str, after_s: float, yes: bool, run_dir: Path | None) -> None:
     """Send a signal to processes of the cluster: server1, server2, ..., manager.
 
     Several are signalled in the same instant. With KILL it returns when they are dead. On a terminal it asks first, if
     they are so many that keys are lost.
     """
-    signal_name, directory = signal_name.upper(), _directory(run_dir)
+    signal_name, directory = signal_name.upper(), run_dir_of(run_dir)
     copies = directory.read().get("replicas")
     nodes = {name for name in names if not name.startswith(MANAGER)}
     if signal_name == "KILL" and copies and len(nodes) >= copies:
         lost = f"It has {counted(copies, 'copy', 'copies')} of each key, so keys may be lost."
         ask_first(f"Kill {counted(len(nodes), 'node')} of the cluster in {directory}? {lost}", yes=yes)
-    answer = _ask(run_dir, do="kill", names=list(dict.fromkeys(names)), signal=signal_name, after_s=after_s)
+    try:
+        answer = ask_launcher(run_dir, do="kill", names=list(dict.fromkeys(names)), signal=signal_name, after_s=after_s)
+    except Failure as error:
+        if not isinstance(error.__cause__, NoAnswer):
+            raise
+        raise Failure(f"{error}, so some of {', '.join(names)} may be signalled: see `zkv-launch status`", 3) from None
     for name, pid in answer["pids"].items():
         when = f"will be sent SIG{signal_name} in {after_s:g} s" if after_s else f"was sent SIG{signal_name}"
         click.echo(f"{name} (pid {pid or 'none yet'}) of the cluster in {directory} {when}")

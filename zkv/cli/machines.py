@@ -76,9 +76,17 @@ def remote_of(given: Mapping[str, Any], data_dir: str | None, durability: str | 
         options = shlex.split(given["options"] or "")
     except ValueError as error:
         raise SettingError(f"--options cannot be read: {error}") from None
-    options += [f"{flag}={given[name]}" for name, flag in _OF_SLURM.items() if given[name]]
     former = former or Remote(on)
-    return Remote(on, given["python"] or former.python, state, directory, options or former.options)
+    # Each option that is not given stays as it was. An empty value turns it off.
+    flags = () if is_ssh else tuple(f"{flag}=" for flag in _OF_SLURM.values())
+    if given["options"] is None:
+        options = [one for one in former.options if not one.startswith(flags)]
+    for name, flag in _OF_SLURM.items() if flags else ():
+        if given[name]:
+            options.append(f"{flag}={given[name]}")
+        elif given[name] is None and not any(one.partition("=")[0] == flag for one in options):
+            options += [one for one in former.options if one.startswith(f"{flag}=")]
+    return Remote(on, former.python if given["python"] is None else given["python"], state, directory, options)
 
 
 def memory_of(mem: str | None) -> dict[str, int]:

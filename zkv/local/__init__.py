@@ -4,6 +4,11 @@
     onemachine   its processes as children on this machine (on other machines: `zkv.remote`)
     plan         what it is to start, and the errors of launching
     rundir       the run directory: lock, cluster.json, logs
+    dirlock      the lock of a run or data directory
+    keeping      the data directory: plan.json, and what the next start continues
+    datacheck    refuses a start that would serve none of its data
+    resume       which options a start takes over from the last one
+    disk         writes durable files in a thread; detects a full disk
     journal      launcher.log
     loop         the launcher's event loop: file descriptors, signals, timers
     processes    child processes that cannot outlive the launcher

@@ -15,6 +15,7 @@ import subprocess
 import sys
 import traceback
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -130,7 +131,7 @@ def main() -> None:
         answer(False, error=str(error), exit_status=error.exit_status)
         sys.exit(error.exit_status)
     except Exception as error:  # noqa: BLE001  # a mistake of ours must be found in the log, not lost with stderr
-        with RunDir(Path(plan.run_dir)).log("launcher").open("a", encoding="utf-8") as log:
+        with suppress(OSError), RunDir(Path(plan.run_dir)).log("launcher").open("a", encoding="utf-8") as log:
             traceback.print_exc(file=log)
         answer(False, error=f"a mistake in zkv: {type(error).__name__}: {error}", exit_status=70)
         sys.exit(70)

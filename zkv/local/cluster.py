@@ -13,15 +13,16 @@ import weakref
 from collections.abc import Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, overload
+from typing import TYPE_CHECKING, Any, Literal, overload
 
 from zkv.client.showing import bar, of_status, table
 from zkv.core.amounts import as_bytes
 from zkv.errors import SettingError, TimedOut, UsageError, ZkvError
 from zkv.local.background import Background, start_in_background
 from zkv.local.control import call
-from zkv.local.keeping import as_before, left_in
-from zkv.local.plan import MANAGER, Autoscale, LaunchError, Plan, nodes_of_shard_map, web_flags
+from zkv.local.keeping import as_before, left_in, security_of
+from zkv.local.plan import MANAGER, Autoscale, LaunchError, Plan, web_flags
+from zkv.local.resume import Options, resume
 from zkv.local.rundir import RunDir
 from zkv.net.cuts import Cut
 
@@ -50,13 +51,13 @@ class LocalCluster:
         nodes: int | None = None,
         replicas: int | None = None,
         *,
-        port: int = 0,
-        manager_restart: bool = True,
+        port: int | None = None,
+        manager_restart: bool | None = None,
         run_dir: str | os.PathLike[str] | None = None,
         start_timeout_s: float = 30.0,
-        respawn: bool = False,
-        autoscale: Autoscale | tuple[int, int] | None = None,
-        shard_map: str | os.PathLike[str] | None = None,
+        respawn: bool | None = None,
+        autoscale: Autoscale | tuple[int, int] | Literal[False] | None = None,
+        shard_map: str | os.PathLike[str] | Literal[False] | None = None,
         zones: Sequence[str] = (),
         weights: Sequence[float] = (),
         memory_limit: int | str | None = None,
@@ -64,16 +65,19 @@ class LocalCluster:
         durability: str | None = None,
         secure: bool | None = None,
         secret: str | os.PathLike[str] | None = None,
-        web: bool = False,
+        web: bool | None = None,
         allow_changes: bool = False,
         allow_faults: bool = False,
+        restore: bool = False,
+        fresh: bool = False,
         **settings: int | float | str,
     ) -> None:
         """Start it.
 
         `nodes`: 5; `replicas`: copies of each key; 3, or as many as there are nodes. Where there is data in `data_dir`
-        everything that is not given stays as it was. `port`: the manager's; 0 takes any free one.
-        `manager_restart`: whether a manager that dies is started again. `run_dir`: directory for the logs, which is
+        everything that is not given stays as it was; False turns off `respawn`, `autoscale`, `shard_map` and `web`.
+        `port`: the manager's; 0, the default, takes any free one. `manager_restart`: whether a manager that dies is
+        started again, as it is by default. `run_dir`: directory for the logs, which is
         kept; without it a temporary one that is removed at the end, unless the start fails. `respawn`: whether a node
         that dies is replaced by a new one under its name. `autoscale`: the smallest and the largest number of nodes;
         between them nodes are added and drained according to the load. `shard_map`: JSON file that says which nodes
@@ -82,6 +86,7 @@ class LocalCluster:
         `data_dir`: where the data is kept, so that another `LocalCluster` with this directory goes on with it; without
         it the data is in memory only. `durability`: what an acknowledged write survives, if there is a `data_dir`: the
         end of all processes ("process", the default), or a power cut of the machine ("disk").
+        `restore`: `data_dir` is a copy or a backup, and this cluster is to use it. `fresh`: delete the data in it.
         `secure`: encrypt all connections, and let in only those who have its secret (docs/SECURITY.md). It makes one,
         unless `secret` names a file.
         `web`: also serve a live page, at `dashboard`; with `allow_changes` it may edit keys, with `allow_faults` strike
@@ -100,21 +105,32 @@ class LocalCluster:
             kept = None if data_dir is None else os.path.abspath(os.path.expanduser(os.fspath(data_dir)))
             if data_dir == "":
                 raise SettingError("data_dir is empty: name a directory, or leave it out")
-            for name, given in (("nodes", nodes or 0), ("port", port), ("start_timeout_s", start_timeout_s)):
+            for name, given in (("nodes", nodes or 0), ("port", port or 0), ("start_timeout_s", start_timeout_s)):
                 if not isinstance(given, int | float):
                     raise SettingError(f"{name} is {given!r}, it must be a number")
             if memory_limit is not None:
                 if "memory_limit_bytes" in settings:
                     raise SettingError("memory_limit and memory_limit_bytes mean the same: give one of the two")
                 settings["memory_limit_bytes"] = as_bytes(memory_limit)
-            placed: str | None = None
-            if shard_map is not None:
-                placed, nodes, replicas = nodes_of_shard_map(os.fspath(shard_map), None, None)
+            former = None if kept is None else left_in(kept)
+            left = None if fresh else former
+            flags = web_flags(bool(web), allow_changes, allow_faults)
+            options = Options(
+                nodes=None if shard_map else nodes,
+                replicas=None if shard_map else replicas,
+                port=port,
+                manager_restart=manager_restart,
+                respawn=respawn,
+                autoscale=Autoscale(*autoscale) if isinstance(autoscale, tuple) else autoscale,
+                shard_map=os.fspath(shard_map) if isinstance(shard_map, os.PathLike) else shard_map,
+                web=False if flags is None and web is not None else flags,
+            )
+            resumed = resume(options, left, kept, default_port=0)
             shape = as_before(
-                None if kept is None else left_in(kept),
+                left or security_of(former),
                 settings,
-                nodes=nodes,
-                replicas=replicas,
+                nodes=resumed.nodes,
+                replicas=resumed.replicas,
                 durability=durability,
                 secure=secure,
                 secret=secret,
@@ -124,13 +140,10 @@ class LocalCluster:
             plan = Plan(
                 run_dir=str(self._run_dir.path),
                 **shape,
-                port=port,
-                manager_restart=manager_restart,
-                respawn=respawn,
-                autoscale=Autoscale(*autoscale) if isinstance(autoscale, tuple) else autoscale,
-                shard_map=placed,
+                **resumed.fields,
                 data_dir=kept,
-                web=web_flags(web, allow_changes, allow_faults),
+                restore=restore,
+                fresh=fresh,
                 bound_to_parent=True,
                 ephemeral=self._temporary,
                 start_timeout_s=start_timeout_s,
@@ -155,6 +168,8 @@ class LocalCluster:
         self.dashboard: str | None = background.status.get("web", {}).get("address")
         """The address of its page; None without `web`."""
         self._end = weakref.finalize(self, _end, os.getpid(), background, self._run_dir, self._temporary)
+        for note in resumed.notes:
+            warnings.warn(note, RuntimeWarning, stacklevel=2)
         for name, why in background.status.get("warnings", {}).items():
             warnings.warn(f"{name}: {why}", RuntimeWarning, stacklevel=2)
 
@@ -261,7 +276,7 @@ class LocalCluster:
             raise UsageError(f"add takes a number of nodes, 1 or more, and the name of a zone: {count!r}, {zone!r}")
         limit = None if memory_limit is None else as_bytes(memory_limit)
         wish = {"count": count or 1, "zone": zone, "weight": weight, "memory_limit_bytes": limit}
-        nodes = self._disturb(do="add", **wish)["nodes"]
+        nodes = self._disturb(do="add", timeout_s=max(timeout_s, 15.0), **wish)["nodes"]
         names = [node["name"] for node in nodes]
         if wait:
             self._wait(timeout_s, healthy=False)
@@ -391,10 +406,10 @@ class LocalCluster:
         self._disturbed = True
         return self._call(**request)
 
-    def _call(self, **request: Any) -> dict[str, Any]:
+    def _call(self, timeout_s: float = 15.0, **request: Any) -> dict[str, Any]:
         if not self._end.alive:
             raise LaunchError("this cluster has been closed")
-        return call(self._run_dir, request)
+        return call(self._run_dir, request, timeout_s=timeout_s)
 
 
 def _end(owner_pid: int, background: Background, run_dir: RunDir, temporary: bool) -> None:

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Any
 
 from zkv.local.loop import Loop
-from zkv.local.plan import LaunchError, NotRunning
+from zkv.local.plan import LaunchError, NoAnswer, NotRunning
 from zkv.local.rundir import RunDir
 from zkv.net.found import address_of
 
@@ -33,8 +33,8 @@ class Reply:
     def ok(self, **answer: Any) -> None:
         self._send({"ok": True, **answer})
 
-    def error(self, message: str, *, exit_status: int = 3) -> None:
-        self._send({"ok": False, "error": message, "exit_status": exit_status})
+    def error(self, message: str, *, exit_status: int = 3, **details: Any) -> None:
+        self._send({"ok": False, "error": message, "exit_status": exit_status, **details})
 
     def _send(self, answer: dict[str, Any]) -> None:
         connection, self._connection = self._connection, None
@@ -54,19 +54,31 @@ class ControlServer:
         self._loop = loop
         self._handle = handle
         self._connections: dict[socket.socket, bytes] = {}
-        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        self._path = run_dir.socket
+        self._socket = self._listen()
+
+    def _listen(self) -> socket.socket:
+        listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         umask = os.umask(0o177)
         try:
-            with address_of(str(run_dir.socket)) as address:
-                self._socket.bind(address)
+            with address_of(str(self._path)) as address:
+                listener.bind(address)
         except BaseException:
-            self._socket.close()
+            listener.close()
             raise
         finally:
             os.umask(umask)
-        self._socket.listen(16)
-        self._socket.setblocking(False)
-        loop.add(self._socket.fileno(), self._accept)
+        listener.listen(16)
+        listener.setblocking(False)
+        self._loop.add(listener.fileno(), self._accept)
+        return listener
+
+    def repair(self) -> None:
+        """Listen again if the socket's file was deleted. Raises OSError."""
+        if not self._path.exists():
+            listener = self._listen()
+            self.close()
+            self._socket = listener
 
     def close(self) -> None:
         """Stop listening. Open connections are kept: they close when the launcher ends, which tells their callers."""
@@ -130,6 +142,11 @@ def call(
     `until_gone`: return only after the launcher process has ended. Raises NotRunning if there is none, LaunchError if
     it does not answer in `timeout_s` seconds or answers with an error.
     """
+    if run_dir.is_copy:  # a copy made with hard links even shares the socket of its original
+        raise NotRunning(
+            f"no cluster runs in {run_dir}, which is a copy of another run directory: "
+            "start one from it with `zkv-launch start --restore`"
+        )
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
         connection.settimeout(timeout_s)
         try:
@@ -148,8 +165,9 @@ def call(
                 f"no cluster runs in {run_dir}: start one with `zkv-launch start`, or name its directory with --run-dir"
             ) from None
         except TimeoutError:
-            raise LaunchError(
-                f"the launcher in {run_dir} does not answer: look at {run_dir}/launcher.log for the reason"
+            pending = "" if request.get("do") == "status" else "; it may still carry out the request"
+            raise NoAnswer(
+                f"the launcher in {run_dir} does not answer: look at {run_dir}/launcher.log for the reason{pending}"
             ) from None
         except OSError as error:
             raise LaunchError(f"cannot talk to the launcher in {run_dir}: {error.strerror}") from None
@@ -157,5 +175,7 @@ def call(
             raise LaunchError(f"the launcher in {run_dir} ended before it answered: look at {run_dir}/launcher.log")
         answer: dict[str, Any] = json.loads(line)
         if not answer.pop("ok"):
-            raise LaunchError(answer["error"], exit_status=answer["exit_status"])
+            failure = LaunchError(answer["error"], exit_status=answer["exit_status"])
+            failure.nodes = answer.get("nodes", [])
+            raise failure
         return answer

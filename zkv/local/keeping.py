@@ -11,21 +11,27 @@ Some settings of a cluster never change, so a start with others is refused.
 
 from __future__ import annotations
 
-import fcntl
 import json
-import os
 import shutil
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Final
 
 from zkv.core.placement.initial import natural_order
 from zkv.core.settings import CHANGEABLE, ClusterSettings
-from zkv.errors import SettingError, ZkvError
-from zkv.local.plan import LaunchError, Plan, Traits
-from zkv.net.atomic import write_atomically
+from zkv.errors import SettingError, UsageError, ZkvError
+from zkv.local.datacheck import check_data, node_directories
+from zkv.local.dirlock import DirectoryLock
+from zkv.local.disk import Content
+from zkv.local.plan import MANAGER, Autoscale, LaunchError, Plan, Traits
+from zkv.net.datadir import adopt_copy, has_segments, is_copy
+from zkv.net.origin import is_copied, origin_of
+from zkv.net.versions import check_version
 
+PLAN_VERSION: Final = 2
+"""Version 1 has no "version", "options", "origin", "run_dir" or "formed"."""
 PLAN_FILE: Final = "plan.json"
 PLACES_FILE: Final = "places.json"
 """Instead of the data of nodes, if that is on other machines: where (`zkv.remote.places`)."""
@@ -33,30 +39,66 @@ _CLOSED_FILE: Final = ".zkv-closed"
 """Says it a second time, so that the loss of `PLAN_FILE` opens no cluster."""
 _LEAST_BYTES: Final = 16 * 1024
 """A lower memory limit for data that is there has lost its unit."""
-_SERVER: Final = "server"
 
 
 REMEMBERED: Final = ("replicas", "settings", "durability", "zones", "weights", "secure", "secret")
 """Fields of a plan that stay as they were, unless the next start gives them."""
+_OPTIONS: Final = ("port", "manager_restart", "respawn", "autoscale", "shard_map", "web")
+"""Further fields that stay, by the rules of `zkv.local.resume`."""
+
+
+def _read_plan(data_dir: Path) -> dict[str, Any]:
+    """Return the content of `PLAN_FILE`, or {} if it is unreadable. Raises SettingError for a newer version."""
+    try:
+        stored = json.loads((data_dir / PLAN_FILE).read_bytes())
+    except (OSError, ValueError):
+        return {}
+    if not isinstance(stored, dict):
+        return {}
+    check_version(stored, PLAN_VERSION, data_dir / PLAN_FILE)
+    return stored
 
 
 def left_in(data_dir: str) -> dict[str, Any] | None:
-    """What is `REMEMBERED` of the cluster that left its data there; its "members", each with its `Traits`; and the
-    number of its "nodes". None: there is none."""
-    names = {logs.parent.name for logs in Path(data_dir).glob(f"{_SERVER}*/*.log")}
-    found = {name: Traits() for name in names if name.removeprefix(_SERVER).isdigit()}
-    if not found and not all(Path(data_dir, name).exists() for name in (PLAN_FILE, PLACES_FILE)):
+    """Describe the cluster that left its data in a directory; None if there is none.
+
+    The result has the `REMEMBERED` fields, the "members" with their `Traits`, and the number of "nodes". If they were
+    recorded, it has the launcher's "options" and whether the directory "is_copy". Raises SettingError if a newer
+    release wrote the directory.
+    """
+    directory = Path(data_dir)
+    told = _read_plan(directory)
+    found = {node.name: Traits() for node in node_directories(directory) if has_segments(node)}
+    if not found and not all((directory / name).exists() for name in (PLAN_FILE, PLACES_FILE)):
         return None
     try:
-        told = json.loads((Path(data_dir) / PLAN_FILE).read_text(encoding="utf-8"))
         left = {name: tuple(told[name]) if isinstance(told[name], list) else told[name] for name in REMEMBERED}
         found |= {name: Traits(*traits) for name, traits in told["members"].items()}  # directories may be lost
-    except (OSError, ValueError, TypeError, LookupError, AttributeError):
+        if "options" in told:
+            options = {name: told["options"][name] for name in _OPTIONS}
+            options["autoscale"] = options["autoscale"] and Autoscale(**options["autoscale"])
+            options["shard_map"] = options["shard_map"] and _relocated(options["shard_map"], told, directory)
+            left["secret"] = left["secret"] and _relocated(told["secret"], told, directory)
+            left |= {"options": options, "is_copy": is_copied(told["origin"], directory)}
+    except (ValueError, TypeError, LookupError, AttributeError):
         if not found:
             return None
-        secure = any(Path(data_dir, name).exists() for name in ("secret", _CLOSED_FILE))
-        left = _known_to(Path(data_dir, name) for name in found) | {"secure": secure}
+        secure = any((directory / name).exists() for name in ("secret", _CLOSED_FILE))
+        left = _known_to(directory / name for name in found) | {"secure": secure}
     return left | {"members": {name: found[name] for name in sorted(found, key=natural_order)}, "nodes": len(found)}
+
+
+def _relocated(file: str, stored: Mapping[str, Any], data_dir: Path) -> str:
+    """Return the path of a file that may have been copied or moved together with the data or run directory."""
+    old = Path(stored["origin"]["path"])
+    moves = [(old, data_dir)]
+    if old.parent == Path(stored["run_dir"]):
+        moves.append((old.parent, data_dir.parent))
+    path = Path(file).parent.resolve() / Path(file).name
+    for source, target in moves:
+        if path.is_relative_to(source) and (moved := target / path.relative_to(source)).exists():
+            return str(moved)
+    return file
 
 
 def _known_to(nodes: Iterable[Path]) -> dict[str, Any]:
@@ -78,10 +120,15 @@ def _known_to(nodes: Iterable[Path]) -> dict[str, Any]:
     return {"settings": {}}
 
 
+def security_of(left: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Return the part of `left` that stays even if its data is not used, so that no start opens a closed cluster."""
+    return {name: value for name, value in (left or {}).items() if name in ("secure", "secret")}
+
+
 def as_before(left: Mapping[str, Any] | None, settings: Mapping[str, Any], **given: Any) -> dict[str, Any]:
     """The fields of a plan: as they are given; where that is None as they were `left`; else as usual."""
     usual = ClusterSettings()
-    had = {name: value for name, value in (left or {}).items() if name != "members"}
+    had = {name: value for name, value in (left or {}).items() if name in (*REMEMBERED, "nodes")}
     fields = {"nodes": usual.nodes} | had | {name: value for name, value in given.items() if value is not None}
     if not isinstance(given.get("secure"), bool | None):
         raise SettingError("secure must be True or False: a file is named with secret=")
@@ -98,68 +145,93 @@ def as_before(left: Mapping[str, Any] | None, settings: Mapping[str, Any], **giv
     return fields | {"settings": {**had.get("settings", {}), **settings}}
 
 
-def remember(plan: Plan, members: Mapping[str, Traits]) -> None:
-    """Write down what the next start has to know. Raises OSError."""
-    if plan.data_dir is not None:
-        about = {name: getattr(plan, name) for name in REMEMBERED} | {"members": members}
-        write_atomically(Path(plan.data_dir, PLAN_FILE), json.dumps(about))
-        if plan.secure:
-            Path(plan.data_dir, _CLOSED_FILE).touch()
-        else:
-            Path(plan.data_dir, _CLOSED_FILE).unlink(missing_ok=True)
+def plan_files(plan: Plan, members: Mapping[str, Traits], *, formed: bool) -> dict[Path, Content]:
+    """Return the files that the next start needs. `formed`: whether the cluster has ever served. Raises OSError."""
+    if plan.data_dir is None:
+        return {}
+    fields = asdict(plan)
+    about = {
+        "version": PLAN_VERSION,
+        **{name: fields[name] for name in REMEMBERED},
+        "members": members,
+        "options": {name: fields[name] for name in _OPTIONS},
+        "origin": origin_of(plan.data_dir),
+        "run_dir": str(Path(plan.run_dir).resolve()),
+        "formed": formed,
+    }
+    files = {Path(plan.data_dir, PLAN_FILE): Content(json.dumps(about).encode())}
+    if plan.secure:
+        files[Path(plan.data_dir, _CLOSED_FILE)] = Content(b"")
+    else:
+        Path(plan.data_dir, _CLOSED_FILE).unlink(missing_ok=True)
+    return files
 
 
 @contextmanager
-def kept(plan: Plan) -> Iterator[dict[str, Traits]]:
-    """Have the data directory of a plan for oneself. The block gets the nodes of the cluster that it goes on with.
-    Raises LaunchError if the plan does not fit that, or the directory cannot be used."""
+def kept(
+    plan: Plan, lock: DirectoryLock | None = None, before_changes: Callable[[], None] = lambda: None
+) -> Iterator[dict[str, Traits]]:
+    """Lock and prepare the data directory of a plan. The block gets the nodes of the cluster that it continues.
+
+    `before_changes` is called after all checks, and may still refuse the start. Raises LaunchError if the plan does
+    not fit the data, or the directory cannot be used.
+    """
     if plan.data_dir is None:
+        before_changes()
         yield {}
         return
     data_dir = Path(plan.data_dir)
-    lock = -1
-    try:
+    with closing(lock or DirectoryLock(data_dir)) as held:
         try:
-            data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
-            lock = os.open(data_dir / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-            _take(lock, data_dir)
+            held.take()
             _check_ours(data_dir)
+            stored = _read_plan(data_dir)
+            if not plan.fresh and plan.remote is None:
+                check_data(plan, data_dir, had_cluster=_had_cluster(stored, data_dir))
+            members = {} if plan.fresh else _prepared(plan, data_dir)
+            before_changes()
             if plan.fresh:
                 delete(data_dir)
-            members = _prepared(plan, data_dir)
+            for node in filter(is_copy, node_directories(data_dir)) if plan.restore else ():
+                adopt_copy(node)
+        except BlockingIOError:
+            raise LaunchError(
+                f"another cluster runs on the data in {data_dir}: stop it first, or name another directory with "
+                "--data-dir",
+                exit_status=2,
+            ) from None
         except OSError as error:
             raise LaunchError(
                 f"the data directory {data_dir} cannot be used ({error.strerror}): name another with --data-dir",
                 exit_status=2,
             ) from None
+        except (SettingError, UsageError) as error:
+            raise LaunchError(str(error), exit_status=2) from None
         yield members
-    finally:
-        if lock >= 0:
-            os.close(lock)
 
 
-def _take(lock: int, data_dir: Path) -> None:
-    try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        raise LaunchError(
-            f"another cluster runs on the data in {data_dir}: stop it first, or name another directory with --data-dir",
-            exit_status=2,
-        ) from None
+def _had_cluster(stored: Mapping[str, Any], data_dir: Path) -> bool:
+    """Return whether a cluster has served from this directory, judging by other files than its WALs."""
+    if stored:
+        return bool(stored.get("formed", True))
+    is_marked = any((node / "extent").exists() for node in node_directories(data_dir))
+    return is_marked or (data_dir / MANAGER / "manager.sqlite").exists()
 
 
 def _check_ours(data_dir: Path) -> None:
     """Raise LaunchError if a file of somebody else would be overwritten."""
-    file, was_used = data_dir / PLAN_FILE, any(data_dir.glob(f"{_SERVER}*/format")) or (data_dir / PLACES_FILE).exists()
-    if file.exists() and not was_used and not all(name.encode() in file.read_bytes() for name in REMEMBERED):
+    file, was_used = data_dir / PLAN_FILE, any(data_dir.glob("server*/format")) or (data_dir / PLACES_FILE).exists()
+    if not file.exists() or was_used or _read_plan(data_dir).keys() >= {*REMEMBERED}:
+        return
+    if not all(name.encode() in file.read_bytes() for name in REMEMBERED):
         raise LaunchError(f"{file} is not zkv's: name an empty directory with --data-dir", exit_status=2)
 
 
 def delete(data_dir: Path) -> None:
     """Delete what a cluster has left, and nothing else."""
-    for node in data_dir.glob(f"{_SERVER}*/format"):
-        if node.parent.name.removeprefix(_SERVER).isdigit():
-            shutil.rmtree(node.parent)
+    for node in node_directories(data_dir):
+        if (node / "format").exists() or has_segments(node):
+            shutil.rmtree(node)
     for file in data_dir.glob("manager/manager.sqlite*"):
         file.unlink()
     (data_dir / PLAN_FILE).unlink(missing_ok=True)
@@ -190,4 +262,4 @@ def _prepared(plan: Plan, data_dir: Path) -> dict[str, Traits]:
     )
 
 
-__all__ = ["as_before", "delete", "kept", "left_in", "remember"]
+__all__ = ["as_before", "delete", "kept", "left_in", "plan_files", "security_of"]

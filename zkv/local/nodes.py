@@ -18,6 +18,7 @@ from zkv.local.backoff import Backoff
 from zkv.local.control import Reply
 from zkv.local.plan import LaunchError, Plan, Traits, node_names
 from zkv.local.processes import Process
+from zkv.net.datadir import has_segments
 
 __all__ = ["NODES_LIMIT", "Nodes"]
 
@@ -51,11 +52,13 @@ class _Node:
 
 @dataclass(slots=True)
 class _Addition:
-    """An "add" request that is answered once all its nodes listen."""
+    """An "add" request that is answered once each of its nodes listens or has ended."""
 
     reply: Reply
     names: list[str]
     missing: set[str] = field(default_factory=set)
+    failures: dict[str, str] = field(default_factory=dict)
+    """Node -> how it ended before it listened."""
 
 
 class Nodes:
@@ -106,8 +109,13 @@ class Nodes:
             raise LaunchError(f"one launcher keeps {NODES_LIMIT} nodes at most", exit_status=2)
         free = (name for name in node_names(len(self._nodes) + count) if name not in self._nodes)
         names = list(free)[:count]
-        for name in names:
-            self._add(name, Traits(zone, weight, memory_limit_bytes))
+        for done, name in enumerate(names):
+            try:
+                self._add(name, Traits(zone, weight, memory_limit_bytes))
+            except LaunchError as error:
+                partial = LaunchError(f"{error}{_started(names[:done])}", exit_status=error.exit_status)
+                partial.nodes = self._rows_of(names[:done])
+                raise partial from None
         return names
 
     def begin(self, former: Mapping[str, Traits]) -> None:
@@ -128,7 +136,7 @@ class Nodes:
         return {
             name: node.traits
             for name, node in self._nodes.items()
-            if node.state != "left" or any(Path(self._plan.data_dir or "", name).glob("*.log"))
+            if node.state != "left" or has_segments(Path(self._plan.data_dir or "", name))
         }
 
     def _emptiest_zone(self) -> str:
@@ -142,19 +150,32 @@ class Nodes:
 
     def ready(self, child: Process) -> None:
         """A node listens."""
-        for addition in list(self._additions):
-            addition.missing.discard(child.name)
-            if not addition.missing:
-                self._additions.remove(addition)
-                rows = {row["name"]: row for row in self.rows()}
-                addition.reply.ok(nodes=[rows[name] for name in addition.names])
+        self._settle(child.name)
+
+    def _settle(self, name: str, failure: str = "") -> None:
+        """Note that a node listens or has ended, and answer the requests that waited only for it."""
+        for addition in [one for one in self._additions if name in one.missing]:
+            addition.missing.remove(name)
+            if failure:
+                addition.failures[name] = failure
+            if addition.missing:
+                continue
+            self._additions.remove(addition)
+            started = [one for one in addition.names if one not in addition.failures]
+            if addition.failures:
+                why = "; ".join(addition.failures.values())
+                addition.reply.error(why + _started(started), nodes=self._rows_of(started))
+            else:
+                addition.reply.ok(nodes=self._rows_of(started))
+
+    def _rows_of(self, names: list[str]) -> list[dict[str, Any]]:
+        rows = {row["name"]: row for row in self.rows()}
+        return [rows[name] for name in names]
 
     def ended(self, child: Process, how: str) -> None:
         """A node has ended while the cluster runs."""
         node = self._nodes[child.name]
-        for addition in [one for one in self._additions if child.name in one.missing]:
-            self._additions.remove(addition)
-            addition.reply.error(f"{child.name} {how} as it was started: look at its log")
+        self._settle(child.name, f"{child.name} {how} as it was started: look at its log")
         who = f"{child.name} (pid {child.pid})" if child.pid else child.name
         if child.exit_status == 0:
             self._say(f"{who} has left")
@@ -194,5 +215,10 @@ class Nodes:
     def refuse_additions(self, message: str) -> None:
         """Answer all waiting "add" requests with an error."""
         for addition in self._additions:
-            addition.reply.error(message)
+            started = [name for name in addition.names if name not in addition.failures]
+            addition.reply.error(message + _started(started), nodes=self._rows_of(started))
         self._additions.clear()
+
+
+def _started(names: list[str]) -> str:
+    return f"; started nevertheless: {', '.join(names)}" if names else ""

@@ -15,8 +15,9 @@ from typing import Any, Final
 from zkv.core.settings import split_endpoint
 from zkv.local.backoff import Backoff
 from zkv.local.control import Reply
+from zkv.local.disk import Content
 from zkv.local.journal import last_line
-from zkv.local.keeping import kept, remember
+from zkv.local.keeping import kept, plan_files
 from zkv.local.plan import MANAGER, LaunchError, Plan, Traits
 from zkv.local.ports import HOST, reserve
 from zkv.local.processes import Child, Process, python_command
@@ -42,18 +43,22 @@ class OneMachine(Supervisor):
         self._restart_replies: list[Reply] = []
 
     def _prepare(self, until_the_end: ExitStack) -> dict[str, Traits]:
-        self._listener = reserve(self.plan.port)
         until_the_end.callback(self._listen_no_more)
+        # The port is reserved before the data is changed, so that a start that fails deletes nothing.
+        return until_the_end.enter_context(kept(self.plan, self._data_lock, self._reserve_port))
+
+    def _reserve_port(self) -> None:
+        self._listener = reserve(self.plan.port)
         self._manager_endpoint = f"tcp://{HOST}:{self._listener.getsockname()[1]}"
-        return until_the_end.enter_context(kept(self.plan))  # after the port: a start that fails deletes nothing
 
     def _begin(self, former: dict[str, Traits]) -> None:
         self._start_manager()
         self.nodes.begin(former)
 
-    def _remember(self) -> None:
-        if self.phase == "running" or not self._goes_on:
-            remember(self.plan, self.nodes.members())
+    def _durable_files(self) -> dict[Path, Content]:
+        if self._goes_on and not self._has_run:  # the options of a start that fails are not kept
+            return {}
+        return plan_files(self.plan, self._members, formed=self._has_run)
 
     def stop(self, reason: str, *, aloud: bool = True) -> None:
         self._refuse_restarts("the cluster is being stopped")

@@ -20,6 +20,7 @@ __all__ = [
     "MANAGER",
     "Autoscale",
     "LaunchError",
+    "NoAnswer",
     "NotRunning",
     "Plan",
     "Remote",
@@ -42,10 +43,16 @@ class LaunchError(ZkvError):
     def __init__(self, message: str, *, exit_status: int = 3) -> None:
         super().__init__(message)
         self.exit_status = exit_status
+        self.nodes: list[dict[str, Any]] = []
+        """The nodes that a request to add several has started despite this error."""
 
 
 class NotRunning(LaunchError):
     """No launcher runs in the run directory."""
+
+
+class NoAnswer(LaunchError):
+    """The launcher did not answer in time. It may still carry out the request."""
 
 
 def node_names(nodes: int) -> list[str]:
@@ -150,6 +157,10 @@ class Plan:
     """The flags of a `zkv-web` beside it; None: there is none."""
     fresh: bool = False
     """Whether to delete what is there, instead of going on with it."""
+    restore: bool = False
+    """Whether the data is a copy, which this cluster is to use as its own."""
+    resumes: bool = False
+    """Whether `nodes` comes from an earlier cluster, which may have grown or shrunk beyond `autoscale`."""
     bound_to_parent: bool = False
     """Whether the launcher ends, with all its processes, as soon as the process that started it has ended."""
     ephemeral: bool = False
@@ -172,6 +183,8 @@ class Plan:
             raise SettingError("durability is disk, which needs a directory for the data: give data_dir")
         if self.data_dir == self.run_dir:
             raise SettingError(f"data_dir and run_dir are both {self.run_dir}: name two directories")
+        if self.restore and (self.fresh or self.data_dir is None):
+            raise SettingError("restore needs the data of a copy: give data_dir, and neither fresh nor durability none")
         if not all(self.zones):
             raise SettingError("zones must not name an empty zone")
         try:
@@ -193,7 +206,7 @@ class Plan:
             self._check_autoscale(self.autoscale)
 
     def _check_autoscale(self, bounds: Autoscale) -> None:
-        if not bounds.low <= self.nodes <= bounds.high:
+        if not self.resumes and not bounds.low <= self.nodes <= bounds.high:
             raise SettingError(f"nodes is {self.nodes}, and autoscale is {bounds.low}:{bounds.high}: start within it")
         if self.shard_map is not None:
             raise SettingError("autoscale is given, and shard_map is, too, which says what nodes there are: choose one")

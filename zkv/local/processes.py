@@ -6,7 +6,8 @@ Three things keep a child from being left behind, or mistaken for another proces
   too. Elsewhere the child checks now and then whether its launcher has ended (`zkv.net.lifeline`).
 - It has a process group of its own, so Ctrl-C reaches only the launcher, which then stops its children in order.
 - Only its launcher reaps it, so its pid cannot be reused while the launcher may still signal it. Other processes read
-  the pid and the start time from `cluster.json`, and `signal_process` compares both.
+  the pid and the start time from `cluster.json`, and `signal_process` compares both. That file may be a copy, or older
+  than the last reboot, so they also check with `works_in` that the process belongs to their directory.
 """
 
 from __future__ import annotations
@@ -25,9 +26,10 @@ import zkv
 from zkv.local.loop import Loop
 from zkv.net.lifeline import PARENT_PID_ENV
 
-__all__ = ["Child", "Process", "child_environment", "python_command", "signal_process", "start_time_of"]
+__all__ = ["Child", "Process", "child_environment", "python_command", "signal_process", "start_time_of", "works_in"]
 
 _PR_SET_PDEATHSIG = 1
+_SERVERS = frozenset({b"zkv.cli.node", b"zkv.cli.manager", b"zkv.remote.keeper"})
 _ENDPOINT_LIMIT_BYTES = 4096
 # A killed process is gone at once, unless a device holds it up in the kernel.
 _DEATH_TIMEOUT_S = 5.0
@@ -257,6 +259,20 @@ def start_time_of(pid: int) -> str | None:
 def _start_time_by_ps(pid: int) -> str | None:
     done = subprocess.run(["ps", "-o", "lstart=", "-p", str(pid)], capture_output=True, text=True, check=False)
     return done.stdout.strip() or None
+
+
+def works_in(pid: int, directory: Path) -> bool:
+    """Return whether the process is a node, manager or keeper of zkv whose working directory is `directory`.
+
+    Returns True on systems without /proc. Their start times are dates, which do not repeat after a reboot.
+    """
+    if not Path("/proc/self/stat").exists():
+        return True
+    try:
+        arguments = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
+        return not _SERVERS.isdisjoint(arguments) and Path(f"/proc/{pid}/cwd").samefile(directory)
+    except OSError:
+        return False
 
 
 def signal_process(pid: int, start_time: str | None, number: int) -> bool:

@@ -65,7 +65,7 @@ def _add(supervisor: Supervisor, request: dict[str, Any], reply: Reply) -> None:
     try:
         names = supervisor.nodes.add(count, zone, weight, limit)
     except LaunchError as error:
-        reply.error(str(error), exit_status=error.exit_status)
+        reply.error(str(error), exit_status=error.exit_status, nodes=error.nodes)
         return
     supervisor.nodes.answer_when_ready(reply, names)
 
@@ -84,7 +84,7 @@ def _kill(supervisor: Supervisor, request: dict[str, Any], reply: Reply) -> None
             reply.error(f"there is no {name!r} here: there are {', '.join(children)}", exit_status=2)
             return
         if not children[name].up:
-            reply.error(f"{name} is not running")
+            reply.error(f"{name} is not running" + (", so no process was signalled" if len(names) > 1 else ""))
             return
     pids = {name: children[name].pid for name in names}
     if after_s > 0:

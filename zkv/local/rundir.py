@@ -5,6 +5,7 @@
     control.sock    requests to the launcher (mode 0600)
     data/           what the cluster keeps when it ends (`zkv.local.keeping`)
     cuts.json       which nodes are cut off from whom, where that was asked for (`zkv.net.cuts`; mode 0600)
+    last-start.json the --data-dir of the last `zkv-launch start`, if that was not data/
     state/          the manager's state, if nothing is kept
     launcher.log    manager.log    server1.log …    and those of the cluster before: server1.log.old …
 
@@ -15,22 +16,26 @@ new start removes them, but for `data/`.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
-import os
 import shutil
 import signal
 import time
 from pathlib import Path
 from typing import Any
 
+from zkv.errors import SettingError
+from zkv.local.dirlock import DirectoryLock
 from zkv.local.plan import LaunchError
-from zkv.local.processes import signal_process, start_time_of
+from zkv.local.processes import signal_process, start_time_of, works_in
 from zkv.net.atomic import TEMPORARY_SUFFIX, write_atomically
 from zkv.net.found import CLUSTER_FILE, CONTROL_SOCKET, usual_run_dir
+from zkv.net.origin import is_copied_cluster
+from zkv.net.versions import check_version
 
 __all__ = ["RunDir", "shown"]
 
+FORMAT = 1
+"""The version of `cluster.json`."""
 _SWEEP_TIMEOUT_S = 5.0
 _OLD_LOG = ".log.old"
 
@@ -52,7 +57,7 @@ class RunDir:
         self.cuts_file = self.path / "cuts.json"
         self.socket = self.path / CONTROL_SOCKET
         self.state = self.path / "state"
-        self._lock_fd: int | None = None
+        self.lock = DirectoryLock(self.path)
 
     def __str__(self) -> str:
         """The path for messages, with `~` for the home directory."""
@@ -68,20 +73,13 @@ class RunDir:
         Raises LaunchError if a cluster runs here, or if the directory holds files and is no run directory.
         """
         try:
-            self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            if not self.lock_file.exists() and any(one.name not in ("ssh", "slurm") for one in self.path.iterdir()):
+            self.read()  # refuses the file of a newer release
+            if self.path.is_dir() and not self._is_usable():
                 raise LaunchError(
                     f"{self} is not empty and no run directory of zkv: name another with --run-dir", exit_status=2
                 )
-            fd = os.open(self.lock_file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        except OSError as error:
-            raise LaunchError(
-                f"cannot use {self} as run directory ({error.strerror}): name another with --run-dir", exit_status=2
-            ) from None
-        try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError:
-            os.close(fd)
+            self.lock.take()
+        except BlockingIOError:
             launcher = self.read().get("supervisor")
             pid = launcher.get("pid") if isinstance(launcher, dict) else None
             where = "" if str(self.path) == usual_run_dir() else f" --run-dir {self}"
@@ -90,17 +88,24 @@ class RunDir:
                 f"`zkv-launch stop{where}`, or start this one beside it with --run-dir OTHER --port 0",
                 exit_status=2,
             ) from None
-        self._lock_fd = fd
+        except OSError as error:
+            raise LaunchError(
+                f"cannot use {self} as run directory ({error.strerror}): name another with --run-dir", exit_status=2
+            ) from None
         self._sweep()
         self._clear(logs=True)
 
+    def _is_usable(self) -> bool:
+        """Return whether the directory is empty or a run directory. A backup of one may lack the lock file."""
+        if any((self.path / name).exists() for name in ("lock", "launcher.log", "data/plan.json")):
+            return True
+        return all(one.name in ("ssh", "slurm", "data") for one in self.path.iterdir())
+
     def release(self) -> None:
         """Remove everything but the logs and the lock file, and unlock."""
-        if self._lock_fd is None:
-            return
-        self._clear(logs=False)
-        os.close(self._lock_fd)
-        self._lock_fd = None
+        if self.lock.is_held:  # otherwise the files at this path are not ours
+            self._clear(logs=False)
+        self.lock.close()
 
     def remove(self) -> None:
         """Remove the directory with all in it."""
@@ -108,19 +113,38 @@ class RunDir:
 
     def write(self, cluster: dict[str, Any]) -> None:
         """Replace `cluster.json`."""
-        write_atomically(self.cluster_file, json.dumps(cluster, indent=1))
+        write_atomically(self.cluster_file, json.dumps(cluster, indent=1), sync=False)
 
     def write_cuts(self, text: str) -> None:
         """Replace `cuts.json`. Raises OSError."""
-        write_atomically(self.cuts_file, text)
+        write_atomically(self.cuts_file, text, sync=False)
 
     def read(self) -> dict[str, Any]:
-        """What `cluster.json` says, or an empty dict."""
+        """Return the content of `cluster.json`; an empty dict if there is none, or it was copied from elsewhere.
+
+        Raises LaunchError if a newer release has written it.
+        """
+        cluster = self.read_any()
+        return {} if is_copied_cluster(cluster, self.path) else cluster
+
+    def read_any(self) -> dict[str, Any]:
+        """Like `read`, but also return a file that was copied from another run directory."""
         try:
-            cluster = json.loads(self.cluster_file.read_text(encoding="utf-8"))
+            cluster = json.loads(self.cluster_file.read_bytes())
         except (OSError, ValueError):
             return {}
-        return cluster if isinstance(cluster, dict) else {}
+        if not isinstance(cluster, dict):
+            return {}
+        try:
+            check_version(cluster, FORMAT, self.cluster_file, key="format")
+        except SettingError as error:
+            raise LaunchError(str(error), exit_status=2) from None
+        return cluster
+
+    @property
+    def is_copy(self) -> bool:
+        """Whether `cluster.json` describes the cluster of another run directory."""
+        return is_copied_cluster(self.read_any(), self.path)
 
     def _sweep(self) -> None:
         """End what is left of a cluster whose launcher was killed.
@@ -130,12 +154,16 @@ class RunDir:
         """
         left = []
         cluster = self.read()
+        with contextlib.suppress(TypeError, KeyError, ValueError):
+            launcher = cluster["supervisor"]
+            if start_time_of(int(launcher["pid"])) == launcher["start_time"]:
+                return  # it runs, and does not hold this lock, so its processes belong to another directory
         nodes = cluster.get("nodes")
         entries: list[Any] = [cluster.get("manager"), *(nodes if isinstance(nodes, list) else ())]
         for entry in entries:
             with contextlib.suppress(TypeError, KeyError, ValueError, AttributeError):
                 pid, start_time = int(entry["pid"]), entry["start_time"]
-                if signal_process(pid, start_time, signal.SIGKILL):
+                if works_in(pid, self.path) and signal_process(pid, start_time, signal.SIGKILL):
                     left.append((pid, start_time))
         deadline = time.monotonic() + _SWEEP_TIMEOUT_S
         for pid, start_time in left:

@@ -4,7 +4,8 @@ It reports the boot id of a node that was reaped to the manager: that is proof o
 milliseconds instead of most of a second. `zkv.local.nodes` adds and replaces the nodes. Where processes run is left to
 `zkv.local.onemachine` and `zkv.remote.launcher`.
 
-Everything runs in one thread and one loop, except for requests to the manager (`zkv.local.reports`).
+Everything runs in one thread and one loop, except for requests to the manager (`zkv.local.reports`) and writes that
+wait for the disk (`zkv.local.disk`).
 """
 
 from __future__ import annotations
@@ -22,6 +23,9 @@ from zkv.errors import SettingError
 from zkv.local.autoscale import Scaling
 from zkv.local.control import ControlServer, Reply
 from zkv.local.dashboard import Dashboard
+from zkv.local.datacheck import recovery_advice
+from zkv.local.dirlock import DirectoryLock
+from zkv.local.disk import Content, FileWriter, full_disk
 from zkv.local.journal import Journal, last_line
 from zkv.local.loop import Loop
 from zkv.local.nodes import Nodes
@@ -30,8 +34,9 @@ from zkv.local.plan import MANAGER, LaunchError, Plan, Traits
 from zkv.local.processes import Child, Process, start_time_of
 from zkv.local.reports import ManagerTalk
 from zkv.local.requests import SIGNALS, handle
-from zkv.local.rundir import RunDir
+from zkv.local.rundir import FORMAT, RunDir
 from zkv.net.lifeline import WITHOUT_DATA
+from zkv.net.origin import origin_of
 
 __all__ = ["Supervisor", "supervisor_of"]
 
@@ -39,6 +44,8 @@ __all__ = ["Supervisor", "supervisor_of"]
 _TERM_TIMEOUT_S: Final = 2.0
 # Pause between two questions to the manager whether every shard is served.
 _LOOK_S: Final = 0.02
+# Interval at which deleted or unwritten files are written again.
+_REPAIR_S: Final = 1.0
 
 Phase = Literal["starting", "running", "stopping"]
 
@@ -57,8 +64,8 @@ class Supervisor(ABC):
         self.orphaned = False
         """Whether the launcher ends because the process that started it has ended."""
         self._failure: LaunchError | None = None
-        self._goes_on = False
-        """Whether this cluster has the data of an earlier one."""
+        self._former: dict[str, Traits] = {}
+        """The nodes of the earlier cluster whose data this one has."""
         self.lacks_data = False
         """Whether shards were not served when the start timed out, as nobody has their data."""
         self._warnings: dict[str, str] = {}
@@ -69,6 +76,18 @@ class Supervisor(ABC):
         self._on_death: dict[str, list[Callable[[str], None]]] = {}
         self._dashboard: Dashboard | None = None
         self._changed = False
+        self._unrecorded = False
+        """Whether the last write of `cluster.json` failed."""
+        self._has_run = False
+        """Whether the phase has been "running"."""
+        self._serves_nothing = False
+        """Whether the manager's last status during the start had no active shard."""
+        self._members: dict[str, Traits] = {}
+        """The nodes of the next start, as they were before a stop began."""
+        self._data_lock = None if plan.data_dir is None else DirectoryLock(Path(plan.data_dir))
+        self._secret_copy: dict[Path, Content] = {}
+        self._file_error = ""
+        self._killed_at_stop: list[str] = []
         self._loop = Loop()
         self.partitions = Partitions(self._loop, self.run_dir, self._journal.note)
 
@@ -98,12 +117,13 @@ class Supervisor(ABC):
     def restart_manager(self, reply: Reply) -> None: ...
 
     @abstractmethod
-    def _remember(self) -> None:
-        """Write down what the next start has to know. Raises OSError."""
+    def _durable_files(self) -> dict[Path, Content]:
+        """Return the files that the next start needs. Raises OSError."""
 
     def _farewell(self) -> dict[str, Any]:
         """The answer to a stop."""
-        return {}
+        unsaved = {str(path): why for path, why in self._files.failures.items()}
+        return {"killed": self._killed_at_stop, "unsaved": unsaved}
 
     # --- life cycle ------------------------------------------------------------------------------------------------
 
@@ -121,6 +141,7 @@ class Supervisor(ABC):
         control: ControlServer | None = None
         talk: ManagerTalk | None = None
         keeping = ExitStack()
+        self._files = FileWriter(self._journal.note)
         try:
             self._loop.on_signals((signal.SIGINT, signal.SIGTERM, signal.SIGHUP), self._interrupted)
             # Where the kernel has pidfds they report the same. The handler is needed in any case: a launcher that has
@@ -128,7 +149,9 @@ class Supervisor(ABC):
             self._loop.on_signals((signal.SIGCHLD,), self._reap_all)
             self._watch_parent(lifeline_fd, parent_pid)
             former = self._prepare(keeping)
-            self._goes_on = bool(former)
+            self._former = former
+            if full := full_disk(self.plan.data_dir, self.plan.run_dir):
+                raise LaunchError(full)
             if self.plan.secure:
                 self._provide_secret()
             control = ControlServer(self._loop, self.run_dir, lambda request, reply: handle(self, request, reply))
@@ -138,6 +161,7 @@ class Supervisor(ABC):
                 secret=self.plan.secret_file, post=self._loop.post, on_trouble=self._journal.note
             )
             self._look()
+            self._repair(control)
             self._loop.later(self.plan.start_timeout_s, self._start_timed_out)
             while not self._finished():
                 self._loop.turn()
@@ -154,6 +178,7 @@ class Supervisor(ABC):
             if control is not None:
                 control.close()
             self.partitions.close()
+            self._files.close()
             keeping.close()
             self._loop.close()
             self.run_dir.release()
@@ -161,6 +186,11 @@ class Supervisor(ABC):
                 reply.ok(**self._farewell())
         if self._failure is not None:
             raise self._failure
+
+    @property
+    def _goes_on(self) -> bool:
+        """Whether this cluster has the data of an earlier one."""
+        return bool(self._former)
 
     def _finished(self) -> bool:
         return self.phase == "stopping" and not any(child.up for child in self.children())
@@ -227,7 +257,15 @@ class Supervisor(ABC):
     def _looked(self, status: dict[str, Any]) -> None:
         if self.phase != "starting":
             return
+        self._serves_nothing = status["health"] == "forming" or status["inactive_shards"] >= status["shards"]
         formed = status["health"] != "forming" and status["inactive_shards"] == 0
+        # Until the manager gives up a former process of a node, its map sends clients there. If this cluster was
+        # started from a copy, that process is a node of the original and may be running.
+        boots = {child.name: f"{child.boot_id or 0:016x}" for child in self.nodes.children()}
+        formed &= all(
+            node["state"] in ("down", "dead") or boots.get(node["name"], node["boot"]) == node["boot"]
+            for node in status["nodes"]
+        )
         # The manager may know a node whose endpoint has not been read from its pipe yet.
         if not formed or any(child.up and child.endpoint is None for child in self.children()):
             self.later(_LOOK_S, self._look)
@@ -238,14 +276,20 @@ class Supervisor(ABC):
         self._begin_to_run()
 
     def _begin_to_run(self) -> None:
+        empty = set()
         for node in self.nodes.children() if self._goes_on else ():
             with suppress(OSError):
                 for line in self.run_dir.log(node.name).read_text(errors="replace").splitlines():
                     if WITHOUT_DATA in line:
+                        empty.add(node.name)
                         self._warnings[node.name] = line.split(" ", 2)[2]  # without date and time
+        if self._goes_on and empty.issuperset(self._former):
+            self._fail_without_data()
+            return
         self.phase = "running"
-        self._changed = True
+        self._changed = self._has_run = True
         self._record()
+        self._files.flush()
         if self.plan.web is not None:
             self._dashboard = Dashboard(self.plan, self._loop, self.run_dir, lambda: self._manager_endpoint, self.say)
         self._on_ready(self.status())
@@ -261,6 +305,8 @@ class Supervisor(ABC):
         if self._goes_on and reading:  # a node listens when it has read its log, which may be long
             self._journal.say(f"{', '.join(reading)} still read their data")
             self._loop.later(self.plan.start_timeout_s, self._start_timed_out)
+        elif self._goes_on and self._serves_nothing:
+            self._fail_without_data()
         elif self._goes_on:  # the rest is of use, and only who can ask the manager learns what is missing
             self.lacks_data = True
             self._journal.note("the data of some shards is missing")
@@ -270,8 +316,16 @@ class Supervisor(ABC):
             said = "".join(f" ({line})" for line in lines if line)
             self._fail(f"not every shard was served within {self.plan.start_timeout_s:g} s{said}")
 
+    def _fail_without_data(self) -> None:
+        advice = recovery_advice(self.plan.data_dir)
+        if self.plan.remote is not None:
+            advice = "use --restore if the nodes' directories are copies, or run `zkv-admin recover PATH` on them"
+        self._fail(f"none of the stored data could be served: {advice}")
+
     def _fail(self, message: str, exit_status: int = 3) -> None:
         if self._failure is None:
+            if full := full_disk(self.plan.data_dir, self.plan.run_dir):  # then the logs may say nothing
+                message = f"{full} ({message})"
             self._failure = LaunchError(f"{message}; the logs are in {self.run_dir}", exit_status=exit_status)
         self.stop(message, aloud=False)
 
@@ -328,6 +382,8 @@ class Supervisor(ABC):
         """Begin to end the nodes, then the manager. A process that does not end by itself is killed."""
         if self.phase == "stopping":
             return
+        self._changed = True
+        self._record()
         self.phase = "stopping"
         self._changed = True
         (self._journal.say if aloud else self._journal.note)(f"stopping: {reason}")
@@ -346,7 +402,13 @@ class Supervisor(ABC):
         """Ask a child to end, and kill it if it takes too long."""
         if child.up:
             child.terminate()
-            self._loop.later(_TERM_TIMEOUT_S, lambda: child.signal(signal.SIGKILL) if child.up else None)
+            self._loop.later(_TERM_TIMEOUT_S, lambda: self._kill_late(child))
+
+    def _kill_late(self, child: Process) -> None:
+        if child.up:
+            child.signal(signal.SIGKILL)
+            if self.phase == "stopping" and child.name not in self._killed_at_stop:
+                self._killed_at_stop.append(child.name)
 
     def _kill_all_now(self) -> None:
         for child in self.children():
@@ -416,13 +478,49 @@ class Supervisor(ABC):
         self._changed = True
         self._journal.say(message)
 
+    def _repair(self, control: ControlServer) -> None:
+        """Restore the locks and files that were deleted or could not be written, now and at regular intervals."""
+        self.later(_REPAIR_S, lambda: self._repair(control))
+        try:
+            self.run_dir.lock.take()
+            control.repair()
+            self._changed |= self._unrecorded or not self.run_dir.cluster_file.exists()
+            if self._data_lock is not None:
+                self._data_lock.take()
+        except OSError as error:
+            self._note_file_error(error)
+        self._save()
+
+    def _note_file_error(self, error: OSError) -> None:
+        why = "another launcher has locked it" if isinstance(error, BlockingIOError) else error.strerror
+        if why != self._file_error:
+            self._file_error = why or ""
+            self._journal.note(f"cannot write to the run or data directory ({why}); the launcher keeps trying")
+
+    def _save(self) -> None:
+        """Have the durable files written, unless the data directory is no longer ours."""
+        if self.phase != "stopping":
+            self._members = self.nodes.members()
+        secret = Path(self.plan.secret_file)
+        if any(secret.parent == Path(one) for one in (self.plan.data_dir, self.plan.run_dir) if one):
+            with suppress(OSError):  # read each time, because an exchange of secrets changes the file
+                self._secret_copy = {secret: Content(secret.read_bytes(), replace=False)}
+        try:
+            if (self._data_lock or self.run_dir.lock).is_held:
+                self._files.update(self._secret_copy | self._durable_files())
+        except OSError as error:
+            self._note_file_error(error)
+
     def _record(self) -> None:
         if not self._changed:
             return
-        self._changed = False
+        self._changed, self._unrecorded = False, True
+        self._save()
+        if not self.run_dir.lock.is_held:
+            return
         manager = next(iter(self._managers()), None)
         record = {
-            "format": 1,
+            "format": FORMAT,
             "supervisor": {"pid": os.getpid(), "start_time": start_time_of(os.getpid())},
             "phase": self.phase,
             "replicas": self.plan.replicas,
@@ -433,10 +531,10 @@ class Supervisor(ABC):
             "nodes": [node.record() for node in self.nodes.children()],
         }
         try:
-            self.run_dir.write(record)
-            self._remember()
+            self.run_dir.write(record | {"origin": origin_of(self.run_dir.path)})
+            self._unrecorded = False
         except OSError as error:
-            self._journal.note(f"cannot write {error.filename or 'what runs'}: {error.strerror}")
+            self._note_file_error(error)
 
 
 def supervisor_of(plan: Plan, *, on_ready: Callable[[dict[str, Any]], None], say: Callable[[str], None]) -> Supervisor:

@@ -15,11 +15,14 @@ TEMPORARY_SUFFIX: Final = ".new"
 """Suffix of a file that is still being written. A process that is killed may leave one behind."""
 
 
-def write_atomically(path: Path, content: str | bytes, *, replace: bool = True, keep_access: bool = False) -> None:
+def write_atomically(
+    path: Path, content: str | bytes, *, replace: bool = True, keep_access: bool = False, sync: bool = True
+) -> None:
     """Write a file with mode 0600, so that readers and a later start see either all of it or its previous content.
 
     With `replace=False`, an existing file raises FileExistsError. With `keep_access`, the new file takes over the
-    owner, the group and the group's read permission from the file that it replaces. Raises OSError.
+    owner, the group and the group's read permission from the file that it replaces. `sync=False` does not wait
+    for the disk, and is for files that describe running processes, which a power failure ends anyway. Raises OSError.
     """
     temporary = path.with_name(f"{path.name}.{os.urandom(4).hex()}{TEMPORARY_SUFFIX}")
     try:
@@ -30,12 +33,14 @@ def write_atomically(path: Path, content: str | bytes, *, replace: bool = True, 
                 previous = path.stat()
                 os.fchown(file.fileno(), previous.st_uid, previous.st_gid)
                 os.fchmod(file.fileno(), previous.st_mode & 0o640)
-            os.fsync(file.fileno())
+            if sync:
+                os.fsync(file.fileno())
         (os.replace if replace else os.link)(temporary, path)
     finally:
         with suppress(OSError):
             temporary.unlink()
-    sync_path(path.parent)
+    if sync:
+        sync_path(path.parent)
 
 
 def sync_path(path: Path) -> None:

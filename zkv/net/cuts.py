@@ -14,7 +14,9 @@ from pathlib import Path
 from typing import Final, Self
 
 from zkv.errors import UsageError
+from zkv.net.versions import check_version
 
+VERSION: Final = 1
 CLIENTS: Final = "clients"
 """The name of all clients together. Every process that the launcher did not start counts as a client."""
 MANAGER: Final = "manager"
@@ -77,6 +79,7 @@ class Cuts:
         """The file's text."""
         return json.dumps(
             {
+                "version": VERSION,
                 "number": self.number,
                 "cuts": [[cut.names, cut.apart_from] for cut in self.cuts],
                 "boots": {f"{boot:016x}": name for boot, name in self.boots.items()},
@@ -87,6 +90,7 @@ class Cuts:
     def from_json(cls, text: str) -> Self:
         """The inverse of `to_json`."""
         body = json.loads(text)
+        check_version(body, VERSION, "cuts.json")
         cuts = tuple(Cut(tuple(names), None if apart is None else tuple(apart)) for names, apart in body["cuts"])
         return cls(body["number"], cuts, {int(boot, 16): name for boot, name in body["boots"].items()})
 
@@ -94,6 +98,6 @@ class Cuts:
     def read(cls, path: Path) -> Self:
         """Read the file at `path`; no cuts if there is none."""
         try:
-            return cls.from_json(path.read_text(encoding="utf-8"))
+            return cls.from_json(path.read_text(encoding="utf-8-sig"))
         except FileNotFoundError:
             return cls()

@@ -20,6 +20,7 @@ from typing import Final
 
 from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV, managers_in
 from zkv.errors import ManagerUnreachable, ZkvError
+from zkv.net.origin import is_copied_cluster
 
 __all__ = ["CLUSTER_FILE", "CONTROL_SOCKET", "address_of", "find_manager", "find_secret", "usual_run_dir"]
 
@@ -75,6 +76,8 @@ def _manager_in(run_dir: str) -> str | None:
         with open(os.path.join(run_dir, CLUSTER_FILE), "rb") as file:
             cluster = json.load(file)
         endpoint = cluster["manager"]["endpoint"]
+        if is_copied_cluster(cluster, run_dir):
+            return None
         if str(cluster.get("on")).startswith("ssh:"):
             return str(endpoint)  # that outlives its launcher
         # A killed launcher leaves its file behind, but only a running one accepts connections.

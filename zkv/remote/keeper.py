@@ -25,14 +25,17 @@ import msgpack
 
 from zkv import __version__
 from zkv.core.wire import PROTOCOL
+from zkv.errors import SettingError, ZkvError
 from zkv.local.journal import last_line
 from zkv.local.loop import Loop
-from zkv.local.processes import Child, Process, python_command, signal_process, start_time_of
+from zkv.local.processes import Child, Process, python_command, signal_process, start_time_of, works_in
 from zkv.net.addresses import is_listened_on, route_to, stack_id
 from zkv.net.atomic import write_atomically
+from zkv.net.datadir import adopt_copy, is_copy
 from zkv.net.found import address_of
 from zkv.net.lifeline import BOOT_ID_ENV, DRAINED, random_id
 from zkv.net.places import OUTSIDE
+from zkv.net.versions import check_version
 from zkv.remote.pipes import Pipes
 
 VERSION: Final = f"{__version__} (protocol {PROTOCOL})"
@@ -44,6 +47,8 @@ END_S: Final = 2.0
 LOG_BYTES: Final = 65_536
 """Most of a log that is passed on at each look."""
 _RECORD: Final = "processes.json"
+_RECORD_VERSION: Final = 1
+"""Stored in the first entry, which is the keeper's own."""
 
 
 class _Adopted(Process):
@@ -71,19 +76,23 @@ class _Adopted(Process):
 
 
 def _running_in(directory: Path) -> list[_Adopted]:
-    """As they were recorded; if that is lost, our servers with this working directory."""
-    records = {}
-    for place in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):
-            if b"\0zkv.cli." in (place / "cmdline").read_bytes() and (place / "cwd").samefile(directory):
-                records[int(place.name)] = {
-                    "name": "",
-                    "pid": int(place.name),
-                    "start_time": start_time_of(int(place.name)),
-                }
-    with suppress(OSError, ValueError, LookupError, TypeError):
-        records |= {one["pid"]: one for one in json.loads((directory / _RECORD).read_text()) if _Adopted(one).runs}
-    return [*map(_Adopted, records.values())]
+    """Return the servers and the former keeper that work in this directory. Raises SettingError.
+
+    The record only adds their names and endpoints: it may be lost, a copy, or older than the last reboot.
+    """
+    found = {}
+    for pid in (int(place.name) for place in Path("/proc").glob("[0-9]*")):
+        if works_in(pid, directory):
+            found[pid] = _Adopted({"name": "", "pid": pid, "start_time": start_time_of(pid)})
+    try:
+        records = json.loads((directory / _RECORD).read_bytes())
+        check_version(records if isinstance(records, dict) else records[0], _RECORD_VERSION, directory / _RECORD)
+        found |= {one.pid: one for one in map(_Adopted, records) if one.runs and works_in(one.pid, directory)}
+    except SettingError:
+        raise
+    except (OSError, ValueError, LookupError, TypeError, AttributeError):
+        pass
+    return [one for one in found.values() if one.pid != os.getpid()]
 
 
 class Keeper:
@@ -138,6 +147,7 @@ class Keeper:
             else:  # the former keeper, or it never said where it listens, or the machine has another address now
                 process.kill()
         self._directory = own
+        os.chdir(own)  # so that the next keeper recognizes this one
         self._logged_bytes = {log.stem: log.stat().st_size for log in own.glob("*.log")}
         self._record()
         self._listen(own / REGISTER)
@@ -150,7 +160,13 @@ class Keeper:
         self._pipes.send("pong", closed=[port for port in ports if not is_listened_on(port)])
 
     def on_secret(self, text: str) -> None:
-        write_atomically(self._file(SECRET), text)
+        write_atomically(self._file(SECRET), text, sync=False)  # each keeper is sent it again
+
+    def on_restore(self, name: str, directory: str) -> None:
+        """Let the node use its data directory, although that is a copy."""
+        data = Path(directory).expanduser()
+        if name not in self._processes and is_copy(data):
+            adopt_copy(data)
 
     def on_start(self, name: str, module: str, arguments: list[str], environment: dict[str, str]) -> None:
         """Start a process, unless it runs."""
@@ -193,10 +209,9 @@ class Keeper:
 
     def _record(self) -> None:
         own = {"name": "keeper", "pid": os.getpid(), "start_time": start_time_of(os.getpid())}
+        records = [own | {"version": _RECORD_VERSION}, *(one.record() for one in self._processes.values())]
         with suppress(OSError):  # a full disk must not end what runs
-            write_atomically(
-                self._file(_RECORD), json.dumps([own, *(one.record() for one in self._processes.values())])
-            )
+            write_atomically(self._file(_RECORD), json.dumps(records), sync=False)
 
     def _ready(self, process: Process) -> None:
         self._record()
@@ -272,3 +287,5 @@ if __name__ == "__main__":
         Keeper().run()
     except OSError as error:
         sys.exit(f"{error.filename or socket.gethostname()}: {error.strerror}")
+    except ZkvError as error:
+        sys.exit(str(error))

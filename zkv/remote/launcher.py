@@ -21,11 +21,14 @@ from zkv.core.placement.initial import natural_order
 from zkv.core.settings import join_endpoint, split_endpoint
 from zkv.errors import UsageError
 from zkv.local.control import Reply
+from zkv.local.disk import Content
 from zkv.local.journal import last_line
-from zkv.local.keeping import delete, kept, left_in, remember
+from zkv.local.keeping import PLACES_FILE, delete, kept, left_in, plan_files
 from zkv.local.plan import MANAGER, LaunchError, Plan, Traits
 from zkv.local.processes import Process
+from zkv.local.rundir import RunDir
 from zkv.local.supervisor import Supervisor
+from zkv.net.origin import is_copied
 from zkv.net.registers import carry_out
 from zkv.net.registers.sqlite import Sqlite
 from zkv.net.secret import CLIENT, read_secrets, write_secrets
@@ -70,12 +73,40 @@ class ManyMachines(Supervisor):
         """Whether the cluster has outlived its last launcher, and this one has not got hold of it yet."""
 
     def run(self, **bound: Any) -> None:
-        self._left = self.run_dir.read()
+        self._is_copy = self._check_copy()
+        self._left = self.run_dir.read_any() if self.plan.restore else self.run_dir.read()
         try:
             super().run(**bound)
         finally:
             if self._takes_up:  # commands go on finding it
-                self.run_dir.write(self._left)
+                with suppress(OSError):
+                    self.run_dir.write(self._left)
+
+    def _check_copy(self) -> bool:
+        """Return whether the run directory is a copy. Raises LaunchError if this start would disturb the original.
+
+        A copy names the same directories on the same machines, so only one of the two can have a cluster.
+        """
+        places = Places.read(self._own)
+        if places is None or not (is_copied(places.origin, self._own) if places.origin else self.run_dir.is_copy):
+            return False
+        if self.plan.fresh:
+            return True
+        original = RunDir(Path((places.origin or {}).get("path") or self.run_dir.read_any()["data_dir"]).parent)
+        if not self.plan.restore:
+            raise LaunchError(
+                f"{self.run_dir} is a copy of {original}, and refers to the same data on the same machines: if it "
+                "replaces the original, repeat this command as `zkv-launch start --restore`; --fresh starts a "
+                "separate, empty cluster",
+                exit_status=2,
+            )
+        if original.path != self.run_dir.path and original.read():
+            raise LaunchError(
+                f"{self.run_dir} is a copy of {original}, whose cluster has not been stopped: stop it first, or use "
+                "--fresh to start a separate, empty cluster",
+                exit_status=2,
+            )
+        return True
 
     # --- beginning and end -----------------------------------------------------------------------------------------
 
@@ -84,11 +115,12 @@ class ManyMachines(Supervisor):
         places, left = Places.read(self._own), left_in(str(self._own))
         if self._takes_up and left and (left["replicas"], left["settings"]) != (self.plan.replicas, self.plan.settings):
             raise LaunchError("the cluster still runs: take it up as it is, and stop it, to change it", exit_status=2)
-        former = until_the_end.enter_context(kept(self.plan))
+        former = until_the_end.enter_context(kept(self.plan, self._data_lock))
         self._is_new = places is None or self.plan.fresh
         self._places = replace(places, remote=self._remote) if places else Places(self._remote)
         if places and self.plan.fresh:
-            self._places = places.anew(self._remote)
+            # The directories that a copy names belong to the original, and must not be deleted.
+            self._places = Places(self._remote) if self._is_copy else places.anew(self._remote)
         try:
             self._engine.check(self._places.hosts.values(), self.plan.replicas)
             if self._is_new:
@@ -131,11 +163,13 @@ class ManyMachines(Supervisor):
             super()._start_timed_out()
 
     def _begin_to_run(self) -> None:
+        super()._begin_to_run()
+        if self.phase != "running":
+            return
         self._is_new = self._takes_up = False
         if self._engine.lasting:  # that this machine shuts down, or a terminal closes, is no reason to stop the others
             for number in (signal.SIGTERM, signal.SIGHUP):
                 signal.signal(number, signal.SIG_DFL)
-        super()._begin_to_run()
 
     def stop(self, reason: str, *, aloud: bool = True) -> None:
         if self.phase == "stopping":
@@ -167,13 +201,16 @@ class ManyMachines(Supervisor):
                 delete(self._own)
                 self._places.anew(self._remote).write(self._own)
 
-    def _remember(self) -> None:
+    def _durable_files(self) -> dict[Path, Content]:
+        if not self._has_run:
+            return {}
         if self.phase == "running":
-            remember(self.plan, self.nodes.members())
-            self._places.write(self._own)
+            self._places_content = Content(self._places.to_json(self._own))
+        return plan_files(self.plan, self._members, formed=True) | {self._own / PLACES_FILE: self._places_content}
 
     def _farewell(self) -> dict[str, Any]:
-        return {"unreached": sorted({self._places.hosts[name] for name in self._unreached} | self._forsaken)}
+        unreached = sorted({self._places.hosts[name] for name in self._unreached} | self._forsaken)
+        return super()._farewell() | {"unreached": unreached}
 
     # --- machines --------------------------------------------------------------------------------------------------
 
@@ -212,6 +249,8 @@ class ManyMachines(Supervisor):
         self._unreached.discard(machine.name)
         self._journal.note(f"{machine.name} has {machine.host.name} at {machine.address} {machine.job}".rstrip())
         machine.pipes.send("secret", text=self._secret)
+        if self.plan.restore and self.phase == "starting" and self._remote.directory:
+            machine.pipes.send("restore", name=machine.name, directory=f"{self._places.directory}/{machine.name}/data")
         self._tend()
 
     def departed(self, machine: Machine) -> None:
@@ -261,7 +300,8 @@ class ManyMachines(Supervisor):
     def _hand_out_secret(self) -> None:
         """Also each step of an exchange."""
         with suppress(OSError, ValueError, UsageError):
-            if (text := Path(self.plan.secret_file).read_text(encoding="utf-8")) != self._secret:
+            text = Path(self.plan.secret_file).read_text(encoding="utf-8")
+            if text != self._secret or not os.path.exists(self._client_secret):
                 secrets = read_secrets(self.plan.secret_file, of_member=True)
                 write_secrets(self._client_secret, [one.narrowed(CLIENT) for one in secrets], replace=True)
                 self._secret = text

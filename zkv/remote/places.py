@@ -10,13 +10,17 @@ import json
 import secrets
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from zkv.errors import SettingError
 from zkv.local.keeping import PLACES_FILE
 from zkv.local.plan import Remote
 from zkv.net.atomic import write_atomically
+from zkv.net.origin import origin_of
+from zkv.net.versions import check_version
 
+VERSION: Final = 2
+"""Version 1 has no "version" or "origin"."""
 HOME: Final = "~/.zkv/clusters"
 RETIRED_MOST: Final = 16
 
@@ -31,6 +35,8 @@ class Places:
     """Node -> where it has run last."""
     retired: list[str] = field(default_factory=list)
     """Directories of former clusters, which keepers delete where they find them."""
+    origin: dict[str, Any] | None = None
+    """The directory in which the file was written (`zkv.net.origin`)."""
 
     @property
     def directory(self) -> str:
@@ -41,19 +47,27 @@ class Places:
         """Those of a cluster that takes the place of this one."""
         return Places(remote, retired=[*self.retired, self.directory][-RETIRED_MOST:])
 
+    def to_json(self, data_dir: Path) -> bytes:
+        """Return the content of the file for this directory. Raises OSError."""
+        return json.dumps({"version": VERSION, **asdict(self), "origin": origin_of(data_dir)}).encode()
+
     def write(self, data_dir: Path) -> None:
         """Raises OSError."""
-        write_atomically(data_dir / PLACES_FILE, json.dumps(asdict(self)))
+        write_atomically(data_dir / PLACES_FILE, self.to_json(data_dir))
 
     @classmethod
     def read(cls, data_dir: Path) -> Places | None:
         """Raises SettingError."""
         try:
-            found = json.loads((data_dir / PLACES_FILE).read_text(encoding="utf-8"))
+            found = json.loads((data_dir / PLACES_FILE).read_bytes())
+            check_version(found, VERSION, data_dir / PLACES_FILE)
+            found.pop("version", None)
             return cls(**found | {"remote": Remote(*found["remote"])})
+        except SettingError:
+            raise
         except FileNotFoundError:
             return None
-        except (OSError, ValueError, TypeError, LookupError) as error:
+        except (OSError, ValueError, TypeError, LookupError, AttributeError) as error:
             raise SettingError(
                 f"{data_dir / PLACES_FILE} cannot be read ({error}): restore it, or delete it and say --fresh"
             ) from None

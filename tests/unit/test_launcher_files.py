@@ -1,0 +1,198 @@
+"""The launcher's files: versions, copies, writes in a thread, and the options that they carry to the next start."""
+
+import errno
+import json
+import shutil
+import subprocess
+import sys
+import tempfile
+import threading
+from types import SimpleNamespace
+
+import pytest
+
+from zkv.cli.machines import remote_of
+from zkv.errors import ManagerUnreachable, SettingError
+from zkv.local import disk
+from zkv.local.disk import Content, FileWriter, full_disk
+from zkv.local.keeping import left_in, plan_files
+from zkv.local.nodes import Nodes
+from zkv.local.plan import Autoscale, LaunchError, Plan, Remote, Traits
+from zkv.local.processes import start_time_of
+from zkv.local.resume import Options, resume
+from zkv.local.rundir import RunDir
+from zkv.net.cuts import Cuts
+from zkv.net.found import find_manager
+from zkv.net.origin import is_copied, origin_of
+from zkv.remote.keeper import _running_in
+from zkv.remote.places import Places
+
+ENCODINGS = pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+
+
+def store(run_dir, **fields):
+    """Write the plan of a cluster with one node, and return its data directory."""
+    data = run_dir / "data"
+    (data / "server1").mkdir(parents=True)
+    (data / "server1/00000001.log").touch()
+    plan = Plan(run_dir=str(run_dir), nodes=1, replicas=1, data_dir=str(data), **fields)
+    for path, content in plan_files(plan, {"server1": Traits("rack")}, formed=True).items():
+        path.write_bytes(content.data)
+    return data
+
+
+def resave(file, encoding):
+    file.write_text(json.dumps(json.loads(file.read_text()), indent=2), encoding=encoding, newline="\r\n")
+
+
+@ENCODINGS
+def test_plan_and_places_saved_by_an_editor_are_read_unchanged(tmp_path, encoding):
+    data = store(tmp_path, respawn=True)
+    Places(Remote("slurm"), hosts={"server1": "alpha"}).write(data)
+    before = left_in(str(data)), Places.read(data)
+    resave(data / "plan.json", encoding)
+    resave(data / "places.json", encoding)
+    assert (left_in(str(data)), Places.read(data)) == before
+    assert before[0]["options"]["respawn"] is True
+
+
+def test_places_without_version_are_read(tmp_path):
+    old = {"remote": ["slurm", "", "", "/shared", []], "name": "abcd", "hosts": {"server1": "alpha"}, "retired": []}
+    (tmp_path / "places.json").write_text(json.dumps(old))
+    assert Places.read(tmp_path).directory == "/shared/abcd"
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "read"),
+    [
+        ("plan.json", '{"version": 99}', lambda path: left_in(str(path))),
+        ("places.json", '{"version": 99}', Places.read),
+        ("cuts.json", '{"version": 99}', lambda path: Cuts.read(path / "cuts.json")),
+        ("processes.json", '[{"version": 99}]', _running_in),
+        ("cluster.json", '{"format": 99}', lambda path: RunDir(path).acquire()),
+    ],
+)
+def test_newer_version_is_refused_by_name_and_kept(tmp_path, name, content, read):
+    (tmp_path / name).write_text(content)
+    with pytest.raises((SettingError, LaunchError), match=f"{name}.* 99"):
+        read(tmp_path)
+    assert (tmp_path / name).read_text() == content
+
+
+def test_is_copied_tells_copy_from_rename_and_restore_in_place(tmp_path):
+    a, b, c = (tmp_path / name for name in "abc")
+    a.mkdir()
+    origin = origin_of(a)
+    b.mkdir()
+    assert (is_copied(origin, a), is_copied(origin, b)) == (False, True)
+    a.rename(c)
+    assert (is_copied(origin, c), is_copied(origin, b)) == (False, True)
+    b.rename(a)
+    assert not is_copied(origin, a)
+
+
+def test_left_in_points_files_inside_a_copied_run_directory_to_the_copy(tmp_path):
+    a, b = tmp_path / "a", tmp_path / "b"
+    store(a, secure=True, secret=str(a / "own.secret"), shard_map=str(a / "data/map.json"))
+    (a / "own.secret").touch()
+    (a / "data/map.json").touch()
+    shutil.copytree(a, b)
+    left = left_in(str(b / "data"))
+    assert (left["secret"], left["options"]["shard_map"]) == (str(b / "own.secret"), str(b / "data/map.json"))
+
+
+@pytest.mark.parametrize("has_origin", [True, False])
+def test_find_manager_ignores_copied_record_of_ssh_cluster(tmp_path, monkeypatch, has_origin):
+    a, b = tmp_path / "a", tmp_path / "b"
+    a.mkdir()
+    record = {"on": "ssh:/hosts", "data_dir": str(a / "ssh"), "manager": {"endpoint": "tcp://127.0.0.1:1"}}
+    RunDir(a).write(record | ({"origin": origin_of(a)} if has_origin else {}))
+    shutil.copytree(a, b)
+    monkeypatch.delenv("ZKV_MANAGER", raising=False)
+    monkeypatch.setenv("ZKV_RUN_DIR", str(a))
+    assert find_manager() == "tcp://127.0.0.1:1"
+    monkeypatch.setenv("ZKV_RUN_DIR", str(b))
+    with pytest.raises(ManagerUnreachable):
+        find_manager()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_keeper_adopts_recorded_process_only_in_its_own_directory(tmp_path):
+    a, b = tmp_path / "a", tmp_path / "b"
+    a.mkdir()
+    with subprocess.Popen([sys.executable, "-c", "input()", "zkv.cli.node"], stdin=subprocess.PIPE, cwd=a) as node:
+        record = {"name": "server1", "pid": node.pid, "start_time": start_time_of(node.pid)}
+        (a / "processes.json").write_text(json.dumps([record]))
+        shutil.copytree(a, b)
+        assert [one.name for one in _running_in(a)] == ["server1"]
+        assert _running_in(b) == []
+        node.kill()
+
+
+def test_resume_keeps_autoscale_and_web_until_they_are_turned_off(tmp_path):
+    pytest.importorskip("nicegui")
+    data = str(store(tmp_path, autoscale=Autoscale(1, 4, 2.0), web=["--allow-changes"]))
+    kept = resume(Options(), left_in(data), data, 0).fields
+    assert (kept["autoscale"], kept["web"]) == (Autoscale(1, 4, 2.0), ["--allow-changes"])
+    assert Plan(run_dir="/run", nodes=5, replicas=1, **kept).nodes == 5
+    off = resume(Options(autoscale=False, web=False), left_in(data), data, 0).fields
+    assert (off["autoscale"], off["web"]) == (None, None)
+
+
+def test_remote_of_keeps_each_slurm_option_that_is_not_given():
+    former = Remote("slurm", "/bin/python", "", "/shared", ["--account=x", "--cpus-per-task=2", "--mem=1G", "--time=5"])
+    given = dict.fromkeys(("state", "python", "options", "cpus", "partition")) | {
+        "on": "slurm",
+        "mem": "8G",
+        "time": "",
+    }
+    assert remote_of(given, None, None, former) == former._replace(
+        options=["--account=x", "--cpus-per-task=2", "--mem=8G"]
+    )
+
+
+def test_file_writer_update_returns_while_disk_blocks_and_retries_after_failure(tmp_path, monkeypatch):
+    release, write = threading.Event(), disk.write_atomically
+
+    def blocked(*arguments, **options):
+        release.wait(30)
+        raise OSError(errno.ENOSPC, "full")
+
+    monkeypatch.setattr(disk, "write_atomically", blocked)
+    writer, files = FileWriter(lambda message: None), {tmp_path / "plan.json": Content(b"1")}
+    writer.update(files)
+    assert writer.failures == {}
+    release.set()
+    writer.flush()
+    assert writer.failures == {tmp_path / "plan.json": "full"}
+    monkeypatch.setattr(disk, "write_atomically", write)
+    writer.update(files)
+    writer.close()
+    assert (writer.failures, (tmp_path / "plan.json").read_bytes()) == ({}, b"1")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /dev/full")
+def test_full_disk_names_directory_only_if_write_fails_for_lack_of_space(tmp_path, monkeypatch):
+    assert full_disk(None, str(tmp_path), str(tmp_path / "missing")) == ""
+    monkeypatch.setattr(tempfile, "TemporaryFile", lambda dir: open("/dev/full", "wb"))  # noqa: SIM115
+    assert str(tmp_path) in full_disk(str(tmp_path))
+
+
+def test_add_of_several_nodes_reports_those_that_started_despite_a_failure():
+    def start(name, traits):
+        if name == "server4":
+            raise LaunchError("no more processes")
+        return SimpleNamespace(name=name, pid=1, up=True, endpoint=None, boot_id=1, exit_status=None)
+
+    nodes = Nodes(Plan(run_dir="/run", nodes=1, replicas=1), start=start, later=None, say=lambda text: None)
+    answers = []
+    reply = SimpleNamespace(error=lambda message, nodes: answers.append([node["name"] for node in nodes]))
+    nodes.answer_when_ready(reply, nodes.add(2))
+    first, second = nodes.children()
+    nodes.ended(first, "ended with status 1")
+    assert answers == []
+    nodes.ready(second)
+    assert answers == [["server2"]]
+    with pytest.raises(LaunchError) as failed:
+        nodes.add(2)
+    assert [node["name"] for node in failed.value.nodes] == ["server3"]

@@ -1,0 +1,70 @@
+"""What the commands of `zkv-launch` share: the run directory, requests to the launcher, and output."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import click
+
+from zkv.cli.options import Failure
+from zkv.core.settings import SECRET_ENV
+from zkv.local.plan import MANAGER, LaunchError
+from zkv.local.rundir import RunDir
+from zkv.net.found import usual_run_dir
+
+
+def run_dir_option(command: Callable[..., Any]) -> Callable[..., Any]:
+    return click.option(
+        "--run-dir",
+        type=click.Path(file_okay=False, path_type=Path),
+        default=None,
+        envvar="ZKV_RUN_DIR",
+        show_envvar=True,
+        metavar="DIR",
+        help="The cluster's run directory.  [default: ~/.zkv/default]",
+    )(command)
+
+
+def run_dir_of(run_dir: Path | None) -> RunDir:
+    """Return the run directory that a command is meant for. Raises Failure if a newer release uses it."""
+    directory = RunDir(run_dir or Path(usual_run_dir()))
+    try:
+        directory.read()
+    except LaunchError as error:
+        raise Failure(str(error), error.exit_status) from None
+    return directory
+
+
+def secret_of(run_dir: Path | None) -> str:
+    return str(run_dir_of(run_dir).read().get("secret", ""))
+
+
+def ask_launcher(
+    run_dir: Path | None, *, until_gone: bool = False, timeout_s: float = 15.0, **request: Any
+) -> dict[str, Any]:
+    """Send a request to the launcher and return its answer. Raises Failure."""
+    from zkv.local.control import call
+
+    try:
+        return call(run_dir_of(run_dir), request, until_gone=until_gone, timeout_s=timeout_s)
+    except LaunchError as error:
+        raise Failure(str(error), error.exit_status) from error
+
+
+def export_lines(manager: str, secret: str) -> list[str]:
+    named = {"ZKV_MANAGER": manager, SECRET_ENV: secret}
+    return [f"export {name}={shlex.quote(value)}" for name, value in named.items() if value]
+
+
+def process_table(status: dict[str, Any], *, with_state: bool) -> str:
+    from zkv.cli.render import table
+
+    rows = [*status.get("managers", [{"name": MANAGER, **status["manager"]}]), *status["nodes"]]
+    rows = [{"state": "up" if row["up"] else "dead"} | row for row in rows]
+    where = [name for name in ("host", "job") if any(row.get(name) for row in rows)]
+    head = ("name", *where, "pid", *["state"] * with_state, "endpoint")
+    page = f"\n\nSee it live: {status['web']['address']}" if "web" in status else ""
+    return table(head, [tuple(str(row[name] or "-") for name in head) for row in rows]) + page

@@ -1,0 +1,419 @@
+"""`zkv-launch start`: turns options into a plan, starts the launcher, and announces the cluster."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from zkv.cli.launching import export_lines, process_table, run_dir_of, run_dir_option
+from zkv.cli.machines import check_options, machine_options, memory_of, remote_of
+from zkv.cli.options import Command, Failure, chosen, setting_options, was_given
+from zkv.cli.render import counted
+from zkv.core.settings import SECRET_ENV, ClusterSettings
+from zkv.errors import SettingError
+from zkv.local.plan import Autoscale, LaunchError, Plan, Remote, web_flags
+from zkv.local.resume import DEFAULT_PORT, Options, resume
+from zkv.local.rundir import RunDir, shown
+from zkv.net.atomic import write_atomically
+
+_LAST_START: Final = "last-start.json"
+
+
+@click.command(
+    cls=Command,
+    epilog="""\
+It starts a manager on --port, and server1 ... serverN on ports that the system chooses. It is ready when all
+nodes have joined and every shard is served. The data is kept in the run directory: after zkv-launch stop, or
+whatever ends the processes, the next start has it again. With --fresh it begins empty. Options that
+are not given stay as they were at the last start on this data. A copy or backup is started with --restore.
+
+A manager that dies is started again on its port
+with its state. When a node dies the others take over, and make new copies of what it held; with --respawn a
+new node takes its name and its place. A node that was drained, or asked to end, stays away.
+
+Examples:
+
+  zkv-launch start --nodes 7 --rep 3 --detach --respawn
+  zkv-launch start --nodes 6 --rep 3 --zones rack1,rack2,rack3      no two copies of a key in one rack
+  zkv-launch start --nodes 3 --rep 2 --autoscale 3:8                nodes come and go with the load
+  zkv-launch start --shard-map launch/shardmaps/three.json          the file says who holds what
+  zkv-launch start --web --allow-faults                             see it, and kill nodes by a click
+  zkv-launch start --restore --run-dir copy --port 0                a cluster from a copy of a run directory
+  zkv-launch start --secure                                         closed to other users of this machine
+  zkv-launch start --on-loss reset --loss-grace 5                   for a cache
+  zkv-launch start --memory-limit 256MiB --eviction lru             each node makes room by itself
+  zkv-launch start --memory-limit 256MiB --overflow disk            values beyond it are on the disk only
+  zkv-launch start --on ssh:hosts --detach                          a node on each host of that file
+  zkv-launch start --on slurm --nodes 12 --cpus 2 --mem 8G --time 2:00:00 --detach
+  zkv-launch start --on allocation --detach                         in a script of sbatch
+
+On other machines a cluster is always closed by a secret, has three managers, and replaces nodes that die.
+
+Ctrl-C, `zkv-launch stop` and even SIGKILL of the launcher end all of it. Only over ssh a cluster outlives a
+launcher that is killed, and the next start takes it up.
+""",
+)
+@click.option(
+    "--nodes",
+    type=int,
+    default=None,
+    envvar="ZKV_NODES",
+    show_envvar=True,
+    metavar="N",
+    help="Number of storage nodes.  [default: 5, one for each host, or as --shard-map says]",
+)
+@click.option(
+    "--rep",
+    "--replicas",
+    "replicas",
+    type=int,
+    default=None,
+    envvar="ZKV_REPLICAS",
+    show_envvar=True,
+    metavar="K",
+    help="Copies of each key, at most N. With K copies, K - 1 nodes may die at once.  [default: 3, or as --shard-map "
+    "says]",
+)
+@click.option(
+    "--port",
+    type=click.IntRange(0, 65535),
+    default=DEFAULT_PORT,
+    show_default=True,
+    envvar="ZKV_PORT",
+    show_envvar=True,
+    help="The manager's port; 0 takes any free one.",
+)
+@click.option("--detach", is_flag=True, help="Go to the background; return when the cluster is ready.")
+@click.option(
+    "--manager-restart/--no-manager-restart",
+    default=None,
+    help="Whether a manager that dies is started again.  [default: as at the last start, or yes]",
+)
+@click.option(
+    "--respawn/--no-respawn",
+    default=None,
+    help="Replace a node that dies by a new one under its name.  [default: as at the last start, or no]",
+)
+@click.option(
+    "--zones",
+    default="",
+    metavar="A,B,...",
+    envvar="ZKV_ZONES",
+    show_envvar=True,
+    help="What fails together: given to the nodes in turn. Copies of a key are kept in different zones.",
+)
+@click.option(
+    "--weights",
+    default="",
+    metavar="W,...",
+    envvar="ZKV_WEIGHTS",
+    show_envvar=True,
+    help="Given to the nodes in turn: one of weight 2 is given twice the share of one of weight 1.",
+)
+@click.option(
+    "--autoscale",
+    metavar="MIN:MAX",
+    envvar="ZKV_AUTOSCALE",
+    show_envvar=True,
+    help="Add and drain nodes as `zkv-admin advise` says, within these numbers of nodes.",
+)
+@click.option("--no-autoscale", is_flag=True, help="Turn off the --autoscale of the last start.")
+@click.option(
+    "--autoscale-hold",
+    "hold_s",
+    type=click.FloatRange(min=0),
+    default=10.0,
+    show_default=True,
+    metavar="SECONDS",
+    envvar="ZKV_AUTOSCALE_HOLD",
+    show_envvar=True,
+    help="How long the same advice must last before it is followed.",
+)
+@click.option(
+    "--autoscale-cooldown",
+    "cooldown_s",
+    type=click.FloatRange(min=0),
+    default=30.0,
+    show_default=True,
+    metavar="SECONDS",
+    envvar="ZKV_AUTOSCALE_COOLDOWN",
+    show_envvar=True,
+    help="The pause after each such change.",
+)
+@click.option(
+    "--shard-map",
+    type=click.Path(dir_okay=False),
+    metavar="FILE",
+    envvar="ZKV_SHARD_MAP",
+    show_envvar=True,
+    help="JSON file that says which nodes hold which shard, watched while the cluster runs.",
+)
+@click.option("--no-shard-map", is_flag=True, help="Turn off the --shard-map of the last start.")
+@click.option(
+    "--data-dir",
+    type=click.Path(file_okay=False),
+    metavar="DIR",
+    envvar="ZKV_DATA_DIR",
+    show_envvar=True,
+    help="Where the data is kept when the cluster ends.  [default: data in the run directory; over ssh "
+    "~/.zkv/clusters on each host; on Slurm nowhere]",
+)
+@click.option(
+    "--durability",
+    type=click.Choice(("process", "disk", "none")),
+    default="process",
+    show_default=True,
+    envvar="ZKV_DURABILITY",
+    show_envvar=True,
+    help="What an acknowledged write survives. process: the end of all processes, and a second later a power cut. "
+    "disk: a power cut of everything at once. none: it is in memory only.",
+)
+@click.option(
+    "--secure/--no-secure",
+    default=None,
+    help="Encrypt all connections, and let in only those who have the cluster's secret, which is made for it.  "
+    "[default: as the last cluster in its data directory; without one, not]",
+)
+@click.option(
+    "--secret", metavar="FILE", envvar=SECRET_ENV, show_envvar=True, help="The same with a secret that you have made."
+)
+@click.option("--fresh", is_flag=True, help="Begin anew, and delete the data of an earlier cluster.")
+@click.option("--restore", is_flag=True, help="Start from a copy or backup of a run or data directory.")
+@click.option("--web/--no-web", default=None, help="Also start zkv-web: a live page of the cluster, and its metrics.")
+@click.option("--allow-changes", is_flag=True, help="The same, and the page may edit keys.")
+@click.option("--allow-faults", is_flag=True, help="The same, and the page may kill, pause, add and drain nodes.")
+@machine_options
+@run_dir_option
+@setting_options(ClusterSettings, skip=("nodes", "replicas"))
+@click.pass_context
+def start(
+    context: click.Context,
+    /,
+    nodes: int | None,
+    replicas: int | None,
+    port: int,
+    detach: bool,
+    manager_restart: bool | None,
+    respawn: bool | None,
+    zones: str,
+    weights: str,
+    autoscale: str | None,
+    no_autoscale: bool,
+    hold_s: float,
+    cooldown_s: float,
+    shard_map: str | None,
+    no_shard_map: bool,
+    data_dir: str | None,
+    durability: str,
+    secure: bool | None,
+    secret: str | None,
+    fresh: bool,
+    restore: bool,
+    web: bool | None,
+    allow_changes: bool,
+    allow_faults: bool,
+    run_dir: Path | None,
+    **settings: Any,
+) -> None:
+    """Start a manager and N storage nodes."""
+    from zkv.local.keeping import as_before, left_in, security_of
+
+    given = {name: value for name, value in chosen(ClusterSettings, settings).items() if was_given(context, name)}
+    for name, is_on, is_off in (
+        ("shard-map", shard_map, no_shard_map),
+        ("autoscale", autoscale, no_autoscale),
+        ("web", allow_changes or allow_faults, web is False),
+    ):
+        if is_on and is_off:
+            raise click.UsageError(f"--no-{name} contradicts another option that was given: leave out one of them")
+    default_port = DEFAULT_PORT
+    kept = None if durability == "none" else str(Path(data_dir or run_dir_of(run_dir).path / "data").absolute())
+    check_options(settings)
+    remote = None
+    lasting = run_dir_of(run_dir).read().get("on") or ""
+    if lasting.startswith("ssh:") and not (settings["on"] or "").startswith("ssh:"):
+        raise Failure(f"the cluster in {run_dir_of(run_dir)} still runs --on {lasting}: name another --run-dir", 2)
+    if on := settings["on"]:
+        if secure is False or shard_map or manager_restart is False or respawn is False:
+            raise click.UsageError(
+                "--no-secure, --shard-map, --no-respawn and --no-manager-restart are for one machine only"
+            )
+        kept = str(run_dir_of(run_dir).path / ("ssh" if on.startswith("ssh:") else "slurm"))
+        said = durability if was_given(context, "durability") else None
+        remote, size, fresh = _elsewhere(settings, kept, data_dir, said, fresh=fresh)
+        nodes, secure, respawn = size if nodes is None else nodes, True, True
+        default_port = DEFAULT_PORT if on.startswith("ssh:") else 0  # others share Slurm's machines
+        given = memory_of(settings["mem"]) | given
+    former = left_in(kept or data_dir or str(run_dir_of(run_dir).path / "data"))
+    left = None if fresh or kept is None else former
+    times = {"hold_s": hold_s, "cooldown_s": cooldown_s}
+    last = (left or {}).get("options", {})
+    if last.get("autoscale"):
+        times = {name: s if was_given(context, name) else getattr(last["autoscale"], name) for name, s in times.items()}
+    options = Options(
+        nodes=nodes,
+        replicas=replicas,
+        port=port if was_given(context, "port") else None,
+        manager_restart=manager_restart,
+        respawn=respawn,
+        autoscale=False if no_autoscale else None if autoscale is None else Autoscale.parse(autoscale, **times),
+        autoscale_times=times,
+        shard_map=False if no_shard_map else shard_map,
+        web=False if web is False else web_flags(bool(web), allow_changes, allow_faults),
+    )
+    resumed = resume(options, left, None if remote else kept, default_port)
+    shape = as_before(
+        left or security_of(former),
+        given,
+        nodes=resumed.nodes,
+        replicas=resumed.replicas,
+        secure=secure,
+        secret=secret,
+        durability=durability if durability != "none" and was_given(context, "durability") else None,
+        zones=tuple(zones.split(",")) if zones else None,
+        weights=_weights(weights) or None,
+    )
+    plan = Plan(
+        run_dir=str(run_dir_of(run_dir).path),
+        **shape,
+        **resumed.fields,
+        data_dir=kept,
+        fresh=fresh,
+        restore=restore,
+        remote=remote,
+    )
+    notes = [f"Kept from the last start: {' '.join(resumed.kept)}"] if resumed.kept else []
+    notes += [f"Note: {note}." for note in resumed.notes]
+    if options.port is None and last.get("port") == 0 and plan.port:
+        notes.append(f"Note: --port 0 is not kept, and the manager listens on port {plan.port}.")
+    if left and "options" not in left:
+        notes.append(
+            "Note: this data has no record of --respawn, --no-manager-restart, --autoscale, --web and --port. "
+            "Only those given now apply, and they are kept from now on."
+        )
+
+    def ready(status: dict[str, Any]) -> None:
+        lines = notes + _note_data_dir(plan, was_chosen=bool(data_dir or fresh or was_given(context, "durability")))
+        _announce(plan, status, lines, detached=detach, goes_on=left is not None)
+
+    try:
+        if detach:
+            from zkv.local.background import start_in_background
+
+            ready(start_in_background(plan, click.echo).status)
+        else:
+            from zkv.local.supervisor import supervisor_of
+
+            supervisor_of(plan, on_ready=ready, say=click.echo).run()
+    except LaunchError as error:
+        raise Failure(str(error), error.exit_status) from None
+
+
+def _note_data_dir(plan: Plan, *, was_chosen: bool) -> list[str]:
+    """Record an unusual data directory, and return a note if the last start had one that this start does not use.
+
+    It is not used again by itself, because a copy of the run directory would then use the data of the original.
+    """
+    if plan.remote is not None:
+        return []
+    file, notes = Path(plan.run_dir, _LAST_START), []
+    with suppress(OSError, ValueError, LookupError, TypeError):
+        last = json.loads(file.read_bytes())["data_dir"]
+        if last != plan.data_dir and not was_chosen:
+            flag = "--durability none" if last is None else f"--data-dir {shlex.quote(last)}"
+            notes.append(f"Note: the last start here had {flag}. Neither that nor its other options are kept.")
+    with suppress(OSError):
+        if plan.data_dir == str(Path(plan.run_dir, "data")):
+            file.unlink(missing_ok=True)
+        else:
+            write_atomically(file, json.dumps({"version": 1, "data_dir": plan.data_dir}), sync=False)
+    return notes
+
+
+def _elsewhere(
+    given: dict[str, Any], kept: str, data_dir: str | None, durability: str | None, *, fresh: bool
+) -> tuple[Remote, int | None, bool]:
+    """How to run on other machines; on how many, if that is not as before; and whether the cluster begins anew."""
+    from zkv.local.keeping import PLACES_FILE, PLAN_FILE, left_in
+    from zkv.remote.engines import engine_of
+    from zkv.remote.places import Places
+
+    places = Places.read(Path(kept))
+    if places is None and not fresh and Path(kept, PLAN_FILE).exists():
+        raise SettingError(f"{kept}/{PLACES_FILE} said where the data is, and is gone: restore it, or say --fresh")
+    if places is None or not places.hosts or not (places.remote.directory or places.remote.on.startswith("ssh:")):
+        fresh = True  # none has run, or it has left nothing
+    remote = remote_of(given, data_dir, durability, places.remote if places and not fresh else None)
+    size = engine_of(remote).size()
+    return remote, size if fresh or left_in(kept) is None else None, fresh
+
+
+_LACKS_DATA: Final = "But some shards are not served: their data is missing. `zkv-admin status` says what to do."
+
+
+def _announce(plan: Plan, status: dict[str, Any], notes: list[str], *, detached: bool, goes_on: bool) -> None:
+    directory = RunDir(Path(plan.run_dir))
+    manager = status["manager"]["endpoint"]
+    # What other commands need to find this cluster, if they would choose another by default.
+    exports = []
+    if directory.path != run_dir_of(None).path:
+        exports.append(f"  export ZKV_RUN_DIR={shlex.quote(str(directory.path))}")
+    if os.environ.get("ZKV_MANAGER", manager) != manager:
+        exports.append(f"  export ZKV_MANAGER={manager}")
+    copies = f"with {counted(plan.replicas, 'copy', 'copies')} of each key"
+    if plan.shard_map is not None:
+        copies = f"with its shards where {plan.shard_map} says"
+    lines = [
+        f"A cluster of {counted(plan.nodes, 'node')} {copies} is ready.",
+        *([_LACKS_DATA] if "lacks_data" in status else []),
+        *(f"Warning: {name}: {why}" for name, why in status.get("warnings", {}).items()),
+        *notes,
+        "",
+        process_table(status, with_state=False),
+        "",
+        *exports,
+        "  zkv-client put key1 value1",
+        "  zkv-client get key1",
+        "  zkv-admin status",
+        "  zkv-launch stop" + ("" if detached else "   (or Ctrl-C here)"),
+        "",
+        f"Logs are in {directory}." + _fate(plan, goes_on=goes_on and "lacks_data" not in status),
+    ]
+    if plan.remote is not None:
+        kept = f"stays in {status['data']} on its machine" if status["data"] else "is in memory, and ends with it"
+        lines[-1] = f"Logs are in {directory}.\nWhat a node stores {kept}."
+        lines += ["Clients on other machines need this, and that file (`zkv-launch env` says it again):", ""]
+        lines += [f"  {line}" for line in export_lines(manager, status["client_secret"])]
+    elif plan.secure:
+        lines.append(f"It is closed by {shown(Path(plan.secret_file))}, which your own commands and programs find.")
+        lines.append("For others: zkv-admin secret client FILE")
+    if plan.remote is None and any(directory.path.glob("s*/plan.json")):
+        lines.append("This is not the cluster that ran on other machines from here: that one needs --on again.")
+    try:
+        click.echo("\n".join(lines))
+    except OSError:
+        pass  # nobody reads the output; the cluster runs all the same
+
+
+def _fate(plan: Plan, *, goes_on: bool) -> str:
+    """What becomes of the data."""
+    from zkv.local.keeping import left_in
+
+    if plan.data_dir is None:
+        before = Path(plan.run_dir, "data")
+        return f"\nIt does not use the data in {shown(before)}, which stays." if left_in(str(before)) else ""
+    had = "It has the data of the last time. " if goes_on else ""
+    return f"\n{had}What you store stays in {shown(Path(plan.data_dir))} for the next start."
+
+
+def _weights(text: str) -> tuple[float, ...]:
+    try:
+        return tuple(float(word) for word in text.split(",")) if text else ()
+    except ValueError:
+        raise SettingError(f"weights is {text!r}, it must be numbers: 1,1,2") from None

@@ -1,0 +1,103 @@
+"""Refuses a start that would serve none of the data in its data directory. Changes no file."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+from typing import Final
+
+from zkv.core.placement.initial import natural_order
+from zkv.errors import ZkvError
+from zkv.local.plan import MANAGER, LaunchError, Plan
+from zkv.net import datadir
+
+_NODE_NAME: Final = re.compile(r"server[0-9]+")
+_EMPTY_WAL_BYTES: Final = 16 * 2**20
+"""A larger WAL is taken to hold data, without replaying it."""
+_ENTRIES_LIMIT: Final = 1000
+"""How many entries of a directory are searched for misplaced data."""
+
+
+def node_directories(data_dir: Path) -> list[Path]:
+    """Return the directories `server1`, `server2` and so on that exist in a data directory."""
+    found = [one for one in data_dir.glob("server*") if _NODE_NAME.fullmatch(one.name) and one.is_dir()]
+    return sorted(found, key=lambda one: natural_order(one.name))
+
+
+def has_node_data(data_dir: Path) -> bool:
+    """Return whether any node directory holds a WAL segment."""
+    return any(map(datadir.has_segments, node_directories(data_dir)))
+
+
+def recovery_advice(data_dir: object) -> str:
+    """Return what to do about a data directory that no node can use."""
+    return (
+        f"run `zkv-admin recover {shlex.quote(str(data_dir))}` to recover what is readable, or use --fresh to delete it"
+    )
+
+
+def check_data(plan: Plan, data_dir: Path, *, had_cluster: bool) -> None:
+    """Raise LaunchError unless a node can use its data, or the directory is meant for a new cluster.
+
+    `had_cluster`: whether other files than the WALs show that a cluster has stored data here.
+    """
+    nodes = node_directories(data_dir)
+    stored = [node for node in nodes if datadir.has_segments(node)]
+    copies = [] if plan.restore else [node for node in stored if datadir.is_copy(node)]
+    problems = []
+    for node in (one for one in stored if one not in copies):
+        if not (problem := _problem(node)):
+            return
+        problems.append(f"{node.name}: {problem}")
+    if copies:
+        why = (
+            f"{data_dir} is a copy of another cluster's data: to start a cluster from it, repeat this command as "
+            "`zkv-launch start --restore` (in Python: LocalCluster(restore=True))"
+        )
+    elif problems:
+        why = f"no node can use its data in {data_dir} ({problems[0]}): {recovery_advice(data_dir)}"
+    elif any(map(datadir.has_segments, (aside for node in nodes for aside in node.glob("damaged*")))):
+        why = f"all data in {data_dir} was set aside as damaged: {recovery_advice(data_dir)}"
+    elif had_cluster:
+        why = (
+            f"a cluster stored its data in {data_dir}, but all WAL files are missing: put a backup there and use "
+            "--restore, or use --fresh to start an empty cluster"
+        )
+    elif (nearby := _data_nearby(data_dir)) is not None:
+        why = (
+            f"{data_dir} is not the data directory of a cluster, but there is data in {nearby}: name the directory "
+            "that holds server1, server2 and so on with --data-dir, or use --fresh to start an empty cluster here"
+        )
+    elif plan.restore:
+        why = f"there is no data to restore in {data_dir}: name the copy with --data-dir or --run-dir"
+    else:
+        return
+    raise LaunchError(why, exit_status=2)
+
+
+def _problem(node: Path) -> str:
+    """Return why a node could not use its directory, or ""."""
+    found = datadir.inspect(node)
+    if found.set_aside and not found.problem and found.bytes <= _EMPTY_WAL_BYTES:
+        with suppress(ZkvError, OSError):  # the node reports that itself
+            if not any(datadir.holdings(node).positions.values()):
+                return f"its WAL was set aside in {found.set_aside[-1]}"
+    return found.problem
+
+
+def _data_nearby(data_dir: Path) -> Path | None:
+    """Return the directory that was probably meant, if `data_dir` is too high or too low in the tree."""
+    is_part = data_dir.name in ("data", MANAGER) or _NODE_NAME.fullmatch(data_dir.name)
+    if is_part and has_node_data(data_dir.parent):
+        return data_dir.parent
+    if datadir.has_segments(data_dir):
+        return data_dir
+    for child in islice(data_dir.iterdir(), _ENTRIES_LIMIT):
+        with suppress(OSError):
+            for candidate in (child, child / "data"):
+                if has_node_data(candidate) or datadir.has_segments(candidate):
+                    return candidate
+    return None

@@ -1,0 +1,48 @@
+"""An exclusive lock on a directory, which its holder can take again after the lock file was deleted."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from pathlib import Path
+
+
+class DirectoryLock:
+    """Locks the file `lock` in a directory with flock. The kernel releases it when the process ends."""
+
+    def __init__(self, directory: Path) -> None:
+        self._file = directory / "lock"
+        self._fds: list[int] = []
+        """The current lock file last. Earlier ones were moved away with files that may still be in use."""
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the file that is now at the lock's path is the one that this object has locked."""
+        try:
+            return bool(self._fds) and os.path.samestat(os.fstat(self._fds[-1]), self._file.stat())
+        except OSError:
+            return False
+
+    def take(self) -> None:
+        """Create the directory and lock it, unless it is held already.
+
+        Raises BlockingIOError if another process has the lock, and OSError if the directory cannot be used.
+        """
+        if self.is_held:
+            return
+        self._file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        fd = os.open(self._file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError:
+            os.close(fd)
+            raise
+        for deleted in [one for one in self._fds if not os.fstat(one).st_nlink]:
+            self._fds.remove(deleted)
+            os.close(deleted)
+        self._fds.append(fd)
+
+    def close(self) -> None:
+        """Release the lock."""
+        while self._fds:
+            os.close(self._fds.pop())

@@ -1,0 +1,98 @@
+"""Writes the launcher's durable files in a thread, and detects a full disk.
+
+An fsync can take seconds on a busy disk, and the launcher's loop must stay free to report the death of a node.
+"""
+
+from __future__ import annotations
+
+import errno
+import tempfile
+import threading
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from zkv.net.atomic import write_atomically
+
+_PROBE_BYTES: Final = 256 * 1024
+_FLUSH_TIMEOUT_S: Final = 10.0
+
+
+class Content(NamedTuple):
+    """What a file should hold."""
+
+    data: bytes
+    replace: bool = True
+    """False for a file that others change: it is written only if it is missing."""
+
+
+class FileWriter:
+    """Keeps files at their wanted content. A file is written only if it is missing or its content has changed."""
+
+    def __init__(self, note: Callable[[str], None]) -> None:
+        """`note(message)` is called from the thread when a file cannot be written, and when it can again."""
+        self._note = note
+        self._changed = threading.Condition()
+        self._wanted: Mapping[Path, Content] | None = None
+        self._is_writing = self._is_closed = False
+        self.failures: dict[Path, str] = {}
+        """Why the last write of a file failed. The thread replaces the whole dict."""
+        threading.Thread(target=self._run, name="file-writer", daemon=True).start()
+
+    def update(self, files: Mapping[Path, Content]) -> None:
+        """Have the files checked and written, and return at once. Replaces an update that has not begun."""
+        with self._changed:
+            self._wanted = files
+            self._changed.notify_all()
+
+    def flush(self) -> None:
+        """Wait for a limited time until the last update is done."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._wanted is None and not self._is_writing, _FLUSH_TIMEOUT_S)
+
+    def close(self) -> None:
+        """Finish the last update and end the thread."""
+        self.flush()
+        with self._changed:
+            self._is_closed = True
+            self._changed.notify_all()
+
+    def _run(self) -> None:
+        while True:
+            with self._changed:
+                self._is_writing = False
+                self._changed.notify_all()
+                self._changed.wait_for(lambda: self._wanted is not None or self._is_closed)
+                if self._is_closed:
+                    return
+                files, self._wanted, self._is_writing = self._wanted or {}, None, True
+            self._write(files)
+
+    def _write(self, files: Mapping[Path, Content]) -> None:
+        failures = {}
+        for path, content in files.items():
+            try:
+                if not path.exists() or (content.replace and path.read_bytes() != content.data):
+                    with suppress(FileExistsError):
+                        write_atomically(path, content.data, replace=content.replace)
+            except OSError as error:
+                failures[path] = error.strerror or str(error)
+                if path not in self.failures:
+                    self._note(f"cannot write {path} ({failures[path]}); the launcher keeps trying")
+            else:
+                if path in self.failures:
+                    self._note(f"{path} is written again")
+        self.failures = failures
+
+
+def full_disk(*directories: str | None) -> str:
+    """Return a message about the first directory whose disk or quota is full, or "" if there is none."""
+    for directory in filter(None, directories):
+        try:
+            with tempfile.TemporaryFile(dir=directory) as probe:
+                probe.write(bytes(_PROBE_BYTES))
+        except OSError as error:
+            if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                return f"the disk of {directory} is full ({error.strerror}): free some space and start again"
+    return ""

@@ -1,0 +1,152 @@
+"""Decides which launcher options a start takes over from the last start on the same data.
+
+An option that is given wins. One that is not given (None) stays as it was, and a note tells the user if it cannot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, Final, Literal
+
+from zkv.core.settings import DEFAULT_MANAGER, split_endpoint
+from zkv.errors import SettingError, ZkvError
+from zkv.local.plan import MANAGER, Autoscale, nodes_of_shard_map
+from zkv.net.atomic import write_atomically
+from zkv.web import check_installed
+
+DEFAULT_PORT: Final = split_endpoint(DEFAULT_MANAGER)[1]
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """The options as the user gave them: None if not given, False if turned off."""
+
+    nodes: int | None = None
+    replicas: int | None = None
+    port: int | None = None
+    manager_restart: bool | None = None
+    respawn: bool | None = None
+    autoscale: Autoscale | Literal[False] | None = None
+    autoscale_times: Mapping[str, float] = field(default_factory=dict)
+    """`hold_s` and `cooldown_s`, if they were given separately."""
+    shard_map: str | Literal[False] | None = None
+    web: Sequence[str] | Literal[False] | None = None
+
+
+@dataclass(slots=True)
+class Resumed:
+    """The outcome of `resume`."""
+
+    nodes: int | None
+    replicas: int | None
+    fields: dict[str, Any] = field(default_factory=dict)
+    """Fields of the plan."""
+    kept: list[str] = field(default_factory=list)
+    """The flags that were taken over."""
+    notes: list[str] = field(default_factory=list)
+    """What could not be taken over."""
+
+
+def resume(given: Options, left: Mapping[str, Any] | None, data_dir: str | None, default_port: int) -> Resumed:
+    """Combine the given options with those in `left`, the result of `left_in`. Raises SettingError."""
+    last = dict(left.get("options", {})) if left else {}
+    if left and data_dir and "options" not in left and given.shard_map is None and not given.autoscale:
+        last["shard_map"] = _export_placement(Path(data_dir))
+    result = Resumed(given.nodes, given.replicas, {"resumes": left is not None})
+    for name, default, flag in (("respawn", False, "--respawn"), ("manager_restart", True, "--no-manager-restart")):
+        value = getattr(given, name)
+        result.fields[name] = last.get(name, default) if value is None else value
+        if value is None and result.fields[name] != default:
+            result.kept.append(flag)
+    is_copy = bool(left and left.get("is_copy"))
+    result.fields |= {
+        "port": _port(given, last.get("port"), default_port, result, is_copy=is_copy),
+        "shard_map": _shard_map(given, last.get("shard_map"), left["nodes"] if left else 0, result),
+        "autoscale": _autoscale(given, last.get("autoscale"), result),
+        "web": _web(given, last.get("web"), result),
+    }
+    return result
+
+
+def _port(given: Options, last: int | None, default: int, result: Resumed, *, is_copy: bool) -> int:
+    if given.port is not None:
+        return given.port
+    if not last or last == DEFAULT_PORT:  # the defaults of LocalCluster and of zkv-launch
+        return default
+    if is_copy:
+        result.notes.append(f"--port {last} is not kept, because clients of the original cluster use that port")
+        return default
+    result.kept.append(f"--port {last}")
+    return last
+
+
+def _shard_map(given: Options, last: str | None, members: int, result: Resumed) -> str | None:
+    if given.shard_map:
+        path, result.nodes, result.replicas = nodes_of_shard_map(given.shard_map, given.nodes, given.replicas)
+        result.nodes = given.nodes or max(result.nodes, members)
+        return path
+    if given.shard_map is False or last is None:
+        return None
+    if given.autoscale:
+        result.notes.append(f"--shard-map {last} is not kept, because --autoscale was given")
+        return None
+    result.kept.append(f"--shard-map {last}")
+    try:
+        _, nodes, replicas = nodes_of_shard_map(last, None, None)
+    except SettingError as error:  # the manager has the last accepted placement in its state
+        result.notes.append(f"{error}; the last accepted placement stays in force (--no-shard-map ends it)")
+        return last
+    if given.replicas not in (None, replicas):
+        raise SettingError(
+            f"replicas is {given.replicas}, but the placement {last} of the last start has {replicas}: "
+            "leave it out, or add --no-shard-map"
+        )
+    result.nodes, result.replicas = given.nodes or max(nodes, members), replicas
+    return last
+
+
+def _autoscale(given: Options, last: Autoscale | None, result: Resumed) -> Autoscale | None:
+    bounds = given.autoscale
+    if bounds is None and last is not None:
+        flag = f"--autoscale {last.low}:{last.high}"
+        if given.shard_map:
+            result.notes.append(f"{flag} is not kept, because --shard-map was given")
+        else:
+            result.kept.append(flag)
+            bounds = last
+    if not isinstance(bounds, Autoscale):
+        return bounds or None  # the plan refuses a value of another type
+    times: dict[str, Any] = dict(given.autoscale_times)
+    return replace(bounds, **times)
+
+
+def _web(given: Options, last: Sequence[str] | None, result: Resumed) -> Sequence[str] | None:
+    if given.web is not None or last is None:
+        return None if given.web is False else given.web
+    try:
+        check_installed()
+    except ZkvError as error:
+        result.notes.append(f"--web is not kept: {error}")
+        return None
+    result.kept += ["--web", *last]
+    return last
+
+
+def _export_placement(data_dir: Path) -> str | None:
+    """Write the placement in the manager's state to a file, and return its path; None if there is no placement.
+
+    This is for data whose `plan.json` is lost, or is from release 0.1, which did not record --shard-map.
+    """
+    from zkv.core.manager.pages import Book, Damaged
+    from zkv.net.registers.sqlite import FILE_NAME, Sqlite
+
+    if (data_dir / MANAGER / FILE_NAME).exists():
+        with suppress(ZkvError, Damaged, OSError), closing(Sqlite(data_dir / MANAGER)) as state:
+            stored = Book(state.read()[1]).stored
+            if stored is not None and stored.layout:
+                write_atomically(data_dir / "shard-map.json", stored.layout)
+                return str(data_dir / "shard-map.json")
+    return None
