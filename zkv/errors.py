@@ -1,12 +1,13 @@
 """The exceptions that zkv raises, in one tree.
 
     ZkvError
-    ├── UsageError (also ValueError)   the caller's mistake: a bad key, value, argument; nothing was sent
+    ├── UsageError (also ValueError)   the caller's mistake: a bad key, value, argument; nothing was changed
     │   ├── SettingError               a setting out of its bounds, or at odds with another
+    │   ├── TooLarge                   a key, a value or a sum exceeds the cluster's limits
     │   ├── AccessDenied               the secret is missing or wrong, or does not allow this
+    │   ├── Unsupported                the cluster lacks a feature that the call needs; upgrade the cluster
     │   └── AdminRefused               the manager refuses a request, for example to drain a node
     ├── WrongType (also TypeError)     `incr` of no number, `append` to another type, a raw read of other than bytes
-    ├── TooLarge (also ValueError)     a key, a value or a sum exceeds the cluster's limits; nothing was changed
     ├── Unavailable                    nobody can serve this now; trying later may succeed
     │   ├── ManagerUnreachable         (also ConnectionError) neither the manager nor any known node answers
     │   ├── NotFormed                  the manager still waits for nodes to join
@@ -43,6 +44,7 @@ __all__ = [
     "TimedOut",
     "TooLarge",
     "Unavailable",
+    "Unsupported",
     "UsageError",
     "WatchLost",
     "WrongType",
@@ -89,7 +91,7 @@ class ZkvError(Exception):
 
 
 class UsageError(ZkvError, ValueError):
-    """A key, value or argument that zkv does not take. Raised before anything is sent."""
+    """A key, value or argument that zkv does not take. Nothing was changed."""
 
 
 class SettingError(UsageError):
@@ -101,12 +103,17 @@ class AccessDenied(UsageError):
     one for a write, a client's for an operator's request. Trying again will not help."""
 
 
+class Unsupported(UsageError):
+    """The call needs a feature that the cluster has not enabled, or the cluster does not speak this client's protocol.
+    The message names the feature or the protocol. Upgrade the cluster; until then a retry fails in the same way."""
+
+
 class WrongType(ZkvError, TypeError):
     """The stored value is not of the type that the operation works on, or that this client reads. Nothing was changed,
     except by a `getset` whose former value cannot be read: then `outcome_unknown` is True."""
 
 
-class TooLarge(ZkvError, ValueError):
+class TooLarge(UsageError):
     """The key or value is longer than this cluster takes, or a sum does not fit into 64 bits. Nothing was changed."""
 
 

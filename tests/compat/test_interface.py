@@ -6,8 +6,8 @@ import pytest
 
 from tests.compat import interface
 from tests.compat.releases import ROOT
-from tests.compat.support import WAIT_S, cli_json, read_json, server, versions_with
-from zkv import Client
+from tests.compat.support import WAIT_S, cli, cli_json, read_json, server, versions_with
+from zkv import Client, LocalCluster, TooLarge
 
 ACCEPTED = {
     "6c4b3b7": (
@@ -20,8 +20,6 @@ ACCEPTED = {
         # The releases disagree, and the later one decides.
         r"flag zkv-admin [\w-]+ --timeout: default changed from 2\.0 to 5\.0",
         r"exit zkv-client put \{long\} value --json: status changed from 2 to 6",
-        # A break that is still to be repaired: TooLarge is not a UsageError.
-        r"error of put of a (key that is too long|value that is too large): bases changed .* to \['TooLarge', 'Val.*",
     )
 }
 """Differences from a release that are not counted as breaks, as patterns for the lines of `interface.breaks`."""
@@ -98,3 +96,12 @@ def test_node_with_boot_id_warns_and_joins_under_a_new_id(tmp_path):
         (node,) = cli_json("admin", "status", "--manager", manager)[0]["nodes"]
     assert node["boot"] != "1234567890abcdef"
     assert "--boot-id" in (tmp_path / "stderr").read_text()
+
+
+@pytest.mark.process
+def test_too_large_as_usage_error_keeps_its_own_handling():
+    with LocalCluster(1, 1, shards=8, key_limit_bytes=100) as cluster, cluster.client() as kv:
+        cli("client", "--manager", cluster.manager, "put", "k" * 200, "value", status=6)
+        cli("client", "--manager", cluster.manager, "lock", "k" * 200, "--", "true", status=75)
+        with pytest.raises(TooLarge):
+            kv.cached(60, name="length")(len)(bytes(64 * 2**20 + 1))

@@ -16,7 +16,7 @@ from zkv.cli import keycommands, scancommands
 from zkv.cli.options import CONTEXT, EXIT_LOCK_LOST, EXIT_NOT_LOCKED, Commands, Failure
 from zkv.cli.render import as_json
 from zkv.cli.session import REQUEST_LIMIT_S, Session, common_options, operation, word
-from zkv.errors import UsageError, ZkvError
+from zkv.errors import TooLarge, UsageError, ZkvError
 
 EPILOG = """\
 Examples:
@@ -115,9 +115,9 @@ def lock(
             held.acquire(session.timeout_s if wait_s is None else wait_s)
             if not held.held:  # the answer took longer than the lock's lifetime
                 held.renew()
-        except UsageError:
-            raise
         except ZkvError as error:
+            if isinstance(error, UsageError) and not isinstance(error, TooLarge):
+                raise
             session.show_error(error, lock=name, ran=False)
             doubt = f"; the lock may have been taken, and then expires in {ttl_s:g} s" if error.outcome_unknown else ""
             raise Failure(f"{error}: the command was not run{doubt}", EXIT_NOT_LOCKED) from None

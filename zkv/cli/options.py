@@ -144,14 +144,14 @@ def cause_of(error: Exception) -> Failure:
         return Failure(text, EXIT_UNAVAILABLE)
     if isinstance(error, AccessDenied):
         return Failure(str(error), EXIT_DENIED)
+    if isinstance(error, WrongType | TooLarge):  # before UsageError, the base class of TooLarge
+        return Failure(str(error), EXIT_VALUE)
     if isinstance(error, UsageError):
         return Failure(_in_words_of_the_command(str(error)), EXIT_USAGE)
     if isinstance(error, Unavailable):
         return Failure(f"{error}: `zkv-admin status` shows what is missing", EXIT_UNAVAILABLE)
     if isinstance(error, TimedOut):
         return Failure(str(error), EXIT_TIMED_OUT)
-    if isinstance(error, WrongType | TooLarge):
-        return Failure(str(error), EXIT_VALUE)
     if isinstance(error, LockLost):
         return Failure(str(error), EXIT_LOCK_LOST)
     if isinstance(error, ZkvError):

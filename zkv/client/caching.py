@@ -182,6 +182,8 @@ def cached(
             about = key(*bound.args, **bound.kwargs) if key else bound.arguments
             try:
                 return _Call(client, prefix + hashlib.blake2b(_canonical(about), digest_size=16).hexdigest(), *times_ms)
+            except TooLarge:
+                raise
             except UsageError as error:
                 kinds = ", ".join(type(one).__name__ for one in bound.arguments.values())
                 raise UsageError(
