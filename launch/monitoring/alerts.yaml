@@ -32,6 +32,11 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.node }} refuses writes: {{ $labels.reason }}."}
+      - alert: ZkvDiskTrouble
+        expr: zkv_disk_trouble == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "The disk of {{ $labels.node }} is in state {{ $labels.state }}. See zkv-admin status."}
       - alert: ZkvMemoryShort
         expr: zkv_memory_bytes / (zkv_memory_limit_bytes > 0) > 0.9 unless rate(zkv_evicted_keys_total[1h]) > 0
         for: 10m

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import signal
 import subprocess
 import time
@@ -15,7 +16,7 @@ from experiments.shared.engines import missing, start_etcd
 from experiments.shared.load import loaded
 from experiments.shared.processes import Children
 from tests.process.support import WAIT_S, eventually, run
-from zkv import Client
+from zkv import Client, __version__
 from zkv.core.manager.election import HEAD
 from zkv.net.registers import Unanswered
 from zkv.net.registers.etcd import Etcd
@@ -26,6 +27,10 @@ pytestmark = [pytest.mark.process, pytest.mark.skipif(bool(missing("etcd")), rea
 def test_another_manager_leads_whatever_becomes_of_the_leader(namespaces: Any) -> None:
     with Cluster(shards=16) as cluster:
         standby = next(endpoint for name, endpoint in cluster.endpoints.items() if name != cluster.leader())
+        status = json.loads(run("admin", "status", "--json", f"--manager={standby}").stdout)
+        assert {one["endpoint"]: one["version"] for one in status["standbys"]} == dict.fromkeys(
+            set(cluster.endpoints.values()) - {status["leader"]}, __version__
+        )
         with loaded(standby, 1, pace_s=0.01) as load:  # one address is enough
             cluster.etcd[0].kill()
             for fault in FAULTS:

@@ -112,7 +112,7 @@ def test_a_second_host_takes_a_copy_of_everything() -> None:
     assert "host" not in status_text(world.manager.status())
     world.filling = False
     join(world, "C", "y")
-    assert remarks(world.manager.status())[-1].startswith("1 of 2 hosts must NOT fail: at worst (x) 6 shards")
+    assert remarks(world.manager.status())[-3].startswith("1 of 2 hosts must NOT fail: at worst (x) 6 shards")
     world.filling = True
     world.load |= {"A": Load(keys=30), "B": Load(keys=30)}
     world.rest()

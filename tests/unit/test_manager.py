@@ -19,7 +19,7 @@ def test_a_cluster_forms_when_all_have_joined() -> None:
     world = World("ABC", join=False)
     (welcome, body), (kind, empty) = world.join("A")
     assert welcome == wire.WELCOME
-    assert body == [world.settings.to_wire(), "tcp://h:1", "tcp://h:2", 1, int(world.now_ms)]
+    assert body == [world.settings.to_wire() | {"features": ""}, "tcp://h:1", "tcp://h:2", 1, int(world.now_ms)]
     assert kind == wire.MAP
     assert ShardMap.from_wire(empty) == ShardMap.empty(CLUSTER)
     world.join("B")
@@ -236,6 +236,8 @@ def test_status() -> None:
         "host": "",
         "weight": 1.0,
         "placed_weight": 1.0,
+        "disk_trouble": "",
+        "version": "0.1.0",
         "draining": False,
         "primaries": 1,
         "backups": 1,

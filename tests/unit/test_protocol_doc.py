@@ -14,7 +14,7 @@ import pytest
 import xxhash
 
 from zkv import values
-from zkv.core import messages, operations, shardmap, wire
+from zkv.core import features, messages, operations, shardmap, wire
 from zkv.core.addresses import MANAGER, PUBLISH
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
@@ -164,7 +164,8 @@ def test_bodies_have_the_fields_that_the_document_names() -> None:
         elif said == "nil":
             assert body is None, name
         elif name == "JOIN":
-            assert list(body) == said.strip("{}").split(", ")[: len(body)]  # the last are for nodes with a disk
+            assert said.strip("{}").split(", ") == [one for one in messages.Join._fields if one != "settings"]
+            assert set(body) <= set(messages.Join._fields)
     assert {"MAP", "MAP_DELTA", "WELCOME", "REQUEST", "REPLY", "ACK", "LEASE", "GRANT", "TAIL_PULL"} <= seen
 
 
@@ -188,6 +189,10 @@ def test_kinds() -> None:
     assert {int(row[0]): row[1] for row in table("kinds")} == wire.KIND_NAMES
 
 
+def test_features() -> None:
+    assert {row[0] for row in table("features")} == features.SUPPORTED
+
+
 def test_operations() -> None:
     rows = {int(row[0]): row[1] for row in table("operations")}
     assert rows == {number: one.name.upper().replace(" ", "_") for number, one in operations.TABLE.items()}
@@ -205,7 +210,8 @@ def test_statuses() -> None:
 def test_refusals() -> None:
     rows = {int(row[0]): row[1] for row in table("refusals")}
     assert rows == {
-        getattr(wire, name): name for name in ("BAD_REQUEST", "WRONG_BOOT", "WRONG_CLUSTER", "NO_STATE", "FORBIDDEN")
+        getattr(wire, name): name
+        for name in ("BAD_REQUEST", "WRONG_BOOT", "WRONG_CLUSTER", "NO_STATE", "FORBIDDEN", "UNSUPPORTED")
     }
 
 

@@ -142,7 +142,7 @@ def test_a_file_that_is_no_state_is_named(tmp_path: Path) -> None:
         Sqlite(tmp_path)
     path.unlink()
     with closing(Sqlite(tmp_path)) as register, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(pages, "FORMAT", 99)
+        patch.setattr(pages, "FORMAT_WITHOUT_FEATURES", 99)
         write(register, CREATE)
     with pytest.raises(UsageError, match="has format 99"):
         Sqlite(tmp_path)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from zkv import __version__
+from zkv.cli.datadir import recover, verify
 from zkv.cli.dump import dump, load
 from zkv.cli.options import (
     CONTEXT,
@@ -108,7 +109,8 @@ def main() -> None:
 @main.command(
     epilog="""\
 Health: healthy; healing (copies or primaries are being replaced); degraded (too few copies, and no node
-that could take another); unavailable (some shard has no copy that is up, or is withheld); forming.
+that could take another; or a node's disk is full or has failed); unavailable (some shard has no copy that is
+up, or is withheld); forming.
 
 Where nodes have a memory limit, each node that holds more is named, and where all have one: whether all
 copies would still fit after the loss of the node that holds most ("fits_after_loss" in JSON, null where
@@ -141,6 +143,7 @@ def status(manager: str | None, timeout: float, json_: bool, watch: bool, interv
             _watch(link, interval_s, json_)
             return
         answer = link.status()
+        answer["standbys"] = link.standbys(answer)
     if json_:
         click.echo(as_json(answer))
     else:
@@ -624,6 +627,8 @@ main.add_command(_patient(dump))
 main.add_command(_patient(load))
 
 main.add_command(secret)
+main.add_command(verify)
+main.add_command(recover)
 
 if __name__ == "__main__":
     main()

@@ -35,10 +35,11 @@ def status_text(status: Mapping[str, Any]) -> str:
 
 
 def headline(status: Mapping[str, Any]) -> str:
-    """One line: health, shards, replicas, map version."""
+    """One line: health, shards, replicas, map version, and the manager's version of zkv."""
+    version = f", zkv {as_text(status['version'])}" if "version" in status else ""
     return (
         f"{status['health']}: {status['shards']} shards, {status['replicas']} replicas, "
-        f"map version {status['map_version']}"
+        f"map version {status['map_version']}{version}"
     )
 
 
@@ -49,7 +50,7 @@ def remarks(status: Mapping[str, Any]) -> list[str]:
         lines.append(f"the manager at {status['leader']} leads")
     apart = [f"{name} reads its data: {100 * part:.0f} % so far" for name, part in sorted(status["reading"].items())]
     apart += [one["reason"] for one in status["unreachable"][:REASONS_SHOWN]]
-    apart += _visitors(status)
+    apart += _visitors(status) + _other_protocols(status) + _disk_troubles(status)
     if status["health"] == "forming":
         return [*lines, f"{len(status['nodes'])} of {status['expected_nodes']} nodes have joined", *apart]
     lost, withheld, moving = status["lost_shards"], status["withheld_shards"], status["moving"]
@@ -71,7 +72,7 @@ def remarks(status: Mapping[str, Any]) -> list[str]:
     if status["resets"]:
         lines.append(f"{_shards(status['resets'])} created anew, empty, since the cluster formed")
     lines += _stakes("host", status["stakes"]["hosts"]) + _stakes("zone", status["stakes"]["zones"])
-    lines += _memory(status) + _disk(status) + _access(status)
+    lines += _memory(status) + _disk(status) + _access(status) + _versions(status)
     if status["layout"]:
         lines += _layout(status["layout"])
     return lines
@@ -88,6 +89,45 @@ def _visitors(status: Mapping[str, Any]) -> list[str]:
         f"not of this cluster, and waiting here for the manager of theirs, {cluster}: {listed(waiting)}"
         for cluster, waiting in names.items()
     ]
+
+
+def _other_protocols(status: Mapping[str, Any]) -> list[str]:
+    """Return a line for each unsupported protocol in which peers have sent frames."""
+    from zkv.core.access import PROTOCOL_KIND
+
+    return [
+        f"refused {counted(count, 'frame')} of unsupported {as_text(kind)}: the sender runs another version of zkv"
+        for kind, count in sorted(_rejected(status).items())
+        if kind.startswith(PROTOCOL_KIND)
+    ]
+
+
+def _disk_troubles(status: Mapping[str, Any]) -> list[str]:
+    from zkv.core.manager.disks import describe
+
+    troubled = [node for node in status["nodes"] if node.get("disk_trouble")]
+    return [describe(node["name"], node["disk_trouble"]) for node in troubled[:REASONS_SHOWN]]
+
+
+def _versions(status: Mapping[str, Any]) -> list[str]:
+    """Return the version of each process unless all run the manager's, and the features that wait for an upgrade."""
+    from zkv.core.features import UNANNOUNCED_VERSION
+    from zkv.core.manager.events import listed
+
+    names: dict[str, list[str]] = {status.get("version", UNANNOUNCED_VERSION): ["manager"]}
+    for standby in status.get("standbys", ()):
+        names.setdefault(standby["version"], []).append(f"standby {standby['endpoint']}")
+    for node in status["nodes"]:
+        # A manager of zkv 0.1 does not know the nodes' versions, and a new one learns them within seconds.
+        if node["state"] != "dead" and node.get("version"):
+            names.setdefault(node["version"], []).append(node["name"])
+    if len(names) == 1:
+        return []
+    lines = ["versions: " + "; ".join(f"{as_text(version)} on {listed(some)}" for version, some in names.items())]
+    if (features := status.get("features")) and features["blocked_by"]:
+        pending, blocking = ", ".join(features["pending"]), listed(features["blocked_by"])
+        lines.append(f"features not enabled yet: {pending} (waiting for an upgrade of {blocking})")
+    return lines
 
 
 def _way_back(status: Mapping[str, Any]) -> list[str]:
@@ -155,16 +195,21 @@ def _disk(status: Mapping[str, Any]) -> list[str]:
 
 def _access(status: Mapping[str, Any]) -> list[str]:
     """Whether the cluster is closed, and what its running processes have rejected."""
-    nodes, lines = [node for node in status["nodes"] if node["state"] == "up"], []
+    lines = []
     if status["secrets"]:
         ours, living = status["secrets"], [node for node in status["nodes"] if node["state"] != "dead"]
         others = ", ".join(node["name"] for node in living if node["secrets"] != ours)
         lacking = f"the manager has the secrets {ours:08x}, and has NOT heard that of {others}"
         lines.append(f"closed; {lacking}" if others else f"closed; all have the secrets {ours:08x}")
-    rejected = sum((Counter(one["rejected"]) for one in (status, *nodes)), Counter[str]())
-    if rejected:
+    if rejected := _rejected(status):
         lines.append("rejected: " + ", ".join(f"{as_text(kind)} {count}" for kind, count in rejected.most_common(8)))
     return lines
+
+
+def _rejected(status: Mapping[str, Any]) -> Counter[str]:
+    """Count the frames that the manager and the nodes that are up have rejected, by kind."""
+    nodes = [node for node in status["nodes"] if node["state"] == "up"]
+    return sum((Counter(one["rejected"]) for one in (status, *nodes)), Counter[str]())
 
 
 def _of_limit(node: Mapping[str, Any]) -> str:

@@ -16,6 +16,7 @@ from zkv.core.client.calls import (
     REFUSED,
     UNAVAILABLE,
     UNREACHABLE,
+    UNSUPPORTED,
     Answer,
     Call,
     Failure,
@@ -30,6 +31,7 @@ from zkv.errors import (
     TimedOut,
     TooLarge,
     Unavailable,
+    Unsupported,
     UsageError,
     WrongType,
     ZkvError,
@@ -55,6 +57,8 @@ def error_of(failure: Failure, manager: str) -> ZkvError:
         kind = ShardUnavailable
     elif failure.kind == DENIED:
         kind = AccessDenied
+    elif failure.kind == UNSUPPORTED:
+        kind = Unsupported
     elif failure.kind == REFUSED:
         kind = UsageError
     return kind(failure.text, outcome_unknown=doubt, **where)  # type: ignore[arg-type]

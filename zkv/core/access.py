@@ -11,9 +11,11 @@ from collections import Counter
 from collections.abc import Container
 from typing import Final
 
+from zkv import __version__
 from zkv.core import wire
 from zkv.core.addresses import Address
 from zkv.core.limits import OFFENCES
+from zkv.core.messages import Refused, packed
 from zkv.core.rations import Rations
 from zkv.core.shardmap import ShardMap
 
@@ -29,6 +31,10 @@ ONLY_DATA: Final = "this secret is a client's, and opens nothing but data: use t
 ONLY_READS: Final = "this secret is read-only: `zkv-admin secret client FILE` makes one that can write"
 NOISE: Final = "noise"
 """The kind of what is no frame at all."""
+PROTOCOL_KIND: Final = "protocol "
+"""Followed by the version, the kind of a frame of another protocol."""
+PROTOCOLS_COUNTED: Final = 8
+"""Frames of further protocol versions count as noise, because the counts must fit into a heartbeat."""
 
 
 class Forbidden(wire.Malformed):
@@ -52,6 +58,26 @@ def code_of(error: Exception) -> int:
     return wire.FORBIDDEN if isinstance(error, Forbidden) else wire.BAD_REQUEST
 
 
+def protocol_refusal(frame: bytes) -> bytes | None:
+    """Return the REFUSED for a frame of another protocol version, or None if the frame needs no such answer.
+
+    The header and REFUSED have the same layout in every version. The answer repeats the peer's protocol version and
+    cluster id, so that the peer does not drop it.
+    """
+    protocol = wire.other_protocol(frame)
+    if protocol is None:
+        return None
+    _, _, kind, cluster, sender, _, _ = wire.HEADER.unpack_from(frame)
+    if kind == wire.REFUSED:
+        return None
+    text = (
+        f"protocol {protocol} is not supported: the cluster runs zkv {__version__}, which speaks protocol "
+        f"{wire.PROTOCOL}; install that version of zkv"
+    )
+    header = wire.HEADER.pack(wire.MAGIC, protocol, wire.REFUSED, cluster, 0, sender, 0)
+    return header + packed(Refused(0, wire.UNSUPPORTED, text))
+
+
 class Rejections:
     """What one process did not take."""
 
@@ -64,7 +90,14 @@ class Rejections:
 
     def add(self, source: Address, frame: bytes, now_ms: float) -> None:
         """Count a frame that is malformed or forbidden."""
-        is_frame = len(frame) >= wire.HEADER.size and frame.startswith(wire.MAGIC)
-        self.counts[wire.KIND_NAMES.get(frame[3], NOISE) if is_frame else NOISE] += 1
+        self.counts[self._kind_of(frame)] += 1
         if isinstance(source, bytes) and not self._patience.take(source, now_ms):
             self.offenders.add(source)
+
+    def _kind_of(self, frame: bytes) -> str:
+        if (protocol := wire.other_protocol(frame)) is not None:
+            kind = f"{PROTOCOL_KIND}{protocol}"
+            has_room = sum(one.startswith(PROTOCOL_KIND) for one in self.counts) < PROTOCOLS_COUNTED
+            return kind if has_room or kind in self.counts else NOISE
+        is_frame = len(frame) >= wire.HEADER.size and frame.startswith(wire.MAGIC)
+        return wire.KIND_NAMES.get(frame[3], NOISE) if is_frame else NOISE

@@ -39,6 +39,7 @@ from zkv.core.records import (
     form_of,
     nil,
     number_to,
+    open_ended,
 )
 from zkv.core.wire import Malformed
 
@@ -96,6 +97,8 @@ COUNT_MOST: Final = 2**50
 _Count = Annotated[int, number_to(COUNT_MOST)]
 _Name = Annotated[int, number_to(2**63 - 1)]
 """An identifier. Some places store it as a signed number."""
+_Word = Annotated[str, Codec(test="type({0}) is str and len({0}) <= 64")]
+"""A short text that the manager keeps for each member."""
 
 
 # --- any link (section 3) -------------------------------------------------------------------------------------------
@@ -160,6 +163,18 @@ class Leader(NamedTuple):
     managers: Texts = ()
     trouble: Text = ""
     """Why its register does not answer."""
+
+
+@_body(wire.VERSION_PULL, nil)
+class VersionPull(NamedTuple):
+    """Asks a standby manager for its version."""
+
+
+@_body(wire.VERSION, alone)
+class Version(NamedTuple):
+    """The version of zkv that a standby manager runs."""
+
+    version: _Word
 
 
 @_body(wire.MAP_PULL, alone)
@@ -373,6 +388,20 @@ class Join(NamedTuple):
     reading: Real | None = None
     """It does not join yet: it is still reading its data, and has read this part of it."""
     host: Text | None = None
+    version: _Word | None = None
+    """The version of zkv that it runs; None: 0.1."""
+    features: Texts | None = None
+    """The features that it supports (`zkv.core.features`)."""
+
+
+@_body(wire.HELLO, open_ended)
+class Announcement(NamedTuple):
+    """The body of the HELLO that a member regularly sends to its manager. A manager of zkv 0.1 ignores it."""
+
+    version: _Word
+    features: Texts
+    disk_trouble: _Word
+    """As in `Local`."""
 
 
 @_body(wire.HEARTBEAT)

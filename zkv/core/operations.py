@@ -1,10 +1,10 @@
 """Defines each operation once: its number, its arguments, its effect on an entry, and its answer.
 
-To add an operation, write its evaluation function and a line in the table at the end. Then give users a method
-(`zkv/client/operations.py`) and a command (`zkv/cli/keycommands.py`, with its `COMMANDS`), have the simulator's clients
-ask for it (`zkv/sim/campaign.py`), add its row to docs/PROTOCOL.md, and run `make reference`; tests fail where one of
-the last three is missing. All else follows the table: an operation that writes is applied once however often it is
-sent, because the table says so.
+To add an operation, write its evaluation function and a line in the table at the end, with a new feature from
+`zkv.core.features`. Then give users a method (`zkv/client/operations.py`) and a command (`zkv/cli/keycommands.py`, with
+its `COMMANDS`), have the simulator's clients ask for it (`zkv/sim/campaign.py`), add its row to docs/PROTOCOL.md, and
+run `make reference`; tests fail where one of the last three is missing. All else follows the table: an operation that
+writes is applied once however often it is sent, because the table says so.
 
 The evaluation functions are pure. Only the primary calls them, and it replicates their outcomes: backups never see a
 condition or an increment (SAFETY 9). An answer whose status, version or result depends on the former state waits until
@@ -184,6 +184,8 @@ TAKES_VALUE: Final[set[int]] = set()
 TAKES_TTL: Final[set[int]] = set()
 REPLICA_READS: Final[set[int]] = set()
 OF_SHARDS: Final[set[int]] = set()
+FEATURE_OF: Final[dict[int, str]] = {}
+"""Operations that a client may send only after the cluster has enabled their feature (`zkv.core.features`)."""
 
 
 def add(
@@ -198,12 +200,15 @@ def add(
     ttl: bool = False,
     at_replicas: bool = False,
     of_shards: bool = False,
+    feature: str = "",
 ) -> int:
     """Enter an operation into the table; returns its number."""
     assert number not in TABLE and 0 < number < 256, "numbers are bytes, and each has one meaning"
     operation = TABLE[number] = Operation(number, name, effect, result, compares, value, ttl, at_replicas, of_shards)
     if evaluate is not None:
         EVALUATIONS[number] = evaluate
+    if feature:
+        FEATURE_OF[number] = feature
     for belongs, members in (
         (operation.writes, WRITES),
         (operation.writes and result, RETURNING),

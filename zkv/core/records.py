@@ -137,6 +137,13 @@ def alone(record: type[tuple[Any, ...]]) -> Form:
     return Form(lambda one: fields_of(one)[0], lambda body: record_of([body]))
 
 
+def open_ended(record: type[tuple[Any, ...]]) -> Form:
+    """The functions of a record that is sent as an array to which later releases may append fields."""
+    length = len(record._fields)  # type: ignore[attr-defined]
+    fields_of, record_of = form_of(record)
+    return Form(fields_of, lambda body: record_of(_listed(body)[:length]))
+
+
 def nil(record: type[tuple[Any, ...]]) -> Form:
     """The functions of a record without fields."""
     return Form(lambda _: None, lambda _: record())

@@ -94,6 +94,9 @@ LEADER_PULL: Final = 46
 LEADER: Final = 47
 # Manager -> node of a large cluster
 RELAY: Final = 48
+# Operator <-> a manager that stands by
+VERSION_PULL: Final = 49
+VERSION: Final = 50
 
 KIND_NAMES: Final = {
     value: name
@@ -209,6 +212,7 @@ WRONG_BOOT: Final = 2
 WRONG_CLUSTER: Final = 3
 NO_STATE: Final = 4
 FORBIDDEN: Final = 5
+UNSUPPORTED: Final = 6
 
 
 REASON_CHARS: Final = 500
@@ -253,6 +257,12 @@ def encode(kind: int, cluster: int, sender: int, target: int, map_version: int, 
 def encode_header(kind: int, cluster: int, sender: int, target: int, map_version: int) -> bytes:
     """The header alone, for frames whose body is encoded once and sent to several members."""
     return HEADER.pack(MAGIC, PROTOCOL, kind, cluster, sender, target, map_version)
+
+
+def other_protocol(frame: bytes) -> int | None:
+    """Return the protocol version of a zkv frame if it is not ours, and None for anything else."""
+    is_frame = len(frame) >= HEADER.size and frame.startswith(MAGIC)
+    return frame[2] if is_frame and frame[2] != PROTOCOL else None
 
 
 def decode_header(frame: bytes) -> Header:

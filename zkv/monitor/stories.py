@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 from zkv.cli.render import counted
+from zkv.core.manager.disks import describe
 
 KEPT: Final = 200
 _FAILURES: Final = {"death": "died", "down": "fell silent", "isolated": "was cut off"}
@@ -134,7 +135,8 @@ class Story:
             parts.append(
                 "others are taking over" if self._unserved and status["inactive_shards"] else f"{whose} keys are served"
             )
-        if health == "degraded":
+        parts += [describe(one["name"], one["disk_trouble"]) for one in status["nodes"] if one.get("disk_trouble")][:2]
+        if health == "degraded" and status["short_shards"]:
             parts.append(f"{counted(status['short_shards'], 'shard lacks', 'shards lack')} a copy until you add a node")
             parts += ["only ONE node is left"] * (sum(one["state"] == "up" for one in status["nodes"]) == 1)
         elif progress:

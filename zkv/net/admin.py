@@ -8,7 +8,7 @@ delay, not an error.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
@@ -19,6 +19,7 @@ import zmq
 from zkv.core import wire
 from zkv.core.addresses import MANAGER, Address
 from zkv.core.client.presence import Denial
+from zkv.core.features import UNANNOUNCED_VERSION
 from zkv.core.messages import (
     KIND_OF,
     Admin,
@@ -26,10 +27,13 @@ from zkv.core.messages import (
     Dead,
     DeadAck,
     Hello,
+    LeaderPull,
     MapPull,
     Refused,
     Status,
     StatusPull,
+    Version,
+    VersionPull,
     Welcome,
     encode,
     read,
@@ -49,6 +53,8 @@ M = TypeVar("M", bound=tuple[Any, ...])
 
 _KNOCK_S: Final = 0.1
 """How long a connection may take before the reason is looked for."""
+_STANDBYS_S: Final = 1.0
+"""How long standby managers have to report their versions. The list of managers may name some that have ended."""
 _PLANNING_S: Final = 120
 _TRY_S: Final = 0.5
 """Time after which a request is sent again. It doubles each time, because the manager may just be slow."""
@@ -111,21 +117,56 @@ class AdminLink:
 
     def timings(self, status: dict[str, Any], wait_s: float | None = None) -> dict[str, dict[str, Any]]:
         """By boot id as in `status`, what those of its nodes report of themselves that are up, and answer in time."""
-        links, deadline = self._links, time.monotonic() + (self._timeout_s if wait_s is None else wait_s)
         asked = {int(node["boot"], 16): node["endpoint"] for node in status["nodes"] if node["state"] == "up"}
+        questions = {boot: encode(StatusPull(), 0, random_id(), boot, 0) for boot in asked}
+        replies = self._ask_each(asked, questions, (wire.STATUS,), self._timeout_s if wait_s is None else wait_s)
+        return {f"{boot:016x}": _parsed(partial(read, Status), reply).report for boot, reply in replies.items()}
+
+    def standbys(self, status: dict[str, Any]) -> list[dict[str, str]]:
+        """Return {"endpoint", "version"} of each standby manager that answers. Raises as `status`."""
+        if "leader" not in status:
+            return []
+        # The leader's answer lists all managers, and `Links` keeps that list to itself.
+        self._links.send(MANAGER, encode(LeaderPull(), 0, random_id(), 0, 0))
+        self.status()
+        others = [
+            one for one in self._links.leaders.known if one not in (status["leader"], self._links.leaders.current)
+        ]
+        asked = {random_id(): endpoint for endpoint in sorted(others)}
+        questions = dict.fromkeys(asked, encode(VersionPull(), 0, 0, 0, 0))
+        # A standby of zkv 0.1 answers every question with LEADER.
+        replies = self._ask_each(asked, questions, (wire.VERSION, wire.LEADER), _STANDBYS_S)
+        versions = {
+            address: _parsed(partial(read, Version), reply).version
+            for address, reply in replies.items()
+            if reply[3] == wire.VERSION
+        }
+        return [
+            {"endpoint": endpoint, "version": versions.get(address, UNANNOUNCED_VERSION)}
+            for address, endpoint in asked.items()
+            if address in replies
+        ]
+
+    def _ask_each(
+        self, endpoints: dict[int, str], questions: dict[int, bytes], kinds: Container[int | None], wait_s: float
+    ) -> dict[int, bytes]:
+        """Send each process its question once, and return the replies of these kinds that arrive in time."""
+        links, deadline = self._links, time.monotonic() + wait_s
         # A link that was refused never tries again.
-        links.keep_only(asked.keys() - dict(links.unconnected()))
-        for boot, endpoint in asked.items():
+        links.keep_only(endpoints.keys() - dict(links.unconnected()))
+        for address, endpoint in endpoints.items():
             with suppress(zmq.ZMQError):
-                links.open(boot, endpoint)
-                links.send(boot, encode(StatusPull(), 0, random_id(), boot, 0))
-        found: dict[str, dict[str, Any]] = {}
-        while len(found) < len(asked) and (left_s := deadline - time.monotonic()) > 0:
+                links.open(address, endpoint)
+                links.send(address, questions[address])
+        found: dict[int, bytes] = {}
+        while len(found) < len(endpoints) and (left_s := deadline - time.monotonic()) > 0:
             replies: list[tuple[Address, bytes]] = []
             links.drain(links.poller.poll(_ms(left_s)), replies)
-            for source, reply in replies:
-                if isinstance(source, int) and source in asked and _kind_for(0, reply) == wire.STATUS:
-                    found[f"{source:016x}"] = _parsed(partial(read, Status), reply).report
+            found |= {
+                source: reply
+                for source, reply in replies
+                if isinstance(source, int) and source in endpoints and _kind_for(0, reply) in kinds
+            }
         return found
 
     def map(self) -> ShardMap:

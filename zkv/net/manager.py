@@ -26,7 +26,7 @@ from zkv.core.manager.pages import Book
 from zkv.core.settings import WILDCARDS, ManagerConfig, join_endpoint, split_endpoint
 from zkv.errors import SettingError
 from zkv.net import sockets
-from zkv.net.clock import now_ms
+from zkv.net.clock import clock_id, now_ms
 from zkv.net.descriptors import raise_limit
 from zkv.net.gate import Gate
 from zkv.net.layoutfile import LayoutFile
@@ -126,6 +126,7 @@ class _Host:
             config.shard_map,
             founding=config.founding and not (elected and elected.core.has_seen_a_cluster),
             elected=elected.endpoint if elected else "",
+            clock_id=clock_id(),
         )
 
     def serve(self, termination: Termination) -> None:

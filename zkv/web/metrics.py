@@ -9,6 +9,7 @@ from typing import Any, Final
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from zkv.core.manager.disks import TROUBLES
 from zkv.core.manager.events import KINDS
 from zkv.core.node.timings import BOUNDS_MS, REFUSALS
 from zkv.monitor.observer import View
@@ -65,6 +66,12 @@ class Metrics(Collector):
             yield from self._of_cluster()
             rows = [(name, one["host"], one["zone"], one["state"] == "up") for name, one in nodes.items()]
             yield _family("node_up", "Whether the manager hears the node.", ["node", "host", "zone"], rows)
+            troubles = [
+                (name, state, one.get("disk_trouble") == state) for name, one in nodes.items() for state in TROUBLES
+            ]
+            yield _family("disk_trouble", "1 while the node's disk is in this state.", ["node", "state"], troubles)
+            versions = [(name, one["version"], 1) for name, one in nodes.items() if one.get("version")]
+            yield _family("node_info", "The version of zkv that the node runs.", ["node", "version"], versions)
         known = {
             name: {**(nodes[name] if view.is_fresh else {}), **reports.get(name, {})}
             for name in nodes

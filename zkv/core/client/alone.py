@@ -66,6 +66,7 @@ class Alone:
             or not primaries
             or type(op) is not int
             or op in operations.REPLICA_READS
+            or op in common.gate.closed_ops
             or call.shards is not None
             or (call.values is not None and not _is_short(call.values[0]))
         ):

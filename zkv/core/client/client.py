@@ -13,12 +13,23 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Final
 
-from zkv.core import operations, wire
+from zkv.core import features, operations, wire
 from zkv.core.addresses import MANAGER, Address
 from zkv.core.client import verdicts
 from zkv.core.client.alone import Alone
 from zkv.core.client.batches import Batch, Try
-from zkv.core.client.calls import ABSENT, DENIED, GONE, REFUSED, TIMED_OUT, UNAVAILABLE, Call, Failure
+from zkv.core.client.calls import (
+    ABSENT,
+    DENIED,
+    GONE,
+    REFUSED,
+    TIMED_OUT,
+    UNAVAILABLE,
+    UNREACHABLE,
+    UNSUPPORTED,
+    Call,
+    Failure,
+)
 from zkv.core.client.common import Common
 from zkv.core.client.contact import ACCUSE_AFTER_MS, CONTACT_MAX_MS, PULL_MS, Contact
 from zkv.core.client.ending import Ending
@@ -130,7 +141,7 @@ class ClientCore:
         if call.deadline_ms < self._deadline_ms:
             self._deadline_ms = call.deadline_ms
         primaries, op = self.routing.primaries, call.op
-        plain = type(op) is int and op not in operations.REPLICA_READS
+        plain = type(op) is int and op not in operations.REPLICA_READS and op not in self.common.gate.closed_ops
         if plain and call.count == 1 and primaries and call.shards is None:
             # Most calls: their operation is queued for the next request to its node, and needs no further routing.
             self.routing.add_loose(call, 0, shard_of(call.keys[0], len(primaries)))
@@ -150,10 +161,17 @@ class ClientCore:
             return
         fresh, self._fresh = self._fresh, []
         self.routing.chooser.begin()
+        gate = self.common.gate
         for call in fresh:
+            why = None
+            if gate.closed_ops and (feature := gate.missing(call)) and (why := gate.refusal(call, feature)) is None:
+                self._fresh.append(call)
+                self.common.must_tend = True
+                continue
             # The call counts as open until it is routed: other threads may check at any moment whether it is done.
             if call.shards is not None and max(call.shards, default=0) >= len(self.map.shards):
                 why = Failure(UNAVAILABLE, "there are no such shards in the cluster that is there now", unknown=False)
+            if why is not None:
                 call.failures = dict.fromkeys(range(call.count), why)
             else:
                 self.routing.route(call)
@@ -199,6 +217,9 @@ class ClientCore:
 
     def _expired(self, call: Call, shard: int | None, batch: Batch | None, unknown: bool) -> Failure:
         if shard is None:
+            if self.map.version and (feature := self.common.gate.missing(call)):
+                text = f"it has not confirmed in time that the cluster has the feature {feature!r}"
+                return Failure(UNREACHABLE, text, unknown=False)
             greeted = self.contact.greeted_ms is not None
             return verdicts.unrouted(call, greeted=greeted, mapped=bool(self.map.version))
         link = self.common.links.get(self.routing.primaries[shard])
@@ -242,7 +263,7 @@ class ClientCore:
         contact, ending, now_ms = self.contact, self.ending, self.common.now_ms
         due_ms = [self._fragments.next_wake_ms()]
         if self.calls:
-            if not self.map.version:
+            if not self.map.version or self._fresh:  # calls wait for the map, or for a feature
                 contact.greet_manager()
                 due_ms.append(contact.greet_manager_ms())
             if ending.hopeless:
@@ -391,6 +412,8 @@ class ClientCore:
             # Another process answers on that port, so it has not executed this try, which was meant for the former one.
             self.contact.pull_map()
             self.sending.lose(source, BACKOFF_MAX_MS)
+        elif code == wire.UNSUPPORTED:
+            self.give_up(UNSUPPORTED, text)
         elif code == wire.NO_STATE and source == MANAGER and not self.map.version:
             self.give_up(ABSENT, text)
         elif (
@@ -414,7 +437,10 @@ class ClientCore:
 
     def _on_welcome(self, source: Address, header: wire.Header, frame: bytes) -> None:
         if source == MANAGER:
-            self.contact.welcomed(read(Welcome, frame).map_endpoint)
+            welcome = read(Welcome, frame)
+            self.contact.welcomed(welcome.map_endpoint)
+            if header.map_version:
+                self.common.gate.learn(features.enabled_in(welcome.settings), self.common.now_ms)
 
     def _on_beacon(self, source: Address, header: wire.Header, frame: bytes) -> None:
         if header.map_version > self.map.version:

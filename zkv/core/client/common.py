@@ -8,6 +8,7 @@ from typing import Any
 from zkv.core import wire
 from zkv.core.addresses import MANAGER, Address
 from zkv.core.client.calls import Call
+from zkv.core.client.feature_gate import FeatureGate
 from zkv.core.client.links import Link
 from zkv.core.messages import KIND_OF, packed
 from zkv.core.shardmap import ShardMap
@@ -22,6 +23,7 @@ class Common:
         self.now_ms = 0.0
         self.links: dict[int, Link] = {}
         """By boot id of the node."""
+        self.gate = FeatureGate()
         self.finished: list[Call] = []
         """Calls that ended in the last step."""
         self.counts: Counter[str] = Counter()

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
+from zkv.core.manager.clock import Anchor
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Delta, ShardMap
 
@@ -46,6 +47,10 @@ class Stored:
     """By shard, the learners reported filled under its present epoch (SAFETY 22)."""
     factors: Mapping[str, float] = field(default_factory=dict)
     """Node name -> factor of its weight, for nodes short of memory (`pressure`)."""
+    features: frozenset[str] = frozenset()
+    """The features that the cluster uses (`versions`)."""
+    anchor: Anchor | None = None
+    """How cluster time relates to the manager's clocks; None: it equals the wall clock."""
 
 
 class Persist(NamedTuple):
@@ -61,6 +66,10 @@ class Persist(NamedTuple):
     """By shard, learners to add: they are reported filled under the epoch that it has after `delta`."""
     factors: Mapping[str, float] | None = None
     """None: unchanged."""
+    features: frozenset[str] | None = None
+    """None: unchanged."""
+    anchor: Anchor | None = None
+    """None: unchanged."""
 
 
 def applied(stored: Stored | None, persist: Persist) -> Stored:
@@ -75,6 +84,10 @@ def applied(stored: Stored | None, persist: Persist) -> Stored:
         stored = replace(stored, layout=persist.layout)
     if persist.factors is not None:
         stored = replace(stored, factors=dict(persist.factors))
+    if persist.features is not None:
+        stored = replace(stored, features=persist.features)
+    if persist.anchor is not None:
+        stored = replace(stored, anchor=persist.anchor)
     if persist.delta is not None:
         before = stored.map
         resets = resets_in(before, persist.delta)

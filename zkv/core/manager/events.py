@@ -39,6 +39,9 @@ KINDS: Final = frozenset(
         "isolated",
         "pardoned",
         "shunned",
+        "features",
+        "protocol",
+        "disk",
     )
 )
 KEPT: Final = 10_000

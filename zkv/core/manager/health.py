@@ -2,7 +2,8 @@
 
 - *unavailable*: some shard has no copy that is up, or the operator's placement gives it no holder;
 - *healing*: some shard is not served by its primary yet, or has too few copies and gets more;
-- *degraded*: some shard has too few copies, and there is no node that could take another;
+- *degraded*: some shard has too few copies, and there is no node that could take another. STATUS also
+  reports this state while a node has trouble with its disk;
 - *healthy*: none of these. Shards may still move for balance, which interrupts each for a moment but costs no copy.
 """
 

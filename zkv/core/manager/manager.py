@@ -9,8 +9,8 @@ The `roster` keeps the members and their states. `reconfigure` computes the chan
 
 Only what a restarted manager must know is durable: the cluster's id and settings, the map with its members, the
 learners reported filled (one may have the last copy of a shard), the operator's placement, the factors of `pressure`,
-and the events. Nodes report activations again to a manager with a new boot id. Until then wait lists are longer than
-necessary, which is safe.
+the enabled features, the anchor of cluster time, and the events. Nodes report activations again to a manager with a new
+boot id. Until then wait lists are longer than necessary, which is safe.
 
 The durable state may be old, damaged or missing. So the manager changes nothing before it has heard the members
 (`recovery`). If one of them knows a newer map, the manager adopts it. Without a map of its own it may even adopt that
@@ -23,14 +23,15 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
-from zkv.core import messages, wire
-from zkv.core.access import CLIENT_TO_MANAGER, Rejections, check_client, code_of
+from zkv.core import features, messages, wire
+from zkv.core.access import CLIENT_TO_MANAGER, PROTOCOL_KIND, Rejections, check_client, code_of, protocol_refusal
 from zkv.core.addresses import ClientRoute
 from zkv.core.beginnings import COUNTER_WORN, first_epoch
 from zkv.core.deltas import RecentDeltas
 from zkv.core.fragments import Fragments
 from zkv.core.manager.administration import VERBS, Preview, Refused
 from zkv.core.manager.clock import ClusterClock
+from zkv.core.manager.disks import Disks
 from zkv.core.manager.effects import Effect, Persist, Publish, Send, Stored, resets_in
 from zkv.core.manager.events import EventLog, listed
 from zkv.core.manager.health import Moved, Survey, mender, survey
@@ -44,15 +45,17 @@ from zkv.core.manager.recovery import Recovery
 from zkv.core.manager.rest import CHORES_MS, PEACEFUL, Rest
 from zkv.core.manager.returns import Returns
 from zkv.core.manager.roster import Refusal, Roster, Verdict
-from zkv.core.manager.status import status
+from zkv.core.manager.status import Reports, status
 from zkv.core.manager.steering import Steering, World
 from zkv.core.manager.strangers import CLAIM_MS, Strangers
+from zkv.core.manager.versions import Release, Versions
 from zkv.core.messages import (
     Accuse,
     Active,
     ActiveAck,
     Admin,
     AdminReply,
+    Announcement,
     Beacon,
     Dead,
     DeadAck,
@@ -68,7 +71,7 @@ from zkv.core.messages import (
 from zkv.core.rations import Rations
 from zkv.core.relays import is_published
 from zkv.core.settings import ClusterSettings
-from zkv.core.shardmap import DEAD, LINE_STEP, TAKEN_MOST, Delta, Shard, ShardMap, is_large
+from zkv.core.shardmap import DEAD, LINE_STEP, TAKEN_MOST, Delta, Member, Shard, ShardMap, is_large
 from zkv.core.wire import Header, Malformed
 
 _FIRST_CONTACT: Final = frozenset(
@@ -95,13 +98,14 @@ class Manager:
         *,
         founding: bool = False,
         elected: str = "",
+        clock_id: str = "",
     ) -> None:
         """`stored`: the state left by the previous manager process. Its settings and cluster id override the arguments.
 
         `heartbeat_endpoint`, `map_endpoint`: where nodes send heartbeats to, and where they subscribe to the map.
         `layout_file`: name of the operator's placement file, for messages; None if there is none. `founding`: if
         nothing is stored, form a new cluster, even if nodes of another one ask to join. `elected`: its
-        endpoint, if it is one of several (`office`).
+        endpoint, if it is one of several (`office`). `clock_id`: identifies the clock of `now_ms`; "": unknown.
         """
         self.boot = boot
         self._endpoints = (heartbeat_endpoint, map_endpoint)
@@ -110,10 +114,13 @@ class Manager:
         """Whether no step has been taken yet."""
         self._founding = founding
         self._elected = elected
+        self._clock_id = clock_id
         self._beyond = 0
         """Newest version of a map that was replaced by a member's map."""
         self._replies: list[tuple[bytes, int, tuple[Any, ...]]] = []
         """(route, target, message)"""
+        self._protocol_refusals: dict[bytes, bytes] = {}
+        """Route -> the answer of this step to a peer that speaks another protocol."""
         self._shown: dict[tuple[bytes, Callable[[], tuple[Any, ...]]], int] = {}
         """(route, function that makes a message of our state) -> target. However often somebody asks, there is one
         answer in each step."""
@@ -128,6 +135,8 @@ class Manager:
         self.secrets = 0
         """As in `Load`. The host sets it."""
         self.log = EventLog(stored.events if stored else ())
+        self.versions = Versions(stored.features if stored else frozenset(), self.log)
+        self.disks = Disks(self.log)
         quiet_ms = 0.0 if founding or (stored and stored.map.version) else CLAIM_MS
         self._strangers = Strangers(boot, self.log, quiet_until_ms=now_ms + quiet_ms)
         self._create = None if stored else Stored(cluster, settings, ShardMap.empty(cluster))
@@ -138,7 +147,10 @@ class Manager:
         self.settings = stored.settings
         self.map = stored.map
         self.resets = stored.resets
-        self.clock = ClusterClock(self.settings, is_new=self._create is not None and not adopted, now_ms=now_ms)
+        is_new = self._create is not None and not adopted
+        self.clock = ClusterClock(
+            self.settings, is_new=is_new, now_ms=now_ms, anchor=stored.anchor, clock_id=self._clock_id
+        )
         self.roster = Roster(self.settings, self.map, self.log, now_ms, awaited=bool(self._elected))
         self.recovery = Recovery(self.map, adopted=adopted)
         self.rest = Rest(self.settings, now_ms)
@@ -201,7 +213,7 @@ class Manager:
         time. `layout`: the operator's placement if it has changed.
         """
         roster = self.roster
-        self._replies, self._shown = [], {}
+        self._replies, self._shown, self._protocol_refusals = [], {}, {}
         self._now_ms = now_ms
         self.log.wall_ms = wall_ms
         if self._is_new:
@@ -236,8 +248,13 @@ class Manager:
         changed = delta.shards if delta is not None else {}
         filled = {number: frozenset(boots) for number, boots in self._newly_filled.items() if number not in changed}
         self._newly_filled.clear()
-        if delta is not None or text is not None or filled or factors is not None:
-            effects.append(Persist(delta, layout=text, filled=filled, factors=factors))
+        # Only a map that is known to be the newest lists every member.
+        knows_members = self.recovery.over and (delta is not None or (self._beat and self.map.version))
+        enabled = self.versions.advance(roster.members) if knows_members else None
+        anchor = self.clock.renew_anchor(now_ms, wall_ms)
+        persist = Persist(delta, layout=text, filled=filled, factors=factors, features=enabled, anchor=anchor)
+        if persist != Persist(None):
+            effects.append(persist)
         if delta is not None:
             self._adopt(delta)
         if self._beat:
@@ -315,16 +332,19 @@ class Manager:
             violation = subset_violation(old, new, map.members)
             assert violation is None, f"shard {number}: {violation}"
         self._checked = map
+        self.versions.check_invariants(self.roster.members)
 
     def status(self) -> dict[str, Any]:
         """The body of STATUS."""
         members, pressure = self.roster.members.values(), self.pressure
-        shown = status(self.map, self.settings, members, pressure.weighed(members), self.survey(), self.roster.load)
+        reports = Reports(self.roster.load, self.versions.version_of, self.disks.troubles(self.roster.members))
+        shown = status(self.map, self.settings, members, pressure.weighed(members), self.survey(), reports)
         waits = self.recovery.story(self.roster.members) if self.map.version else self._strangers.story()
         awaited = self.losses.awaited(self.map, self.roster.members, self.perhaps_filled)
         rare = {"leader": self._elected, "doubt": self._doubt}
         return {
             **shown,
+            **self.versions.status(self.roster.members),
             "resets": self.resets,
             "layout": self.placement.status(),
             "recovery": waits,
@@ -382,6 +402,16 @@ class Manager:
             self.rejections.add(route, frame, self._now_ms)
             if header is not None:
                 self._refuse(route, header, code_of(error), str(error))
+            elif route and (answer := protocol_refusal(frame)):
+                self._refuse_protocol(route, frame, answer)
+
+    def _refuse_protocol(self, route: bytes, frame: bytes, answer: bytes) -> None:
+        """Answer a peer that speaks another protocol, and log the first frame of each such protocol."""
+        self._protocol_refusals[route] = answer
+        protocol = wire.other_protocol(frame)
+        if self.rejections.counts[f"{PROTOCOL_KIND}{protocol}"] == 1:
+            text = f"refused a peer that speaks protocol {protocol}; this cluster speaks protocol {wire.PROTOCOL}"
+            self.log.add("protocol", text, protocol=protocol)
 
     def _serve_client(self, route: bytes, header: Header, frame: bytes) -> None:
         """Answer who has a client's key, and believe nothing: neither a newer map nor a complaint (SAFETY 38)."""
@@ -407,12 +437,18 @@ class Manager:
                 if joining.reading is not None:
                     self.returns.read(joining, self.roster.awake_ms)
                     return
+                release = Release.announced(joining.version, joining.features)
+                if boot not in self.roster.members:
+                    self.versions.check_join(release)
                 self.roster.join(boot, joining)
+                self.versions.record(boot, release)
                 self.returns.claim(boot, joining, self.roster.awake_ms)
                 for former in joining.formers or ():
                     self.recovery.heard(former)  # it works by its map
                 self._welcome(route, header)
             case wire.HELLO:
+                if boot in self.roster.members:
+                    self._hear_announcement(self.roster.members[boot], frame)
                 if header.map_version or not self.map.version or self._repeats.take((route, boot), self._now_ms):
                     self._welcome(route, header, header.map_version)
             case wire.LEADER_PULL:
@@ -452,6 +488,15 @@ class Manager:
             case _:
                 name = wire.KIND_NAMES.get(header.kind, str(header.kind))
                 raise Malformed(f"a manager does not take {name}")
+
+    def _hear_announcement(self, member: Member, frame: bytes) -> None:
+        """Record what a member's HELLO says. The body is a number if the member runs zkv 0.1."""
+        if type(wire.decode_body(frame)) is not list:
+            self.versions.record(member.boot, Release.announced(None, None))
+            return
+        version, supported, disk_trouble = read(Announcement, frame)
+        self.versions.record(member.boot, Release.announced(version, supported))
+        self.disks.record(member, disk_trouble)
 
     # --- nodes with another map ------------------------------------------------------------------------------------
 
@@ -518,7 +563,11 @@ class Manager:
         if old.version and not new.follows(old) and not self._is_deserted():
             return
         text, factors = self.placement.text, self.pressure.factors
-        state = Stored(new.cluster, settings, new, text, self.resets, factors=factors)
+        if new.cluster != old.cluster:
+            self.versions.enabled = frozenset()
+        anchor = self.clock.anchor if new.cluster == old.cluster else None
+        enabled = self.versions.enabled
+        state = Stored(new.cluster, settings, new, text, self.resets, factors=factors, features=enabled, anchor=anchor)
         self._create, self._beyond = state, max(self._beyond, old.version)
         self._begin(state, self._now_ms, adopted=True)
         if text:
@@ -577,7 +626,8 @@ class Manager:
             self._send_map(route, target, known)
 
     def _welcoming(self) -> Welcome:
-        return Welcome(self.settings.to_wire(), *self._endpoints, self.boot, self.clock.at(self._now_ms))
+        settings = self.settings.to_wire() | features.as_setting(self.versions.enabled)
+        return Welcome(settings, *self._endpoints, self.boot, self.clock.at(self._now_ms))
 
     def _keep_time(self, wall_ms: int) -> None:
         if not self.map.version and self._now_ms < self._strangers.quiet_until_ms:
@@ -615,6 +665,7 @@ class Manager:
         acks = self._fragments.acknowledgements(self._now_ms)
         answers: list[Effect] = [Send(route, frame) for route, frame in acks if isinstance(route, bytes)]
         answers += self._strangers.take_questions()
+        answers += [Send(route, frame) for route, frame in self._protocol_refusals.items()]
         made = {make: make() for make in {make: None for _, make in self._shown}}
         shown = [(route, target, made[make]) for (route, make), target in self._shown.items()]
         answers += [Send(route, self._encode(message, target)) for route, target, message in self._replies + shown]

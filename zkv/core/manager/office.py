@@ -16,15 +16,16 @@ from collections.abc import Callable, Sequence
 from math import inf
 from typing import Final
 
+from zkv import __version__
 from zkv.core import wire
-from zkv.core.access import Rejections
+from zkv.core.access import Rejections, protocol_refusal
 from zkv.core.addresses import ClientRoute
 from zkv.core.leaders import ASK_MS
 from zkv.core.manager.effects import Effect, Persist, Publish, Send
 from zkv.core.manager.election import Answer, Election, Read, Swap
 from zkv.core.manager.manager import Manager
 from zkv.core.manager.pages import Book
-from zkv.core.messages import Leader, encode
+from zkv.core.messages import Leader, Version, encode
 from zkv.core.rations import Rations
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, ShardMap
@@ -134,8 +135,13 @@ class Office:
                 header = wire.decode_header(frame)
             except wire.Malformed:
                 self.rejections.add(route, frame, now_ms)
+                if route and (refusal := protocol_refusal(frame)):
+                    answers[route, wire.REFUSED] = refusal
                 continue
             if not route:
+                continue
+            if header.kind == wire.VERSION_PULL and not isinstance(route, ClientRoute):
+                answers[route, wire.VERSION] = encode(Version(__version__), map.cluster, self._boot, header.sender, 0)
                 continue
             answers[route, wire.LEADER] = self._word(header.sender, leads=leads)
             if header.sender in map.members and not isinstance(route, ClientRoute):

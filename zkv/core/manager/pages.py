@@ -16,7 +16,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any, Final
 
-from zkv.core import wire
+from zkv.core import features, wire
+from zkv.core.manager.clock import Anchor
 from zkv.core.manager.effects import Effect, Event, Persist, Stored, applied
 from zkv.core.manager.events import KEPT
 from zkv.core.manager.reconfigure import subset_violation
@@ -27,7 +28,9 @@ from zkv.errors import UsageError, ZkvError
 Pages = Mapping[str, bytes]
 
 _UNPARSABLE: Final[tuple[type[Exception], ...]] = (*wire.UNPARSABLE, zlib.error, LookupError)
-FORMAT: Final = 7
+FORMAT: Final = 8
+FORMAT_WITHOUT_FEATURES: Final = 7
+"""Written until a feature is enabled, so that a manager of zkv 0.1 can take over during an upgrade, but not later."""
 PAGE_SHARDS: Final = 1024
 PAGE_EVENTS: Final = 200
 RING_PAGES: Final = KEPT // PAGE_EVENTS + 1
@@ -91,7 +94,7 @@ def _changed(stored: Stored, persist: Persist) -> dict[str, Any]:
     map, delta = stored.map, persist.delta or Delta(0, 0, 0, {})
     pages: dict[str, Any] = {
         "cluster": {
-            "format": FORMAT,
+            "format": FORMAT if stored.features else FORMAT_WITHOUT_FEATURES,
             "id": stored.cluster,
             "settings": stored.settings.to_wire(),
             "version": map.version,
@@ -100,6 +103,8 @@ def _changed(stored: Stored, persist: Persist) -> dict[str, Any]:
             "resets": stored.resets,
             "factors": dict(stored.factors),
             "filled": [[number, sorted(boots)] for number, boots in stored.filled.items()],
+            "features": sorted(stored.features),
+            "anchor": stored.anchor,
         }
     }
     if persist.created or delta.members or delta.removed:
@@ -116,8 +121,14 @@ def _read(pages: Pages) -> Stored:
         return wire.unpack(zlib.decompress(pages[name]))
 
     about = body("cluster")
-    if about["format"] != FORMAT:
+    if about["format"] not in (FORMAT, FORMAT_WITHOUT_FEATURES):
         raise UsageError(f"the manager's state has format {about['format']}, this version of zkv knows format {FORMAT}")
+    enabled, anchor = frozenset(about.get("features", ())), about.get("anchor")
+    if unknown := enabled - features.SUPPORTED:
+        raise UsageError(
+            f"the cluster uses features that this version of zkv lacks ({', '.join(sorted(unknown))}): "
+            "start the manager with the version that the other members run"
+        )
     settings = ClusterSettings.from_wire(about["settings"])
     firsts = range(0, settings.shards if about["version"] else 0, PAGE_SHARDS)
     shards = [one for first in firsts for one in ShardMap.from_wire(body(f"shards/{first // PAGE_SHARDS}")).shards]
@@ -132,4 +143,6 @@ def _read(pages: Pages) -> Stored:
         tuple(sorted(events, key=lambda event: event.number)[-KEPT:]),
         {number: frozenset(boots) for number, boots in about["filled"]},
         about["factors"],
+        enabled,
+        anchor and Anchor(*anchor),
     )

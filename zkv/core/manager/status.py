@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any, Final, NamedTuple
 
 from zkv.core.manager.capacity import memory
+from zkv.core.manager.disks import NOT_DURABLE
 from zkv.core.manager.health import Survey
 from zkv.core.manager.stakes import stakes
 from zkv.core.messages import Load
@@ -17,19 +18,28 @@ DURABILITIES: Final = ("none", "process", "disk")
 """By the number in a HEARTBEAT."""
 
 
+class Reports(NamedTuple):
+    """What the members have reported, by boot id."""
+
+    load: Mapping[int, Load]
+    version_of: Callable[[int], str | None]
+    disk_troubles: Mapping[int, str]
+
+
 def status(
     map: ShardMap,
     settings: ClusterSettings,
     members: Collection[Member],
     weighed: Collection[Member],
     found: Survey,
-    load: Mapping[int, Load],
+    reports: Reports,
 ) -> dict[str, Any]:
     """The state of the cluster.
 
     `members`: of the map, or those that have joined so far; `weighed`: the same, with weights multiplied by the factors
-    of `pressure`; `load`: boot -> what its last heartbeat said.
+    of `pressure`.
     """
+    load = reports.load
     primaries, copies = holdings(map)
     # A restarted node replaces its former boots in the list, unless they still have copies.
     back = {member.name for member in members if member.state == UP}
@@ -39,6 +49,8 @@ def status(
         if member.state != UP and not copies[member.boot] and member.name in back:
             continue
         held = load.get(member.boot, Load())
+        disk_trouble = reports.disk_troubles.get(member.boot, "")
+        durability = 0 if disk_trouble in NOT_DURABLE else min(held.durability, len(DURABILITIES) - 1)
         nodes.append(
             {
                 "name": member.name,
@@ -65,7 +77,9 @@ def status(
                 "evicted": held.evicted,
                 "refused": held.refused,
                 "lag_us": held.lag_us,
-                "durability": DURABILITIES[min(held.durability, len(DURABILITIES) - 1)],
+                "durability": DURABILITIES[durability],
+                "disk_trouble": disk_trouble,
+                "version": reports.version_of(member.boot),
                 "disk": member.disk,
                 "log_bytes": held.log_bytes,
                 "away_bytes": held.away_bytes,
@@ -78,7 +92,7 @@ def status(
         )
     loads = load.values()
     return {
-        "health": found.health,
+        "health": "degraded" if found.health == "healthy" and reports.disk_troubles else found.health,
         "map_version": map.version,
         "shards": settings.shards,
         "replicas": settings.replicas,

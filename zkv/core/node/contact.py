@@ -13,9 +13,10 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Final
 
-from zkv.core import wire
+from zkv import __version__
+from zkv.core import features, wire
 from zkv.core.addresses import MANAGER, PUBLISH
-from zkv.core.messages import Accuse, Awake, Hello, Join, Load, Welcome
+from zkv.core.messages import Accuse, Announcement, Awake, Join, Load, Welcome
 from zkv.core.node.local import Local
 from zkv.core.shardmap import DEAD, UP
 
@@ -38,8 +39,12 @@ class Contact:
     """What one node knows of its manager. The host reads the endpoints and connects accordingly."""
 
     def __init__(self, about: Join) -> None:
-        self.about = about
+        self.about = about._replace(version=__version__, features=sorted(features.SUPPORTED))
         """The fields that are the same in each JOIN."""
+        self.features: frozenset[str] = frozenset()
+        """The features that the manager has enabled. The node uses no others."""
+        self._announced_trouble = ""
+        """The disk trouble in the last announcement."""
         self.rejected: str | None = None
         """Why this node must stop: the manager refuses it for good, and it holds no data."""
         self.trouble: str | None = None
@@ -122,11 +127,17 @@ class Contact:
             accused = self.accused(local)
             if accused:
                 local.send(MANAGER, Accuse(accused))
-        if self._joined and local.clock.is_due(now_ms - self.look_ms(local.settings.dead_ms)):
-            local.send(MANAGER, Hello(now_ms))
-            local.clock.asked(now_ms)
+        is_due = local.clock.is_due(now_ms - self.look_ms(local.settings.dead_ms))
+        if self._joined and (is_due or local.disk_trouble != self._announced_trouble):
+            self._announce(local)
         joins_ms = self._join_ms + JOIN_MS if outside else float("inf")
         return min(joins_ms, self._heartbeat_ms) if self._joined and not self.resting else joins_ms
+
+    def _announce(self, local: Local) -> None:
+        """Send the HELLO that reports this node's release and disk, and asks for the time and the enabled features."""
+        self._announced_trouble = local.disk_trouble
+        local.send(MANAGER, Announcement(__version__, self.about.features or (), local.disk_trouble))
+        local.clock.asked(local.now_ms)
 
     def introduce(self) -> None:
         """Tell the manager soon what this node has."""
@@ -152,7 +163,7 @@ class Contact:
         if local.now_ms < self.wanted_ms + WANTED_MS:
             local.send(MANAGER, Awake())
             return
-        local.must_tend |= not self.resting
+        local.must_tend |= not self.resting or local.disk_trouble != self._announced_trouble
         self.resting = True
         self.rest_until_ms = local.now_ms + lasting_ms
         self._beat(local)
@@ -229,6 +240,7 @@ class Contact:
         """Handle the manager's WELCOME. Return True if the manager has a new boot id."""
         self._joined = True
         self._refused_ms = self.trouble = None
+        self.features = features.enabled_in(welcome.settings)
         self.heartbeat_endpoint, self.map_endpoint = welcome.heartbeat_endpoint, welcome.map_endpoint
         new = self.heard(welcome.manager_boot, now_ms)
         # This answers the JOIN, or a HELLO. Then a new manager does not know yet what this node has on its disk.

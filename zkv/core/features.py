@@ -1,0 +1,35 @@
+"""Names the messages, operations and formats that were added after the first release of protocol 9.
+
+Every node announces the features that it supports. The manager enables a feature once all members support it
+(`zkv.core.manager.versions`), and no process uses a feature before that. Processes of different releases can therefore
+share a cluster during an upgrade.
+
+To add a feature, give it a name here and guard its use: a node checks `Contact.features`, and an operation names its
+feature in the table of `zkv.core.operations`. Names are stored and sent, so they never change their meaning.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+WAL_3: Final = "wal-3"
+"""Nodes convert their data directories to format 3, which zkv 0.1 cannot open."""
+
+SUPPORTED: Final = frozenset((WAL_3,))
+"""The features of this release."""
+UNANNOUNCED_VERSION: Final = "0.1.0"
+"""The only release that speaks protocol 9 and does not announce its version."""
+
+_SETTING: Final = "features"
+
+
+def as_setting(enabled: Iterable[str]) -> dict[str, str]:
+    """Return the entry that lists the enabled features in the settings of a WELCOME."""
+    return {_SETTING: ",".join(sorted(enabled))}
+
+
+def enabled_in(settings: Mapping[str, Any]) -> frozenset[str]:
+    """Return the enabled features from the settings of a WELCOME. A manager of zkv 0.1 lists none."""
+    names = settings.get(_SETTING)
+    return frozenset(names.split(",")) if type(names) is str and names else frozenset()

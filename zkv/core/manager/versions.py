@@ -1,0 +1,104 @@
+"""Tracks the release of each member, and decides which features the cluster uses.
+
+Invariant: every member that is not proven dead supports every enabled feature. Two rules keep it. A feature is enabled
+only when all members have announced it, and a node that lacks an enabled feature may not join. The enabled set is
+durable before any process learns of it, so the second rule holds across restarts of the manager.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
+
+from zkv import __version__
+from zkv.core import features, wire
+from zkv.core.manager.events import EventLog
+from zkv.core.manager.roster import Refusal
+from zkv.core.shardmap import DEAD, Member
+
+
+class Release(NamedTuple):
+    """What a member has announced about its software."""
+
+    version: str
+    features: frozenset[str]
+
+    @classmethod
+    def announced(cls, version: str | None, supported: Iterable[str] | None) -> Release:
+        """Return the release that a JOIN or a HELLO names. Features that this manager does not know are dropped."""
+        return cls(version or features.UNANNOUNCED_VERSION, features.SUPPORTED.intersection(supported or ()))
+
+
+class Versions:
+    """The releases of the members, and the features that are enabled."""
+
+    def __init__(self, enabled: frozenset[str], log: EventLog) -> None:
+        self.enabled = enabled
+        self._log = log
+        self._releases: dict[int, Release] = {}
+        """By boot id. Not durable: members repeat their announcements."""
+
+    def check_join(self, release: Release) -> None:
+        """Raise `Refusal` if a node of this release may not become a member."""
+        if missing := self.enabled - release.features:
+            raise Refusal(
+                wire.UNSUPPORTED,
+                f"this node runs zkv {release.version}, which lacks features that the cluster uses "
+                f"({', '.join(sorted(missing))}); upgrade it to zkv {__version__}",
+            )
+
+    def record(self, boot: int, release: Release) -> None:
+        """Record the announcement of a member."""
+        self._releases[boot] = release
+
+    def version_of(self, boot: int) -> str | None:
+        """Return a member's version, or None if it has not announced itself to this manager yet."""
+        release = self._releases.get(boot)
+        return release.version if release else None
+
+    def advance(self, members: Mapping[int, Member]) -> frozenset[str] | None:
+        """Enable the features that all members support. Return the enabled set if it has grown; the caller must
+        make it durable."""
+        if len(self._releases) > len(members):
+            self._releases = {boot: release for boot, release in self._releases.items() if boot in members}
+        ready = features.SUPPORTED - self.enabled
+        if not ready:
+            return None
+        voters = _voters(members)
+        ready = ready.intersection(*map(self._supported_by, voters))
+        if not ready or not voters:
+            return None
+        self.enabled |= ready
+        names = sorted(ready)
+        self._log.add("features", f"features enabled, as all members support them: {', '.join(names)}", features=names)
+        return self.enabled
+
+    def status(self, members: Mapping[int, Member]) -> dict[str, Any]:
+        """Return the fields of STATUS that describe versions and features."""
+        pending = features.SUPPORTED - self.enabled
+        blocking = {member.name for member in _voters(members) if not pending <= self._supported_by(member)}
+        return {
+            "version": __version__,
+            "protocol": wire.PROTOCOL,
+            "features": {"enabled": sorted(self.enabled), "pending": sorted(pending), "blocked_by": sorted(blocking)},
+        }
+
+    def check_invariants(self, members: Mapping[int, Member]) -> None:
+        """Raise AssertionError if a living member is known to lack an enabled feature."""
+        for boot, release in self._releases.items():
+            if boot in members and members[boot].state != DEAD:
+                assert self.enabled <= release.features, f"{members[boot].name} lacks an enabled feature"
+
+    def _supported_by(self, member: Member) -> frozenset[str]:
+        release = self._releases.get(member.boot)
+        return release.features if release else frozenset()
+
+
+def _voters(members: Mapping[int, Member]) -> list[Member]:
+    """Return the members that must support a feature before it is enabled.
+
+    A dead member counts until a new process has taken its name or the manager has forgotten it. Its next start may
+    run the same release and hold the only copy of a shard, and must then be able to join.
+    """
+    living = {member.name for member in members.values() if member.state != DEAD}
+    return [member for member in members.values() if member.state != DEAD or member.name not in living]
