@@ -20,6 +20,7 @@ NAVIGATION: Final = {
         "Run it": [
             "docs/OPERATIONS",
             "docs/MACHINES",
+            "docs/UPGRADING",
             "docs/MONITORING",
             "docs/SECURITY",
             "docs/SETTINGS",

@@ -14,6 +14,7 @@ from zkv.cli.launching import ask_launcher, export_lines, process_table, run_dir
 from zkv.cli.options import EXIT_INTERRUPTED, Commands, Failure, Size, ask_first, held_by, yes_option
 from zkv.cli.render import as_json, counted
 from zkv.cli.start import start
+from zkv.cli.upgrade import upgrade
 from zkv.errors import ZkvError
 from zkv.local.plan import MANAGER, LaunchError, NoAnswer
 
@@ -52,6 +53,7 @@ def main() -> None:
 
 
 main.add_command(start)
+main.add_command(upgrade)
 
 
 @main.command(

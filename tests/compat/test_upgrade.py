@@ -1,0 +1,90 @@
+"""A running cluster of the last release is upgraded process by process, under load from clients of both releases."""
+
+import json
+import shutil
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from tests.compat import releases
+from tests.process.support import WAIT_S, command, environment, eventually, succeed
+from zkv import Client, __version__
+from zkv.core import features
+
+OLD = releases.RELEASES[-1]
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.slow,
+    pytest.mark.skipif(not releases.is_available(OLD), reason="the git history lacks the last release"),
+]
+
+
+def launch(installation, *arguments):
+    env = environment(PYTHONPATH=str(installation))
+    done = subprocess.run(command("launch", *arguments), env=env, capture_output=True, text=True, timeout=10 * WAIT_S)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def start_load(stack, installation, manager, prefix):
+    program = [sys.executable, "-P", Path(__file__).with_name("upgrade_load.py"), manager, prefix]
+    env = environment(PYTHONPATH=str(installation))
+    load = stack.enter_context(
+        subprocess.Popen(program, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    )
+    assert load.stdout.readline() == "started\n"
+    return load
+
+
+def assert_nothing_lost(manager, reports):
+    with Client(manager, timeout_s=WAIT_S) as kv:
+        for prefix, report in reports.items():
+            numbers = list(range(report["rounds"]))
+            assert kv.mget([f"{prefix}:{number}" for number in numbers]) == numbers
+            assert kv.get(f"{prefix}:count") == len(numbers)
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [["--rep=2"], ["--rep=3", "--durability=disk"], ["--rep=1", "--durability=none"]],
+    ids=["two copies", "three copies, synced", "one copy in memory"],
+)
+def test_rolling_upgrade_fails_no_call_and_loses_no_write(tmp_path, flags):
+    old, installed = releases.extract(OLD, tmp_path / "old"), releases.extract(OLD, tmp_path / "installed")
+    run_dir = f"--run-dir={tmp_path / 'run'}"
+
+    def manager():
+        return json.loads(launch(installed, "status", "--json", run_dir))["manager"]["endpoint"]
+
+    with ExitStack() as stack:
+        launch(installed, "start", "--nodes=3", "--shards=64", "--port=0", "--detach", run_dir, *flags)
+        stack.callback(launch, installed, "stop", "--yes", run_dir)
+        loads = {
+            "old": start_load(stack, old, manager(), "old"),
+            "new": start_load(stack, releases.ROOT, manager(), "new"),
+        }
+
+        shutil.rmtree(installed / "zkv")  # as pip replaces a package
+        shutil.copytree(releases.ROOT / "zkv", installed / "zkv")
+        result = json.loads(launch(installed, "upgrade", "--json", run_dir))
+
+        reports = {prefix: json.loads(load.communicate(timeout=WAIT_S)[0]) for prefix, load in loads.items()}
+        print(reports)  # noqa: T201  # shown with pytest -s
+        assert [(one["version"], one["errors"]) for one in reports.values()] == [("0.1.0", []), (__version__, [])]
+        assert result["restarted"] == ["manager", "server1", "server2", "server3"]
+        assert result["features"]["enabled"] == sorted(features.SUPPORTED)
+        status = json.loads(succeed("admin", "status", "--json", f"--manager={manager()}"))
+        assert {status["version"], *(node["version"] for node in status["nodes"])} == {__version__}
+        assert_nothing_lost(manager(), reports)
+
+        if "--durability=none" not in flags:
+            formats = list(tmp_path.glob("run/data/server*/format"))
+            eventually(
+                lambda: [file.read_text().split()[-1] for file in formats] == ["3"] * 3, "the WALs are converted"
+            )
+            launch(installed, "stop", run_dir)
+            launch(installed, "start", "--port=0", "--detach", run_dir)
+            assert_nothing_lost(manager(), reports)

@@ -1,0 +1,71 @@
+"""`zkv-launch upgrade`: a rolling restart of a launcher's cluster."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import click
+
+from zkv import __version__
+from zkv.cli.launching import ask_launcher, run_dir_of, run_dir_option, secret_of
+from zkv.cli.options import EXIT_INTERRUPTED, EXIT_UNAVAILABLE, Command, Failure
+from zkv.cli.render import as_json
+from zkv.errors import ZkvError
+
+EPILOG = """\
+Install the new version of zkv first, into the Python environment from which the cluster was started. The command
+stops at the first process after whose restart the cluster does not become healthy. Run it again to continue.
+
+Examples:
+
+  zkv-launch upgrade            restart the processes that run another version
+  zkv-launch upgrade --force    restart all processes
+"""
+
+
+@click.command(cls=Command, epilog=EPILOG)
+@click.option("--force", is_flag=True, help="Also restart processes that already run this version.")
+@click.option(
+    "--timeout",
+    "timeout_s",
+    type=click.FloatRange(min=1),
+    default=600.0,
+    show_default=True,
+    metavar="SECONDS",
+    help="How long the cluster may take to become healthy after each restart.",
+)
+@click.option("--json", "json_", is_flag=True, help="Print JSON.")
+@run_dir_option
+def upgrade(force: bool, timeout_s: float, json_: bool, run_dir: Path | None) -> None:
+    """Restart the processes one at a time with the installed version of zkv, while the cluster keeps serving."""
+    from zkv.local.upgrade import RollingUpgrade
+    from zkv.net.admin import AdminLink
+
+    manager = ask_launcher(run_dir, do="status")["status"]["manager"]["endpoint"]
+    with AdminLink(manager, timeout_s=30.0, secret=secret_of(run_dir)) as link:
+        rolling = RollingUpgrade(
+            run_dir_of(run_dir), link, timeout_s=timeout_s, say=(lambda _: None) if json_ else click.echo
+        )
+        try:
+            status = rolling.run(force=force)
+        except (ZkvError, KeyboardInterrupt) as error:
+            reason = str(error) or "interrupted"
+            if json_:
+                click.echo(as_json({"error": reason, "restarted": rolling.restarted, "current": rolling.current}))
+            progress = f"Restarted so far: {', '.join(rolling.restarted) or 'none'}"
+            if name := rolling.current:
+                progress += f". If {name} is not running, start it with `zkv-launch restart {name}`"
+            status_code = EXIT_INTERRUPTED if isinstance(error, KeyboardInterrupt) else EXIT_UNAVAILABLE
+            raise Failure(f"{reason}. {progress}", getattr(error, "exit_status", status_code)) from None
+    if json_:
+        click.echo(as_json({"version": __version__, "restarted": rolling.restarted, "features": status["features"]}))
+    else:
+        click.echo(_summary(status, restarted=bool(rolling.restarted)))
+
+
+def _summary(status: dict[str, Any], *, restarted: bool) -> str:
+    text = f"The managers and nodes of this launcher {'now' if restarted else 'already'} run zkv {__version__}."
+    if blocking := status["features"]["blocked_by"]:
+        text += f" New features stay disabled until these nodes are upgraded, too: {', '.join(blocking)}."
+    return text

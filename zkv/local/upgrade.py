@@ -1,0 +1,178 @@
+"""Restarts the processes of a running cluster one at a time, so that they run the zkv that is installed now.
+
+The procedure runs in the command's process and sends the launcher only requests that zkv 0.1 understands, because the
+launcher itself still runs the old release. Managers come first: an old manager would not enable any feature.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final, TypeVar
+
+from zkv import __version__
+from zkv.core.features import UNANNOUNCED_VERSION
+from zkv.core.shardmap import UP
+from zkv.errors import ManagerUnreachable
+from zkv.local.control import call
+from zkv.local.plan import MANAGER, LaunchError
+from zkv.local.rundir import RunDir
+from zkv.net.admin import AdminLink, AdminRefused
+from zkv.net.waiting import LOOK_S, settling
+
+T = TypeVar("T")
+Row = dict[str, Any]
+
+_REQUEST_S: Final = 15.0
+_ANNOUNCE_S: Final = 15.0
+"""Time for all members to announce themselves to a manager that has just started."""
+
+
+class RollingUpgrade:
+    """One run of `zkv-launch upgrade`."""
+
+    def __init__(self, run_dir: RunDir, link: AdminLink, *, timeout_s: float, say: Callable[[str], None]) -> None:
+        """`timeout_s` bounds each wait. `say` receives one line for each step."""
+        self._run_dir = run_dir
+        self._link = link
+        self._timeout_s = timeout_s
+        self._say = say
+        self.restarted: list[str] = []
+        """The processes that have been restarted so far."""
+        self.current: str | None = None
+        """The process that is being restarted, and may be stopped if `run` has raised."""
+
+    def run(self, *, force: bool) -> Row:
+        """Restart every process that runs another version, or all with `force`. Return the cluster's final status.
+
+        Raises LaunchError, and leaves the remaining processes alone, as soon as the cluster does not become healthy.
+        """
+        status = self._await_health()
+        versions = {one["version"] for one in self._link.standbys(status)} | {_version_of(status)}
+        if force or versions != {__version__}:
+            self._restart_managers()
+        status = self._await_versions()
+        current = {node["name"] for node in status["nodes"] if node["state"] == "up" and node["version"] == __version__}
+        for node in self._launched()["nodes"]:
+            if node["up"] and (force or node["name"] not in current):
+                self._restart_node(node["name"])
+        with suppress(LaunchError):  # a member that this launcher did not start may block a feature
+            self._wait("features", lambda: not self._link.status()["features"]["pending"], _ANNOUNCE_S)
+        return self._link.status()
+
+    def _restart_managers(self) -> None:
+        managers = self._launched().get("managers")
+        if managers is None:
+            self.current = MANAGER
+            self._ask(do="restart", name=MANAGER)
+            self._finish(MANAGER, _version_of(self._await_health()))
+            return
+        # On other machines the launcher replaces each manager that ends.
+        for manager in [one for one in managers if one["up"]]:
+            self.current = manager["name"]
+            self._ask(do="kill", names=[manager["name"]], signal="TERM")
+            self._await_replacement(manager, sum(one["up"] for one in managers))
+            self._await_health()
+            self._finish(manager["name"], __version__)
+        self._check_version(MANAGER, _version_of(self._await_health()))
+
+    def _await_replacement(self, manager: Row, count: int) -> None:
+        def is_replaced() -> bool:
+            running = [(one["name"], one["pid"]) for one in self._launched()["managers"] if one["up"]]
+            return len(running) >= count and (manager["name"], manager["pid"]) not in running
+
+        self._wait(f"the replacement of {manager['name']}", is_replaced)
+
+    def _restart_node(self, name: str) -> None:
+        boot = self._node(name)["boot"]
+        if not self._drain_if_needed(name, int(boot, 16)):
+            self.current = name
+            self._ask(do="kill", names=[name], signal="TERM")
+        self._wait(f"the end of {name}", lambda: not (node := self._node(name))["up"] or node["boot"] != boot)
+        if not (node := self._node(name))["up"] and node["state"] != "respawning":
+            self._ask(do="restart", name=name, wait_s=self._timeout_s)
+        self._wait(f"the start of {name}", lambda: self._node(name)["up"])
+        nodes = self._await_health()["nodes"]
+        self._finish(name, next((one["version"] for one in nodes if (one["name"], one["state"]) == (name, "up")), None))
+
+    def _drain_if_needed(self, name: str, boot: int) -> bool:
+        """Begin to drain a node whose restart would block calls or lose writes. Return whether it is being drained."""
+        shard_map, settings = self._link.map(), self._link.settings()
+        up = {member.boot for member in shard_map.members.values() if member.state == UP}
+        others = [len(up.intersection(shard.replicas)) - 1 for shard in shard_map.shards if boot in shard.replicas]
+        if not others or (min(others) >= settings.min_in_sync and settings.ack == "all"):
+            return False
+        try:
+            self._link.drain(name)
+        except AdminRefused as refusal:
+            if min(others) == 0 and not shard_map.members[boot].disk:
+                raise LaunchError(
+                    f"{name} has the only copy of some shards and keeps it in memory only, so a restart would lose "
+                    f"data. It cannot be drained either: {refusal}",
+                    exit_status=2,
+                ) from None
+            self._say(f"{name} cannot be drained first, so some calls may wait until it is back")
+            return False
+        self.current = name
+        self._say(f"{name} is drained before its restart")
+        return True
+
+    def _finish(self, name: str, version: str | None) -> None:
+        self.restarted.append(name)
+        self.current = None
+        self._check_version(name, version)
+        self._say(f"{name} was restarted, and the cluster is healthy")
+
+    def _check_version(self, name: str, version: str | None) -> None:
+        if version != __version__:
+            raise LaunchError(
+                f"{name} runs zkv {version or 'of an unknown version'} after its restart, not {__version__}: install "
+                f"zkv {__version__} into the Python environment from which the cluster was started",
+                exit_status=2,
+            )
+
+    def _await_versions(self) -> Row:
+        """Return a status in which every node that is up has announced its version."""
+
+        def announced() -> Row | None:
+            status = self._link.status()
+            return status if all(node["version"] for node in status["nodes"] if node["state"] == "up") else None
+
+        return self._wait("the nodes to announce their versions", announced)
+
+    def _await_health(self) -> Row:
+        """Return the status once the cluster is healthy and no shard is moving."""
+        deadline_s = time.monotonic() + self._timeout_s
+        for status in settling(self._link, lambda: self._launched()["nodes"], healthy=True):
+            # Before the first restart these states will not pass by themselves; later a node is about to rejoin.
+            is_stuck = not self.restarted and not self.current and status["health"] in ("degraded", "unavailable")
+            if is_stuck or time.monotonic() >= deadline_s:
+                waited = "" if is_stuck else f" and has not settled within {self._timeout_s:g} s"
+                raise LaunchError(f"the cluster is {status['health']}{waited}; `zkv-admin status` shows why")
+        return status
+
+    def _wait(self, what: str, condition: Callable[[], T | None], timeout_s: float | None = None) -> T:
+        timeout_s = self._timeout_s if timeout_s is None else timeout_s
+        deadline_s = time.monotonic() + timeout_s
+        while time.monotonic() < deadline_s:
+            with suppress(ManagerUnreachable):
+                if result := condition():
+                    return result
+            time.sleep(LOOK_S)
+        raise LaunchError(f"timed out after {timeout_s:g} s while waiting for {what}; the logs are in {self._run_dir}")
+
+    def _node(self, name: str) -> Row:
+        nodes: list[Row] = self._launched()["nodes"]
+        return next(node for node in nodes if node["name"] == name)
+
+    def _launched(self) -> Row:
+        status: Row = self._ask(do="status")["status"]
+        return status
+
+    def _ask(self, *, wait_s: float = _REQUEST_S, **request: Any) -> Row:
+        return call(self._run_dir, request, timeout_s=wait_s)
+
+
+def _version_of(status: Row) -> str:
+    return str(status.get("version", UNANNOUNCED_VERSION))
