@@ -68,7 +68,7 @@ def fill(kv: Client, count: int, values: Values) -> float:
 def forget(directory: Path) -> None:
     """Have the system drop what it has in memory of these files."""
     os.sync()
-    for file in directory.rglob("*.log"):
+    for file in directory.rglob("*.wal"):
         descriptor = os.open(file, os.O_RDONLY)
         os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
         os.close(descriptor)

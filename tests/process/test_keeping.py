@@ -184,7 +184,7 @@ def test_a_value_that_the_disk_has_lost_comes_from_another_node(tmp_path: Path) 
         values = {f"key{number}": b"%d " % number + b"x" * 100_000 for number in range(50)}
         for key, value in values.items():
             kv.put(key, value)
-        (log,) = (tmp_path / "server1").glob("*.log")
+        (log,) = (tmp_path / "server1").glob("*.wal")
         content = log.read_bytes()
         with log.open("r+b") as file:  # the same file: the node goes on with it
             file.write(content.replace(b"x" * 1000, b"y" * 1000))
@@ -229,7 +229,7 @@ def test_a_cluster_starts_without_bad_disks_and_says_so(tmp_path: Path) -> None:
     with LocalCluster(3, 3, shards=8, data_dir=tmp_path) as cluster, cluster.client() as kv:
         kv.put("key", "value")
     (tmp_path / "server1" / "format").write_text("zkv node log 99\n")
-    (tmp_path / "server2" / "00000001.log").write_bytes(b"")
+    (tmp_path / "server2" / "00000001.wal").write_bytes(b"")
     with pytest.warns(RuntimeWarning, match=r"server1: .*another version|server2: .*is damaged") as said:
         cluster = LocalCluster(data_dir=tmp_path)
     with cluster, cluster.client() as kv:
@@ -261,7 +261,7 @@ def test_a_lost_extent_hides_no_damage(tmp_path: Path, harm: Any) -> None:
     (tmp_path / "extent").unlink()
     with closing(Log(tmp_path)) as log:
         assert len([*log.records()]) == 2
-    harm(tmp_path / "00000001.log")
+    harm(tmp_path / "00000001.wal")
     with closing(Log(tmp_path)) as log, pytest.raises(Damaged):
         list(log.records())
 

@@ -47,7 +47,7 @@ def finish(cleaner: Cleaner) -> None:
 
 
 def last_segment(path: Path) -> Path:
-    return max(path.glob("*.log"))
+    return max(path.glob("*.wal"))
 
 
 def test_what_was_written_is_read_again(tmp_path: Path) -> None:
@@ -80,7 +80,7 @@ def test_segments_behind_a_torn_record_are_gone(tmp_path: Path, monkeypatch: pyt
     """The last summary is gone with them, so the one before counts."""
     monkeypatch.setattr(log, "SEGMENT_BYTES", 300)
     written(tmp_path, b"one", b"two" * 100, b"three", killed=True)
-    first, *_, last = sorted(tmp_path.glob("*.log"))
+    first, *_, last = sorted(tmp_path.glob("*.wal"))
     one = Log(tmp_path)
     assert one.newest() == (int(last.stem), b"summary")
     one.close()
@@ -136,7 +136,7 @@ def test_zeros_at_the_end_are_cut_off(tmp_path: Path) -> None:
 def test_what_is_missing_of_a_segment_is_noticed(tmp_path: Path, number: int, loss: str) -> None:
     for _ in range(3):
         written(tmp_path, b"one", b"two")
-    file = tmp_path / f"{number:08}.log"
+    file = tmp_path / f"{number:08}.wal"
     if loss == "the file":
         file.unlink()
     else:
@@ -147,7 +147,7 @@ def test_what_is_missing_of_a_segment_is_noticed(tmp_path: Path, number: int, lo
 
 def test_a_segment_that_was_hardly_begun_does_no_harm(tmp_path: Path) -> None:
     written(tmp_path, b"one")
-    (tmp_path / "00000002.log").touch()
+    (tmp_path / "00000002.wal").touch()
     assert read(tmp_path) == [b"summary", b"one"]
     written(tmp_path, b"two")
     assert read(tmp_path) == [b"summary", b"one", b"summary", b"two"]
@@ -258,7 +258,7 @@ def test_a_log_stays_short_and_keeps_everything(tmp_path: Path, monkeypatch: pyt
         cleaner.step(len(notes), 100.0 * turn)
     finish(cleaner)
     kept.close()
-    assert sum(file.stat().st_size for file in tmp_path.glob("*.log")) < 2 * node.local.store.written_bytes() + 20_000
+    assert sum(file.stat().st_size for file in tmp_path.glob("*.wal")) < 2 * node.local.store.written_bytes() + 20_000
     again = Log(tmp_path)
     other = Node("P", node.boot + 1, "tcp://P:2", disk=True)
     other.recall(again.records(), 0.0, newest=again.newest())
@@ -278,7 +278,7 @@ def test_a_damaged_segment_is_not_cleaned_away(tmp_path: Path, monkeypatch: pyte
     for _ in range(20):
         bench.put("P", "key1", "value" * 40)
         kept.append(node.take_notes() or b"", node.summary)
-    first = tmp_path / "00000001.log"
+    first = tmp_path / "00000001.wal"
     with first.open("r+b") as file:  # in place: a truncation would be noticed as such
         file.write(first.read_bytes().replace(b"valuevalue", b"valueVALUE", 1))
     cleaner = Cleaner(kept, node)

@@ -191,3 +191,28 @@ def test_a_disk_is_not_awaited_if_most_nodes_have_outlived_the_manager(dead: str
         world.proof(name)
     world.run(300)
     assert world.manager.recovery.over == goes_on
+
+
+def came_back_incomplete(world: World, name: str, position: int) -> None:
+    world.names[boot_of(f"{name}'")] = f"{name}'"
+    world.speaking.add(f"{name}'")
+    about = {"name": name, "endpoint": f"tcp://{name}':1", "disk": True, "formers": [boot_of(name)]}
+    offer = {"shards": wire.pack_u64([0, 1, 0, 1]), "positions": wire.pack_u64([position, position, 0, 0])}
+    world.ask(wire.JOIN, f"{name}'", about | offer, cluster=0)
+
+
+def test_incomplete_copy_loses_to_a_complete_one_that_is_behind() -> None:
+    world = stopped()
+    came_back_incomplete(world, "A", 9)
+    came_back_incomplete(world, "B", 7)
+    came_back(world, "C'", ["C"], (7, 7))
+    world.run(200)
+    assert sets(world) == ["C'", "C'"]
+
+
+def test_only_one_of_equal_incomplete_copies_goes_on() -> None:
+    world = stopped()
+    for name, position in (("A", 9), ("B", 9), ("C", 7)):
+        came_back_incomplete(world, name, position)
+    world.run(200)
+    assert sorted(sets(world)) == ["A'", "B'"]

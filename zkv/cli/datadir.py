@@ -125,6 +125,7 @@ def _check_directory(path: Path) -> dict[str, Any]:
             "problem": files.problem,
             "copy": files.is_copy,
             "incomplete": files.is_incomplete,
+            "ends_early": files.ends_early,
             "format": files.format,
             "segments": files.segments,
             "bytes": files.bytes,
@@ -171,6 +172,8 @@ def _describe(result: dict[str, Any]) -> list[str]:
     for node in result.get("nodes", ()):
         held = f"{counted(node['keys'], 'key')} in {counted(node['shards'], 'shard')}, {byte_count(node['bytes'])}"
         lines.append(f"{node['path']}: {'does not open' if node['problem'] else held}{' (a copy)' * node['copy']}")
+        if node["ends_early"] and not node["incomplete"]:
+            lines.append("  later writes are missing: normal for a copy of a running node, but not of a stopped one")
         lines += [f"  an earlier WAL is set aside in {aside}" for aside in node["set_aside"]]
     lines += [f"Fault: {fault}" for fault in result["faults"]]
     if result.get("complete") or (result["kind"] == "dump" and result["ok"]):

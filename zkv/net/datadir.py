@@ -26,6 +26,8 @@ class Inspection(NamedTuple):
     is_copy: bool = False
     is_incomplete: bool = False
     """Whether it is marked as lacking writes. It opens, but any complete copy of a shard is preferred."""
+    ends_early: bool = False
+    """Whether it is a copy that lacks writes which its original had synced when `extent` was copied."""
     format: int | None = None
     segments: int = 0
     bytes: int = 0
@@ -111,6 +113,7 @@ def inspect(directory: Path) -> Inspection:
         wal = _wal(directory)
         found = found._replace(
             is_incomplete=wal.is_incomplete,
+            ends_early=wal.ends_early,
             segments=len(wal.sizes),
             bytes=sum(wal.sizes.values()),
             set_aside=_set_asides(directory),

@@ -142,7 +142,7 @@ class Log:
         if any(file.suffix == layout.SUFFIXES[FORMAT] for file in files):
             found = FORMAT  # a copy may have been given `format` before a migration
         else:
-            found = version or 2
+            found = version or (2 if files else FORMAT)
         if version is None:
             names = {one.name for one in self.path.iterdir() if one.suffix != TEMPORARY_SUFFIX}
             names -= {"format", "lock", "lost+found", INCOMPLETE}
@@ -260,6 +260,10 @@ class Log:
     def _tidy(self) -> None:
         """Make the files agree with what was read: cut off a torn end, and retire the segments that are not needed."""
         found = self._found
+        if found.ends_early:
+            logger.warning(
+                "%s is a copy that ends before its extent, as one that was taken during writes does", self.path
+            )
         if found.foreign:
             aside = layout.new_aside(self.path)
             for file in found.foreign:
@@ -524,6 +528,8 @@ class Log:
 
     def close(self, *, remove: bool = False) -> None:
         """Sync, and release the directory. `remove`: delete the WAL, as the node holds nothing any more."""
+        if self._is_closing:
+            return
         self._is_closing = True
         self._wake.set()
         if self._syncer.ident is not None:

@@ -226,6 +226,12 @@ class Wal:
             self._exclude_foreign()
         self._select(is_original and bool(self.extent.last))
 
+    @property
+    def ends_early(self) -> bool:
+        """Whether `extent` reaches beyond the segments. That is normal for a copy that was taken during writes, and
+        cannot be told apart from a copy that has lost its end."""
+        return not self.gap and max(self.sizes.items(), default=(0, 0)) < self.extent[1:]
+
     def _exclude_foreign(self) -> None:
         created = {number: _created_ns(file) for number, file in self.files.items()}
         latest = max(created.values())

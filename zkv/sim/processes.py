@@ -7,7 +7,7 @@ turns, its inbox fills, and when it resumes it reads its clock after draining, l
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final
@@ -19,6 +19,7 @@ from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
 from zkv.core.client.links import Link
 from zkv.core.manager.effects import Effect, Persist, Probe, Publish, Send
+from zkv.core.node.disk import FAILED, REWRITING
 from zkv.core.node.entries import Place, StoredEntry, expires_ms_of, place_of, stored, version_of
 from zkv.core.node.node import Node
 from zkv.core.node.notes import entries_in
@@ -138,6 +139,11 @@ class Drive(list[bytes]):
         super().__init__()
         self.segments: list[int] = []
         """Where segments begin, each with a summary."""
+        self.is_failing = False
+        """Whether nothing can be appended. Scenarios set this."""
+        self.takes_mark = True
+        """Whether a failing disk can still be marked as incomplete."""
+        self.is_marked = False
 
     def lose(self, first: int) -> None:
         """The notes from `first` on are gone."""
@@ -173,6 +179,11 @@ class NodeProcess(Process):
         """So many notes of the oldest segment were written again."""
         self._done_at = 0
         """Up to where the disk has to have everything before that segment can go."""
+        self.is_strict = False
+        """Whether it acts as with `--durability disk` when its disk fails."""
+        self._trouble = REWRITING if self.drive is not None and self.drive.is_marked else ""
+        self._rewriting: Iterator[None] | None = None
+        self._rewritten_from = 0
         self.synced = 0
         """So many of these notes no disk loses."""
         self.core: Node = world.node_class(
@@ -186,7 +197,13 @@ class NodeProcess(Process):
             world.torn.discard(name)
             written = [(place, 0, notes) for place, notes in enumerate(self.drive)]
             newest = next(((place, self.drive[place]) for place in reversed(self.drive.segments)), None)
-            self.core.recall(written, self.now_ms(), newest=newest, whole=whole)
+            self.core.recall(
+                written,
+                self.now_ms(),
+                newest=newest,
+                whole=whole and not self._trouble,
+                is_incomplete=bool(self._trouble),
+            )
             self.drive.segments.append(len(self.drive))
             self.drive.append(self.core.summary())
             self.synced = len(self.drive)
@@ -203,11 +220,14 @@ class NodeProcess(Process):
         frames = self.drain()
         if self._turns % forger.EVERY == 0 and not self.world.work_ms:  # there each frame takes time
             frames += forger.for_node(self.core)
+        if self.drive is not None:
+            self._report(self.drive)
         out = self.core.step(frames, now_ms, clock)
         if any(address is forger.ROUTE for address, _ in out):
             raise Violation(f"{self.pid} grants a lease to a client (SAFETY 38)")
         if self.drive is not None:
             self._use(self.drive)
+            out = self.core.disk.sendable(out)
         die_at = len(out)
         if self.crash_in_batches:
             # Die after sending to one backup and before the next, so that takeovers find tails.
@@ -226,7 +246,13 @@ class NodeProcess(Process):
     def _use(self, drive: Drive) -> None:
         """Write down the notes of this turn, rewrite old ones, and read values."""
         core, world = self.core, self.world
-        if notes := core.take_notes():
+        notes = core.take_notes()
+        if notes and (drive.is_failing or self._trouble == FAILED):
+            core.noted(None)
+            self._trouble, self._rewriting = FAILED, None
+            drive.is_marked |= drive.takes_mark
+            self._report(drive)
+        elif notes:
             drive.append(notes)
             core.noted((len(drive) - 1, 0))
             if core.local.must_sync:
@@ -235,15 +261,40 @@ class NodeProcess(Process):
             if world.whims.random() < ROLLED:
                 drive.segments.append(len(drive))
                 drive.append(core.summary())
-        if len(drive.segments) > 1:
-            self._clean(drive)
+        if self._trouble and not drive.is_failing:
+            self._rewrite(drive)
+        elif not drive.is_failing:
+            drive.is_marked &= core.memoir.is_incomplete and bool(core.memoir.kept)
+            if len(drive.segments) > 1:
+                self._clean(drive)
         for name, place in core.local.overflow.take_wanted():
             world.fired["values read from disks"] += 1
             world.clockwork.after(world.whims.uniform(*READ_MS), partial(self._bring, drive, name, place))
 
+    def _report(self, drive: Drive) -> None:
+        self.core.report_disk(self._trouble, is_full=False, is_marked=drive.is_marked, is_strict=self.is_strict)
+
+    def _rewrite(self, drive: Drive) -> None:
+        """Take one step of writing all entries again, and drop the older segments after the last one."""
+        if self._rewriting is None:
+            self._trouble, self._rewriting, drive.is_marked = REWRITING, self.core.rewrite(), True
+            self._rewritten_from = len(drive)
+            drive.segments.append(len(drive))
+            drive.append(self.core.summary())
+        for _ in self._rewriting:
+            if notes := self.core.take_notes():
+                drive.append(notes)
+                self.core.noted((len(drive) - 1, 0))
+            return
+        first = self.core.local.overflow.oldest = self._rewritten_from
+        drive[:first] = [NOTHING] * first
+        drive.segments = [begin for begin in drive.segments if begin >= first]
+        self._trouble, self._rewriting, self._cleaned = "", None, 0
+        self._sync(len(drive), self.core.local.noted)
+
     def _sync(self, upto: int, noted: int) -> None:
         """The disk has these notes."""
-        if self.alive:
+        if self.alive and not self._trouble:
             self.synced, self.core.local.kept = max(self.synced, upto), max(self.core.local.kept, noted)
 
     def _clean(self, drive: Drive) -> None:

@@ -1,0 +1,101 @@
+"""Real clusters: restoring file copies, `verify` and `recover`, and data directories that are deleted."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+
+import pytest
+from click.testing import CliRunner
+
+from tests.process.support import eventually, succeed
+from zkv import LocalCluster
+from zkv.cli.datadir import recover, verify
+from zkv.net import datadir
+
+DATA = {f"key{number}": number for number in range(200)}
+
+
+def command(which, path):
+    result = CliRunner().invoke(which, [str(path), "--json"], catch_exceptions=False)
+    return result.exit_code, json.loads(result.stdout)
+
+
+@pytest.fixture(scope="module")
+def backup(tmp_path_factory):
+    """A dump, and a copy of a running cluster whose nodes were taken 1,000 writes apart and before their extents."""
+    top = tmp_path_factory.mktemp("backup")
+    with LocalCluster(2, 2, shards=8, data_dir=top / "live") as cluster, cluster.client() as kv:
+        kv.mput(DATA)
+        succeed("admin", "dump", str(top / "dump.zkv"), "--manager", cluster.manager)
+        shutil.copytree(top / "live", top / "data", ignore=shutil.ignore_patterns("server2"))
+        kv.mput({f"later{number}": number for number in range(1000)})
+        shutil.copytree(top / "live/server2", top / "data/server2")
+        kv.put("last", 1)
+    for name in ("server1", "server2"):
+        shutil.copy(top / "live" / name / "extent", top / "data" / name)
+    return top
+
+
+@pytest.fixture
+def copy(backup, tmp_path):
+    return shutil.copytree(backup / "data", tmp_path / "data")
+
+
+def corrupt(node, key):
+    file = max(node.glob("*.wal"))
+    file.write_bytes(file.read_bytes().replace(key, key.upper()))
+
+
+def test_hot_copy_with_torn_manager_state_is_restored(copy) -> None:
+    for file in copy.glob("manager/manager.sqlite*"):
+        os.truncate(file, file.stat().st_size // 2)
+    status, result = command(verify, copy.parent)
+    assert (status, result["kind"], result["complete"], result["keys"]) == (0, "cluster", True, 1200)
+    assert command(recover, copy)[0] == 0
+    with LocalCluster(data_dir=copy) as cluster, cluster.client() as kv:
+        assert kv.mget(list(DATA)) == list(DATA.values())
+
+
+@pytest.mark.filterwarnings("ignore::RuntimeWarning")
+def test_recovered_node_with_a_gap_loses_to_a_complete_node_that_is_behind(copy) -> None:
+    corrupt(copy / "server2", b"key17")
+    status, result = command(verify, copy)
+    assert (status, result["complete"], result["keys"]) == (1, True, 200)
+    assert command(recover, copy)[0] == 0
+    with LocalCluster(data_dir=copy) as cluster, cluster.client() as kv:
+        assert kv.mget(list(DATA)) == list(DATA.values())
+        eventually(lambda: not datadir.inspect(copy / "server2").is_incomplete, "the node is complete again")
+
+
+def test_verify_lists_shards_without_a_complete_copy(copy) -> None:
+    shutil.rmtree(copy / "server1")
+    corrupt(copy / "server2", b"key17")
+    status, result = command(verify, copy)
+    assert (status, result["complete"], result["missing_shards"]) == (1, False, list(range(8)))
+    status, result = command(recover, copy)
+    assert (status, result["missing_shards"], result["incomplete_shards"]) == (0, [], list(range(8)))
+
+
+def test_verify_accepts_a_dump_and_rejects_a_truncated_one(backup, tmp_path) -> None:
+    status, result = command(verify, backup / "dump.zkv")
+    assert (status, result["kind"], result["keys"]) == (0, "dump", 200)
+    (tmp_path / "short.zkv").write_bytes((backup / "dump.zkv").read_bytes()[:-1])
+    status, result = command(verify, tmp_path / "short.zkv")
+    assert (status, result["ok"]) == (1, False)
+
+
+def test_deleted_directory_is_rewritten_with_values_that_were_on_disk_only(tmp_path) -> None:
+    values = {f"key{number}": b"%d " % number + bytes(100_000) for number in range(40)}
+    node = tmp_path / "server1"
+    with LocalCluster(1, shards=4, data_dir=tmp_path, overflow="disk", memory_limit="1MiB") as cluster:
+        with cluster.client(timeout_s=20) as kv:
+            for key, value in values.items():
+                kv.put(key, value)
+            shutil.rmtree(node)
+            kv.put("later", 1)
+            assert kv.get("key0") == values["key0"]
+        eventually(lambda: datadir.has_segments(node) and not (node / "incomplete").exists(), "it is rewritten")
+    with LocalCluster(data_dir=tmp_path) as cluster, cluster.client(timeout_s=20) as kv:
+        assert kv.mget([*values, "later"]) == [*values.values(), 1]
