@@ -196,12 +196,14 @@ def test_newer_plan_is_refused_even_with_fresh(tmp_path):
 
 
 def test_launcher_rewrites_its_files_after_run_directory_is_deleted(launch, tmp_path):
-    launch("a", "start", "--nodes=1", "--shards=4", "--secure", "--respawn")
     data = tmp_path / "a/data"
+    data.mkdir(parents=True)
+    (data / "map.json").write_text(json.dumps({"nodes": ["server1"], "shards": {"0-3": ["server1"]}}))
+    launch("a", "start", f"--shard-map={data / 'map.json'}", "--secure", "--respawn")
     secret, manager = (data / "secret").read_bytes(), status(launch, "a")["manager"]
     os.rename(tmp_path / "a", tmp_path / "gone")
     shutil.rmtree(tmp_path / "gone")
-    names = ("data/plan.json", "data/secret", "data/lock", "cluster.json", "control.sock")
+    names = ("data/plan.json", "data/secret", "data/map.json", "data/lock", "cluster.json", "control.sock")
     eventually(lambda: all((tmp_path / "a" / name).exists() for name in names), "the files are back")
     assert (data / "secret").read_bytes() == secret
     assert json.loads((data / "plan.json").read_text())["options"]["respawn"] is True

@@ -139,6 +139,15 @@ def test_resume_keeps_autoscale_and_web_until_they_are_turned_off(tmp_path):
     assert (off["autoscale"], off["web"]) == (None, None)
 
 
+def test_resume_refuses_missing_shard_map_only_without_manager_state(tmp_path):
+    data = store(tmp_path, shard_map=str(tmp_path / "gone.json"))
+    with pytest.raises(SettingError, match="--no-shard-map"):
+        resume(Options(), left_in(str(data)), str(data), 0)
+    (data / "manager").mkdir()
+    (data / "manager/manager.sqlite").touch()
+    assert resume(Options(), left_in(str(data)), str(data), 0).fields["shard_map"] == str(tmp_path / "gone.json")
+
+
 def test_remote_of_keeps_each_slurm_option_that_is_not_given():
     former = Remote("slurm", "/bin/python", "", "/shared", ["--account=x", "--cpus-per-task=2", "--mem=1G", "--time=5"])
     given = dict.fromkeys(("state", "python", "options", "cpus", "partition")) | {

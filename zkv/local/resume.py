@@ -64,7 +64,7 @@ def resume(given: Options, left: Mapping[str, Any] | None, data_dir: str | None,
     is_copy = bool(left and left.get("is_copy"))
     result.fields |= {
         "port": _port(given, last.get("port"), default_port, result, is_copy=is_copy),
-        "shard_map": _shard_map(given, last.get("shard_map"), left["nodes"] if left else 0, result),
+        "shard_map": _shard_map(given, last.get("shard_map"), left["nodes"] if left else 0, data_dir, result),
         "autoscale": _autoscale(given, last.get("autoscale"), result),
         "web": _web(given, last.get("web"), result),
     }
@@ -83,7 +83,7 @@ def _port(given: Options, last: int | None, default: int, result: Resumed, *, is
     return last
 
 
-def _shard_map(given: Options, last: str | None, members: int, result: Resumed) -> str | None:
+def _shard_map(given: Options, last: str | None, members: int, data_dir: str | None, result: Resumed) -> str | None:
     if given.shard_map:
         path, result.nodes, result.replicas = nodes_of_shard_map(given.shard_map, given.nodes, given.replicas)
         result.nodes = given.nodes or max(result.nodes, members)
@@ -97,6 +97,10 @@ def _shard_map(given: Options, last: str | None, members: int, result: Resumed) 
     try:
         _, nodes, replicas = nodes_of_shard_map(last, None, None)
     except SettingError as error:  # the manager has the last accepted placement in its state
+        if not Path(data_dir or "", MANAGER, "manager.sqlite").exists():
+            raise SettingError(
+                f"{error}, and the manager's state has no copy of it: restore the file, or use --no-shard-map"
+            ) from None
         result.notes.append(f"{error}; the last accepted placement stays in force (--no-shard-map ends it)")
         return last
     if given.replicas not in (None, replicas):

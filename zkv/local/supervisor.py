@@ -85,7 +85,8 @@ class Supervisor(ABC):
         self._members: dict[str, Traits] = {}
         """The nodes of the next start, as they were before a stop began."""
         self._data_lock = None if plan.data_dir is None else DirectoryLock(Path(plan.data_dir))
-        self._secret_copy: dict[Path, Content] = {}
+        self._spare_copies: dict[Path, Content] = {}
+        """The secret and the shard map, if they would be deleted with the run or data directory."""
         self._file_error = ""
         self._killed_at_stop: list[str] = []
         self._loop = Loop()
@@ -501,13 +502,14 @@ class Supervisor(ABC):
         """Have the durable files written, unless the data directory is no longer ours."""
         if self.phase != "stopping":
             self._members = self.nodes.members()
-        secret = Path(self.plan.secret_file)
-        if any(secret.parent == Path(one) for one in (self.plan.data_dir, self.plan.run_dir) if one):
-            with suppress(OSError):  # read each time, because an exchange of secrets changes the file
-                self._secret_copy = {secret: Content(secret.read_bytes(), replace=False)}
+        own = [Path(one) for one in (self.plan.data_dir, self.plan.run_dir) if one]
+        for file in map(Path, filter(None, (self.plan.secret_file, self.plan.shard_map))):
+            if file.parent in own:
+                with suppress(OSError):  # read each time, because operators change both files
+                    self._spare_copies[file] = Content(file.read_bytes(), replace=False)
         try:
             if (self._data_lock or self.run_dir.lock).is_held:
-                self._files.update(self._secret_copy | self._durable_files())
+                self._files.update(self._spare_copies | self._durable_files())
         except OSError as error:
             self._note_file_error(error)
 
