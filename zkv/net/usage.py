@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from zkv.core.messages import Load
+from zkv.net.cgroup import Cgroup
 
 EVERY_MS: Final = 1000.0
 SELDOM_MS: Final = 5000.0
@@ -27,6 +28,7 @@ class Usage:
         self._since_ms = self._slept_from_ms = now_ms
         self._slept_ms = 0.0
         self._load = Load()
+        self._cgroup = Cgroup()
         self._measure_memory(0)
 
     def measured(self, now_ms: float) -> Load:
@@ -49,7 +51,7 @@ class Usage:
         self._load = Load(
             busy_permille=busy_permille,
             rss_bytes=rss_bytes(),
-            free_bytes=_free_bytes(),
+            free_bytes=free_bytes(self._cgroup),
             durability=self._durability,
             log_bytes=self._log_bytes(),
         )
@@ -64,7 +66,15 @@ def rss_bytes() -> int:
         return 0  # not Linux
 
 
-def _free_bytes() -> int:
+def free_bytes(cgroup: Cgroup) -> int:
+    """Return the memory that this process can still get from its machine and its cgroups; 0: not known."""
+    machine, allowed = _machine_free_bytes(), cgroup.free_bytes()
+    if allowed is None:
+        return machine
+    return max(1, min(machine or allowed, allowed))  # a full cgroup must not be reported as unknown
+
+
+def _machine_free_bytes() -> int:
     try:
         with open("/proc/meminfo") as meminfo:
             return next((int(line.split()[1]) * 1024 for line in meminfo if line.startswith("MemAvailable:")), 0)

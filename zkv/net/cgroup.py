@@ -1,0 +1,92 @@
+"""Reads the memory limits of the Linux control groups (v1 and v2) that contain this process.
+
+A limit applies to a cgroup and to all cgroups below it, so every visible ancestor counts. Files that are missing or
+cannot be parsed mean that there is no limit, as on other systems.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from pathlib import Path, PurePosixPath
+from typing import Final, NamedTuple
+
+_UNLIMITED_BYTES: Final = 2**60
+"""cgroup v1 shows a number close to 2**63 where v2 shows "max"."""
+
+
+class _Files(NamedTuple):
+    limit: str
+    usage: str
+    cache: tuple[str, ...]
+    """The lines of memory.stat that count the page cache, which the kernel reclaims before it kills a process."""
+
+
+_V1: Final = _Files("memory.limit_in_bytes", "memory.usage_in_bytes", ("total_inactive_file", "total_active_file"))
+_V2: Final = _Files("memory.max", "memory.current", ("inactive_file", "active_file"))
+
+
+class Cgroup:
+    """The cgroups of a process. The limits are read at every call, because they can change while it runs."""
+
+    def __init__(self, process: Path = Path("/proc/self")) -> None:
+        self._levels = list(_levels(process))
+
+    def limit_bytes(self) -> int | None:
+        """Return the lowest memory limit, or None if there is none."""
+        return min((limit for limit, _, _ in self._limited()), default=None)
+
+    def free_bytes(self) -> int | None:
+        """Return how much more memory fits below all limits, or None if there is no limit."""
+        free = (max(0, limit - _used_bytes(directory, files)) for limit, directory, files in self._limited())
+        return min(free, default=None)
+
+    def _limited(self) -> Iterator[tuple[int, Path, _Files]]:
+        for directory, files in self._levels:
+            limit = _number(_read(directory / files.limit))
+            if limit is not None and limit < _UNLIMITED_BYTES:
+                yield limit, directory, files
+
+
+def _used_bytes(directory: Path, files: _Files) -> int:
+    lines = (line.partition(" ") for line in _read(directory / "memory.stat").splitlines())
+    cache = sum(_number(value) or 0 for name, _, value in lines if name in files.cache)
+    return max(0, (_number(_read(directory / files.usage)) or 0) - cache)
+
+
+def _levels(process: Path) -> Iterator[tuple[Path, _Files]]:
+    """Yield the directories of the process's memory cgroup and of its visible ancestors."""
+    groups: dict[_Files, PurePosixPath] = {}
+    for line in _read(process / "cgroup").splitlines():
+        if found := re.fullmatch(r"\d+:([^:]*):(/.*)", line):
+            if not found[1]:
+                groups[_V2] = PurePosixPath(found[2])
+            elif "memory" in found[1].split(","):
+                groups[_V1] = PurePosixPath(found[2])
+    for line in _read(process / "mountinfo").splitlines():
+        found = re.fullmatch(r"\S+ \S+ \S+ (\S+) (\S+) .* - (cgroup2?) \S* (\S+)", line)
+        if found is None or (found[3] == "cgroup" and "memory" not in found[4].split(",")):
+            continue
+        files = _V1 if found[3] == "cgroup" else _V2
+        # A container often has only its own part of the hierarchy mounted: `root` says which part.
+        root, mount = _unescaped(found[1]), Path(_unescaped(found[2]))
+        if files in groups and groups[files].is_relative_to(root) and ".." not in groups[files].parts:
+            below = groups[files].relative_to(root)
+            yield from ((mount / level, files) for level in (below, *below.parents))
+
+
+def _unescaped(path: str) -> str:
+    """Decode a path from mountinfo, which writes white space and backslashes as octal escapes."""
+    return re.sub(r"\\([0-7]{3})", lambda found: chr(int(found[1], 8)), path)
+
+
+def _read(path: Path) -> str:
+    try:
+        return os.fsdecode(path.read_bytes())
+    except OSError:
+        return ""
+
+
+def _number(text: str) -> int | None:
+    return int(text) if re.fullmatch(r"[0-9]{1,20}\s*", text) else None
