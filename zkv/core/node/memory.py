@@ -8,9 +8,9 @@ committed. Until then the tombstones take memory. They count as free when the no
 write that has to wait for them is answered BUSY. At the end of turns some entries are evicted in advance.
 
 *lru* is second chance (CLOCK; Corbató, 1968) with two generations: a hand passes over the shards one after the other,
-and evicts the keys that no operation has named since the round before. Named keys are kept in two sets, of the present
-round and of the former one, so an access costs a look-up in C and no write into the tables. Only the primary knows
-them: after a failover the sets are empty. If the hand finds only named keys, a write that needs room evicts these, the
+and evicts the keys that no operation has named since the round before. Named keys are kept in two filters, of the
+present round and of the former one (`keyfilter`), so an access writes nothing into the tables. Only the primary knows
+them: after a failover they are empty. If the hand finds only named keys, a write that needs room evicts these, the
 least recently named first. *ttl* evicts the entries that expire soonest, in the order of the timing wheel's slots, and
 no entry without an expiry.
 """
@@ -26,6 +26,7 @@ from typing import Any, Final
 from zkv.core import wire
 from zkv.core.node.entries import ABSENT, AWAY, AWAY_BYTES, Entry, is_large, is_tombstone, size_of_stored, stored
 from zkv.core.node.expiry import Key
+from zkv.core.node.keyfilter import KeyFilter
 from zkv.core.node.local import Local
 from zkv.core.node.overflow import leaving_bytes
 from zkv.core.node.primary import Primary
@@ -54,8 +55,8 @@ class Memory:
         self.local = local
         self.primary = primary
         self.policy = local.settings.eviction
-        self._recent: set[Key] = set()
-        self._former: set[Key] = set()
+        self._recent = KeyFilter()
+        self._former = KeyFilter()
         self.evicts = False
         """Whether the last `make` evicted entries, or tombstones of evictions will soon go: more room will come."""
         self._leaving: deque[tuple[float, int]] = deque()
@@ -113,8 +114,9 @@ class Memory:
         if local.overflow.most_bytes:
             local.overflow.used(zip(shards, keys, strict=False))
         if self.policy == "lru" and local.used_bytes > NOTED_PART * local.limit_bytes > 0:
-            self._recent.update(keys)
-            if len(self._recent) > max(NAMES_AT_LEAST, 2 * local.store.count()):
+            entries = local.store.count()
+            self._recent.update(keys, entries)
+            if len(self._recent) > max(NAMES_AT_LEAST, 2 * entries) or self._recent.is_full:
                 self._turn_over()  # more than there are entries: some named keys are gone
 
     def make(self, sizes: Sequence[int], keys: Collection[Key]) -> bool:
@@ -210,7 +212,7 @@ class Memory:
 
     def _turn_over(self) -> None:
         """Begin a new generation of named keys."""
-        self._former, self._recent = self._recent, set()
+        self._former, self._recent = self._recent, KeyFilter()
 
     def _round(self) -> Iterator[tuple[int, Key]]:
         """All entries of the shards that this node serves."""
