@@ -27,6 +27,8 @@ from zkv.core.node.sizes import BYTES_HEAD, NUMBER_BYTES, size_of
 
 PACKED_MOST: Final = 256
 """Bytes of the longest value that is packed, as MessagePack."""
+COPIED_MOST: Final = 64 * 1024
+"""Length of the longest value that defragmentation moves. A longer one shares few of its pages with free memory."""
 
 Entry = tuple[int, Any, int]
 """(version, value, expiry) of an entry. A value of None marks a tombstone, an expiry of 0 means never."""
@@ -82,6 +84,18 @@ def stored_all(versions: Sequence[int], values: Sequence[Any], expiries: Iterabl
         if max(map(len, packed)) <= PACKED_MOST:
             return list(map(add, map(_HEAD.pack, versions, until), packed))
     return list(map(stored, versions, values, until))
+
+
+def copied(item: Any) -> Any:
+    """Return an equal key, value or stored entry in newly allocated memory. Very long values are not copied."""
+    kind = type(item)
+    if kind is bytes:
+        return b"".join((item, b"")) if len(item) <= COPIED_MOST else item
+    if kind is str:
+        return "".join((item, "")) if len(item) <= COPIED_MOST else item
+    if kind is tuple:
+        return item[0] + 0, copied(item[1]), item[2] + 0  # an addition allocates a new int
+    return ExtType(item.code, copied(item.data)) if kind is ExtType else item
 
 
 def is_large(value: Any) -> bool:

@@ -11,7 +11,7 @@ knows the history to be committed (SAFETY 17): always committed <= position. `by
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import repeat
 from typing import Any, Final
 
@@ -21,6 +21,7 @@ from zkv.core.node.entries import (
     Entry,
     StoredEntry,
     away_bytes,
+    copied,
     expires_ms_of,
     opened,
     size_of_all_stored,
@@ -34,6 +35,9 @@ from zkv.core.node.sizes import ENTRY_BYTES, EXPIRY_BYTES, size_of, size_of_all
 
 MEMORY_MORE_BYTES: Final = {str: 151, bytes: 134}
 """By how much an entry takes more in memory than in a file, by the type of its key."""
+MOVED_BYTES: Final = 64 * 1024
+"""Approximate size of the entries that one step of `defragment` moves."""
+MOVED_KEYS: Final = 256
 
 
 class Store:
@@ -205,6 +209,43 @@ class Store:
         self.tables[shard] = {}
         self.positions[shard] = 0
         self.committed[shard] = 0
+
+    def defragment(self) -> Iterator[int]:
+        """Move all keys and entries to newly allocated memory, and shrink the tables. Yields the bytes moved after each
+        short step. The store may be changed between steps.
+
+        The allocators fill partly used pages first, so the copies lie close together and other pages become free.
+        Invariant: no step changes the contents, the account or the expiries.
+        """
+        for shard in range(len(self.tables)):
+            keys = list(self.tables[shard])
+            keys.reverse()
+            while keys:
+                yield self._move(shard, keys)
+            # A dict keeps its size when keys are deleted. Its copy is as small as the keys allow.
+            self.tables[shard] = dict(self.tables[shard].items())
+            yield 0
+
+    def _move(self, shard: int, keys: list[str | bytes]) -> int:
+        """Take some keys from the end of `keys` and move their entries. Return the entries' bytes."""
+        table, size = self.tables[shard], 0
+        # The originals stay alive until the end, or each copy would take the place that the previous one has left.
+        originals = []
+        for _ in range(min(len(keys), MOVED_KEYS)):
+            key = keys.pop()
+            entry = table.pop(key, None)
+            if entry is None:
+                continue
+            originals.append((key, entry))
+            key = copied(key)
+            table[key] = copied(entry)
+            if self.expiry.count and (expires_ms := expires_ms_of(entry)):
+                self.expiry.remove(shard, key, expires_ms)  # the timing wheel refers to the key as well
+                self.expiry.add(shard, key, expires_ms)
+            size += size_of_stored(entry)
+            if size >= MOVED_BYTES:
+                break
+        return size
 
     def opened(self, shard: int) -> dict[str | bytes, Entry]:
         """All entries of a shard as (version, value, expiry)."""
