@@ -20,7 +20,9 @@ NAVIGATION: Final = {
         "Run it": [
             "docs/OPERATIONS",
             "docs/MACHINES",
+            "docs/BACKUP",
             "docs/UPGRADING",
+            "docs/MEMORY",
             "docs/MONITORING",
             "docs/SECURITY",
             "docs/SETTINGS",

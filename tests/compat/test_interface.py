@@ -9,18 +9,22 @@ from tests.compat.releases import ROOT
 from tests.compat.support import WAIT_S, cli, cli_json, read_json, server, versions_with
 from zkv import Client, LocalCluster, TooLarge
 
+# None means "as at the last start in this data directory, and otherwise the former default".
+KEPT_OPTIONS = r"python zkv\.LocalCluster: default of (port|manager_restart|respawn|web) changed from \S+ to None"
 ACCEPTED = {
+    "af4916d": (KEPT_OPTIONS,),
     "6c4b3b7": (
         # None means "look it up", and the last fallback is the old default.
         r"(flag zkv-.* --manager|python zkv\.(Async)?Client): default.* from 'tcp://127\.0\.0\.1:5550' to None",
         r"flag zkv-node --bind: default changed from 'tcp://127\.0\.0\.1:0' to None",
         r"python zkv\.LocalCluster: default of (nodes changed from 5|replicas changed from 3)\.0 to None",
+        KEPT_OPTIONS,
         # The flag takes an optional number, and still works without one.
         r"flag zkv\.sim --dumps: takes value changed from False to True",
         # The releases disagree, and the later one decides.
         r"flag zkv-admin [\w-]+ --timeout: default changed from 2\.0 to 5\.0",
         r"exit zkv-client put \{long\} value --json: status changed from 2 to 6",
-    )
+    ),
 }
 """Differences from a release that are not counted as breaks, as patterns for the lines of `interface.breaks`."""
 

@@ -294,8 +294,8 @@ class LocalCluster:
         deadline = time.monotonic() + timeout_s
         self._disturbed = True
         with self._admin() as link, bar(f"{name} is drained") as show:
-            link.drain(name, force=force)
-            for left in draining(link, name) if wait else ():
+            boot = link.drain(name, force=force).get("boot")
+            for left in draining(link, name, boot) if wait else ():
                 show(left)
                 if time.monotonic() > deadline:
                     raise TimedOut(f"{name} still holds {left} copies after {timeout_s:g} s", outcome_unknown=False)
