@@ -2,6 +2,7 @@
 
 import random
 import sys
+import tracemalloc
 from itertools import count
 from types import SimpleNamespace
 
@@ -10,6 +11,7 @@ from msgpack import ExtType
 
 from zkv.core.node.keyfilter import BYTES_PER_ENTRY, EXACT_KEYS, KeyFilter
 from zkv.core.node.store import MOVED_KEYS, Store
+from zkv.core.node.tombstones import Tombstones
 from zkv.net import resident
 from zkv.net.resident import MIB, Reclaimer
 
@@ -64,6 +66,29 @@ def test_defragment_after_deletes_shrinks_table_in_bounded_steps():
     assert len(list(store.defragment())) > 1000 / MOVED_KEYS
     assert sys.getsizeof(store.tables[0]) < before / 10
     assert list(store.tables[0]) == keys[:1000]
+
+
+def test_defragment_after_expiring_keys_are_removed_shrinks_timing_wheel():
+    store, keys = Store(1), [f"key{number}" for number in range(20_000)]
+    tracemalloc.start()
+    try:
+        store.apply([0] * len(keys), keys, [1] * len(keys), [1] * len(keys), [10**7] * len(keys))
+        store.clear(0)
+        before = tracemalloc.get_traced_memory()[0]
+        list(store.defragment())
+        assert tracemalloc.get_traced_memory()[0] < before / 10
+    finally:
+        tracemalloc.stop()
+
+
+def test_tombstone_queue_after_deletes_takes_few_bytes_per_key():
+    tombstones, numbers = Tombstones(60_000), range(2**40, 2**40 + 20_000)
+    tracemalloc.start()
+    try:
+        tombstones.deleted(0.0, [0] * len(numbers), list(numbers), [f"key{number}" for number in numbers])
+        assert tracemalloc.get_traced_memory()[0] < 40 * len(numbers)
+    finally:
+        tracemalloc.stop()
 
 
 def test_key_filter_with_many_keys_forgets_none_and_keeps_few_objects():

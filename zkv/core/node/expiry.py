@@ -72,6 +72,15 @@ class Expiry:
                 return
         self._parked.get(shard, {}).pop(key, None)
 
+    def shrink(self) -> Iterator[None]:
+        """Rebuild the slots, because a dict keeps its size when keys are removed. Yields after each slot. The wheel may
+        be changed between steps."""
+        for slots in self._slots:
+            for number in list(slots):
+                if number in slots:
+                    slots[number] = dict(slots[number].items())
+                    yield
+
     def take(self, now_ms: int, most: int, *, exactly: bool = False) -> list[tuple[int, Key]]:
         """Take at most `most` expired entries out of the wheel, oldest slots first, and return their (shard, key). The
         caller has to delete or `park` them. `exactly`: also search the present slot, whose entries have to be checked

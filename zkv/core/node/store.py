@@ -225,6 +225,8 @@ class Store:
             # A dict keeps its size when keys are deleted. Its copy is as small as the keys allow.
             self.tables[shard] = dict(self.tables[shard].items())
             yield 0
+        for _ in self.expiry.shrink():
+            yield 0
 
     def _move(self, shard: int, keys: list[str | bytes]) -> int:
         """Take some keys from the end of `keys` and move their entries. Return the entries' bytes."""

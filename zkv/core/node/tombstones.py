@@ -14,6 +14,7 @@ from collections import defaultdict, deque
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from zkv.core import wire
 from zkv.core.messages import DropPart, WritesPart
 from zkv.core.node.entries import is_tombstone, version_of
 
@@ -39,9 +40,13 @@ class Buried(NamedTuple):
     """Tombstones that were made together."""
 
     at_ms: float
-    shards: Sequence[int]
-    versions: Sequence[int]
-    keys: Sequence[Any]
+    columns: bytes
+    """Shards, versions and keys as MessagePack. As objects they would take nearly as much memory as the tombstones."""
+
+    @classmethod
+    def of(cls, at_ms: float, *columns: Sequence[Any]) -> Buried:
+        """Pack the columns."""
+        return cls(at_ms, wire.pack(list(map(list, columns))))
 
 
 class Tombstones:
@@ -61,11 +66,11 @@ class Tombstones:
         """Note clients' deletes."""
         for first in range(0, len(keys), DROPPED):
             last = first + DROPPED
-            self._deleted.append(Buried(now_ms, shards[first:last], versions[first:last], keys[first:last]))
+            self._deleted.append(Buried.of(now_ms, shards[first:last], versions[first:last], keys[first:last]))
 
     def removed(self, now_ms: float, part: WritesPart, *, here: bool) -> None:
         """Note expired or evicted entries. `here`: this node, their primary, has removed them."""
-        buried = Buried(now_ms, part.shards, part.versions, part.keys)
+        buried = Buried.of(now_ms, part.shards, part.versions, part.keys)
         (self._spent if here else self._spent_elsewhere).append(buried)
 
     def drop(self, primary: Primary, *, now: bool = False) -> None:
@@ -97,7 +102,7 @@ class Tombstones:
         node has to drop it, it is checked again after the same time."""
         local, store = primary.local, primary.local.store
         while queue and queue[0].at_ms <= local.now_ms - keep_ms and most > 0:
-            _, *columns = queue.popleft()
+            columns = wire.unpack(queue.popleft().columns)
             most -= len(columns[0])
             kept = []
             for row in zip(*columns, strict=True):
@@ -114,4 +119,4 @@ class Tombstones:
                     store.drop_tombstone(shard, key, version)
                     dropped[group].append(row)
             if kept:
-                queue.append(Buried(local.now_ms, *zip(*kept, strict=True)))
+                queue.append(Buried.of(local.now_ms, *zip(*kept, strict=True)))
