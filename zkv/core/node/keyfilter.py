@@ -11,9 +11,10 @@ from collections.abc import Iterable
 from typing import Final
 
 from zkv.core.node.expiry import Key
+from zkv.core.shardmap import shard_of, shards_of
 
 EXACT_KEYS: Final = 4096
-"""Up to this many keys the filter is exact, and does not depend on the interpreter's hash seed."""
+"""Up to this many keys the filter is exact."""
 BYTES_PER_ENTRY: Final = 8
 
 
@@ -33,7 +34,8 @@ class KeyFilter:
 
     def __contains__(self, key: Key) -> bool:
         marks = self._marks
-        return key in self._newest or (bool(marks) and marks[hash(key) % len(marks)] == 1)
+        # The hash of the shard map, unlike builtin hash(), is the same in every process, which keeps runs repeatable.
+        return key in self._newest or (bool(marks) and marks[shard_of(key, len(marks))] == 1)
 
     @property
     def is_full(self) -> bool:
@@ -48,9 +50,9 @@ class KeyFilter:
         if not self._marks:
             self._marks = bytearray(BYTES_PER_ENTRY * max(entries, EXACT_KEYS) + 1)
         marks, size, marked = self._marks, len(self._marks), self._marked
-        for code in map(hash, self._newest):
-            if not marks[code % size]:
-                marks[code % size] = 1
+        for place in shards_of(list(self._newest), size):
+            if not marks[place]:
+                marks[place] = 1
                 marked += 1
         self._marked = marked
         self._newest = set()
