@@ -67,6 +67,7 @@ bench: $(STAMP) ## Run every experiment, write results/ (about an hour; has a us
 	@$(PY) experiments/failures/striping.py
 	@$(PY) experiments/failures/acknowledgement.py
 	@$(PY) experiments/failures/stops.py
+	@$(PY) experiments/failures/backups.py --copies 50
 	@$(PY) experiments/failures/standbys.py
 	@$(PY) experiments/failures/machines.py
 	@$(PY) experiments/speed/watched.py
@@ -86,6 +87,7 @@ bench: $(STAMP) ## Run every experiment, write results/ (about an hour; has a us
 	@$(PY) experiments/memory/expiry.py
 	@$(PY) experiments/memory/cleanup.py
 	@$(PY) experiments/memory/memory.py
+	@$(PY) experiments/memory/resident.py
 	@$(PY) experiments/memory/overflow.py
 	@$(PY) experiments/memory/compaction.py
 	@$(PY) experiments/latency/scans.py
