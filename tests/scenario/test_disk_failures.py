@@ -99,3 +99,30 @@ def test_failed_primary_with_disk_durability_serves_reads_and_acknowledges_no_wr
     drive.is_failing = False
     assert town.until(lambda: not drive.is_marked)
     assert acknowledged_puts(town, client, "new") == set(KEYS)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_wal_that_cannot_be_marked_is_disqualified_by_the_map(seed) -> None:
+    town, client = formed(seed)
+    drive, boot = town.drives["server1"], town.nodes["server1"].boot
+    drive.is_failing, drive.takes_mark = True, False
+    town.put(client, NEW)
+    assert not town.map.members[boot].disk
+    assert all(boot in shard.replicas for shard in town.map.shards)
+    stop_all(town)
+    town.start_node("server1")
+    town.advance(3 * TERM_MS)
+    assert not town.nodes["server1"].core.primary.active
+    town.start_node("server2")
+    assert town.until(town.served)
+    assert town.get(town.client("reader"), KEYS) == NEW
+
+
+def test_map_shows_the_disk_again_after_a_rewrite() -> None:
+    town, client = formed()
+    drive, boot = town.drives["server1"], town.nodes["server1"].boot
+    drive.is_failing, drive.takes_mark = True, False
+    town.put(client, NEW)
+    assert not town.map.members[boot].disk
+    drive.is_failing = False
+    assert town.until(lambda: town.map.members[boot].disk)

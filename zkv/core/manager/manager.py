@@ -788,6 +788,12 @@ class Manager:
                     'gone on alone. If it turns up: see "What survives what" in docs/OPERATIONS.md'
                 )
                 text += f"; {self._doubt}"
+            elif self.returns.incomplete:
+                self._doubt = (
+                    f"DATA MAY BE OLD: {len(self.returns.incomplete)} shards had no complete copy, and go on with a "
+                    "WAL that has gaps or was not written to the end: see docs/BACKUP.md"
+                )
+                text += f"; {self._doubt}"
             self.log.add("regained", text, shards=len(regained), first=min(regained))
         return regained
 

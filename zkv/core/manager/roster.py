@@ -208,6 +208,9 @@ class Roster:
             )
         joining = _member(boot, asked)
         if known is not None:
+            if known.disk != joining.disk:  # its WAL has failed, or was rewritten (SAFETY 35)
+                self.members[boot] = known._replace(disk=joining.disk)
+                self.dirty = True
             return
         self._succeed(joining)
         if self.formed and asked.member:
