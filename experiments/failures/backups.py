@@ -1,8 +1,8 @@
 """Does a file copy of a running cluster hold every write that was acknowledged before the copy began?
 
 Threads overwrite and delete keys while the nodes compact their WALs. The data directory is copied by tar and by rsync
-in turn; rsync always copies into its previous copy, without --delete. Each copy is checked and adopted with
-`zkv-admin recover`, started as a cluster, and compared key by key with what the writers had been told.
+in turn; rsync always copies into its previous copy, without --delete. Each copy is checked with
+`zkv-admin verify`, restored as with `zkv-launch start --restore`, and compared key by key with what the writers had been told.
 
 \b
     python experiments/failures/backups.py
@@ -30,7 +30,7 @@ from click.testing import CliRunner
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.record import experiment, record
 from zkv import Client, LocalCluster
-from zkv.cli.datadir import recover
+from zkv.cli.datadir import verify
 from zkv.cli.live import progress
 from zkv.net.segments import read_extent, segment_files
 
@@ -102,11 +102,11 @@ def count_wrong(backup: Path, restored: Path, allowed: History) -> int:
     else:
         restored.mkdir()
         subprocess.run(["tar", "-xf", str(backup), "-C", str(restored)], check=True)
-    result = json.loads(CliRunner().invoke(recover, [str(restored), "--json"], catch_exceptions=False).stdout)
+    result = json.loads(CliRunner().invoke(verify, [str(restored), "--json"], catch_exceptions=False).stdout)
     if not result["ok"]:
         click.echo(f"the copy has faults: {result['faults']}", err=True)
         return len(allowed)
-    with LocalCluster(data_dir=restored) as cluster, cluster.client(timeout_s=30) as kv:
+    with LocalCluster(data_dir=restored, restore=True) as cluster, cluster.client(timeout_s=30) as kv:
         found = dict(zip(allowed, kv.mget(list(allowed)), strict=True))
     return sum(found[key] not in map(value_of, numbers) for key, numbers in allowed.items())
 

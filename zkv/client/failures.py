@@ -136,7 +136,7 @@ def out_of_memory(figures: Any, source: int, shard_map: ShardMap) -> OutOfMemory
     """Return the exception for a write that was refused for lack of memory, with the figures of the node that refused
     it."""
     if figures == []:
-        text = f"the disk of {shard_map.name_of(source)} is nearly full, so it takes no writes: make room there"
+        text = f"the disk of {shard_map.name_of(source)} is nearly full or has failed, so it takes no writes"
         return OutOfMemory(text, used_bytes=0, limit_bytes=0, endpoint=shard_map.endpoint_of(source))
     used, limit = figures if isinstance(figures, list) and len(figures) == 2 else (0, 0)
     return OutOfMemory(

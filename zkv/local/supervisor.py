@@ -35,7 +35,7 @@ from zkv.local.processes import Child, Process, start_time_of
 from zkv.local.reports import ManagerTalk
 from zkv.local.requests import SIGNALS, handle
 from zkv.local.rundir import FORMAT, RunDir
-from zkv.net.lifeline import WITHOUT_DATA
+from zkv.net.lifeline import INCOMPLETE_DATA, WITHOUT_DATA
 from zkv.net.origin import origin_of
 
 __all__ = ["Supervisor", "supervisor_of"]
@@ -281,7 +281,7 @@ class Supervisor(ABC):
         for node in self.nodes.children() if self._goes_on else ():
             with suppress(OSError):
                 for line in self.run_dir.log(node.name).read_text(errors="replace").splitlines():
-                    if WITHOUT_DATA in line:
+                    if WITHOUT_DATA in line or INCOMPLETE_DATA in line:
                         empty.add(node.name)
                         self._warnings[node.name] = line.split(" ", 2)[2]  # without date and time
         if self._goes_on and empty.issuperset(self._former):
