@@ -2,7 +2,8 @@
 
 Threads overwrite and delete keys while the nodes compact their WALs. The data directory is copied by tar and by rsync
 in turn; rsync always copies into its previous copy, without --delete. Each copy is checked with
-`zkv-admin verify`, restored as with `zkv-launch start --restore`, and compared key by key with what the writers had been told.
+`zkv-admin verify`, restored as with `zkv-launch start --restore`, and compared key by key with what the writers had
+been told.
 
 \b
     python experiments/failures/backups.py
