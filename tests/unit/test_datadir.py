@@ -19,7 +19,7 @@ from zkv.errors import UsageError, ZkvError
 from zkv.net import cleaning, datadir, log, rewriting
 from zkv.net.log import Log
 from zkv.net.rewriting import Maintenance
-from zkv.net.segments import segment_files
+from zkv.net.segments import read_extent, segment_files
 
 
 class Host:
@@ -70,6 +70,22 @@ def start(tmp_path, monkeypatch):
 def stopped(host):
     host.log.close()
     return host.path
+
+
+def killed(host):
+    """Return the directory as it is while the node runs: synced, but not closed."""
+    (stopped(host) / "extent").write_bytes(read_extent(host.path)._replace(is_closed=False).packed())
+    return host.path
+
+
+def unpack(backup, path, keeps_inode):
+    shutil.copytree(backup, path, dirs_exist_ok=True)
+    if not keeps_inode:
+        datadir.adopt_copy(path)
+
+
+def contents(path):
+    return {file.name: file.read_bytes() for file in path.glob("0*")}
 
 
 def recalled(path):
@@ -152,6 +168,66 @@ def test_newer_format_is_refused_by_name(start) -> None:
 # --- copies
 
 
+@pytest.mark.parametrize("keeps_inode", [False, True])
+def test_format_2_backup_unpacked_over_format_3_sets_the_wal_files_aside(start, tmp_path, keeps_inode) -> None:
+    format_2(tmp_path / "node")
+    host = start()
+    host.write(60)
+    backup = shutil.copytree(stopped(host), tmp_path / "backup")
+    later = start()
+    later.log.upgrade_format()
+    stale = contents(stopped(later))
+    unpack(backup, host.path, keeps_inode)
+    assert recalled(host.path) == host.entries()
+    assert (suffixes(host.path), contents(host.path / "damaged1")) == ({".log"}, stale)
+
+
+def test_format_3_backup_unpacked_over_format_2_sets_the_log_files_aside(start, tmp_path) -> None:
+    format_2(tmp_path / "node")
+    other, host = start(), start("backup")
+    other.write(100)
+    host.write(30)
+    stale = contents(stopped(other))
+    unpack(stopped(host), other.path, keeps_inode=False)
+    assert recalled(other.path) == host.entries()
+    assert (suffixes(other.path), contents(other.path / "damaged1")) == ({".wal"}, stale)
+
+
+@pytest.mark.parametrize(("is_hot", "keeps_inode"), [(False, False), (False, True), (True, True)])
+def test_earlier_backup_unpacked_over_later_wal_sets_later_segments_aside(start, tmp_path, is_hot, keeps_inode) -> None:
+    host = start()
+    host.write(3)
+    backup = shutil.copytree((killed if is_hot else stopped)(host), tmp_path / "backup")
+    if is_hot:  # the segment went on after the backup
+        with (host.path / "00000001.wal").open("ab") as file:
+            file.write(log.framed(b"later"))
+    later = start()
+    later.write(3)
+    stale = {"00000002.wal": contents(stopped(later))["00000002.wal"]}
+    unpack(backup, host.path, keeps_inode)
+    assert recalled(host.path) == host.entries()
+    assert contents(host.path / "damaged1") == stale
+
+
+@pytest.mark.parametrize("loss", ["bytes", "segment"])
+def test_copy_of_a_stopped_node_that_lost_its_end_is_a_fault(start, tmp_path, loss) -> None:
+    host = start()
+    host.write(60)
+    copy = shutil.copytree(stopped(host), tmp_path / "copy")
+    last = max(copy.glob("*.wal"))
+    last.unlink() if loss == "segment" else os.truncate(last, last.stat().st_size - 5)
+    assert command(verify, copy)[0] == 1
+    status, result = command(recover, copy)
+    assert (status, result["nodes"][0]["incomplete"]) == (0, True)
+
+
+def test_start_after_a_clean_stop_clears_the_closed_mark(start) -> None:
+    path = stopped(start())
+    assert read_extent(path).is_closed
+    start()
+    assert read_extent(path)[1::2] == (2, False)
+
+
 @pytest.mark.parametrize("extent", ["older", "newer", "missing"])
 def test_copy_listed_before_compaction_has_all_earlier_writes(start, tmp_path, extent) -> None:
     host = start()
@@ -161,7 +237,7 @@ def test_copy_listed_before_compaction_has_all_earlier_writes(start, tmp_path, e
     names, before = [file.name for file in segment_files(host.path).values()], host.entries()
     while host.log.segments[0][0] <= int(names[-1][:8]) if host.log.segments else True:
         host.write(10, keys=5)
-    stopped(host)
+    killed(host)
     copy_files(host.path, copy, [*names, "format", "lock", *["extent"] * (extent == "newer")])
     assert (datadir.inspect(copy).problem, datadir.is_copy(copy)) == ("", True)
     assert command(recover, copy)[0] == 0
@@ -177,7 +253,7 @@ def test_copy_with_torn_last_record_and_newer_extent_opens(start, tmp_path) -> N
     host.write(3)
     before = host.entries()
     host.write(1)
-    copy = shutil.copytree(stopped(host), tmp_path / "copy")
+    copy = shutil.copytree(killed(host), tmp_path / "copy")
     last = max(copy.glob("*.wal"))
     os.truncate(last, last.stat().st_size - 5)
     found = datadir.inspect(copy)

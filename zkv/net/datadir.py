@@ -15,7 +15,7 @@ from zkv.core.node.node import Node
 from zkv.core.shardmap import ShardMap
 from zkv.errors import UsageError
 from zkv.net.atomic import sync_path, write_atomically
-from zkv.net.segments import INCOMPLETE, Damaged, Wal, read_format, segment_files, set_aside
+from zkv.net.segments import INCOMPLETE, Damaged, Wal, all_segment_files, read_format, segment_files, set_aside
 
 
 class Inspection(NamedTuple):
@@ -47,7 +47,7 @@ class Holdings(NamedTuple):
 
 def has_segments(directory: Path) -> bool:
     """Return whether the directory holds any WAL segment."""
-    return bool(segment_files(directory))
+    return bool(all_segment_files(directory))
 
 
 def _lock_matches(directory: Path) -> bool | None:
@@ -157,6 +157,7 @@ def salvage(directory: Path) -> list[str]:
         if aside := _restorable(directory):
             if has_segments(directory):
                 set_aside(directory)
+            (directory / "extent").unlink(missing_ok=True)
             os.ftruncate(lock, 0)
             # The mark comes first, in case this process ends while it moves the files.
             write_atomically(directory / INCOMPLETE, "")

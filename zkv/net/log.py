@@ -162,6 +162,9 @@ class Log:
         if self.format == FORMAT or self.failure is not None:
             return
         with self._settling, self._guarded():
+            self._move_aside(
+                [file for file in layout.all_segment_files(self.path) if file != self._file(int(file.stem))]
+            )
             # The format comes first: an earlier release must refuse the directory before any segment is renamed.
             write_atomically(self.path / "format", layout.format_line(FORMAT))
             self.format = FORMAT
@@ -171,11 +174,14 @@ class Log:
     def _rename_segments(self) -> None:
         """Give all segments the suffix of format 3. A start finishes this if the process ends meanwhile."""
         for file in sorted(self.path.glob("[0-9]" * 8 + layout.SUFFIXES[2])):
-            if (renamed := self._file(int(file.stem))).exists():
-                file.unlink()
-            else:
-                file.rename(renamed)
+            file.rename(self._file(int(file.stem)))
         sync_path(self.path)
+
+    def _move_aside(self, files: list[Path]) -> None:
+        if files:
+            aside = layout.move_aside(self.path, files)
+            sync_path(self.path)
+            logger.warning("segments that are no part of the WAL in %s were moved to %s", self.path, aside)
 
     def size(self) -> int:
         """Return the bytes of the segments that are needed."""
@@ -264,14 +270,13 @@ class Log:
             logger.warning(
                 "%s is a copy that ends before its extent, as one that was taken during writes does", self.path
             )
-        if found.foreign:
-            aside = layout.new_aside(self.path)
-            for file in found.foreign:
-                file.rename(aside / file.name)
+        self.number, self._size = self.segments[-1] if self.segments else (0, 0)
+        # Later segments were never synced, or a backup was unpacked over them. They are kept if they hold anything.
+        later = [file for number, file in found.files.items() if number > self.number and any(self.read(number))]
+        self._move_aside(found.foreign + later)
         if self.format == FORMAT:
             self._rename_segments()
-        self.number, self._size = self.segments[-1] if self.segments else (0, 0)
-        for number in found.files:
+        for number in (number for number in found.files if found.files[number] not in later):
             file = self._file(number)
             size = file.stat().st_size
             if number > self.number:
@@ -384,12 +389,12 @@ class Log:
             if not self._lacks_entries:
                 self.kept = appended
 
-    def _settle(self) -> None:
+    def _settle(self, *, is_closed: bool = False) -> None:
         """Sync, record the extent, and then delete the retired segments that are due. Raises OSError."""
         with self._changing:
             first = self.segments[0][0] if self.segments else self.number
         self._sync()
-        before, extent = self._extent, Extent(first, *self._synced)
+        before, extent = self._extent, Extent(first, *self._synced, is_closed)
         is_probe = time.monotonic() >= self._probe_s
         if extent != before or is_probe:
             fd = os.open(self.path / "extent", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -488,7 +493,7 @@ class Log:
         with self._settling, self._syncing:
             if not self._holds_lock():
                 self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-                if layout.segment_files(self.path) and not _is_same(os.fstat(self._directory), self.path):
+                if layout.all_segment_files(self.path) and not _is_same(os.fstat(self._directory), self.path):
                     raise UsageError(f"{self.path} was replaced by a directory with other data")
                 self._take_lock()
             self.mark_incomplete()
@@ -537,7 +542,7 @@ class Log:
             if self.failure is None:
                 with self._guarded():
                     self._check_files()
-                    self._settle()
+                    self._settle(is_closed=self.format == FORMAT)
             if self.failure is not None:
                 logger.error("the WAL in %s is not up to date: %s", self.path, self.failure)
         _close(self._fd, *self._unsynced, *(self._pinned or {}).values())

@@ -2,7 +2,7 @@
 
     lock              locked (flock) while a node uses the directory; identifies the directory and the machine's boot
     format            the version of this layout
-    extent            the range of the WAL that is known to be on the disk
+    extent            the range of the WAL that is known to be on the disk, and whether it was closed there
     incomplete        exists while the WAL may lack acknowledged writes (SAFETY 35)
     00000001.wal …    segments, of which the last is appended to (`.log` in format 2)
     damaged1/ …       segments that a node could not use
@@ -16,7 +16,7 @@ from __future__ import annotations
 import os
 import re
 import zlib
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from struct import Struct
@@ -33,6 +33,8 @@ HEAD: Final = Struct("<II")
 BEFORE: Final = Struct("<QQ")
 """Start of a segment: number and size of its predecessor."""
 _EXTENT: Final = Struct("<QQQ")
+_CLOSED: Final = b"\x01"
+"""Follows the extent of a closed WAL, in format 3 only."""
 _CHECKPOINT: Final = Struct("<cQQ")
 _CHECKPOINT_TAG: Final = b"\xc1"
 """MessagePack never uses this byte, so no notes start with it."""
@@ -54,10 +56,17 @@ class Extent(NamedTuple):
     first: int = 0
     last: int = 0
     size: int = 0
+    is_closed: bool = False
+    """Whether the node stopped cleanly, so that the WAL ends exactly there."""
+
+    @property
+    def end(self) -> tuple[int, int]:
+        """The last segment and its size."""
+        return self.last, self.size
 
     def packed(self) -> bytes:
         """Return the content of the file `extent`."""
-        return framed(_EXTENT.pack(*self))
+        return framed(_EXTENT.pack(self.first, *self.end) + _CLOSED * self.is_closed)
 
 
 class Checkpoint(NamedTuple):
@@ -83,13 +92,31 @@ def segment_name(number: int, version: int = FORMAT) -> str:
     return f"{number:08}{SUFFIXES[version]}"
 
 
-def segment_files(directory: Path) -> dict[int, Path]:
-    """Return the segments of a directory by number, in order. If one exists under both suffixes, `.wal` is newer."""
+def all_segment_files(directory: Path) -> list[Path]:
+    """Return the segments of both formats in a directory, in order."""
     try:
         names = sorted(os.listdir(directory))
     except (FileNotFoundError, NotADirectoryError):
-        return {}
-    return {int(name[:8]): directory / name for name in names if _SEGMENT_NAME.fullmatch(name)}
+        return []
+    return [directory / name for name in names if _SEGMENT_NAME.fullmatch(name)]
+
+
+def segment_files(directory: Path) -> dict[int, Path]:
+    """Return the live segments of a directory by number, in order.
+
+    A backup that is unpacked over other data leaves segments of both formats. Then the file `format` decides which are
+    live. Only an interrupted migration has live segments of both kinds. Raises OSError, and UsageError for a directory
+    that has both kinds and an unsupported format.
+    """
+    files = all_segment_files(directory)
+    old, new = ({int(file.stem): file for file in files if file.suffix == SUFFIXES[one]} for one in (2, FORMAT))
+    if not old or not new:
+        return old or new
+    if read_format(directory) == 2:
+        return old
+    # A segment is created in format 3 only after the migration, or by the rewrite of a WAL that failed during it.
+    is_migrated = bool(_created_ns(new[max(new)])) and not (directory / INCOMPLETE).exists()
+    return new if is_migrated or old.keys() & new.keys() else dict(sorted((old | new).items()))
 
 
 def open_segment(directory: Path, number: int) -> int:
@@ -125,8 +152,11 @@ def read_extent(directory: Path) -> Extent:
         content = (directory / "extent").read_bytes()
     except FileNotFoundError:
         return Extent()
-    body = content[HEAD.size :]
-    return Extent(*_EXTENT.unpack(body)) if len(body) == _EXTENT.size and framed(body) == content else Extent()
+    body = content[HEAD.size : HEAD.size + _EXTENT.size]
+    for mark in (b"", _CLOSED):  # the file is overwritten in place, so an earlier mark may follow the record
+        if len(body) == _EXTENT.size and content.startswith(framed(body + mark)):
+            return Extent(*_EXTENT.unpack(body))._replace(is_closed=bool(mark))
+    return Extent()
 
 
 def _bodies(file: Path) -> Generator[tuple[int, bytes], None, int]:
@@ -206,7 +236,7 @@ class Wal:
     `is_original`: a node wrote these very files, so that `extent` describes them. Then whatever is invalid beyond the
     extent was never synced and is ignored, and whatever is invalid within it is damage. In a file copy, `extent` may be
     older or newer than the segments. A copy is complete if it has an unbroken run of segments from the one that its
-    last checkpoint names; only its last record may be cut short.
+    last checkpoint names; only its last record may be cut short. The extent of a closed WAL holds for copies too.
     """
 
     def __init__(self, directory: Path, *, is_original: bool, is_incomplete: bool = False) -> None:
@@ -215,22 +245,24 @@ class Wal:
         self.files = segment_files(directory)
         self.is_incomplete = is_incomplete or (directory / INCOMPLETE).exists()
         """Whether gaps are expected. Then every valid record is read."""
-        self.foreign: list[Path] = []
-        """Segments of an earlier WAL, which a copy into an earlier copy has left."""
+        self.foreign = sorted(set(all_segment_files(directory)).difference(self.files.values()))
+        """Segments that are no part of this WAL, as a copy over other data leaves them."""
         self.created_ns = 0
         self.sizes: dict[int, int] = {}
         """Segment -> bytes to read, oldest first."""
         self.gap = ""
         """What is known to be missing before any record is replayed."""
-        if self.files and not is_original:
+        if self.extent.is_closed:
+            self.foreign += [self.files.pop(number) for number in list(self.files) if number > self.extent.last]
+        elif self.files and not is_original:
             self._exclude_foreign()
-        self._select(is_original and bool(self.extent.last))
+        self._select(self.extent.is_closed or (is_original and bool(self.extent.last)))
 
     @property
     def ends_early(self) -> bool:
         """Whether `extent` reaches beyond the segments. That is normal for a copy that was taken during writes, and
         cannot be told apart from a copy that has lost its end."""
-        return not self.gap and max(self.sizes.items(), default=(0, 0)) < self.extent[1:]
+        return not self.gap and max(self.sizes.items(), default=(0, 0)) < self.extent.end
 
     def _exclude_foreign(self) -> None:
         created = {number: _created_ns(file) for number, file in self.files.items()}
@@ -294,7 +326,7 @@ class Wal:
 
     def _is_torn(self, number: int, end: int, size: int) -> bool:
         """Return whether the bytes after `end` are at most one unfinished record, and not a corrupted one."""
-        if (number, end) < self.extent[1:] <= (number, size):
+        if (number, end) < self.extent.end <= (number, size):
             return False
         with self.files[number].open("rb") as stream:
             stream.seek(max(end, BEFORE.size))
@@ -331,21 +363,23 @@ class Wal:
         return None
 
 
-def new_aside(directory: Path) -> Path:
-    """Create and return the next unused `damagedN` directory."""
+def move_aside(directory: Path, files: Iterable[Path]) -> Path:
+    """Move files into the next unused `damagedN` directory, and return that."""
     number = 1
     while (aside := directory / f"damaged{number}").exists():
         number += 1
     aside.mkdir()
+    for file in files:
+        file.rename(aside / file.name)
     return aside
 
 
 def set_aside(directory: Path) -> Path:
     """Move the whole WAL into a new `damagedN` directory, and return that."""
-    aside = new_aside(directory)
-    for name in sorted(os.listdir(directory)):
-        if _SEGMENT_NAME.fullmatch(name):
-            (directory / name).rename(aside / name)
+    live = segment_files(directory).values()
+    if others := set(all_segment_files(directory)).difference(live):
+        move_aside(directory, others)
+    aside = move_aside(directory, live)
     for name in ("extent", INCOMPLETE):
         (directory / name).unlink(missing_ok=True)
     return aside
