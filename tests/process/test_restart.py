@@ -11,7 +11,9 @@ import pytest
 from tests.process.support import eventually, run, succeed
 from zkv import Client, LaunchError, LocalCluster
 from zkv.errors import SettingError
+from zkv.local.control import call
 from zkv.local.datacheck import node_directories
+from zkv.local.rundir import RunDir
 from zkv.net.datadir import has_segments
 
 pytestmark = pytest.mark.process
@@ -209,3 +211,27 @@ def test_launcher_rewrites_its_files_after_run_directory_is_deleted(launch, tmp_
     assert json.loads((data / "plan.json").read_text())["options"]["respawn"] is True
     assert status(launch, "a")["manager"] == manager
     assert launch("b", "start", f"--data-dir={data}", "--fresh").returncode == 2
+
+
+def test_stop_right_after_data_directory_is_deleted_saves_everything(launch, tmp_path):
+    launch("a", "start", "--nodes=2", "--rep=2", "--shards=8", "--secure")
+    data = tmp_path / "a/data"
+    secret = (data / "secret").read_bytes()
+    with Client(status(launch, "a")["manager"]["endpoint"], secret=data / "secret") as kv:
+        kv.mput(DATA)
+    os.rename(data, tmp_path / "gone")
+    assert call(RunDir(tmp_path / "a"), {"do": "stop"}, until_gone=True, timeout_s=60)["not_saved"] == {}
+    with LocalCluster(data_dir=data) as cluster, cluster.client() as kv:
+        assert kv.mget(list(DATA)) == list(DATA.values())
+        assert (len(cluster.status()["nodes"]), cluster.status().get("warnings")) == (2, None)
+        assert cluster.secret == str(data / "secret")
+    assert (data / "secret").read_bytes() == secret
+
+
+def test_stop_fails_if_a_node_cannot_save_its_data(launch, tmp_path):
+    launch("a", "start", "--nodes=2", "--rep=1", "--shards=4")
+    launch("a", "kill", "server1", "--signal=STOP")
+    shutil.rmtree(tmp_path / "a/data/server1")
+    (tmp_path / "a/data/server1").touch()
+    stopped = launch("a", "stop")
+    assert (stopped.returncode, "server1" in stopped.stderr, "server2" in stopped.stderr) == (3, True, False)

@@ -204,11 +204,12 @@ def stop(yes: bool, run_dir: Path | None) -> None:
     """End all processes of the cluster; returns when none is left. The next start has its data again.
 
     If it was started with --durability none its data is gone then: on a terminal it asks first, if there are any keys.
+    The exit status is 3 if a node could not save its data.
     """
     from zkv.local.datacheck import has_node_data
 
     where = f"the cluster in {run_dir_of(run_dir)}"
-    data_dir, on = map(run_dir_of(run_dir).read().get, ("data_dir", "on"))
+    data_dir, on, phase = map(run_dir_of(run_dir).read().get, ("data_dir", "on", "phase"))
     if on and not ask_launcher(run_dir, do="status")["status"]["data"]:
         data_dir = None
     if not yes and data_dir is None and sys.stdin.isatty():
@@ -232,12 +233,16 @@ def stop(yes: bool, run_dir: Path | None) -> None:
     if not on and data_dir not in (None, str(run_dir_of(run_dir).path / "data")):
         start += f" --data-dir {shlex.quote(str(data_dir))}"
     state = f"is stopped except on {', '.join(unreached)}" if unreached else "is stopped"
-    if data_dir is None:
+    if not_saved := outcome.get("not_saved"):
+        reasons = "; ".join(not_saved.values())
+        check = f"zkv-admin verify {shlex.quote(str(data_dir))}"
+        raise Failure(f"{where} {state}, but data may be lost ({reasons}): see what is left with `{check}`", 3)
+    if data_dir is None or (phase == "starting" and not on):
         click.echo(f"{where} {state}")
     elif on or has_node_data(Path(data_dir)):
         click.echo(f"{where} {state}; {start} gives it back, with its data")
     else:
-        click.echo(f"{where} {state}, but no data is left in {data_dir}")
+        raise Failure(f"{where} {state}, but no data is left in {data_dir}: restore a backup, or use --fresh", 3)
 
 
 @main.command()

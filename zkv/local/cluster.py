@@ -416,7 +416,7 @@ def _end(owner_pid: int, background: Background, run_dir: RunDir, temporary: boo
     if os.getpid() != owner_pid:
         return  # this is a forked child of the owner: the cluster must go on
     try:
-        call(run_dir, {"do": "stop"})
+        call(run_dir, {"do": "stop"}, timeout_s=60.0)
     except LaunchError:
         pass  # it has ended already, or is ended below
     background.let_go()

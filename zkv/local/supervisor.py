@@ -35,7 +35,8 @@ from zkv.local.processes import Child, Process, start_time_of
 from zkv.local.reports import ManagerTalk
 from zkv.local.requests import SIGNALS, handle
 from zkv.local.rundir import FORMAT, RunDir
-from zkv.net.lifeline import INCOMPLETE_DATA, WITHOUT_DATA
+from zkv.net.datadir import needs_rewrite
+from zkv.net.lifeline import INCOMPLETE_DATA, NOT_SAVED, SAVE_S, WITHOUT_DATA
 from zkv.net.origin import origin_of
 
 __all__ = ["Supervisor", "supervisor_of"]
@@ -89,6 +90,8 @@ class Supervisor(ABC):
         """The secret and the shard map, if they would be deleted with the run or data directory."""
         self._file_error = ""
         self._killed_at_stop: list[str] = []
+        self._not_saved: dict[str, str] = {}
+        """Node -> why its WAL was not up to date when it stopped."""
         self._loop = Loop()
         self.partitions = Partitions(self._loop, self.run_dir, self._journal.note)
 
@@ -124,7 +127,7 @@ class Supervisor(ABC):
     def _farewell(self) -> dict[str, Any]:
         """The answer to a stop."""
         unsaved = {str(path): why for path, why in self._files.failures.items()}
-        return {"killed": self._killed_at_stop, "unsaved": unsaved}
+        return {"killed": self._killed_at_stop, "unsaved": unsaved, "not_saved": self._not_saved}
 
     # --- life cycle ------------------------------------------------------------------------------------------------
 
@@ -342,6 +345,10 @@ class Supervisor(ABC):
         how = child.describe_exit()
         if self.phase == "stopping":
             self._journal.note(f"{child.name} {how}")
+            if child.exit_status and NOT_SAVED in (last := last_line(self.run_dir.log(child.name))):
+                self._not_saved[child.name] = last
+            elif child.exit_status and self._is_saving(child):
+                self._not_saved[child.name] = f"{child.name} {NOT_SAVED}: it {how}"
             self._stop_manager_after_nodes()
         elif child.name.startswith(MANAGER):
             self._manager_ended(child, how)
@@ -383,6 +390,11 @@ class Supervisor(ABC):
         """Begin to end the nodes, then the manager. A process that does not end by itself is killed."""
         if self.phase == "stopping":
             return
+        if self._data_lock is not None and not self.orphaned:
+            try:
+                self._data_lock.take()  # the directory may have been deleted since the last repair
+            except OSError as error:
+                self._note_file_error(error)
         self._changed = True
         self._record()
         self.phase = "stopping"
@@ -403,7 +415,20 @@ class Supervisor(ABC):
         """Ask a child to end, and kill it if it takes too long."""
         if child.up:
             child.terminate()
-            self._loop.later(_TERM_TIMEOUT_S, lambda: self._kill_late(child))
+            self._loop.later(_TERM_TIMEOUT_S, lambda: self._kill_unless_saving(child))
+
+    def _is_saving(self, child: Process) -> bool:
+        """Return whether this is a node on this machine that has to rewrite its WAL before it ends."""
+        if self.plan.data_dir is None or self.plan.remote is not None or child.name.startswith(MANAGER):
+            return False
+        return child.endpoint is not None and needs_rewrite(Path(self.plan.data_dir, child.name))
+
+    def _kill_unless_saving(self, child: Process) -> None:
+        if child.up and self._is_saving(child):
+            self._journal.say(f"waiting for {child.name} to rewrite its WAL")
+            self._loop.later(SAVE_S + _TERM_TIMEOUT_S, lambda: self._kill_late(child))
+        else:
+            self._kill_late(child)
 
     def _kill_late(self, child: Process) -> None:
         if child.up:

@@ -50,6 +50,14 @@ def has_segments(directory: Path) -> bool:
     return bool(all_segment_files(directory))
 
 
+def needs_rewrite(directory: Path) -> bool:
+    """Return whether the WAL of a running node is missing, unreadable or marked as incomplete."""
+    try:
+        return not has_segments(directory) or (directory / INCOMPLETE).exists()
+    except OSError:
+        return True
+
+
 def _lock_matches(directory: Path) -> bool | None:
     """Return whether the lock file was signed in this very directory; None if it is missing or unsigned."""
     lock = directory / "lock"

@@ -439,6 +439,13 @@ class Log:
             if number >= self._rewritten_from and self._file(number).stat().st_size < size:
                 raise OSError(errno.EIO, f"{self._file(number).name} was truncated")
 
+    def check(self) -> None:
+        """Check the files and sync now, as the second thread does every second. Trouble sets `failure`."""
+        with self._settling, self._guarded():
+            if self.failure is None:
+                self._check_files()
+                self._settle()
+
     def _holds_lock(self) -> bool:
         return _is_same(os.fstat(self._lock), self.path / "lock")
 

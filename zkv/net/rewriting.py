@@ -46,6 +46,18 @@ class Maintenance:
         """Whether the next step should follow without a wait."""
         return self._work is not None or (not self._trouble and self.cleaner.is_busy)
 
+    @property
+    def is_up_to_date(self) -> bool:
+        """Whether the WAL has everything that the node holds."""
+        return not self._trouble and self._log.failure is None
+
+    def retry_now(self, now_ms: float) -> bool:
+        """Start the rewrite of a failed WAL without a pause. Return False if that is impossible."""
+        self.report(now_ms)
+        if self._trouble == FAILED:
+            self._start(now_ms)
+        return self._trouble != FAILED
+
     def report(self, now_ms: float) -> None:
         """Tell the core the state of the WAL. Called before each step, and again if an append has failed."""
         log, core = self._log, self._core
