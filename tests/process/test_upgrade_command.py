@@ -1,10 +1,14 @@
 """`zkv-launch upgrade` on a cluster of this release. tests/compat/test_upgrade.py upgrades an older one."""
 
 import json
+from pathlib import Path
 
 import pytest
 
-from tests.process.support import run, succeed
+from tests.process.support import WAIT_S, run, succeed
+from zkv.local.rundir import RunDir
+from zkv.local.upgrade import RollingUpgrade
+from zkv.net.admin import AdminLink
 
 pytestmark = pytest.mark.process
 
@@ -42,3 +46,18 @@ def test_upgrade_does_not_begin_on_a_degraded_cluster(local_cluster):
     done = run("launch", "upgrade", "--json", "--force", f"--run-dir={cluster.run_dir}")
     assert (done.returncode, json.loads(done.stdout)["restarted"]) == (3, [])
     assert pids(cluster) == before
+
+
+def test_upgrade_starts_the_node_that_an_interrupted_run_left_stopped(local_cluster):
+    cluster = local_cluster(nodes=2, replicas=1, shards=8)
+
+    def interrupt(line):
+        if "drained" in line:
+            raise KeyboardInterrupt
+
+    with AdminLink(cluster.manager, timeout_s=WAIT_S) as link, pytest.raises(KeyboardInterrupt):
+        RollingUpgrade(RunDir(Path(cluster.run_dir)), link, timeout_s=WAIT_S, say=interrupt).run(force=True)
+    assert json.loads(succeed("launch", "upgrade", "--json", f"--run-dir={cluster.run_dir}"))["restarted"] == [
+        "server1"
+    ]
+    assert [node["state"] for node in cluster.status()["nodes"]] == ["up", "up"]

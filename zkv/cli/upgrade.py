@@ -8,8 +8,9 @@ from typing import Any
 import click
 
 from zkv import __version__
+from zkv.cli.ending import ended_by_signals
 from zkv.cli.launching import ask_launcher, run_dir_of, run_dir_option, secret_of
-from zkv.cli.options import EXIT_INTERRUPTED, EXIT_UNAVAILABLE, Command, Failure
+from zkv.cli.options import EXIT_UNAVAILABLE, Command, Failure
 from zkv.cli.render import as_json
 from zkv.errors import ZkvError
 
@@ -47,17 +48,19 @@ def upgrade(force: bool, timeout_s: float, json_: bool, run_dir: Path | None) ->
         rolling = RollingUpgrade(
             run_dir_of(run_dir), link, timeout_s=timeout_s, say=(lambda _: None) if json_ else click.echo
         )
-        try:
-            status = rolling.run(force=force)
-        except (ZkvError, KeyboardInterrupt) as error:
-            reason = str(error) or "interrupted"
+
+        def report(reason: str) -> str:
             if json_:
                 click.echo(as_json({"error": reason, "restarted": rolling.restarted, "current": rolling.current}))
-            progress = f"Restarted so far: {', '.join(rolling.restarted) or 'none'}"
-            if name := rolling.current:
-                progress += f". If {name} is not running, start it with `zkv-launch restart {name}`"
-            status_code = EXIT_INTERRUPTED if isinstance(error, KeyboardInterrupt) else EXIT_UNAVAILABLE
-            raise Failure(f"{reason}. {progress}", getattr(error, "exit_status", status_code)) from None
+            stopped = f"; {rolling.current} may be stopped" if rolling.current else ""
+            done = ", ".join(rolling.restarted) or "none"
+            return f"restarted so far: {done}{stopped}. Run the command again to continue"
+
+        try:
+            with ended_by_signals(lambda: report("interrupted")):
+                status = rolling.run(force=force)
+        except (ZkvError, OSError) as error:
+            raise Failure(f"{error}; {report(str(error))}", getattr(error, "exit_status", EXIT_UNAVAILABLE)) from None
     if json_:
         click.echo(as_json({"version": __version__, "restarted": rolling.restarted, "features": status["features"]}))
     else:

@@ -19,11 +19,14 @@ from zkv.local.control import call
 from zkv.local.plan import MANAGER, LaunchError
 from zkv.local.rundir import RunDir
 from zkv.net.admin import AdminLink, AdminRefused
+from zkv.net.atomic import write_atomically
 from zkv.net.waiting import LOOK_S, settling
 
 T = TypeVar("T")
 Row = dict[str, Any]
 
+PROGRESS_FILE: Final = "upgrading"
+"""In the run directory while a node is being restarted: its name and boot id, so that the next run starts it again."""
 _REQUEST_S: Final = 15.0
 _ANNOUNCE_S: Final = 15.0
 """Time for all members to announce themselves to a manager that has just started."""
@@ -42,12 +45,14 @@ class RollingUpgrade:
         """The processes that have been restarted so far."""
         self.current: str | None = None
         """The process that is being restarted, and may be stopped if `run` has raised."""
+        self._progress_file = run_dir.path / PROGRESS_FILE
 
     def run(self, *, force: bool) -> Row:
         """Restart every process that runs another version, or all with `force`. Return the cluster's final status.
 
         Raises LaunchError, and leaves the remaining processes alone, as soon as the cluster does not become healthy.
         """
+        self._resume()
         status = self._await_health()
         versions = {one["version"] for one in self._link.standbys(status)} | {_version_of(status)}
         if force or versions != {__version__}:
@@ -60,6 +65,17 @@ class RollingUpgrade:
         with suppress(LaunchError):  # a member that this launcher did not start may block a feature
             self._wait("features", lambda: not self._link.status()["features"]["pending"], _ANNOUNCE_S)
         return self._link.status()
+
+    def _resume(self) -> None:
+        """Start the node that an interrupted run has stopped or begun to drain."""
+        if not self._progress_file.exists():
+            return
+        name, _, boot = self._progress_file.read_text(errors="replace").partition(" ")
+        stopped = any(node["boot"] == boot and not node["up"] for node in self._launched()["nodes"])
+        if stopped or any(node["boot"] == boot and node["draining"] for node in self._link.status()["nodes"]):
+            self.current = name
+            self._start_again(name, boot)
+        self._progress_file.unlink(missing_ok=True)
 
     def _restart_managers(self) -> None:
         managers = self._launched().get("managers")
@@ -86,13 +102,18 @@ class RollingUpgrade:
 
     def _restart_node(self, name: str) -> None:
         boot = self._node(name)["boot"]
+        write_atomically(self._progress_file, f"{name} {boot}")
         if not self._drain_if_needed(name, int(boot, 16)):
             self.current = name
             self._ask(do="kill", names=[name], signal="TERM")
+        self._start_again(name, boot)
+
+    def _start_again(self, name: str, boot: str) -> None:
         self._wait(f"the end of {name}", lambda: not (node := self._node(name))["up"] or node["boot"] != boot)
         if not (node := self._node(name))["up"] and node["state"] != "respawning":
             self._ask(do="restart", name=name, wait_s=self._timeout_s)
         self._wait(f"the start of {name}", lambda: self._node(name)["up"])
+        self._progress_file.unlink(missing_ok=True)
         nodes = self._await_health()["nodes"]
         self._finish(name, next((one["version"] for one in nodes if (one["name"], one["state"]) == (name, "up")), None))
 
