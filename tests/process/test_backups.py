@@ -13,6 +13,7 @@ from tests.process.support import eventually, succeed
 from zkv import LocalCluster
 from zkv.cli.datadir import recover, verify
 from zkv.net import datadir
+from zkv.net.segments import read_extent
 
 DATA = {f"key{number}": number for number in range(200)}
 
@@ -34,7 +35,9 @@ def backup(tmp_path_factory):
         shutil.copytree(top / "live/server2", top / "data/server2")
         kv.put("last", 1)
     for name in ("server1", "server2"):
-        shutil.copy(top / "live" / name / "extent", top / "data" / name)
+        (top / "data" / name / "extent").write_bytes(
+            read_extent(top / "live" / name)._replace(is_closed=False).packed()
+        )
     return top
 
 
@@ -99,3 +102,21 @@ def test_deleted_directory_is_rewritten_with_values_that_were_on_disk_only(tmp_p
         eventually(lambda: datadir.has_segments(node) and not (node / "incomplete").exists(), "it is rewritten")
     with LocalCluster(data_dir=tmp_path) as cluster, cluster.client(timeout_s=20) as kv:
         assert kv.mget([*values, "later"]) == [*values.values(), 1]
+
+
+def test_verify_on_a_tar_archive_says_to_unpack_it(backup, tmp_path) -> None:
+    status, result = command(verify, shutil.make_archive(tmp_path / "backup", "tar", backup / "data"))
+    assert (status, "unpack" in result["faults"][0]) == (1, True)
+
+
+@pytest.mark.filterwarnings("ignore::RuntimeWarning")
+def test_start_on_a_recovered_only_copy_reports_that_data_may_be_missing(tmp_path) -> None:
+    with LocalCluster(1, shards=4, data_dir=tmp_path) as cluster, cluster.client() as kv:
+        kv.mput(DATA)
+    corrupt(tmp_path / "server1", b"key17")
+    assert command(recover, tmp_path)[0] == 0
+    with LocalCluster(data_dir=tmp_path) as cluster:
+        doubt = cluster.health()["doubt"]
+        assert cluster.status()["warnings"]["manager"] == doubt
+        for view in ("status", "events"):
+            assert doubt.split(":")[0] in str(succeed("admin", view, "--manager", cluster.manager))

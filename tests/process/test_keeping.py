@@ -283,6 +283,8 @@ def test_no_slip_at_the_next_start_opens_or_empties_a_cluster(tmp_path: Path) ->
         assert "It is closed" in succeed(*start, "--durability=none")
         succeed("launch", "stop", *there)
         (data / "plan.json").unlink()
+        assert left_in(str(data))["secret"] == str(tmp_path / "own")
+        (data / "server1/options.json").unlink()
         assert "a new one was made" in succeed(*start)
     finally:
         run("launch", "stop", *there)

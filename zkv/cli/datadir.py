@@ -108,10 +108,24 @@ def _check_dump(path: Path) -> dict[str, Any]:
         with path.open("rb") as file:
             contents = puts.verify(file)
     except BadDump as error:
+        if _is_archive(path):
+            fault = f"{path} is a tar archive: unpack it into an empty directory, and verify that directory"
+            return result | {"ok": False, "faults": [fault]}
         return result | {"ok": False, "faults": [str(error)]}
     except OSError as error:
         return result | {"ok": False, "faults": [f"{path} cannot be read: {error.strerror}"]}
     return result | {"ok": True, "faults": [], "keys": contents.keys, "shards": contents.head.shards}
+
+
+def _is_archive(path: Path) -> bool:
+    import tarfile
+
+    try:
+        # An empty archive is a run of zeros, which is more likely a damaged dump.
+        with tarfile.open(path) as archive:
+            return archive.next() is not None
+    except (tarfile.TarError, OSError, EOFError):
+        return False
 
 
 def _check_directory(path: Path) -> dict[str, Any]:

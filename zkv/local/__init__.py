@@ -6,6 +6,7 @@
     rundir       the run directory: lock, cluster.json, logs
     dirlock      the lock of a run or data directory
     keeping      the data directory: plan.json, and what the next start continues
+    rebuilding   the plan from other files, if plan.json is lost or release 0.1 has overwritten it
     datacheck    refuses a start that would serve none of its data
     resume       which options a start takes over from the last one
     disk         writes durable files in a thread; detects a full disk

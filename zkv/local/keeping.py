@@ -13,19 +13,20 @@ from __future__ import annotations
 
 import json
 import shutil
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Final
 
 from zkv.core.placement.initial import natural_order
 from zkv.core.settings import CHANGEABLE, ClusterSettings
-from zkv.errors import SettingError, UsageError, ZkvError
+from zkv.errors import SettingError, UsageError
 from zkv.local.datacheck import check_data, node_directories
 from zkv.local.dirlock import DirectoryLock
 from zkv.local.disk import Content
 from zkv.local.plan import MANAGER, Autoscale, LaunchError, Plan, Traits
+from zkv.local.rebuilding import is_migrated, is_stray, rebuilt, traits_of
 from zkv.net.datadir import adopt_copy, has_segments, is_copy
 from zkv.net.origin import is_copied, origin_of
 from zkv.net.versions import check_version
@@ -68,7 +69,14 @@ def left_in(data_dir: str) -> dict[str, Any] | None:
     """
     directory = Path(data_dir)
     told = _read_plan(directory)
-    found = {node.name: Traits() for node in node_directories(directory) if has_segments(node)}
+    nodes = [node for node in node_directories(directory) if has_segments(node)]
+    was_secure = told.get("secure") is True
+    if any(map(is_migrated, nodes)):
+        nodes = [node for node in nodes if not is_stray(node)]
+        # Release 0.1 takes such a directory for empty, and writes its defaults before its processes refuse to start.
+        if "version" not in told and all(map(is_migrated, nodes)):
+            told = {}
+    found = {node.name: traits_of(node) for node in nodes}
     if not found and not all((directory / name).exists() for name in (PLAN_FILE, PLACES_FILE)):
         return None
     try:
@@ -84,7 +92,8 @@ def left_in(data_dir: str) -> dict[str, Any] | None:
         if not found:
             return None
         secure = any((directory / name).exists() for name in ("secret", _CLOSED_FILE))
-        left = _known_to(directory / name for name in found) | {"secure": secure}
+        known = rebuilt(directory, nodes)
+        left = known | {"secure": known.get("secure", secure) or was_secure or (directory / _CLOSED_FILE).exists()}
     return left | {"members": {name: found[name] for name in sorted(found, key=natural_order)}, "nodes": len(found)}
 
 
@@ -99,25 +108,6 @@ def _relocated(file: str, stored: Mapping[str, Any], data_dir: Path) -> str:
         if path.is_relative_to(source) and (moved := target / path.relative_to(source)).exists():
             return str(moved)
     return file
-
-
-def _known_to(nodes: Iterable[Path]) -> dict[str, Any]:
-    """The settings as the log of one of these nodes has them, if `PLAN_FILE` is lost."""
-    from zkv.core.node.notes import Began, read_notes
-    from zkv.net.log import Log
-
-    for node in nodes:
-        with suppress(ZkvError, ValueError), closing(Log(node)) as log:
-            if (newest := log.newest()) is None:
-                continue
-            usual = ClusterSettings().to_wire()
-            for _, _, body in log.read(newest[0]):
-                for note in read_notes(body):
-                    if isinstance(note, Began) and note.cluster:
-                        special = {name for name, value in note.settings.items() if value != usual[name]}
-                        settings = {name: note.settings[name] for name in special - {"nodes", "replicas"}}
-                        return {"replicas": note.settings["replicas"], "settings": settings}
-    return {"settings": {}}
 
 
 def security_of(left: Mapping[str, Any] | None) -> dict[str, Any]:

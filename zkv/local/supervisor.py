@@ -284,8 +284,9 @@ class Supervisor(ABC):
         for node in self.nodes.children() if self._goes_on else ():
             with suppress(OSError):
                 for line in self.run_dir.log(node.name).read_text(errors="replace").splitlines():
-                    if WITHOUT_DATA in line or INCOMPLETE_DATA in line:
+                    if WITHOUT_DATA in line:
                         empty.add(node.name)
+                    if WITHOUT_DATA in line or INCOMPLETE_DATA in line:
                         self._warnings[node.name] = line.split(" ", 2)[2]  # without date and time
         if self._goes_on and empty.issuperset(self._former):
             self._fail_without_data()

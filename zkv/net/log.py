@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Final
 
 from zkv.errors import UsageError, ZkvError
+from zkv.net import nodeoptions
 from zkv.net import segments as layout
 from zkv.net.atomic import TEMPORARY_SUFFIX, sync_path, write_atomically
 from zkv.net.segments import BEFORE, FORMAT, HEAD, INCOMPLETE, Checkpoint, Extent, Record, Wal, framed, segment_name
@@ -48,7 +49,9 @@ RETIRED_BYTES: Final = 64 * SEGMENT_BYTES
 class Log:
     """The WAL of one node. Raises UsageError if the directory cannot be used."""
 
-    def __init__(self, directory: str | Path, *, durability: str = "process") -> None:
+    def __init__(self, directory: str | Path, *, durability: str = "process", options: str = "") -> None:
+        """`options`: the text that is kept beside the WAL, as `zkv.net.nodeoptions` defines it."""
+        self._options = options
         self.path = Path(directory)
         self.durability = durability
         self._lock = self._directory = self._fd = -1
@@ -145,7 +148,7 @@ class Log:
             found = version or (2 if files else FORMAT)
         if version is None:
             names = {one.name for one in self.path.iterdir() if one.suffix != TEMPORARY_SUFFIX}
-            names -= {"format", "lock", "lost+found", INCOMPLETE}
+            names -= {"format", "lock", "lost+found", INCOMPLETE, nodeoptions.FILE_NAME}
             if names and "extent" not in names and not (files and found == FORMAT):
                 raise UsageError(
                     f"{self.path} holds {min(names)}, and is no data directory of zkv: name another with --data-dir"
@@ -256,12 +259,18 @@ class Log:
         """Begin to write, with this summary. Raises ZkvError."""
         with self._guarded():
             self._tidy()
+            self._record_options()
             self._roll(summary)
             self._settle()  # without it the next start would not know this one
             self._sign_lock()  # only now: the summary says what followed from a WAL that was not whole
         if self.failure is not None:
             raise ZkvError(f"the node cannot write to its data directory {self.path}: {self.failure}")
         self._syncer.start()
+
+    def _record_options(self) -> None:
+        file = self.path / nodeoptions.FILE_NAME
+        if self._options and not (file.exists() and file.read_bytes() == self._options.encode()):
+            write_atomically(file, self._options)
 
     def _tidy(self) -> None:
         """Make the files agree with what was read: cut off a torn end, and retire the segments that are not needed."""
@@ -509,6 +518,7 @@ class Log:
             if (free_bytes := self.free_bytes()) < needed_bytes:
                 raise OSError(errno.ENOSPC, f"the disk is full: {needed_bytes:,} bytes are needed, {free_bytes:,} free")
             write_atomically(self.path / "format", layout.format_line(self.format))
+            self._record_options()
             self._sign_lock()
             with self._changing:
                 if self._fd >= 0:

@@ -4,6 +4,7 @@
     format            the version of this layout
     extent            the range of the WAL that is known to be on the disk, and whether it was closed there
     incomplete        exists while the WAL may lack acknowledged writes (SAFETY 35)
+    options.json      the options of the last start (`zkv.net.nodeoptions`)
     00000001.wal …    segments, of which the last is appended to (`.log` in format 2)
     damaged1/ …       segments that a node could not use
 

@@ -11,9 +11,9 @@ from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
+from zkv.core.manager.effects import Stored
 from zkv.core.manager.pages import Book
 from zkv.core.placement.initial import natural_order
-from zkv.core.shardmap import ShardMap
 from zkv.errors import UsageError, ZkvError
 from zkv.net.datadir import Holdings, Inspection, has_segments, holdings, inspect
 from zkv.net.registers.sqlite import FILE_NAME, Sqlite
@@ -78,9 +78,9 @@ def coverage(nodes: Sequence[NodeReport], state_dir: Path) -> Coverage:
     """Decide for each shard what a start would serve, by the newest map of the nodes and the manager (SAFETY 35)."""
     opened = [(node.held, node.files.is_incomplete) for node in nodes if node.held and node.held.map.version]
     maps = [held.map for held, _ in opened]
-    if (stored := _stored_map(state_dir)) is not None and stored.version:
-        cluster = stored.cluster
-        maps.append(stored)
+    if (stored := stored_state(state_dir)) is not None and stored.map.version:
+        cluster = stored.map.cluster
+        maps.append(stored.map)
     elif maps:
         cluster = Counter(one.cluster for one in maps).most_common(1)[0][0]
     else:
@@ -109,14 +109,13 @@ def coverage(nodes: Sequence[NodeReport], state_dir: Path) -> Coverage:
     return Coverage(len(newest.shards), keys, incomplete, missing, sorted(absent, key=natural_order))
 
 
-def _stored_map(state_dir: Path) -> ShardMap | None:
-    """Return the manager's map, or None if its state is missing or damaged: a start then takes the nodes' map."""
+def stored_state(state_dir: Path) -> Stored | None:
+    """Return the manager's state, or None if it is missing or damaged: a start then takes the nodes' map."""
     with tempfile.TemporaryDirectory(prefix="zkv-verify-") as scratch:
         try:
             for file in state_dir.glob(f"{FILE_NAME}*"):  # SQLite writes to the files that it opens
                 shutil.copyfile(file, Path(scratch, file.name))
             with closing(Sqlite(scratch)) as register:
-                stored = Book(register.read()[1]).stored
+                return Book(register.read()[1]).stored
         except (OSError, sqlite3.Error, ZkvError):
             return None
-    return None if stored is None else stored.map

@@ -1,0 +1,75 @@
+"""Rebuilds the plan of a stopped cluster from its other files, if `plan.json` is lost or cannot be trusted."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from zkv.core.settings import ClusterSettings
+from zkv.errors import ZkvError
+from zkv.local.plan import MANAGER, Traits
+from zkv.net.nodeoptions import read_options
+from zkv.net.segments import SUFFIXES, all_segment_files, read_segment, segment_files
+
+
+def is_migrated(node: Path) -> bool:
+    """Return whether a node directory has only segments that release 0.1 does not see."""
+    return {file.suffix for file in all_segment_files(node)} == {SUFFIXES[3]}
+
+
+def is_stray(node: Path) -> bool:
+    """Return whether a refused start of release 0.1 has left this directory: its node never joined a cluster."""
+    with suppress(ZkvError, OSError, ValueError):
+        if not is_migrated(node) and read_options(node) is None:
+            return not any(cluster for cluster, _ in _starts(node))
+    return False
+
+
+def traits_of(node: Path) -> Traits:
+    """Return the zone, weight and memory limit that a node has recorded."""
+    options = read_options(node)
+    return Traits() if options is None else Traits(options.zone, options.weight, options.memory_limit_bytes)
+
+
+def rebuilt(data_dir: Path, nodes: list[Path]) -> dict[str, Any]:
+    """Return those fields of the plan that the manager's state and the nodes' directories still tell."""
+    usual, known = ClusterSettings().to_wire(), _settings(data_dir, nodes)
+    special = {name: value for name, value in known.items() if value != usual.get(name, value)}
+    fields: dict[str, Any] = {"settings": {name: special[name] for name in special.keys() - {"nodes", "replicas"}}}
+    if known:
+        fields["replicas"] = known["replicas"]
+    if options := list(filter(None, map(read_options, nodes))):
+        secret = next((one.secret for one in options if one.secret), "")
+        weights = tuple(one.weight for one in options)
+        fields |= {
+            "durability": options[0].durability,
+            "zones": tuple(dict.fromkeys(one.zone for one in options if one.zone)),
+            "weights": weights if set(weights) != {1.0} else (),
+            "secure": bool(secret),
+            "secret": "" if secret in ("", "secret") else str(data_dir / secret),
+        }
+    return fields
+
+
+def _settings(data_dir: Path, nodes: list[Path]) -> dict[str, Any]:
+    from zkv.net.verifying import stored_state
+
+    if (stored := stored_state(data_dir / MANAGER)) is not None and stored.map.version:
+        return dict(stored.settings.to_wire())
+    for node in nodes:
+        with suppress(ZkvError, OSError, ValueError):
+            for cluster, settings in _starts(node):
+                if cluster:
+                    return settings
+    return {}
+
+
+def _starts(node: Path) -> Iterable[tuple[int, dict[str, Any]]]:
+    """Yield the cluster and the settings of each start in a WAL, from the newest segment to the oldest."""
+    from zkv.core.node.notes import Began, read_notes
+
+    for number, file in reversed(segment_files(node).items()):
+        for _, _, body in read_segment(number, file):
+            yield from ((note.cluster, note.settings) for note in read_notes(body) if isinstance(note, Began))

@@ -1,0 +1,46 @@
+"""Records a node's own options in its data directory.
+
+Release 0.1 overwrites a launcher's `plan.json` with its defaults before it refuses directories of format 3. It never
+touches this file, so a later launcher can rebuild the plan from it.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from zkv.core.settings import NodeConfig
+
+FILE_NAME: Final = "options.json"
+VERSION: Final = 1
+
+
+class NodeOptions(NamedTuple):
+    """The options of a node's last start."""
+
+    zone: str
+    weight: float
+    memory_limit_bytes: int | None
+    durability: str
+    secret: str
+    """The path of the secret's file; "" if there is none. It is relative to the parent directory if it lies there."""
+
+
+def recorded(config: NodeConfig) -> str:
+    """Return the content of the file for a node with a data directory."""
+    secret = os.path.abspath(config.secret) if config.secret else ""
+    if secret and Path(secret).parent == Path(os.path.abspath(config.data_dir or "")).parent:
+        secret = Path(secret).name
+    options = NodeOptions(config.zone or "", config.weight, config.memory_limit_bytes, config.durability, secret)
+    return json.dumps({"version": VERSION, **options._asdict()})
+
+
+def read_options(directory: Path) -> NodeOptions | None:
+    """Return the options in a node's directory; None if they are missing or unreadable."""
+    try:
+        stored = json.loads((directory / FILE_NAME).read_bytes())
+        return NodeOptions(*(stored[name] for name in NodeOptions._fields)) if stored["version"] == VERSION else None
+    except (OSError, ValueError, TypeError, LookupError):
+        return None
