@@ -1,0 +1,43 @@
+"""The ways to name a cluster."""
+
+import pytest
+
+from zkv import SettingError
+from zkv.core.locations import Location, parse_location
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        *((f"{scheme}db:5550", Location("tcp://db:5550")) for scheme in ("", "tcp://", "zkv://", " ZKV://")),
+        ("db:5550/\r\n", Location("tcp://db:5550")),
+        ("[::1]:5550/shop", Location("tcp://[::1]:5550", "shop")),
+        ("zkv://a:1, b:2,tcp://c:3/shop/", Location("tcp://a:1,tcp://b:2,tcp://c:3", "shop")),
+        ("zkv://a:1/0?secret=/etc/zkv%20key&timeout_s=2.5", Location("tcp://a:1", "0", "/etc/zkv key", 2.5)),
+        ("zkv://", Location("")),
+        ("zkv:///shop", Location("", "shop")),
+    ],
+)
+def test_location_is_parsed(text, expected):
+    assert parse_location(text) == expected
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "",
+        "db",
+        "tcp://",
+        "db:65536",
+        "redis://db:1",
+        "u:p@db:1",
+        "a:1,",
+        "a:1/b/c",
+        "a:1?db=0",
+        "a:1?timeout_s=x",
+        5550,
+    ],
+)
+def test_invalid_location_is_refused(text):
+    with pytest.raises(SettingError):
+        parse_location(text)

@@ -1,0 +1,71 @@
+"""Parses the text by which users name a cluster, in `Client`, `--manager`, ZKV_MANAGER and the adapters.
+
+[zkv:// or tcp://]HOST:PORT[,HOST:PORT…][/NAMESPACE][?secret=FILE&timeout_s=SECONDS]
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+
+from zkv.errors import SettingError
+
+_NAMESPACE: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
+_ADDRESS: Final = re.compile(r"(\[[^\[\]/\s]+\]|[^\[\]/@\s]+):(?P<port>[0-9]{1,5})")
+_SCHEMES: Final = re.compile(r"(^|,)\s*(zkv|tcp)://", re.IGNORECASE)
+
+
+class Location(NamedTuple):
+    """A parsed name of a cluster."""
+
+    managers: str
+    """Endpoints `tcp://HOST:PORT`, separated by commas. Empty for `zkv://`, which means the cluster that is found."""
+    namespace: str | None = None
+    secret: str | None = None
+    timeout_s: float | None = None
+
+
+def parse_location(text: str, name: str = "manager") -> Location:
+    """Parse the name of a cluster. Raises SettingError, whose message calls the text `name`."""
+    wrong = SettingError(
+        f"{name} is {text!r}: write zkv://HOST:PORT, tcp://HOST:PORT or HOST:PORT, for example 127.0.0.1:5550; "
+        "separate several managers with commas"
+    )
+    if not isinstance(text, str):
+        raise wrong
+    place, _, query = text.strip().partition("?")
+    hosts, _, path = _SCHEMES.sub(r"\1", place).partition("/")
+    addresses = [one.strip() for one in hosts.split(",")] if hosts or not place.lower().startswith("zkv://") else []
+    if not all((found := _ADDRESS.fullmatch(one)) and int(found["port"]) <= 65535 for one in addresses):
+        raise wrong
+    namespace = path.removesuffix("/")
+    location = Location(
+        ",".join(f"tcp://{one}" for one in addresses), checked_namespace(namespace) if namespace else None
+    )
+    return _with_options(location, query, name) if query else location
+
+
+def checked_namespace(namespace: str) -> str:
+    """Return the namespace. Raises SettingError if it is not a valid name."""
+    if not isinstance(namespace, str) or not _NAMESPACE.fullmatch(namespace):
+        raise SettingError(
+            f"namespace is {namespace!r}: use 1 to 64 ASCII letters, digits, underscores, dots and dashes, and do not "
+            "begin with a dot or a dash"
+        )
+    return namespace
+
+
+def _with_options(location: Location, query: str, name: str) -> Location:
+    from urllib.parse import parse_qsl  # imported here, because commands must start quickly
+
+    for option, value in parse_qsl(query, keep_blank_values=True):
+        if option == "secret":
+            location = location._replace(secret=value)
+        elif option == "timeout_s":
+            try:
+                location = location._replace(timeout_s=float(value))
+            except ValueError:
+                raise SettingError(f"{name} has timeout_s={value!r}: give a number of seconds") from None
+        else:
+            raise SettingError(f"{name} has the option {option!r}: a URL takes only secret and timeout_s")
+    return location
