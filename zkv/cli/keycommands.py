@@ -36,7 +36,7 @@ _verbose_option = click.option("-v", "--verbose", is_flag=True, help="Add the va
 _put_ttl_option = ttl_option(help="Have it expire after so long.  [default: never]")
 
 
-class _Number(click.ParamType[Any]):
+class _Number(click.ParamType):  # type: ignore[type-arg]  # generic only since click 8.4
     name = "number"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int | float:

@@ -252,7 +252,7 @@ class Finite(click.FloatRange):
         return found
 
 
-class Size(click.ParamType[int]):
+class Size(click.ParamType):  # type: ignore[type-arg]  # generic only since click 8.4
     """An amount of memory: 512MiB, 2GB, or a number of bytes; a whole number for the command."""
 
     name = "size"
