@@ -227,14 +227,30 @@ class KeyOperations:
     delete = operation(_delete)
 
     @operation
-    def incr(self, key: Key, by: float = 1, *, timeout_s: float | None = None, ack: str | None = None) -> One[Any]:
+    def incr(
+        self,
+        key: Key,
+        by: float = 1,
+        *,
+        ttl_s: float | None = None,
+        if_present: bool = False,
+        timeout_s: float | None = None,
+        ack: str | None = None,
+    ) -> One[Any]:
         """Add `by` to the number under `key`; returns the sum. A missing key counts from 0.
 
-        The key's expiry stays as it is. Raises WrongType if the value is no number, TooLarge if the sum does not fit
-        into 64 bits, or a finite float.
+        An existing key keeps its expiry. `ttl_s` is the time to live of the key if this call creates it. With
+        `if_present` a missing key is not created, and the result is None. Each form is one atomic operation.
+
+        Raises WrongType if the value is no number, and TooLarge if the sum does not fit into 64 bits or a finite float.
+        `ttl_s` and `if_present` raise Unsupported while the cluster has a process of zkv 0.1.
 
         >>> kv.incr("visits"), kv.incr("visits", 10), kv.incr("visits", -1)
         (1, 11, 10)
+        >>> kv.incr("logins", ttl_s=60), kv.incr("logins", ttl_s=600), kv.ttl("logins") <= 60
+        (1, 2, True)
+        >>> kv.incr("logins", if_present=True), kv.incr("no such key", if_present=True)
+        (3, None)
         >>> put = kv.put("name", "ada")
         >>> kv.incr("name")
         Traceback (most recent call last):
@@ -243,6 +259,11 @@ class KeyOperations:
         value = self._numbers.encode(by) if type(by) in (int, float) else None
         if type(value) not in (int, float) or not isfinite(by):
             raise UsageError(f"by is {by!r}: it must be an int of 64 bits or a finite float")
+        op = operations.INCR_IF_PRESENT if if_present else operations.INCR
+        if ttl_s is not None:
+            if if_present:
+                raise UsageError("choose one of ttl_s and if_present: ttl_s applies only to a key that incr creates")
+            op = operations.INCR_WITH_TTL
 
         def finish(answer: Answer, shard_map: ShardMap) -> Any:
             if answer.status == wire.WRONG_TYPE:  # an int beyond 64 bits is stored, too, and nodes cannot read it
@@ -251,7 +272,9 @@ class KeyOperations:
             check_status(answer, key, shard_map)
             return answer.value
 
-        return One(operations.INCR, checked(key), finish, value=value, timeout_s=timeout_s, ack=self._level(ack))
+        return One(
+            op, checked(key), finish, value=value, timeout_s=timeout_s, ack=self._level(ack), ttl_ms=lifetime_ms(ttl_s)
+        )
 
     @operation
     def append(

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from math import isfinite
 from typing import Any, Final, NamedTuple
 
-from zkv.core import wire
+from zkv.core import features, wire
 
 INT_LOW: Final = -(2**63)
 INT_HIGH: Final = 2**64 - 1
@@ -120,6 +120,14 @@ def _incr(version: int, value: Any, expires_ms: int, asked: Asked) -> Outcome:
     if not (INT_LOW <= total <= INT_HIGH if type(total) is int else isfinite(total)):
         return TOO_LARGE
     return Outcome(changes=True, value=total, result=total, expires_ms=expires_ms)
+
+
+def _incr_with_ttl(version: int, value: Any, expires_ms: int, asked: Asked) -> Outcome:
+    return _incr(version, value, asked.expires_ms if value is None else expires_ms, asked)
+
+
+def _incr_if_present(version: int, value: Any, expires_ms: int, asked: Asked) -> Outcome:
+    return UNMET if value is None else _incr(version, value, expires_ms, asked)
 
 
 def _append(version: int, value: Any, expires_ms: int, asked: Asked) -> Outcome:
@@ -249,8 +257,23 @@ TOUCH: Final = add(16, "touch", _touch, effect="touch", ttl=True)
 TTL: Final = add(17, "ttl", _ttl, result="the time that it has left")
 SURVEY: Final = add(18, "survey", of_shards=True, value=True, result="pages, or counts")
 """The keys with a prefix in many shards. Shards with many keys are left out."""
+INCR_WITH_TTL: Final = add(
+    19,
+    "incr with ttl",
+    _incr_with_ttl,
+    effect="incr",
+    value=True,
+    ttl=True,
+    result="the sum",
+    feature=features.INCR_OPTIONS,
+)
+"""An increment that sets the time to live if it creates the entry. An existing entry keeps its expiry."""
+INCR_IF_PRESENT: Final = add(
+    20, "incr if present", _incr_if_present, effect="incr", value=True, result="the sum", feature=features.INCR_OPTIONS
+)
+"""An increment that never creates the entry."""
 
-OF_VALUES: Final = frozenset((GET, GET_ANY, GET_STALE, INCR, APPEND, GETSET, TOUCH))
+OF_VALUES: Final = frozenset((GET, GET_ANY, GET_STALE, INCR, INCR_WITH_TTL, INCR_IF_PRESENT, APPEND, GETSET, TOUCH))
 """Operations that need the former value. The others need to know at most whether there is one."""
 BLIND: Final = frozenset((PUT,))
 """Operations whose answer says nothing of the former state."""
