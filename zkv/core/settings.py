@@ -23,6 +23,7 @@ from typing import Any, Final, NamedTuple
 
 from zkv.core import limits
 from zkv.core.amounts import exact_size
+from zkv.core.locations import parse_location
 from zkv.errors import SettingError
 
 __all__ = [
@@ -476,6 +477,11 @@ class NodeConfig:
     )
 
     def __post_init__(self) -> None:
+        # A node serves all namespaces and has no call timeout, so it takes only the managers and the secret of a URL.
+        location = parse_location(self.manager)
+        object.__setattr__(self, "manager", location.managers or self.manager)
+        if self.secret is None and location.secret:
+            object.__setattr__(self, "secret", location.secret)
         self.check()
 
     def check(self) -> None:

@@ -7,6 +7,7 @@ delay, not an error.
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
@@ -42,7 +43,7 @@ from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, ShardMap
 from zkv.errors import AccessDenied, ManagerUnreachable, ProtocolError, Unavailable, UsageError, ZkvError, unreachable
 from zkv.net import sockets
-from zkv.net.found import find_secret
+from zkv.net.found import find_location, find_secret
 from zkv.net.knocking import FULL, look_at
 from zkv.net.lifeline import random_id
 from zkv.net.links import Links
@@ -88,13 +89,16 @@ class AdminLink:
     def __init__(
         self, endpoint: str, timeout_s: float = 2.0, *, absent_s: float | None = None, secret: str | None = None
     ) -> None:
-        """`timeout_s`: how long each call may take. `absent_s`: a call without a connection fails after this time if it
-        is certain that nobody listens. `secret`: its file, as with `Client`. Connects in the background. Raises
-        UsageError for a bad endpoint or file; all calls raise AccessDenied."""
-        self._endpoint = self._managers = endpoint
+        """`endpoint`: the cluster, in any form that `parse_location` takes. `timeout_s`: how long each call may take.
+        `absent_s`: a call without a connection fails after this time if it is certain that nobody listens. `secret`:
+        its file, as with `Client`. Connects in the background. Raises UsageError for a bad endpoint or file; all calls
+        raise AccessDenied."""
+        location = find_location(endpoint)
+        self._endpoint = self._managers = location.managers
         self._timeout_s = timeout_s
         self._absent_s = timeout_s if absent_s is None else min(absent_s, timeout_s)
-        secret = find_secret(endpoint) if secret is None else secret
+        if secret is None:
+            secret = find_secret(location.managers) if location.secret is None else os.path.expanduser(location.secret)
         self._keyring = Keyring(secret, MEMBER) if secret else None
         self._sends = 0
         """The number of times that a request was sent, repeats included."""

@@ -4,7 +4,8 @@
     2. the cluster that `zkv-launch` runs in the run directory: that of ZKV_RUN_DIR, else ~/.zkv/default
     3. the manager at tcp://127.0.0.1:5550, where one listens unless told otherwise
 
-The secret is that of ZKV_SECRET_FILE; else that of the cluster in the run directory, if this is the one that is meant.
+The secret is that of ZKV_SECRET_FILE; else that of the URL in ZKV_MANAGER or of the cluster in the run directory, if
+that is the cluster that is meant.
 
 `zkv-client` is a new process for each operation, so nothing is imported here that takes time, not even pathlib.
 """
@@ -18,11 +19,20 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
 
+from zkv.core.locations import Location, parse_location
 from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV, managers_in
-from zkv.errors import ManagerUnreachable, ZkvError
+from zkv.errors import ManagerUnreachable, SettingError, ZkvError
 from zkv.net.origin import is_copied_cluster
 
-__all__ = ["CLUSTER_FILE", "CONTROL_SOCKET", "address_of", "find_manager", "find_secret", "usual_run_dir"]
+__all__ = [
+    "CLUSTER_FILE",
+    "CONTROL_SOCKET",
+    "address_of",
+    "find_location",
+    "find_manager",
+    "find_secret",
+    "usual_run_dir",
+]
 
 CLUSTER_FILE: Final = "cluster.json"
 CONTROL_SOCKET: Final = "control.sock"
@@ -37,11 +47,36 @@ def usual_run_dir() -> str:
     return os.path.abspath(os.path.expanduser(os.environ.get("ZKV_RUN_DIR") or "~/.zkv/default"))
 
 
+def find_location(named: str | None) -> Location:
+    """Return the location of the cluster that `named` means. Its `managers` are never empty.
+
+    If `named` has no host (None, `zkv://`, `zkv:///shop`), the managers are looked up, and ZKV_MANAGER also supplies
+    the namespace and the options that `named` leaves out. Raises SettingError for a malformed name, and
+    ManagerUnreachable if ZKV_RUN_DIR names a directory in which no cluster runs.
+    """
+    given = Location("") if named is None else parse_location(named)
+    if given.managers:
+        return given
+    usual = _location_in_environment()
+    return Location(
+        usual.managers or _local_manager(),
+        given.namespace or usual.namespace,
+        usual.secret if given.secret is None else given.secret,
+        usual.timeout_s if given.timeout_s is None else given.timeout_s,
+    )
+
+
 def find_manager() -> str:
-    """Return the manager's endpoint. Raises ManagerUnreachable if ZKV_RUN_DIR names a directory in which no cluster
-    runs: any other cluster would be the wrong one."""
-    if named := os.environ.get("ZKV_MANAGER"):
-        return named
+    """Return the managers' endpoints, as `tcp://HOST:PORT` with commas. Raises as `find_location`."""
+    return find_location(None).managers
+
+
+def _location_in_environment() -> Location:
+    text = os.environ.get("ZKV_MANAGER")
+    return parse_location(text, "ZKV_MANAGER") if text else Location("")
+
+
+def _local_manager() -> str:
     found = _manager_in(usual_run_dir())
     if found is None and os.environ.get("ZKV_RUN_DIR"):
         where = f"{usual_run_dir()}, which ZKV_RUN_DIR names"
@@ -55,6 +90,10 @@ def find_secret(manager: str) -> str:
     """Return the file with the secret for this manager; "": there is none."""
     if named := os.environ.get(SECRET_ENV):
         return os.path.abspath(os.path.expanduser(named))
+    with suppress(SettingError):  # a malformed ZKV_MANAGER does not concern a caller that names its own manager
+        usual = _location_in_environment()
+        if usual.secret and not set(managers_in(manager)).isdisjoint(managers_in(usual.managers)):
+            return os.path.abspath(os.path.expanduser(usual.secret))
     with (
         suppress(OSError, ValueError, TypeError, KeyError),
         open(os.path.join(usual_run_dir(), CLUSTER_FILE), "rb") as file,
