@@ -213,8 +213,7 @@ def _is_as_new(cluster: LocalCluster, likeness: object) -> bool:
         if cluster.disturbed or _likeness(cluster) != likeness:
             return False
         with cluster.client(timeout_s=30.0) as kv:
-            for prefix in ("", b""):
-                kv.mdelete(kv.keys(prefix))
+            kv._flush_all()
     except ZkvError:
         return False  # a test has closed it, or ended its processes
     return True

@@ -50,6 +50,7 @@ class Face:
 
     _codec = TYPED
     manager = "tcp://m:1"
+    namespace = None
     timeout_s = 5.0
 
     def __init__(self, talk: Talk) -> None:
@@ -312,6 +313,7 @@ def test_one_waits_at_a_time(watched: Watched) -> None:
 
 class Waiting(WaitOperations):
     manager = "tcp://m:1"
+    namespace = None
     timeout_s = 5.0
 
 

@@ -5,6 +5,7 @@
     options         what a client is opened with
     arguments       checks of what operations take
     operations      every operation on keys, once, for all faces
+    namespaces      adds the prefix of a namespace to plans, and removes it from answers
     pipelines       operations queued, then sent together
     locks           locks with a lifetime
     waits           waiting until keys exist

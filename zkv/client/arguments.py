@@ -5,13 +5,16 @@ from __future__ import annotations
 import sys
 import warnings
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 from zkv.client.results import Key
 from zkv.core import operations, wire
+from zkv.core.namespaces import MARKER, is_reserved
 from zkv.core.settings import KEY_BYTES_MOST
 from zkv.errors import UsageError
 from zkv.values import check_keys
+from zkv.values.codes import short
 
 TTL_LIMIT_S: Final = 100 * 366 * 86400
 """Longest time to live: a hundred years."""
@@ -36,8 +39,9 @@ def ack_level(ack: str | None) -> int:
 
 def checked(key: Key) -> Key:
     """Return the key. Raises UsageError if it is invalid."""
-    if type(key) is not str or not key.isascii() or len(key) > KEY_BYTES_MOST:
-        return check_keys((key,))[0]  # type: ignore[no-any-return]
+    if type(key) is not str or not key.isascii() or len(key) > KEY_BYTES_MOST or key < "\1":
+        key = check_keys((key,))[0]
+        _refuse_reserved(key)
     return key
 
 
@@ -45,7 +49,21 @@ def checked_keys(keys: Sequence[Key]) -> Sequence[Key]:
     """A copy of the keys. Raises UsageError."""
     if isinstance(keys, str | bytes):
         raise UsageError(f"keys are a sequence of keys, not one: write [{keys!r}]")
-    return check_keys(list(keys))  # a copy, because the caller may change the keys during the call
+    keys = check_keys(list(keys))  # a copy, because the caller may change the keys during the call
+    with suppress(TypeError):  # str and bytes keys are mixed
+        if not keys or ((lowest := min(keys)) and ord(lowest[:1])):  # no key begins with NUL, as the marker does
+            return keys
+    for key in keys:
+        _refuse_reserved(key)
+    return keys
+
+
+def _refuse_reserved(key: Key) -> None:
+    if is_reserved(key):
+        raise UsageError(
+            f"the key {short(key)} begins with {MARKER!r}, which is reserved for the stored keys of namespaces: open "
+            "the client with namespace=… instead"
+        )
 
 
 def warn_of_pattern(prefix: Key) -> None:

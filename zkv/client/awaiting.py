@@ -12,8 +12,10 @@ from collections.abc import AsyncIterator, Callable, Generator, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, overload
 
+from zkv.client.arguments import checked
 from zkv.client.failures import call_of, outcome_of
 from zkv.client.locks import PARTING_S, AsyncLock
+from zkv.client.namespaces import in_namespace
 from zkv.client.operations import Operations
 from zkv.client.options import Configured, documented
 from zkv.client.pipelines import AsyncPipeline
@@ -28,7 +30,6 @@ from zkv.errors import ClosedError, Unavailable
 from zkv.net.aio import AsyncConnection
 from zkv.net.clock import now_ms
 from zkv.net.sharing import Retired, enter
-from zkv.values import check_keys
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -127,8 +128,7 @@ class AsyncClient(Configured, Operations, ScanOperations, WaitOperations, Awaiti
         >>> asyncio.run(fruits())
         [('fruit:apple', 1), ('fruit:pear', 2)]
         """
-        check_keys((prefix,))
-        return self._scan(Walk(wire.SCAN_ENTRIES, prefix, timeout_s))
+        return self._scan(Walk(wire.SCAN_ENTRIES, checked(prefix), timeout_s))
 
     async def _scan(self, walk: Walk) -> AsyncIterator[Entry]:
         while not walk.over:
@@ -287,13 +287,15 @@ class AsyncClient(Configured, Operations, ScanOperations, WaitOperations, Awaiti
             timeout_ms = self._timeout_ms(plan.timeout_s)
             start_ms = now_ms()
             while True:
-                connection, call = self._live(), call_of(plan, start_ms, timeout_ms)
+                connection = self._live()  # first, because it may find the namespace in ZKV_MANAGER
+                sent = plan if self.namespace is None else in_namespace(self.namespace, plan)
+                call = call_of(sent, start_ms, timeout_ms)
                 try:
                     await connection.perform(call, self._user)
                     if self._on_call is not None:
                         with self._reporting(call):
-                            return outcome_of(plan, call, connection.map, self.manager)
-                    return outcome_of(plan, call, connection.map, self.manager)
+                            return outcome_of(sent, call, connection.map, self.manager)
+                    return outcome_of(sent, call, connection.map, self.manager)
                 except Retired:
                     if now_ms() >= call.deadline_ms:
                         raise
@@ -303,7 +305,8 @@ class AsyncClient(Configured, Operations, ScanOperations, WaitOperations, Awaiti
             return await self._any_of(plan)
         if kind is Begin:
             connection = self._live()
-            call = call_of(plan.plan, now_ms(), self._timeout_ms(plan.plan.timeout_s))
+            sent = plan.plan if self.namespace is None else in_namespace(self.namespace, plan.plan)
+            call = call_of(sent, now_ms(), self._timeout_ms(sent.timeout_s))
             return connection.begin(call, self._user)
         if kind is GiveUp:
             for one in plan.standing:

@@ -119,12 +119,12 @@ def refusal_of(status: int, figures: Any, source: int, key: str | bytes, shard_m
 
 
 def _too_large(figures: Any, key: str | bytes) -> TooLarge:
-    key_limit, value_limit = figures if isinstance(figures, list) and len(figures) == 2 else (0, 0)
+    key_limit, value_limit, prefix_bytes = [*(figures if isinstance(figures, list) else ()), 0, 0, 0][:3]
     length = len(key.encode() if isinstance(key, str) else key)
-    if length > key_limit:
+    if length + prefix_bytes > key_limit:
         return TooLarge(
             f"the key {short(key)} has {length:,} bytes, and this cluster takes keys of {key_limit:,} (its setting "
-            "--key-limit-bytes)"
+            "--key-limit-bytes)" + (f", of which the namespace takes {prefix_bytes}" if prefix_bytes else "")
         )
     return TooLarge(
         f"the value under {key!r} would become too large: this cluster takes {exact_size(value_limit)} (its setting "

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from zkv.client.arguments import ack_level, checked, checked_keys, checked_version, condition_of, lifetime_ms, read_op
 from zkv.client.failures import check_status, error_of, refusal_of
+from zkv.client.namespaces import stored_key
 from zkv.client.plans import LearnMap, Many, One, Operation, Step, operation
 from zkv.client.results import DeleteResult, Entry, Key, PutResult
 from zkv.core import operations, wire
@@ -356,6 +357,8 @@ class KeyOperations:
 class Operations(KeyOperations):
     """Operations on keys, one or many."""
 
+    namespace: str | None
+
     @operation
     def mput(
         self,
@@ -387,7 +390,7 @@ class Operations(KeyOperations):
             names = _names(sources, shard_map)
             results: list[Any] = list(map(_put_result, repeat(PutResult), zip(versions, names, strict=True)))
             if any(statuses):
-                _refuse(results, call, shard_map, return_exceptions)
+                _refuse(results, keys, call, shard_map, return_exceptions)
             return self._complete(call, results)
 
         return Many(
@@ -462,11 +465,12 @@ class Operations(KeyOperations):
         >>> kv.locate("color") == kv.put("color", "green").server
         True
         """
-        checked(key)
+        key = checked(key)
 
         def steps() -> Generator[Step, Any, str]:
             shard_map: ShardMap = yield LearnMap(timeout_s)
-            return shard_map.name_of(shard_map.shards[shard_of(key, len(shard_map.shards))].primary)
+            shard = shard_of(stored_key(self.namespace, key), len(shard_map.shards))
+            return shard_map.name_of(shard_map.shards[shard].primary)
 
         return steps()
 
@@ -520,12 +524,12 @@ def _written(answer: Answer, key: Key, shard_map: ShardMap) -> PutResult | None:
     return wire.new_tuple(PutResult, (answer.version, shard_map.name_of(answer.source)))
 
 
-def _refuse(results: list[Any], call: Call, shard_map: ShardMap, return_exceptions: bool) -> None:
+def _refuse(results: list[Any], keys: Sequence[Key], call: Call, shard_map: ShardMap, return_exceptions: bool) -> None:
     """Replace the result of each refused write (too large, no memory) by its error, or raise the first."""
     _, values, statuses, sources = call.columns()
     refused = [place for place, status in enumerate(statuses) if status]
     for place in refused:
-        error = refusal_of(statuses[place], values[place], sources[place], call.keys[place], shard_map)
+        error = refusal_of(statuses[place], values[place], sources[place], keys[place], shard_map)
         assert error is not None
         if not return_exceptions:
             if len(refused) < len(results):

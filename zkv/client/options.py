@@ -8,7 +8,7 @@ import sys
 import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from textwrap import dedent
 from typing import TYPE_CHECKING, Any, Final
@@ -17,6 +17,8 @@ from zkv.client.arguments import ack_level, read_op
 from zkv.client.results import CallReport
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
+from zkv.core.durations import Duration, seconds
+from zkv.core.locations import Location, checked_namespace, parse_location
 from zkv.core.operations import label_of
 from zkv.core.settings import DEFAULT_MANAGER, ClusterSettings, managers_in, split_endpoint
 from zkv.core.shardmap import STATE_NAMES
@@ -32,6 +34,8 @@ if TYPE_CHECKING:
 
 COUNTED: Final = ("requests", "operations", "retries", "hedges", "hedged operations")
 """The result of `stats`."""
+DEFAULT_TIMEOUT_S: Final = 5.0
+"""Compared by identity, to tell the default from a timeout that the caller gave."""
 TIMEOUT_LIMIT_S: Final = 120.0
 """Longest timeout of a call. Replicas remember a write for longer than that (`session_ttl_ms`)."""
 
@@ -40,10 +44,13 @@ class Configured:
     """The options of a client.
 
     Args:
-        manager: endpoint of the manager, `tcp://HOST:PORT`. None: that of the environment variable ZKV_MANAGER; else of
+        manager: the cluster, as `zkv://HOST:PORT`, `tcp://HOST:PORT` or `HOST:PORT`, optionally followed by
+            `/NAMESPACE` and `?secret=FILE&timeout_s=SECONDS`. None: that of the environment variable ZKV_MANAGER; else
             the cluster that `zkv-launch` runs in ZKV_RUN_DIR, or in ~/.zkv/default; else `tcp://127.0.0.1:5550`. Until
             there is a cluster, each call looks again.
         timeout_s: default deadline of a call, in seconds, including all retries; at most 120.
+        namespace: keeps this client's keys, locks and queues apart from those of other namespaces, and from keys
+            without one. A namespace is no security boundary. None: that of the URL, if it has one.
         read: "primary": the key's primary answers; "any": any in-sync replica answers if it holds a read lease and
             knows that the value is committed, and sends the client to the primary otherwise (both are linearizable);
             "stale": any in-sync replica answers with a committed value, which need not be the newest.
@@ -77,8 +84,9 @@ class Configured:
     def __init__(
         self,
         manager: str | None = None,
-        timeout_s: float = 5.0,
+        timeout_s: Duration = DEFAULT_TIMEOUT_S,
         *,
+        namespace: str | None = None,
         read: str = "primary",
         hedge: bool = False,
         sticky: bool = False,
@@ -92,10 +100,23 @@ class Configured:
         if not (on_call is None or callable(on_call)):
             raise UsageError(f"on_call is {on_call!r}, it must be a function that takes a CallReport")
         self._on_call = on_call
+        location = Location("") if manager is None else _location_of(manager)
+        self.namespace = None if namespace is None else checked_namespace(namespace)
+        self._join(location.namespace, "the URL")
+        self._is_named = bool(location.managers)
+        self.manager = location.managers or DEFAULT_MANAGER
+        if not self._is_named:
+            usual = Location("")
+            with suppress(UsageError):  # the first call reports a malformed ZKV_MANAGER
+                usual = _location_in_environment()
+            self._join(usual.namespace, "ZKV_MANAGER")
+            if location.timeout_s is None:
+                location = location._replace(timeout_s=usual.timeout_s)
+        if timeout_s is DEFAULT_TIMEOUT_S and location.timeout_s is not None:
+            timeout_s = location.timeout_s
+        secret = location.secret if secret is None else secret
         self._given_secret = None if secret is None else checked_secret(secret)
         self._secret = self._given_secret or ""
-        self._is_named = manager is not None
-        self.manager = DEFAULT_MANAGER if manager is None else _checked_manager(manager)
         self.timeout_s = checked_timeout(timeout_s)
         self._read, self._read_name = read_op(read), read
         self._ack, self._ack_name = ack_level(ack), ack
@@ -109,6 +130,14 @@ class Configured:
         """Futures of locks that are being given back: `AsyncClient.close` waits for them."""
         self._former: Counter[str] = Counter()
         """What the connection had sent before this client used it."""
+
+    def _join(self, namespace: str | None, source: str) -> None:
+        """Use the namespace that `source` names, if any. Raises SettingError if the client has another one."""
+        if namespace is not None and self.namespace not in (None, namespace):
+            raise SettingError(
+                f"this client has the namespace {self.namespace!r}, but {source} names {namespace!r}: use only one"
+            )
+        self.namespace = self.namespace or namespace
 
     def _connection_options(self) -> dict[str, Any]:
         role = READER if self._secret and read_secrets(self._secret)[0].role == READER else CLIENT
@@ -131,7 +160,8 @@ class Configured:
         whether it is another one. Raises UsageError, ManagerUnreachable."""
         former = self.manager, self._secret
         if not self._is_named:
-            self.manager = _checked_manager(find_manager())
+            self._join(_location_in_environment().namespace, "ZKV_MANAGER")
+            self.manager = _location_of(find_manager()).managers
         if self._given_secret is None:
             self._secret = find_secret(self.manager) or self._secret  # it never goes on with an open cluster
         return (self.manager, self._secret) != former
@@ -169,6 +199,7 @@ class Configured:
     def __reduce__(self) -> tuple[Callable[[], Configured], tuple[()]]:
         """Pickle the client's options: another process gets a client like this one, with its own connection."""
         options: dict[str, Any] = {
+            "namespace": self.namespace,
             "read": self._read_name,
             "hedge": self._hedge,
             "sticky": self._sticky,
@@ -204,7 +235,8 @@ class Configured:
         return table(repr(self), ("node", "at the last call", "endpoint", "primaries"), sorted(rows), link)
 
     def __repr__(self) -> str:
-        return f"{type(self).__name__}({self.manager!r}{', closed' if self._user.closed else ''})"
+        namespace = "" if self.namespace is None else f", namespace={self.namespace!r}"
+        return f"{type(self).__name__}({self.manager!r}{namespace}{', closed' if self._user.closed else ''})"
 
 
 def _encoding(raw: bool, codec: Codec | None) -> Encoding:
@@ -227,20 +259,22 @@ def documented(intro: str) -> str:
     return "\n\n".join(dedent(text).strip() for text in (intro, shared))
 
 
-def _checked_manager(manager: str) -> str:
-    """Return the endpoint. Raises UsageError if it is invalid."""
-    try:
-        for endpoint in managers_in(manager):
-            split_endpoint(endpoint)
-    except (SettingError, AttributeError, TypeError):
-        raise UsageError(
-            f"{manager!r} is not an endpoint: write tcp://HOST:PORT, for example {DEFAULT_MANAGER}; several with commas"
-        ) from None
-    return manager
+def _location_of(manager: str, name: str = "manager") -> Location:
+    """Parse the name of a cluster. Plain `tcp://` endpoints keep their spelling. Raises SettingError."""
+    with suppress(SettingError, AttributeError, TypeError):
+        if not any(re.search("[/?]", split_endpoint(endpoint)[0]) for endpoint in managers_in(manager)):
+            return Location(manager)
+    return parse_location(manager, name)
 
 
-def checked_timeout(timeout_s: float) -> float:
-    """Return the timeout. Raises UsageError if it is invalid."""
+def _location_in_environment() -> Location:
+    text = os.environ.get("ZKV_MANAGER")
+    return _location_of(text, "ZKV_MANAGER") if text else Location("")
+
+
+def checked_timeout(timeout_s: Duration) -> float:
+    """Return the timeout in seconds. Raises UsageError if it is invalid."""
+    timeout_s = seconds(timeout_s)
     limit_s = min(TIMEOUT_LIMIT_S, ClusterSettings().timeout_limit_ms / 1000)
     if not isinstance(timeout_s, int | float) or not 0 < timeout_s <= limit_s:
         raise UsageError(f"timeout_s is {timeout_s!r}, it must be above 0 and at most {limit_s:g} seconds")

@@ -98,7 +98,7 @@ class One(Generic[T_co]):
 class Many(Generic[T_co]):
     """Several operations in one call."""
 
-    __slots__ = ("ack", "finish", "keys", "op", "operands", "shards", "timeout_s", "ttls", "values")
+    __slots__ = ("ack", "finish", "keys", "op", "operands", "shards", "stored", "timeout_s", "ttls", "values")
 
     def __init__(
         self,
@@ -112,6 +112,7 @@ class Many(Generic[T_co]):
         ack: int = wire.ACK_DEFAULT,
         ttls: Sequence[int] | None = None,
         shards: Sequence[int] | None = None,
+        stored: bool = False,
     ) -> None:
         self.op = op
         """One operation for all keys, or one for each: then those on one key take effect in their order."""
@@ -126,6 +127,8 @@ class Many(Generic[T_co]):
         """Milliseconds to live, 0: for ever; None: no operation sets them."""
         self.shards = shards
         """For operations on whole shards, whose `keys` are prefixes; None: the shards of the keys."""
+        self.stored = stored
+        """Whether `keys` are as the nodes store them, so that the client's namespace does not apply."""
 
 
 class LearnMap:

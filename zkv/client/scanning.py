@@ -13,20 +13,24 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from itertools import repeat, zip_longest
 from typing import Any, Final, NamedTuple
 
-from zkv.client.arguments import warn_of_pattern
+from zkv.client.arguments import checked, warn_of_pattern
+from zkv.client.namespaces import visible
 from zkv.client.operations import call_error
 from zkv.client.plans import LearnMap, Many, Step, operation
 from zkv.client.results import Entry, Key
 from zkv.core import messages, operations, wire
 from zkv.core.client.calls import Call
+from zkv.core.namespaces import MARKER, MARKER_BYTES
 from zkv.core.shardmap import ShardMap
 from zkv.errors import ProtocolError, Unavailable
-from zkv.values import Encoding, check_keys
+from zkv.values import Encoding
 
 SHARDS_AT_ONCE: Final = 16
 """Shards whose pages are requested together. A node looks at a bounded number of keys for each request: with more
 shards most pages would be empty."""
 WALK_BITS: Final = 40
+ALL_PREFIXES: Final[tuple[Key, ...]] = ("", b"", MARKER, MARKER_BYTES)
+"""The stored prefixes that together select every key once."""
 
 Position = dict[int, int]
 """Shard -> hash to go on from."""
@@ -72,7 +76,7 @@ class ScanOperations:
         >>> kv.keys(b"")
         [b'fruit:lime']
         """
-        check_keys((prefix,))
+        prefix = checked(prefix)
 
         def steps() -> Generator[Step, Any, list[Key]]:
             found: list[Key] = []
@@ -94,16 +98,7 @@ class ScanOperations:
         >>> kv.count("fruit:"), kv.count(), kv.count(b"")
         (2, 3, 1)
         """
-        check_keys((prefix,))
-
-        def steps() -> Generator[Step, Any, int]:
-            total = 0
-            walk = Walk(wire.SCAN_COUNT, prefix, timeout_s)
-            while not walk.over:
-                total += sum(page.total for page in (yield from walk.steps(self.manager)))
-            return total
-
-        return steps()
+        return self._count_steps(checked(prefix), timeout_s)
 
     @operation
     def flush(
@@ -111,30 +106,53 @@ class ScanOperations:
     ) -> Generator[Step, Any, int]:
         """Delete the keys that begin with `prefix`, some thousand at a time; returns how many were deleted.
 
-        A str prefix deletes str keys, a bytes prefix bytes keys: `flush()` and `flush(b"")` together empty the cluster.
-        Keys that others put meanwhile may stay. `progress` is called now and then with the number of keys deleted so
-        far. `timeout_s`: for each single request. After an error some keys are deleted and others are not; call `flush`
-        again to go on.
+        A str prefix deletes str keys, a bytes prefix bytes keys: `flush()` and `flush(b"")` together delete all keys
+        of the client's namespace, or all keys without one. Keys that others put meanwhile may stay. `progress` is
+        called now and then with the number of keys deleted so far. `timeout_s`: for each single request. After an error
+        some keys are deleted and others are not; call `flush` again to go on.
 
         >>> puts = kv.mput({"fruit:apple": 1, "fruit:pear": 2, "tool:saw": 3})
         >>> kv.flush("fruit:", progress=print), kv.keys()
         2
         (2, ['tool:saw'])
         """
-        check_keys((prefix,))
+        return self._flush_steps(checked(prefix), progress, timeout_s)
 
-        def steps() -> Generator[Step, Any, int]:
-            deleted = 0
-            walk = Walk(wire.SCAN_KEYS, prefix, timeout_s)
-            while not walk.over:
-                keys = [key for page in (yield from walk.steps(self.manager)) for key in page.keys]
-                if keys:
-                    deleted += yield Many(operations.DELETE, keys, self._deleted, timeout_s=timeout_s)
-                    if progress is not None:
-                        progress(deleted)
-            return deleted
+    @operation
+    def _count_all(self) -> Generator[Step, Any, int]:
+        """Count the str and bytes keys of the whole cluster, with all namespaces. For operators' tools."""
+        total = 0
+        for prefix in ALL_PREFIXES:
+            total += yield from self._count_steps(prefix, None, stored=True)
+        return total
 
-        return steps()
+    @operation
+    def _flush_all(self) -> Generator[Step, Any, int]:
+        """Delete the str and bytes keys of the whole cluster, with all namespaces. For operators' tools."""
+        deleted = 0
+        for prefix in ALL_PREFIXES:
+            deleted += yield from self._flush_steps(prefix, None, None, stored=True)
+        return deleted
+
+    def _count_steps(self, prefix: Key, timeout_s: float | None, *, stored: bool = False) -> Generator[Step, Any, int]:
+        total = 0
+        walk = Walk(wire.SCAN_COUNT, prefix, timeout_s, stored=stored)
+        while not walk.over:
+            total += sum(page.total for page in (yield from walk.steps(self.manager)))
+        return total
+
+    def _flush_steps(
+        self, prefix: Key, progress: Callable[[int], Any] | None, timeout_s: float | None, *, stored: bool = False
+    ) -> Generator[Step, Any, int]:
+        deleted = 0
+        walk = Walk(wire.SCAN_KEYS, prefix, timeout_s, stored=stored)
+        while not walk.over:
+            keys = [key for page in (yield from walk.steps(self.manager)) for key in page.keys]
+            if keys:
+                deleted += yield Many(operations.DELETE, keys, self._deleted, timeout_s=timeout_s, stored=stored)
+                if progress is not None:
+                    progress(deleted)
+        return deleted
 
     @operation
     def _scan_page(
@@ -167,8 +185,10 @@ class ScanOperations:
 class Walk:
     """A scan of all shards, some at a time."""
 
-    def __init__(self, mode: int, prefix: Key, timeout_s: float | None = None) -> None:
+    def __init__(self, mode: int, prefix: Key, timeout_s: float | None = None, *, stored: bool = False) -> None:
         warn_of_pattern(prefix)
+        self.stored = stored
+        """Whether the client's namespace does not apply to `prefix`."""
         self.mode = mode
         self.prefix = prefix
         self.timeout_s = timeout_s
@@ -194,9 +214,9 @@ class Walk:
         if self.position is None:
             return (yield from self._survey_steps(manager, shard_map))
         position = dict(list(self.position.items())[:SHARDS_AT_ONCE])
-        pages: dict[int, ShardPage] = yield page_plan(
-            manager, self.mode, self.prefix, position, self.number, self.timeout_s
-        )
+        plan = page_plan(manager, self.mode, self.prefix, position, self.number, self.timeout_s)
+        plan.stored = self.stored
+        pages: dict[int, ShardPage] = yield plan
         for shard, page in pages.items():
             if page.next is None:
                 del self.position[shard]
@@ -208,7 +228,9 @@ class Walk:
         """Ask each node for the whole content of its shards, and again for those that the answer leaves out. The shards
         that are left in the end are too large for this, or just moving: they are scanned page by page."""
         asked = _by_primary(shard_map, self.unseen)
-        pages, left = yield survey_plan(manager, self.mode, self.prefix, asked, self.timeout_s)
+        plan = survey_plan(manager, self.mode, self.prefix, asked, self.timeout_s)
+        plan.stored = self.stored
+        pages, left = yield plan
         if not left:
             self.position = {}
         elif len(left) < sum(map(len, asked)):
@@ -244,7 +266,7 @@ def survey_plan(
         pages: list[ShardPage] = []
         left: list[int] = []
         for value, source in zip(values, sources, strict=True):
-            page = _page_of(0, value, shard_map.name_of(source))
+            page = _page_of(0, value, shard_map.name_of(source), call.keys[0])
             lacking = page.next  # the shards that were left out
             left += [] if lacking is None else wire.unpack_u16(lacking)
             pages.append(page._replace(next=None))
@@ -272,7 +294,10 @@ def page_plan(
             raise call_error(call, manager)
         versions, values, _, sources = call.columns()
         rows = zip(shards, versions, values, sources, strict=True)
-        return {shard: _page_of(version, value, shard_map.name_of(source)) for shard, version, value, source in rows}
+        stored = None if mode == wire.SCAN_FROZEN and not call.keys[0] else call.keys[0]
+        return {
+            shard: _page_of(version, value, shard_map.name_of(source), stored) for shard, version, value, source in rows
+        }
 
     return Many(
         operations.SCAN,
@@ -285,14 +310,16 @@ def page_plan(
     )
 
 
-def _page_of(version: int, value: Any, server: str) -> ShardPage:
-    """Read a received page. Raises ProtocolError."""
+def _page_of(version: int, value: Any, server: str, prefix: Key | None) -> ShardPage:
+    """Read the page that was received for a stored prefix; None stands for all stored keys. Raises ProtocolError."""
     try:
         came = messages.Page(*value)
         keys, values = list(came.keys or ()), list(came.values or ())
         versions, expiries = _numbers(came.versions), _numbers(came.expiries)
+        if prefix is not None:
+            keys, versions, values, expiries = visible(prefix, keys, versions, values, expiries)
         page = ShardPage(version, keys, versions, values, expiries, came.next, came.count or 0, server)
-    except (TypeError, ValueError) as error:
+    except (TypeError, ValueError, AttributeError, IndexError) as error:
         raise ProtocolError(f"{server} answered with a page that cannot be read: {error}") from error
     return page
 

@@ -6,7 +6,9 @@ import time
 from collections.abc import Generator, Sequence
 from typing import Any, Final
 
+from zkv.client.arguments import checked_keys
 from zkv.client.events import events_of, tokens_plan, watch_plan
+from zkv.client.namespaces import stored_key
 from zkv.client.operations import call_error
 from zkv.client.plans import LearnMap, Many, Pause, Step, operation
 from zkv.client.results import Key
@@ -14,7 +16,6 @@ from zkv.core import operations, wire
 from zkv.core.client.calls import TIMED_OUT, Call
 from zkv.core.shardmap import ShardMap, shards_of
 from zkv.errors import TimedOut, UsageError
-from zkv.values import check_keys
 
 LOOK_S: Final = 0.005
 """Pause between two checks, where polling is needed."""
@@ -26,6 +27,7 @@ class WaitOperations:
     """Waiting for keys."""
 
     manager: str
+    namespace: str | None
     timeout_s: float
 
     @operation
@@ -41,7 +43,7 @@ class WaitOperations:
         Traceback (most recent call last):
         zkv.errors.TimedOut: 1 key does not exist after 0.01 s: 'ready:2'
         """
-        wanted = check_keys([keys] if isinstance(keys, str | bytes) else list(keys))
+        wanted = checked_keys([keys] if isinstance(keys, str | bytes) else list(keys))
         return self._wait_steps(wanted, patience(timeout_s, self.timeout_s))
 
     def _wait_steps(self, wanted: Sequence[Key], limit_s: float) -> Generator[Step, Any, None]:
@@ -72,7 +74,8 @@ class WaitOperations:
         if watched.begun:
             # First get the tokens, then look which keys exist: so no put in between is missed.
             shard_map: ShardMap = yield LearnMap(timeout_s)
-            watched.shards = dict(zip(missing, shards_of(missing, len(shard_map.shards)), strict=True))
+            stored = [stored_key(self.namespace, key) for key in missing]
+            watched.shards = dict(zip(missing, shards_of(stored, len(shard_map.shards)), strict=True))
             shards = sorted(set(watched.shards.values()))
             now = yield tokens_plan(self.manager, ["\0"] * len(shards), shards, timeout_s)
             by_shard = dict(zip(shards, now, strict=True))
@@ -132,7 +135,7 @@ class _Watched:
                 continue
             gone |= statuses[place] == wire.GONE
             if values[place] is not None:
-                put = {key for _, kind, key, _ in events_of(values[place]) if kind == wire.PUT_EVENT}
+                put = {key for _, kind, key, _ in events_of(values[place], call.keys[place]) if kind == wire.PUT_EVENT}
                 came += [key for key in keys if key in put]
             assert self.tokens is not None
             self.tokens.update((key, max(self.tokens[key], versions[place])) for key in keys)

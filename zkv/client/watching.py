@@ -20,16 +20,16 @@ from collections.abc import Callable, Generator, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Self
 
-from zkv.client.arguments import warn_of_pattern
+from zkv.client.arguments import checked, warn_of_pattern
 from zkv.client.events import KINDS, Event, events_of, tokens_plan, watch_plan
 from zkv.client.failures import error_of
+from zkv.client.namespaces import stored_key
 from zkv.client.plans import AnyOf, Awaiting, Begin, Blocking, GiveUp, LearnMap, Pause, Step, operation, run_with
 from zkv.client.results import Key
 from zkv.core import wire
 from zkv.core.client.calls import REFUSED, Call
 from zkv.core.shardmap import ShardMap
 from zkv.errors import ClosedError, ManagerUnreachable, TimedOut, Unavailable, UsageError, WatchLost
-from zkv.values import check_keys
 
 POLL_S: Final = 2.0
 """Timeout of one request."""
@@ -78,7 +78,7 @@ class WatchOperations:
     """The methods of a watch, for both faces."""
 
     def __init__(self, client: Any, prefix: Key, since: Mapping[str, Any] | None) -> None:
-        check_keys((prefix,))
+        prefix = checked(prefix)
         warn_of_pattern(prefix)
         self._client = client
         self.prefix = prefix
@@ -127,7 +127,7 @@ class WatchOperations:
         'blue'
         """
         if self._tokens:
-            return {"cluster": f"{self._cluster:016x}", "versions": list(self._reached)}
+            return _position(f"{self._cluster:016x}", self._reached, self._client.namespace)
         if self._since is None:
             raise UsageError("this watch has not begun: enter it with `async with`, or take a step")
         return self._since
@@ -204,6 +204,9 @@ class WatchOperations:
             return
         shard_map: ShardMap = yield LearnMap(None)
         count = len(shard_map.shards)
+        if self._client.namespace is not None:
+            # A subclass selects shards by the hashes of keys, which the prefix of a namespace changes.
+            self._watched = range  # type: ignore[method-assign,assignment]
         if self._since is None:
             shards = self._watched(count)
             tokens = [0] * count
@@ -212,6 +215,11 @@ class WatchOperations:
             )
         else:
             tokens = list(self._since["versions"])
+            if (other := self._since.get("namespace")) != self._client.namespace:
+                raise UsageError(
+                    f"since= is a position in the namespace {other!r}, but this client has {self._client.namespace!r}: "
+                    "keep a position for each namespace"
+                )
             if self._since["cluster"] != f"{shard_map.cluster:016x}" or len(tokens) != count:
                 raise WatchLost("this position is one of another cluster, or of one that is gone: watch without since=")
         self._cluster, self._map = shard_map.cluster, shard_map
@@ -354,7 +362,7 @@ class WatchOperations:
                     self._reached[shard] = version
                 self._tokens[shard] = version
             return
-        events = events_of(value)
+        events = events_of(value, stored_key(self._client.namespace, self.prefix))
         fetched = [_Fetched(shard, at, (kind, key, what)) for at, kind, key, what in events if at > token]
         fetched.append(_Fetched(shard, max(version, token, *(one.version for one in fetched)), None))
         self._ready.extend(fetched)
@@ -404,7 +412,11 @@ def _checked_position(since: Any) -> dict[str, Any]:
         or not isinstance(since.get("cluster"), str)
     ):
         raise UsageError("since= takes what the `position` of a watch was")
-    return {"cluster": since["cluster"], "versions": list(versions)}
+    return _position(since["cluster"], versions, since.get("namespace"))
+
+
+def _position(cluster: str, versions: Sequence[int], namespace: str | None) -> dict[str, Any]:
+    return {"cluster": cluster, "versions": list(versions)} | ({} if namespace is None else {"namespace": namespace})
 
 
 class Watch(WatchOperations, Blocking):

@@ -31,7 +31,7 @@ def dump(
     timeout_s: float | None = None,
     show: Callable[[Dumped], object] = lambda _: None,
 ) -> Dumped:
-    """Write the whole cluster into `sink`, which is only appended to, and not closed.
+    """Write the whole cluster, with all namespaces, into `sink`, which is only appended to, and not closed.
 
     `cluster_ms`: the cluster's time, for information. `timeout_s`: for each of the requests that it takes. `show`:
     called with the progress after each page. Raises ZkvError and what `sink` raises. What was written by then is
@@ -59,6 +59,7 @@ def dump(
             operands=asked.operands,
             shards=asked.shards,
             timeout_s=timeout_s,
+            stored=True,
         )
         pictures.take(*kv._run(plan))
         show(pictures.state)

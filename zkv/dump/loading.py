@@ -215,7 +215,15 @@ class _Put:
         put = put_of(batch, self._now_ms())
         outcome = _Outcome(Loaded(0, 0, 0, 0))
         if put.keys:
-            plan = Many(self._op, put.keys, self._finish, values=put.values, ttls=put.ttls, timeout_s=self._timeout_s)
+            plan = Many(
+                self._op,
+                put.keys,
+                self._finish,
+                values=put.values,
+                ttls=put.ttls,
+                timeout_s=self._timeout_s,
+                stored=True,
+            )
             try:
                 outcome = self._kv._run(plan)
             except ZkvError as error:

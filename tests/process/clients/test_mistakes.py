@@ -103,7 +103,7 @@ def test_options_that_cannot_be(face: Face, cluster: LocalCluster, options: dict
 
 
 def test_an_endpoint_that_is_none(face: Face) -> None:
-    with pytest.raises(UsageError, match="is not an endpoint"), face.open("nonsense") as kv:
+    with pytest.raises(UsageError, match="nonsense"), face.open("nonsense") as kv:
         kv.get("key")
 
 

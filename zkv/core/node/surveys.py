@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from zkv.core import wire
 from zkv.core.messages import Page
+from zkv.core.namespaces import hidden_from
 from zkv.core.node.checks import Request
 from zkv.core.node.entries import StoredEntry, is_there, place_of, size_of_all_stored, size_of_stored
 from zkv.core.node.expiring import Expiring
@@ -140,11 +141,16 @@ class Surveys:
             fits = looked + len(tables[shard]) <= most
             looked += len(tables[shard]) if fits else 0
             (chosen if fits else left).append(shard)
+        selected: Any = prefix
+        hidden = hidden_from(prefix)
         rows = [
             (shard, key, entry)
             for shard in chosen
             for key, entry in tables[shard].items()
-            if type(key) is kind and key.startswith(prefix) and is_there(entry, cluster_ms)  # type: ignore[arg-type]
+            if type(key) is kind
+            and key.startswith(selected)
+            and not key.startswith(hidden)
+            and is_there(entry, cluster_ms)
         ]
         if mode == wire.SCAN_COUNT:
             return Page(count=len(rows)), left, looked

@@ -24,6 +24,7 @@ import xxhash
 
 from zkv.core import wire
 from zkv.core.messages import Page
+from zkv.core.namespaces import hidden_from
 from zkv.core.node.entries import StoredEntry, columns_of, is_there
 from zkv.core.node.local import Local
 from zkv.core.node.sizes import size_of_all
@@ -103,17 +104,18 @@ class Walk:
         if self._left is None:
             return 0
         prefix: Any = self.prefix
-        kind = type(prefix)
+        kind, hidden = type(prefix), hidden_from(prefix)
         chunk = list(islice(self._left, most))
         rows: list[Ranked]
         if self.mode == wire.SCAN_FROZEN:
             rows = [
                 (_hash_of(key), key, entry)
-                for key, entry in chunk  # an empty prefix selects both str and bytes keys
-                if is_there(entry, cluster_ms) and (not prefix or (type(key) is kind and key.startswith(prefix)))
+                for key, entry in chunk  # an empty prefix selects str and bytes keys of all namespaces
+                if is_there(entry, cluster_ms)
+                and (not prefix or (type(key) is kind and key.startswith(prefix) and not key.startswith(hidden)))
             ]
         else:
-            keys = [key for key in chunk if type(key) is kind and key.startswith(prefix)]
+            keys = [key for key in chunk if type(key) is kind and key.startswith(prefix) and not key.startswith(hidden)]
             if self.mode == wire.SCAN_COUNT:
                 self._counted += sum(is_there(table.get(key), cluster_ms) for key in keys)
                 keys = []

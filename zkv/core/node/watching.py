@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from zkv.core import wire
 from zkv.core.messages import News
+from zkv.core.namespaces import hidden_from
 from zkv.core.node.history import Event
 from zkv.core.node.local import Local
 from zkv.core.node.primary import Primary
@@ -155,7 +156,7 @@ class Watching:
             reply.set_status(place, wire.GONE)
             return 1
         committed, prefix = self.committed(shard), poll.prefixes[place]
-        kind = type(prefix)
+        kind, hidden = type(prefix), hidden_from(prefix)
         found: list[Event] = []
         size = 0
         told_all = True
@@ -163,7 +164,7 @@ class Watching:
             if event.version > committed:
                 break
             token = event.version
-            if type(event.key) is kind and event.key.startswith(prefix):  # type: ignore[arg-type]
+            if type(event.key) is kind and event.key.startswith(prefix) and not event.key.startswith(hidden):  # type: ignore[arg-type]
                 found.append(event)
                 size += 1 + size_of(event.key) + size_of(event.value)
                 if size >= REPLY_BYTES or len(found) >= REPLY_EVENTS:
