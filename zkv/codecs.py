@@ -1,9 +1,12 @@
 """Codecs: how a program stores values that zkv has no type for.
 
 A client that is opened with a codec, `Client(codec=…)`, uses it for values that would be refused otherwise, also inside
-lists and dicts. All other values are stored as always, and every client can read them. What a codec has encoded can be
-read only by clients with the same codec. A codec cannot encrypt or compress everything: for that, open the client with
-`raw=True`, and put bytes that you have encoded yourself.
+lists and dicts. It is also offered values of subclasses of containers, dates, times, Decimal, complex and UUID, such as
+an OrderedDict; if it raises an exception for one, the value is stored as its base type. All other values are stored as
+always, and every client can read them. What a codec has encoded can be read only by clients with the same codec.
+
+A codec cannot encrypt or compress everything: for that, open the client with `raw=True`, and put bytes that you have
+encoded yourself.
 """
 
 from __future__ import annotations

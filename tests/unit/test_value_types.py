@@ -6,7 +6,7 @@ from __future__ import annotations
 import dataclasses
 import sys
 import uuid
-from collections import Counter, OrderedDict, namedtuple
+from collections import Counter, namedtuple
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, Flag, IntEnum, StrEnum
@@ -212,17 +212,11 @@ def test_the_refusal_names_the_ways_out() -> None:
     class Shade(StrEnum):
         DARK = "dark"
 
-    class Box(dict[str, int]):
-        pass
-
     for value, words in (
         (object(), "type object cannot.*UUID.*a codec .see zkv.codecs.*bytes that you make"),
         (Local(1), "Local, whose class has no name at the top of a module"),
         (Shade.DARK, "Shade, whose class has no name"),
-        (OrderedDict(a=1), "OrderedDict cannot"),
-        (Counter("a"), "Counter cannot"),
-        (Box(), "Box"),
-        (sys.version_info, "version_info"),
+        (range(3), "range cannot"),
         (np.array([object()]), "dtype object cannot"),
     ):
         for nesting in (value, [value], {"a": (value,)}, {1: Point(1, value)}, User("ada", value)):  # type: ignore[arg-type]

@@ -101,7 +101,7 @@ def test_nan_comes_back() -> None:
     [
         (object(), "object"),
         (memoryview(b"x"), "memoryview"),
-        (collections.OrderedDict(a=1), "OrderedDict"),
+        (collections.deque([1]), "deque"),
         (ExtType(1, b"\xc0"), "ExtType"),
         (msgpack.Timestamp(1), "Timestamp"),
         ("\ud800", "surrogate"),

@@ -7,9 +7,9 @@ opaque to the nodes: the types that people use (`forms`), numpy's arrays (`array
 "missing"; therefore a stored None is `ExtType(1, b"\\xc0")`.
 
 Nothing is ever pickled, imported or executed because a value says so. A value of any other type is refused with
-`UsageError` before anything is sent, unless the client was given a codec for it (`zkv.codecs`). Types are compared
-exactly: an OrderedDict would come back as something else, so it is refused too. Only for subclasses of str, bytes, int
-and float the plain value is stored.
+`UsageError` before anything is sent, unless the client was given a codec for it (`zkv.codecs`). A value of a
+subclass, such as an OrderedDict, is stored as its base type (`subclasses`), unless the codec takes it. Subclasses of
+str, bytes, int and float are never given to the codec.
 
 That is the encoding `TYPED`. `RAW` (`raw`) is for callers with an encoding of their own: any bytes-like object is sent
 as bytes, and comes back as bytes. `TYPED` has the same form of bytes on the wire.

@@ -182,7 +182,8 @@ def _form_of(kind: type) -> Form | None:
         if issubclass(kind, base):
             return Form(make)
     atom = _BY_NAME.get((kind.__module__, kind.__qualname__))
-    if atom is not None and getattr(sys.modules.get(atom.module), atom.name, None) is kind:
+    # While freezegun is active, the module has a subclass under the type's name.
+    if atom is not None and kind in getattr(getattr(sys.modules.get(atom.module), atom.name, None), "__mro__", ()):
         code, out = atom.code, atom.out
         return Form(lambda value: ExtType(code, out(value)))
     record = classes.record_of(kind)

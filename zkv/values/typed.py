@@ -26,8 +26,9 @@ from zkv.values.codes import (
     name_of,
     short,
 )
-from zkv.values.forms import FORMS, INT_HIGH, INT_LOW, NATIVE, atom_from
+from zkv.values.forms import FORMS, INT_HIGH, INT_LOW, NATIVE, Form, atom_from
 from zkv.values.keys import utf8_length
+from zkv.values.subclasses import base_form, loses_hash
 
 if TYPE_CHECKING:
     from zkv.codecs import Codec
@@ -85,13 +86,16 @@ class Typed:
             return value
         if value is None:
             return NONE
-        form = FORMS[kind]
+        form = FORMS[kind] or (base_form(kind) if self._codec is None else None)
         if form is not None and form.columns is not None:
             extension = ExtType(CODE_PACKED, self._pack(value))
         else:
             extension = self._pack_default(value)
             if type(extension) is not ExtType:
-                return self.encode(extension, limit_bytes)  # the plain value of a subclass
+                # The base value of a subclass. That of a tuple or a set is a list that begins with a marker.
+                if type(extension) not in (list, dict):
+                    return self.encode(extension, limit_bytes)
+                extension = ExtType(CODE_PACKED, self._packed(extension))
         return within(extension, len(extension.data), limit_bytes)
 
     def encode_column(self, values: Sequence[Any], limit_bytes: int = VALUE_BYTES_MOST) -> list[Wire]:
@@ -102,7 +106,10 @@ class Typed:
         return [self.encode(value, limit_bytes) for value in values]
 
     def _pack(self, value: Any) -> bytes:
-        self._check_nested(value)
+        self._check_nested(value, as_base=self._codec is None)
+        return self._packed(value)
+
+    def _packed(self, value: Any) -> bytes:
         try:
             # `packb` does the same, and takes longer.
             packer = msgpack.Packer(default=self._pack_default, strict_types=True, use_bin_type=True)
@@ -119,40 +126,55 @@ class Typed:
         type."""
         form = FORMS[type(value)]
         packed = None if form is None else form.pack(value)
-        return self._encode_by_codec(value) if packed is None else packed
+        return self._pack_other(value) if packed is None else packed
 
-    def _encode_by_codec(self, value: Any) -> ExtType:
-        if self._codec is None:
-            raise _unsupported(value)
-        try:
-            return ExtType(CODE_CODEC, self._codec.encode(value))
-        except Exception as error:
-            raise UsageError(
-                f"the codec cannot encode a value of type {name_of(type(value))}: {type(error).__name__}: {error}"
-            ) from error
+    def _pack_other(self, value: Any) -> Any:
+        """Return what to pack for a value without a form: the codec's bytes, or else its base value."""
+        refusal = None
+        if self._codec is not None:
+            try:
+                return _encoded_by(self._codec, value)
+            except UsageError as error:
+                refusal = error
+        form = base_form(type(value))
+        if refusal is not None and loses_hash(type(value)):
+            form = None  # it may be a dict key, which `_check_nested` checks only without a codec
+        if form is None or (packed := form.pack(value)) is None:
+            raise refusal or _unsupported(value)
+        if form.columns is not None and refusal is not None:
+            self._check_nested(value, as_base=True)  # the first check left this container to the codec
+        return packed
 
-    def _check_nested(self, value: Any) -> None:
-        """Raise UsageError if the packer would never end, and for what cannot be stored in a container.
+    def _check_nested(self, value: Any, *, as_base: bool) -> None:
+        """Raise UsageError if the packer would never end, and for what cannot be stored in a container. `as_base`:
+        subclasses of containers are checked as their base types.
 
         The check goes level by level, and looks at a container once per level: cycles end at the depth limit.
         """
         level: Iterable[Any] = (value,)
+        keys: list[Any] = []
         for _ in range(DEPTH_LIMIT):
             below: dict[int, Any] = {}
             for container in level:
-                for items in FORMS[type(container)].columns(container):  # type: ignore[union-attr, misc]
+                own: Form | None = FORMS[type(container)] or base_form(type(container))
+                assert own is not None and own.columns is not None
+                for items in own.columns(container):
                     if set(map(type, items)) <= _PLAIN_OR_NIL:
                         continue
                     for item in items:
                         kind = type(item)
                         if kind in _PLAIN_OR_NIL:
                             continue
-                        form = FORMS[kind]
+                        form = FORMS[kind] or (base_form(kind) if as_base else None)
                         if form is None and (self._codec is None or kind in NATIVE):
                             raise _unsupported(item)
                         if form is not None and form.columns is not None:
                             below[id(item)] = item
+                            if items is container and isinstance(container, dict | set | frozenset):
+                                keys.append(item)
             if not below:
+                if keys and self._codec is None:
+                    _check_hashable(keys)
                 return
             level = below.values()
         raise UsageError(f"the value is nested deeper than {DEPTH_LIMIT} levels, or contains itself")
@@ -224,6 +246,29 @@ class Typed:
             ) from error
 
 
+def _encoded_by(codec: Codec, value: Any) -> ExtType:
+    try:
+        return ExtType(CODE_CODEC, codec.encode(value))
+    except Exception as error:
+        raise UsageError(
+            f"the codec cannot encode a value of type {name_of(type(value))}: {type(error).__name__}: {error}"
+        ) from error
+
+
+def _check_hashable(keys: list[Any]) -> None:
+    """Raise UsageError if one of these dict keys or set members would not be hashable as its base type."""
+    while keys:
+        key = keys.pop()
+        if loses_hash(type(key)):
+            raise UsageError(
+                f"a {name_of(type(key))} cannot be stored in a dict key or a set member, because it would be read as "
+                f"a dict, list or set: {short(key)}; use a tuple or a frozenset"
+            )
+        form = FORMS[type(key)] or base_form(type(key))
+        if form is not None and form.columns is not None:
+            keys += (item for items in form.columns(key) for item in items)
+
+
 def _from_array(items: list[Any]) -> Any:
     return items[0].make(items[1:]) if items and type(items[0]) is _Marker else items
 
@@ -249,7 +294,9 @@ def within(wire: Any, length: int, limit_bytes: int) -> Any:
 def _unsupported(value: Any) -> UsageError:
     kind = type(value)
     why = ""
-    if kind.__module__ not in ("builtins", "numpy") and not classes.is_found(kind):
+    if base_form(kind) is not None:
+        why = ", which is not equal to the value of its base type,"
+    elif kind.__module__ not in ("builtins", "numpy") and not classes.is_found(kind):
         why = ", whose class has no name at the top of a module by which a reader could find it,"
     elif kind.__module__ == "numpy" and hasattr(value, "dtype"):
         why = f" and dtype {value.dtype}"

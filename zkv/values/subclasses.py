@@ -1,0 +1,76 @@
+"""Stores values of a subclass of a container or of a standard type as values of the base type.
+
+These forms apply only to types that have none in `zkv.values.forms`, and only after a client's codec has declined the
+value. A value that is not equal to its base value, such as a pandas Timestamp with nanoseconds, is refused.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+from enum import Enum
+from functools import lru_cache
+from typing import Any, Final
+
+from zkv.values.forms import FORMS, TYPES_LIMIT, Form
+
+
+def _time_fields(value: Any) -> tuple[Any, ...]:
+    return value.hour, value.minute, value.second, value.microsecond, value.tzinfo
+
+
+_COPIES: Final[dict[str, Callable[[Any, Any], Any]]] = {
+    "builtins.dict": lambda base, value: base(value.items()),
+    "builtins.list": lambda base, value: base(value),
+    "builtins.tuple": lambda base, value: base(value),
+    "builtins.set": lambda base, value: base(value),
+    "builtins.frozenset": lambda base, value: base(value),
+    "builtins.complex": lambda base, value: base(value.real, value.imag),
+    "decimal.Decimal": lambda base, value: base(value),
+    "uuid.UUID": lambda base, value: base(int=value.int),
+    "datetime.date": lambda base, value: base(value.year, value.month, value.day),
+    "datetime.time": lambda base, value: base(*_time_fields(value), fold=value.fold),
+    "datetime.datetime": lambda base, value: base(
+        value.year, value.month, value.day, *_time_fields(value), fold=value.fold
+    ),
+    "datetime.timedelta": lambda base, value: base(value.days, value.seconds, value.microseconds),
+}
+"""Name of a base type -> function that takes this type and a value of a subclass, and returns the base value."""
+_WITH_NAN: Final = frozenset(("builtins.complex", "decimal.Decimal"))
+"""Their copies are always exact, and a NaN would not be equal to its copy."""
+
+
+@lru_cache(maxsize=TYPES_LIMIT)
+def base_form(kind: type) -> Form | None:
+    """Return the form that stores values of `kind` as its base type; None if it has no such base."""
+    # These are stored with their class or not at all: the base value would lose the names of fields and members.
+    if (
+        issubclass(kind, Enum)
+        or dataclasses.is_dataclass(kind)
+        or (issubclass(kind, tuple) and hasattr(kind, "_fields"))
+    ):
+        return None
+    for base in kind.__mro__[1:]:
+        name = f"{base.__module__}.{base.__qualname__}"
+        if name in _COPIES and (form := FORMS[base]) is not None:
+            return _through(base, name, form)
+    return None
+
+
+def loses_hash(kind: type) -> bool:
+    """Return whether values of `kind` can be dict keys or set members although their base values cannot."""
+    return issubclass(kind, dict | list | set) and getattr(kind, "__hash__", None) is not None
+
+
+def _through(base: type, name: str, form: Form) -> Form:
+    copy, columns = _COPIES[name], form.columns
+
+    def pack(value: Any) -> Any:
+        try:
+            plain = copy(base, value)
+            is_exact = name in _WITH_NAN or bool(value == plain)
+        except (TypeError, ValueError, OverflowError):  # pandas' NaT is a datetime whose year is NaN
+            return None
+        return form.pack(plain) if is_exact else None
+
+    return Form(pack, columns)
