@@ -6,6 +6,7 @@ import hashlib
 import ipaddress
 import os
 import socket
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -45,8 +46,19 @@ class Route(NamedTuple):
 
 def route_to(host: str) -> Route:
     """Return the route to `host`, an address or a name. Looking up a name may take a while. Raises OSError if there is
-    no route, or no such name."""
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    no route, or no such name. A name's IPv4 address is preferred."""
+    if ":" in host:
+        return _route_in(socket.AF_INET6, host)
+    try:
+        return _route_in(socket.AF_INET, host)
+    except OSError:
+        if not host.replace(".", "").isdecimal():
+            with suppress(OSError):
+                return _route_in(socket.AF_INET6, host)
+        raise
+
+
+def _route_in(family: socket.AddressFamily, host: str) -> Route:
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
         probe.connect((host, _ANY_PORT))
         return Route(str(probe.getsockname()[0]), str(probe.getpeername()[0]))

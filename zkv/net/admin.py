@@ -43,6 +43,7 @@ from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, ShardMap
 from zkv.errors import AccessDenied, ManagerUnreachable, ProtocolError, Unavailable, UsageError, ZkvError, unreachable
 from zkv.net import sockets
+from zkv.net.clock import now_s
 from zkv.net.found import find_location, find_secret
 from zkv.net.knocking import FULL, look_at
 from zkv.net.lifeline import random_id
@@ -76,8 +77,8 @@ def retried(ask: Callable[[], T]) -> T:
             return ask()
         except ManagerUnreachable:
             if deadline is None:
-                deadline = time.monotonic() + SILENCE_S
-            if time.monotonic() >= deadline:
+                deadline = now_s() + SILENCE_S
+            if now_s() >= deadline:
                 raise
         time.sleep(_RETRY_S)
 
@@ -112,6 +113,13 @@ class AdminLink:
         except zmq.ZMQError as error:
             raise ManagerUnreachable(f"{self._endpoint} cannot be connected to: {error}") from error
 
+    def _own_links(self) -> Links:
+        """Return the links; new ones if this process was forked since they were made."""
+        if self._links.poller.is_inherited:
+            self.close()
+            self.connect()
+        return self._links
+
     def status(self) -> dict[str, Any]:
         """The cluster as the manager sees it: what `zkv-admin status --json` prints.
 
@@ -131,7 +139,7 @@ class AdminLink:
         if "leader" not in status:
             return []
         # The leader's answer lists all managers, and `Links` keeps that list to itself.
-        self._links.send(MANAGER, encode(LeaderPull(), 0, random_id(), 0, 0))
+        self._own_links().send(MANAGER, encode(LeaderPull(), 0, random_id(), 0, 0))
         self.status()
         others = [
             one for one in self._links.leaders.known if one not in (status["leader"], self._links.leaders.current)
@@ -155,7 +163,7 @@ class AdminLink:
         self, endpoints: dict[int, str], questions: dict[int, bytes], kinds: Container[int | None], wait_s: float
     ) -> dict[int, bytes]:
         """Send each process its question once, and return the replies of these kinds that arrive in time."""
-        links, deadline = self._links, time.monotonic() + wait_s
+        links, deadline = self._own_links(), now_s() + wait_s
         # A link that was refused never tries again.
         links.keep_only(endpoints.keys() - dict(links.unconnected()))
         for address, endpoint in endpoints.items():
@@ -163,9 +171,10 @@ class AdminLink:
                 links.open(address, endpoint)
                 links.send(address, questions[address])
         found: dict[int, bytes] = {}
-        while len(found) < len(endpoints) and (left_s := deadline - time.monotonic()) > 0:
+        while len(found) < len(endpoints) and (left_s := deadline - now_s()) > 0:
             replies: list[tuple[Address, bytes]] = []
-            links.drain(links.poller.poll(_ms(left_s)), replies)
+            links.follow_names()
+            links.drain(links.poller.poll(_ms(min(left_s, _KNOCK_S))), replies)
             found |= {
                 source: reply
                 for source, reply in replies
@@ -260,9 +269,9 @@ class AdminLink:
         return self._planned(lambda: self._change("rebalance", lambda: None))
 
     def _planned(self, ask: Callable[[], dict[str, Any]]) -> dict[str, Any]:
-        deadline = time.monotonic() + _PLANNING_S
+        deadline = now_s() + _PLANNING_S
         while "planning" in (answer := ask()):
-            if time.monotonic() > deadline:
+            if now_s() > deadline:
                 raise AdminRefused(f"the manager has no plan after {_PLANNING_S} s: ask again when nothing moves")
         return answer
 
@@ -346,17 +355,18 @@ class AdminLink:
         """The reply of kind `answer` to `question`."""
         sender = random_id()
         frame = encode(question, 0, sender, 0, 0)
-        look = time.monotonic() + self._absent_s
-        deadline = time.monotonic() + self._timeout_s
+        look = now_s() + self._absent_s
+        deadline = now_s() + self._timeout_s
         try_s, again, trouble = _TRY_S, 0.0, ""
-        knock = time.monotonic() + _KNOCK_S
+        knock = now_s() + _KNOCK_S
         try:
-            while (now := time.monotonic()) < deadline:
-                if now >= knock and MANAGER in dict(self._links.unconnected()):
-                    if (absent := self._absence()) is not None and time.monotonic() >= look:
+            while (now := now_s()) < deadline:
+                links = self._own_links()
+                if now >= knock and MANAGER in dict(links.unconnected()):
+                    if (absent := self._absence()) is not None and now_s() >= look:
                         trouble = trouble or self._links.leaders.trouble or absent
                         break
-                    try_s, again, knock = _TRY_S, 0.0, time.monotonic() + _KNOCK_S
+                    try_s, again, knock = _TRY_S, 0.0, now_s() + _KNOCK_S
                 links = self._links
                 if now >= again or links.moved:
                     links.drop_waiting(lambda address: address == MANAGER)
@@ -364,6 +374,7 @@ class AdminLink:
                     self._sends += 1
                     links.moved, again, try_s = False, now + try_s, 2 * try_s
                 links.seek()
+                links.follow_names()
                 stood_by = bool(links.leaders.trouble)
                 replies: list[tuple[Address, bytes]] = []
                 links.drain(links.poller.poll(_ms(min(deadline - now, _KNOCK_S))), replies)

@@ -17,6 +17,7 @@ import zmq
 from zkv.core.addresses import Address
 from zkv.core.client.calls import Call
 from zkv.errors import ClosedError, Unavailable, UsageError, ZkvError
+from zkv.net import timers
 from zkv.net.client import CALLS_LIMIT, MANY_UNDER_WAY
 from zkv.net.clock import now_ms
 from zkv.net.sharing import ClientHost, Retired, User
@@ -50,7 +51,9 @@ class AsyncConnection(ClientHost):
         self._watched: dict[Any, int] = {}
         """Socket -> file descriptor that the loop watches."""
         self._scheduled = False
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: timers.Timer | None = None
+        self._timer_is_thread = False
+        """Whether the timer was set under frozen time."""
         self._timer_ms = 0.0
         """When the timer fires."""
         self._closed = False
@@ -111,12 +114,9 @@ class AsyncConnection(ClientHost):
         if any(one.done for one in standing):
             return
         futures = {one.call.waiter for one in standing}
-        if not futures:
-            await asyncio.sleep(timeout_ms / 1000)
-            return
-        ended, _ = await asyncio.wait(futures, timeout=timeout_ms / 1000, return_when=asyncio.FIRST_COMPLETED)
-        for future in ended:
-            if not future.cancelled() and isinstance(error := future.exception(), ZkvError):
+        await timers.wait_first(futures, timeout_ms / 1000)
+        for future in futures:
+            if future.done() and not future.cancelled() and isinstance(error := future.exception(), ZkvError):
                 raise error
 
     def give_up(self, standing: Sequence[AsyncStanding]) -> None:
@@ -130,7 +130,7 @@ class AsyncConnection(ClientHost):
         """Raise the error for a call from another loop."""
         if not self._loop.is_closed():
             raise UsageError("this client belongs to another event loop: make one for each loop")
-        self.condemned = True
+        self.failed = True
         self.close()
         raise Retired("the event loop of this connection has ended")
 
@@ -146,20 +146,26 @@ class AsyncConnection(ClientHost):
     def _turns(self) -> None:
         """Take turns until no socket has a message left."""
         self._scheduled = False
+        if self.notice_fork():
+            self._fail_calls("this process was forked in the middle of the call, which its parent ends")
+            return
         if self._closed:
             return
         try:
             self._take_turns()
         except BaseException as error:
             # The core may be in an inconsistent state: it cannot be used any more.
-            self.condemned = True
-            for call in (*self.core.calls, *self.core.finished):
-                if not call.waiter.done():
-                    failure = Unavailable("the connection failed in the middle of a turn", outcome_unknown=True)
-                    failure.__cause__ = error
-                    call.waiter.set_exception(failure)
+            self.failed = True
+            self._fail_calls("the connection failed in the middle of a turn", error)
             self.close()
             raise
+
+    def _fail_calls(self, text: str, cause: BaseException | None = None) -> None:
+        for call in (*self.core.calls, *self.core.finished):
+            if not call.waiter.done():
+                failure = Unavailable(text, outcome_unknown=True)
+                failure.__cause__ = cause
+                call.waiter.set_exception(failure)
 
     def _take_turns(self) -> None:
         poll, drain, core = self.links.poller.poll, self.links.drain, self.core
@@ -180,7 +186,7 @@ class AsyncConnection(ClientHost):
             for call in ended:
                 if not call.waiter.done():
                     call.waiter.set_result(None)
-            if self.condemned:
+            if self.failed:
                 self.close()
                 return
         else:
@@ -204,13 +210,16 @@ class AsyncConnection(ClientHost):
         """Set a timer for the core's next turn, while calls are under way. A timer that fires too early is kept: one
         needless wake-up costs less than a new timer in each turn."""
         due_ms = self.core.next_wake_ms
-        if self._scheduled or not self.core.calls or (self._timer is not None and self._timer_ms <= due_ms):
+        if self._scheduled or not self.core.calls:
             return
+        is_frozen = timers.is_time_replaced()
         if self._timer is not None:
+            if self._timer_ms <= due_ms and (self._timer_is_thread or not is_frozen):
+                return
             self._timer.cancel()
         delay_ms = min(max(0.0, due_ms - now_ms()), TIMER_MAX_MS)
         self._timer_ms = now_ms() + delay_ms
-        self._timer = self._loop.call_later(delay_ms / 1000, self._wake)
+        self._timer, self._timer_is_thread = timers.call_later(self._loop, delay_ms / 1000, self._wake), is_frozen
 
     def _wake(self) -> None:
         self._timer = None
@@ -228,10 +237,14 @@ class AsyncConnection(ClientHost):
 
     def part_soon(self, user: User) -> None:
         """As `part`, but run by the loop if that runs."""
-        if self._loop.is_running():
+        if not self.notice_fork() and self._loop.is_running():
             self._loop.call_soon_threadsafe(self.part, user)
         else:
             self.part(user)
+
+    def leave_to_parent(self) -> None:
+        super().leave_to_parent()
+        self._closed = True  # the loop's epoll set is shared with the parent, so the readers must stay in it
 
     def close(self) -> None:
         """Close every socket."""

@@ -22,12 +22,14 @@ import zmq
 from zkv.core.client.presence import Denial
 from zkv.core.settings import managers_in, split_endpoint
 from zkv.errors import NOBODY
-from zkv.net import sockets
+from zkv.net import names, sockets
+from zkv.net.clock import now_ms
+from zkv.net.names import CONNECT_S
+from zkv.net.poller import Poller, has_frames
 
 if TYPE_CHECKING:
     from zkv.net.secret import Keyring, Keys
 
-CONNECT_S: Final = 1.0
 GREETING_S: Final = 0.1
 """How long a greeting may take, before `WORD` is sent and after it. Other programs may answer `WORD`."""
 GREETING: Final = b"\xff"
@@ -96,18 +98,21 @@ def _shake_hands(endpoint: str, keys: Keys) -> tuple[int, int]:
     with suppress(zmq.ZMQError), sockets.dealer(sockets.process_context()) as dealer:
         events = sockets.monitor(dealer, _ENDS)
         try:
-            sockets.connect(dealer, endpoint, keys)
-            if events.poll(int(2000 * CONNECT_S)):
-                return sockets.event_of(events)
+            sockets.connect(dealer, endpoint, keys, ipv6=names.uses_ipv6(endpoint))
+            poller, ends_ms = Poller(), now_ms() + 2000 * CONNECT_S  # ZeroMQ's own poll would block all green threads
+            poller.register(events)
+            while (left_ms := ends_ms - now_ms()) > 0 and not poller.is_inherited:
+                if poller.poll(left_ms) and has_frames(events):
+                    return sockets.event_of(events)
         finally:
             sockets.unmonitor(dealer, events)
     return 0, 0
 
 
 def _absence(endpoint: str, keyring: Keyring | None) -> str | None:
-    host, port = split_endpoint(endpoint)
+    host, _ = split_endpoint(endpoint)
     try:
-        with socket.create_connection((host, port), CONNECT_S) as connection:
+        with names.open_connection(endpoint) as connection:
             return _stranger(connection, endpoint, keyring)
     except socket.gaierror as error:
         return f"the name {host} cannot be looked up ({error.strerror})"
@@ -139,7 +144,7 @@ def _stranger(connection: socket.socket, endpoint: str, keyring: Keyring | None)
 def _mismatch(endpoint: str, keyring: Keyring | None, connection: socket.socket | None) -> Denial | None:
     """Say so if only one side has a secret. `connection`: one on which the first byte was read, and nothing sent."""
     if connection is None:
-        with socket.create_connection(split_endpoint(endpoint), CONNECT_S) as fresh:
+        with names.open_connection(endpoint) as fresh:
             fresh.recv(1)
             return _mismatch(endpoint, keyring, fresh)
     connection.settimeout(CONNECT_S)

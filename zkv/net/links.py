@@ -25,7 +25,7 @@ from zkv.core.leaders import Leaders
 from zkv.core.limits import TURN_BYTES, TURN_FRAMES
 from zkv.core.settings import join_endpoint, managers_in, split_endpoint
 from zkv.errors import SettingError
-from zkv.net import sockets
+from zkv.net import names, sockets
 from zkv.net.clock import now_ms
 from zkv.net.poller import BROKEN, READABLE, WRITABLE, Poller, has_frames
 
@@ -42,6 +42,9 @@ OVERTAKEN: Final = 4
 """A link that so many handshakes have got ahead of has given up."""
 SCOUT_MS: Final = 3000.0
 """A scout without a connection is replaced after this time: ZeroMQ gives up after a refusal."""
+FAMILY_MS: Final = 50.0
+"""If a link to a host name has no connection after this time, a probe looks for the address family that works."""
+FAMILY_AGAIN_MS: Final = 1000.0
 OUTBOX_FRAMES: Final = 256
 OUTBOX_BYTES: Final = 16 * 1024 * 1024
 QUESTIONS: Final = frozenset((wire.HELLO, wire.LEASE, wire.READ_LEASE, wire.MAP_PULL, wire.LEADER_PULL))
@@ -52,10 +55,13 @@ ones would be answered too late to be of use, and fill the outbox."""
 class _Link:
     """One DEALER, and the frames that wait for its connection."""
 
-    __slots__ = ("bytes", "endpoint", "keys", "outbox", "overtaken", "socket", "was_missed")
+    __slots__ = ("bytes", "endpoint", "ipv6", "keys", "outbox", "overtaken", "probe_ms", "socket", "was_missed")
 
-    def __init__(self, socket: Socket, endpoint: str, keys: Keys | None) -> None:
+    def __init__(self, socket: Socket, endpoint: str, keys: Keys | None, *, ipv6: bool) -> None:
         self.keys = keys
+        self.ipv6 = ipv6
+        self.probe_ms = now_ms() + FAMILY_MS if names.has_name(endpoint) else None
+        """When its address family may be probed next; None if its host is an address."""
         self.overtaken = 0
         """Handshakes that have succeeded while it had no connection."""
         self.was_missed = False
@@ -95,14 +101,14 @@ class Links:
             self._open(address, endpoint, self.keyring.candidates()[0] if self.keyring else None)
 
     def _open(self, address: int, endpoint: str, keys: Keys | None) -> None:
-        socket = sockets.dealer(self.context)
+        socket, ipv6 = sockets.dealer(self.context), names.uses_ipv6(endpoint)
         try:
-            sockets.connect(socket, endpoint, keys)
+            sockets.connect(socket, endpoint, keys, ipv6=ipv6)
         except zmq.ZMQError:
             socket.close()
             raise
         self.close_link(address)
-        self._links[address] = _Link(socket, endpoint, keys)
+        self._links[address] = _Link(socket, endpoint, keys, ipv6=ipv6)
         self._addresses[socket] = address
         self.poller.register(socket, paired=self._watchful)
 
@@ -121,12 +127,34 @@ class Links:
                     link.socket.disconnect(link.endpoint)  # ZeroMQ would go on, ten times a second
             return False
         link.overtaken += finding.keys is not None
-        if not (was_missed or finding.keys not in (None, link.keys) or link.overtaken >= OVERTAKEN):
+        is_outdated = finding.keys not in (None, link.keys) or link.ipv6 != names.uses_ipv6(link.endpoint)
+        if not (was_missed or is_outdated or link.overtaken >= OVERTAKEN):
             return False  # it may still be connecting, on a slow network
-        self._open(address, link.endpoint, finding.keys or link.keys)
+        self._reopen(address, link, finding.keys or link.keys)
+        return True
+
+    def _reopen(self, address: int, link: _Link, keys: Keys | None) -> None:
+        """Replace a link, and keep the frames that wait for it. Raises zmq.ZMQError."""
+        self._open(address, link.endpoint, keys)
         for frame in link.outbox:
             self.send(address, frame)
-        return True
+
+    def follow_names(self) -> None:
+        """Correct the address family of links to host names that have no connection. `send` does this for its link, so
+        only a host that waits without sending has to call it."""
+        for address in list(self._links):
+            self._follow_name(address)
+
+    def _follow_name(self, address: int) -> None:
+        link = self._links.get(address)
+        if link is None or link.probe_ms is None or self._is_connected(link):
+            return
+        if link.ipv6 != names.uses_ipv6(link.endpoint):
+            with suppress(zmq.ZMQError):  # no descriptors are left: the next frame tries again
+                self._reopen(address, link, link.keys)
+        elif (time_ms := now_ms()) >= link.probe_ms:
+            link.probe_ms = time_ms + FAMILY_AGAIN_MS
+            names.probe_family(link.endpoint)
 
     def unconnected(self) -> list[tuple[int, str]]:
         """Address and endpoint of the links that have no connection."""
@@ -213,7 +241,7 @@ class Links:
         with suppress(SettingError):  # ZeroMQ says what is wrong with it
             endpoint = join_endpoint(split_endpoint(self.leaders.current)[0], split_endpoint(endpoint)[1])
         try:
-            sockets.connect(socket, endpoint, self._links[MANAGER].keys)
+            sockets.connect(socket, endpoint, self._links[MANAGER].keys, ipv6=self._links[MANAGER].ipv6)
         except zmq.ZMQError:
             socket.close()
             raise
@@ -254,6 +282,7 @@ class Links:
         if len(link.outbox) < OUTBOX_FRAMES and link.bytes < OUTBOX_BYTES:
             link.outbox.append(frame)
             link.bytes += len(frame)
+        self._follow_name(address)
 
     def ask(self, address: int, frame: bytes) -> bytes | None:
         """Send a frame, and wait for a moment for the next one of that peer. None: none has come."""

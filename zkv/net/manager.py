@@ -27,7 +27,7 @@ from zkv.core.settings import WILDCARDS, ManagerConfig, join_endpoint, split_end
 from zkv.errors import SettingError
 from zkv.net import sockets
 from zkv.net.clock import clock_id, now_ms
-from zkv.net.descriptors import raise_limit
+from zkv.net.descriptors import occupy_standard_streams, raise_limit
 from zkv.net.gate import Gate
 from zkv.net.layoutfile import LayoutFile
 from zkv.net.lifeline import parent_is_gone, random_id
@@ -53,6 +53,7 @@ def run(config: ManagerConfig) -> None:
     """
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
     raise_limit()
+    occupy_standard_streams()
     with Termination() as termination:
         pause_s = STRANDED_S
         while not termination.asked and not parent_is_gone():

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from zkv.core.settings import WILDCARDS, NodeConfig, is_loopback, join_endpoint, managers_in, split_endpoint
 from zkv.errors import SettingError
 from zkv.net.addresses import Route, is_local, route_to
+from zkv.net.clock import now_s
 
 logger = logging.getLogger("zkv.node")
 
@@ -48,14 +49,14 @@ class Place(NamedTuple):
 
 def find_place(config: NodeConfig) -> Place:
     """`place_of(config)`; waits until there is a network. Raises SettingError."""
-    deadline_s = time.monotonic() + NETWORK_S
+    deadline_s = now_s() + NETWORK_S
     waiting = False
     while True:
         try:
             return place_of(config)
         except OSError as error:
             why = f"there is no way to {config.manager} ({error.strerror or error})"
-            if time.monotonic() >= deadline_s:
+            if now_s() >= deadline_s:
                 text = (
                     f"{why}, so it is not known by which address others reach this node: write --bind tcp://ADDRESS:0"
                 )

@@ -16,13 +16,16 @@ a single peer is not writable while disconnected. If it was registered as `paire
 
 from __future__ import annotations
 
+import os
 import select
-import time
 from contextlib import suppress
 from typing import Any, Final
 
 import zmq
 from zmq import zmq_poll
+
+from zkv.net.clock import now_ms
+from zkv.net.green import Poll, new_poll
 
 READABLE: Final = int(zmq.POLLIN)
 WRITABLE: Final = int(zmq.POLLOUT)
@@ -35,24 +38,28 @@ class Poller:
     """Like zmq.Poller, for one thread at a time."""
 
     def __init__(self) -> None:
-        self._poll = select.poll()
+        self._poll = new_poll()
         self._interest: dict[zmq.Socket[bytes], int] = {}
         """ZeroMQ socket -> events to wait for."""
         self._descriptors: dict[zmq.Socket[bytes], int] = {}
         self._sockets: dict[int, zmq.Socket[bytes]] = {}
         """Descriptor -> ZeroMQ socket. Other registered descriptors are files."""
         self._to_ask: dict[zmq.Socket[bytes], None] = {}
-        self.left = False
-        """Set in a forked child: the sockets are the parent's. (libzmq calls this an interrupt, and pyzmq would repeat
-        the call for ever.)"""
+        self._pid = os.getpid()
         self.slept = False
         """Whether the last `poll` found a single socket, and only after a wait: more than one frame is unlikely."""
         self._paired: dict[zmq.Socket[bytes], bool] = {}
         """Sockets with one peer -> whether they were connected at the last check."""
-        self._alone: dict[zmq.Socket[bytes], select.poll] = {}
+        self._alone: dict[zmq.Socket[bytes], Poll] = {}
         """For `wait_for`."""
         self._plain: set[zmq.Socket[bytes] | None] = set()
         """Sockets that are only waited for until they have frames."""
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this process is a forked child of the one that owns the sockets. The child must not use them: libzmq
+        reports an interrupt, and pyzmq repeats the call for ever. The pid also shows forks that run no Python hook."""
+        return self._pid != os.getpid()
 
     @property
     def zmq_sockets(self) -> list[zmq.Socket[bytes]]:
@@ -100,12 +107,12 @@ class Poller:
 
     def poll(self, timeout_ms: float) -> list[tuple[Any, int]]:
         """Wait for at most `timeout_ms`; returns (socket or descriptor, events) of what is ready."""
-        ends_s = time.monotonic() + timeout_ms / 1000
+        ends_ms = now_ms() + timeout_ms
         self.slept = False
         while True:
             found = self._ask()
             ready = self._poll.poll(0 if found else timeout_ms)
-            if self.left:
+            if self.is_inherited:
                 return []
             if len(ready) == 1 and not found and (socket := self._sockets.get(ready[0][0])) in self._plain:
                 # The usual case. Mostly there is a frame; if not, whoever tries to receive it learns that as quickly.
@@ -128,7 +135,7 @@ class Poller:
             if found or timeout_ms <= 0:
                 return found
             # There was news without frames, which is no reason to return.
-            timeout_ms = 1000 * (ends_s - time.monotonic())
+            timeout_ms = ends_ms - now_ms()
             if not ready or timeout_ms <= 0:
                 return found
 
@@ -139,9 +146,9 @@ class Poller:
             return True
         waiting = self._alone.get(socket)
         if waiting is None:
-            waiting = self._alone[socket] = select.poll()
+            waiting = self._alone[socket] = new_poll()
             waiting.register(self._descriptors[socket], select.POLLIN)
-        return bool(waiting.poll(timeout_ms)) and not self.left
+        return bool(waiting.poll(timeout_ms)) and not self.is_inherited
 
     def _ask(self) -> list[tuple[Any, int]]:
         """Check the sockets whose descriptors may not announce all events."""

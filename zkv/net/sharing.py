@@ -86,9 +86,9 @@ class ClientHost:
             sticky=sticky,
         )
         self.users: dict[User, None] = {}
-        self.condemned = False
-        """Whether it is unusable: an exception interrupted a turn, its cluster is gone, or it belongs to the process
-        from which this one was forked."""
+        self.failed = False
+        """Whether it is known to be unusable: an exception interrupted a turn, its cluster is gone, or a fork was
+        noticed."""
         self.ending = False
         """Whether it takes no new users."""
         self._subscribe = subscribe
@@ -102,11 +102,28 @@ class ClientHost:
         """Results of `knock`: (peer, what was found, when)."""
         _hosts.add(self)
 
+    @property
+    def condemned(self) -> bool:
+        """Whether it is unusable: it has `failed`, or belongs to the process from which this one was forked."""
+        return self.notice_fork() or self.failed
+
+    def notice_fork(self) -> bool:
+        """Return whether this process has inherited the connection, and give the connection up if so.
+
+        A fork made in C, as by uWSGI, runs no `os.register_at_fork` hook. So each way into a connection checks this.
+        """
+        if not self.links.poller.is_inherited:
+            return False
+        if self not in _of_parents:
+            self.leave_to_parent()
+            _of_parents.add(self)
+        return True
+
     def admit(self, user: User) -> bool:
         """Add a user, unless this connection is ending; returns whether it did."""
         user.hosts.append(self)
         self.users[user] = None
-        if not self.ending and not self.condemned:
+        if not self.condemned and not self.ending:
             return True
         user.hosts.remove(self)
         self.part(user)
@@ -114,6 +131,7 @@ class ClientHost:
 
     def part(self, user: User) -> None:
         """Remove a user. The last one closes the connection."""
+        self.notice_fork()
         self.users.pop(user, None)
         if not self.users and not self.ending:
             self.ending = True
@@ -172,7 +190,7 @@ class ClientHost:
                     )
             core.presence.knocks.clear()
         if core.gone:
-            self.condemned = True
+            self.failed = True
         self.crowded = len(core.finished) >= MANY_CALLS
         return time_ms
 
@@ -224,7 +242,11 @@ class ClientHost:
     def leave_to_parent(self) -> None:
         """Give the connection up in a forked child: its sockets are the parent's, and two processes must not share an
         identity (SAFETY 24)."""
-        self.condemned = self.ending = self.links.poller.left = True
+        self.failed = self.ending = True
+
+    def after_fork(self) -> None:
+        """Give the connection up at the moment of a fork, while its descriptors are certain to be its own."""
+        self.notice_fork()
 
 
 H = TypeVar("H", bound=ClientHost)
@@ -259,20 +281,19 @@ def enter(user: User, kind: type[H], manager: str, **options: Any) -> H:
             assert isinstance(host, kind)
             return host
         if _shared.get(name) is host:
-            del _shared[name]  # it has ended
+            _shared.pop(name, None)  # it has ended
 
 
 _shared: Final[dict[tuple[Any, ...], ClientHost]] = {}
 """By kind, manager and options."""
 _hosts: weakref.WeakSet[ClientHost] = weakref.WeakSet()
-_of_parents: Final[list[ClientHost]] = []
+_of_parents: Final[set[ClientHost]] = set()
 """Connections of the parent, kept as long as a forked child runs: their destructors must not run in it."""
 
 
 def _leave_to_parent() -> None:
     for host in list(_hosts):
-        _of_parents.append(host)
-        host.leave_to_parent()
+        host.after_fork()
     _shared.clear()
 
 

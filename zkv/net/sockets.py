@@ -170,9 +170,12 @@ def why_unbound(endpoint: str, error: zmq.ZMQError) -> str:
     return os.strerror(error.errno or 0)
 
 
-def connect(socket: zmq.Socket[bytes], endpoint: str, keys: Keys | None = None) -> None:
-    """Start to connect; ZeroMQ keeps trying. Raises zmq.ZMQError for an invalid endpoint."""
-    if endpoint.startswith("tcp://["):
+def connect(socket: zmq.Socket[bytes], endpoint: str, keys: Keys | None = None, *, ipv6: bool = False) -> None:
+    """Start to connect; ZeroMQ keeps trying. `ipv6`: use the IPv6 address of a host name (see `zkv.net.names`).
+
+    Raises zmq.ZMQError for an invalid endpoint.
+    """
+    if ipv6 or endpoint.startswith("tcp://["):
         socket.set(zmq.IPV6, 1)
     if keys is not None:
         secure(socket, keys)

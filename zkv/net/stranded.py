@@ -9,7 +9,6 @@ are not, because a refusal can end them.
 from __future__ import annotations
 
 import logging
-import time
 from typing import Final
 
 import zmq
@@ -18,6 +17,7 @@ from zkv.core import wire
 from zkv.core.messages import Refused, encode
 from zkv.core.settings import ManagerConfig
 from zkv.net import sockets
+from zkv.net.clock import now_s
 from zkv.net.gate import Gate
 from zkv.net.signals import Termination
 
@@ -37,8 +37,8 @@ def explain(config: ManagerConfig, why: str, termination: Termination, seconds: 
         poller.register(router, zmq.POLLIN)
         poller.register(gate.asking, zmq.POLLIN)
         poller.register(termination.fd, zmq.POLLIN)
-        ends_s = time.monotonic() + seconds
-        while not termination.asked and (left_s := ends_s - time.monotonic()) > 0:
+        ends_s = now_s() + seconds
+        while not termination.asked and (left_s := ends_s - now_s()) > 0:
             if any(ready is router for ready, _ in poller.poll(int(1000 * left_s) + 1)):
                 _answer(router, why)
             gate.admit()

@@ -224,7 +224,8 @@ class ClientCore:
             return verdicts.unrouted(call, greeted=greeted, mapped=bool(self.map.version))
         link = self.common.links.get(self.routing.primaries[shard])
         silent = link is not None and link.pinged_ms is not None and self._paused_ms < ACCUSE_AFTER_MS
-        return verdicts.expired(call, shard, batch, self.map, unknown=unknown, silent=silent)
+        absence = self.presence.absent.get(self.map.shards[shard].primary)
+        return verdicts.expired(call, shard, batch, self.map, unknown=unknown, silent=silent, absence=absence)
 
     # --- a turn ----------------------------------------------------------------------------------------------------
 

@@ -8,6 +8,7 @@ from zkv.core import operations
 from zkv.core.client.batches import Batch
 from zkv.core.client.calls import NOT_FORMED, TIMED_OUT, UNAVAILABLE, UNREACHABLE, Call, Failure
 from zkv.core.shardmap import DEAD, UP, ShardMap
+from zkv.errors import NOBODY
 
 
 def in_doubt(batch: Batch, under_way: Mapping[Batch, Set[int]]) -> Set[int]:
@@ -33,10 +34,17 @@ def unrouted(call: Call, *, greeted: bool, mapped: bool) -> Failure:
 
 
 def expired(
-    call: Call, shard: int, batch: Batch | None, shard_map: ShardMap, *, unknown: bool, silent: bool
+    call: Call,
+    shard: int,
+    batch: Batch | None,
+    shard_map: ShardMap,
+    *,
+    unknown: bool,
+    silent: bool,
+    absence: str | None = None,
 ) -> Failure:
     """The failure of an operation on `shard` whose deadline passed. `silent`: the primary does not answer this
-    client."""
+    client. `absence`: why a probe could not connect to the primary."""
     waited = _after(call)
     entry = shard_map.shards[shard]
     kind, text = TIMED_OUT, f"no answer {waited}"
@@ -45,6 +53,10 @@ def expired(
         kind, text = UNAVAILABLE, f"no copy of shard {shard} is reachable {waited}; {names} held it"
     elif batch is not None and batch.thin:
         kind, text = UNAVAILABLE, f"too few in-sync copies to take a write {waited} (min_in_sync)"
+    elif absence is not None:
+        name, endpoint = shard_map.name_of(entry.primary), shard_map.endpoint_of(entry.primary)
+        problem = "refuses connections" if absence == NOBODY else "cannot be reached"
+        text = f"no answer {waited}: {name} {problem} at {endpoint} ({absence})"
     elif silent:
         text = f"{shard_map.name_of(entry.primary)} gives no sign of life {waited}"
     return located(kind, text, shard, batch, shard_map, unknown=unknown)

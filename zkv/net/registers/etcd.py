@@ -11,7 +11,6 @@ import logging
 import os
 import re
 import ssl
-import time
 from base64 import b64decode, b64encode
 from collections import deque
 from contextlib import suppress
@@ -23,6 +22,7 @@ from zkv.core.manager.election import HEAD
 from zkv.core.manager.pages import Pages
 from zkv.core.settings import split_endpoint
 from zkv.errors import SettingError
+from zkv.net.clock import now_s
 from zkv.net.registers import Unanswered
 
 logger = logging.getLogger("zkv.manager")
@@ -90,7 +90,7 @@ class Etcd:
 
     def _call(self, path: str, body: dict[str, Any]) -> dict[str, Any]:
         """Ask one member. After a failure the next call goes to the next one, and logs in anew: tokens end."""
-        (host, port), began_s = self._members[0], time.monotonic()
+        (host, port), began_s = self._members[0], now_s()
         try:
             if self._connection is None:
                 self._connection = (
@@ -108,7 +108,7 @@ class Etcd:
             if isinstance(error, TimeoutError):
                 self._try_s = min(TRY_MOST_S, 1.5 * self._try_s)
             raise Unanswered(f"etcd at {host}:{port}: {getattr(error, 'strerror', None) or error}") from error
-        self._try_s = min(TRY_MOST_S, max(TRY_S, 0.9 * self._try_s, 2 * (time.monotonic() - began_s)))
+        self._try_s = min(TRY_MOST_S, max(TRY_S, 0.9 * self._try_s, 2 * (now_s() - began_s)))
         return answer
 
     def _log_in(self) -> None:

@@ -1,0 +1,70 @@
+"""Timers for asyncio that also fire while a test library has frozen the time.
+
+An asyncio loop schedules its timers by `time.monotonic`, which freezegun replaces. A timer that is set under frozen
+time does not fire, not even after the time is released. In that case a thread does the waiting.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from types import BuiltinFunctionType
+from typing import Protocol
+
+
+class Timer(Protocol):
+    """A callback that is scheduled."""
+
+    def cancel(self) -> None:
+        """Do not run the callback."""
+
+
+def is_time_replaced() -> bool:
+    """Return whether the clock of asyncio loops has been replaced."""
+    clock: object = time.monotonic
+    return not isinstance(clock, BuiltinFunctionType)
+
+
+def call_later(loop: asyncio.AbstractEventLoop, delay_s: float, callback: Callable[[], object]) -> Timer:
+    """Run `callback` in the loop after `delay_s` of real time."""
+    return _ThreadTimer(loop, delay_s, callback) if is_time_replaced() else loop.call_later(delay_s, callback)
+
+
+async def sleep(delay_s: float) -> None:
+    """Like `asyncio.sleep`, in real time."""
+    await wait_first(set(), delay_s)
+
+
+async def wait_first(futures: set[asyncio.Future[None]], timeout_s: float) -> None:
+    """Wait until one of the futures is done, or `timeout_s` of real time has passed. Never cancels the futures."""
+    loop = asyncio.get_running_loop()
+    timeout: asyncio.Future[None] = loop.create_future()
+    timer = call_later(loop, timeout_s, timeout.cancel)
+    try:
+        await asyncio.wait({timeout, *futures}, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        timer.cancel()
+
+
+class _ThreadTimer:
+    def __init__(self, loop: asyncio.AbstractEventLoop, delay_s: float, callback: Callable[[], object]) -> None:
+        self._loop, self._callback = loop, callback
+        self._cancelled = False
+        self._thread = threading.Timer(min(delay_s, threading.TIMEOUT_MAX), self._expire)
+        self._thread.daemon = True
+        self._thread.start()
+
+    def cancel(self) -> None:
+        self._cancelled = True
+        self._thread.cancel()
+
+    def _expire(self) -> None:
+        with suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(self._run)
+
+    def _run(self) -> None:
+        if not self._cancelled:
+            self._callback()
