@@ -173,3 +173,15 @@ def test_a_node_on_the_managers_port_takes_no_map_away() -> None:
     assert talk.core.map.version == 1
     talk.reply(talk.request(), [7])
     assert call.answer().version == 7
+
+
+def test_expired_call_reports_the_probe_result_of_a_primary_that_refuses_connections() -> None:
+    talk = Talk()
+    call = talk.call(operations.GET, [S], timeout_ms=1000.0)
+    end(talk, A)
+    for _ in range(21):
+        talk.wait(50.0)
+    failure = failure_of(call)
+    assert failure.endpoint == talk.core.map.endpoint_of(A)
+    assert failure.endpoint in failure.text
+    assert NOBODY in failure.text

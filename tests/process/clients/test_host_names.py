@@ -1,0 +1,58 @@
+"""Host names with IPv6 addresses, in a network and mount namespace with a hosts file of its own."""
+
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+HOSTS = "127.0.0.1 localhost\n::1 six.test\n::1 both.test\n127.0.0.1 both.test\n"
+PROGRAM = """
+import asyncio, subprocess, sys
+from contextlib import ExitStack
+import zkv
+from zkv.local.processes import python_command
+from zkv.net import names
+from zkv.net.admin import AdminLink
+from zkv.net.waiting import settling
+
+name, address = sys.argv[1:]
+
+async def read():
+    async with zkv.AsyncClient(f"tcp://{name}:5550", 30) as kv:
+        return await kv.get("a")
+
+with ExitStack() as stack:
+    def start(module, *flags):
+        process = subprocess.Popen(python_command(module, *flags))
+        stack.callback(process.wait)
+        stack.callback(process.kill)
+
+    start("zkv.cli.manager", "--in-memory", "--nodes=2", "--replicas=2", "--shards=4", f"--bind=tcp://{address}:5550")
+    start("zkv.cli.node", "--name=found", f"--manager=tcp://{name}:5550")
+    places = [f"--bind=tcp://{address}:5560", f"--advertise=tcp://{name}:5560"]
+    start("zkv.cli.node", "--name=named", f"--manager=tcp://{name}:5550", *places)
+    with AdminLink(f"zkv://{name}:5550", 30) as link:
+        *_, status = settling(link, list, healthy=True)
+        assert len(link.timings(status)) == 2
+    names._ipv6_endpoints.clear()  # each kind of client has to find the family by itself
+    with zkv.Client(f"tcp://{name}:5550", 30) as kv:
+        kv.mput(dict.fromkeys("abcdefgh", 1))
+    names._ipv6_endpoints.clear()
+    assert asyncio.run(read()) == 1
+"""
+
+
+@pytest.mark.parametrize(
+    ("name", "address"), [("six.test", "[::1]"), ("both.test", "[::1]"), ("both.test", "127.0.0.1")]
+)
+def test_clients_operators_and_nodes_reach_a_name_in_the_family_that_listens(tmp_path, name, address):
+    (tmp_path / "hosts").write_text(HOSTS)
+    setup = 'mount --bind hosts /etc/hosts && ip link set lo up && ip -6 addr show lo | grep -q ::1 && exec "$@"'
+    # With a pid namespace, no server outlives the program.
+    inside = ["unshare", "-rnmpf", "--kill-child", "--mount-proc", "sh", "-c", setup, "sh"]
+    options = {"cwd": tmp_path, "capture_output": True, "text": True, "timeout": 60}
+    if not shutil.which("unshare") or subprocess.run([*inside, "true"], check=False, **options).returncode:
+        pytest.skip("needs user namespaces with IPv6")
+    done = subprocess.run([*inside, sys.executable, "-c", PROGRAM, name, address], check=False, **options)
+    assert done.returncode == 0, done.stderr
