@@ -154,17 +154,20 @@ NATIVE: Final = frozenset({ExtType, Timestamp, memoryview})
 """Types that MessagePack would pack inside a value by itself: they would come back as something else."""
 
 
-class _Forms(dict[type, Form | None]):
+class FormTable(dict[type, Form | None]):
     """Type -> its `Form`, found when the type is first met; None if its values cannot be stored."""
+
+    def __init__(self, find: Callable[[type], Form | None]) -> None:
+        super().__init__()
+        self._find = find
 
     def __missing__(self, kind: type) -> Form | None:
         if len(self) >= TYPES_LIMIT:
             self.clear()  # the program makes classes without end
-        form = self[kind] = _form_of(kind)
+        form = self[kind] = self._find(kind)
         return form
 
 
-FORMS: Final = _Forms()
 TYPES_LIMIT: Final = 1024
 
 
@@ -191,6 +194,9 @@ def _form_of(kind: type) -> Form | None:
         return None
     marker, values = ExtType(codes.CODE_RECORD, record.head.encode()), record.values
     return Form(lambda value: [marker, *values(value)], lambda value: (values(value),))
+
+
+FORMS: Final = FormTable(_form_of)
 
 
 def atom_from(code: int, data: bytes) -> Any:

@@ -9,10 +9,9 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable
 from enum import Enum
-from functools import lru_cache
 from typing import Any, Final
 
-from zkv.values.forms import FORMS, TYPES_LIMIT, Form
+from zkv.values.forms import FORMS, Form, FormTable
 
 
 def _time_fields(value: Any) -> tuple[Any, ...]:
@@ -40,8 +39,7 @@ _WITH_NAN: Final = frozenset(("builtins.complex", "decimal.Decimal"))
 """Their copies are always exact, and a NaN would not be equal to its copy."""
 
 
-@lru_cache(maxsize=TYPES_LIMIT)
-def base_form(kind: type) -> Form | None:
+def _base_form(kind: type) -> Form | None:
     """Return the form that stores values of `kind` as its base type; None if it has no such base."""
     # These are stored with their class or not at all: the base value would lose the names of fields and members.
     if (
@@ -55,6 +53,9 @@ def base_form(kind: type) -> Form | None:
         if name in _COPIES and (form := FORMS[base]) is not None:
             return _through(base, name, form)
     return None
+
+
+BASE_FORMS: Final = FormTable(_base_form)
 
 
 def loses_hash(kind: type) -> bool:

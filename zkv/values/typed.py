@@ -28,7 +28,7 @@ from zkv.values.codes import (
 )
 from zkv.values.forms import FORMS, INT_HIGH, INT_LOW, NATIVE, Form, atom_from
 from zkv.values.keys import utf8_length
-from zkv.values.subclasses import base_form, loses_hash
+from zkv.values.subclasses import BASE_FORMS, loses_hash
 
 if TYPE_CHECKING:
     from zkv.codecs import Codec
@@ -86,7 +86,7 @@ class Typed:
             return value
         if value is None:
             return NONE
-        form = FORMS[kind] or (base_form(kind) if self._codec is None else None)
+        form = FORMS[kind] or (BASE_FORMS[kind] if self._codec is None else None)
         if form is not None and form.columns is not None:
             extension = ExtType(CODE_PACKED, self._pack(value))
         else:
@@ -136,7 +136,7 @@ class Typed:
                 return _encoded_by(self._codec, value)
             except UsageError as error:
                 refusal = error
-        form = base_form(type(value))
+        form = BASE_FORMS[type(value)]
         if refusal is not None and loses_hash(type(value)):
             form = None  # it may be a dict key, which `_check_nested` checks only without a codec
         if form is None or (packed := form.pack(value)) is None:
@@ -156,7 +156,7 @@ class Typed:
         for _ in range(DEPTH_LIMIT):
             below: dict[int, Any] = {}
             for container in level:
-                own: Form | None = FORMS[type(container)] or base_form(type(container))
+                own: Form | None = FORMS[type(container)] or BASE_FORMS[type(container)]
                 assert own is not None and own.columns is not None
                 for items in own.columns(container):
                     if set(map(type, items)) <= _PLAIN_OR_NIL:
@@ -165,7 +165,7 @@ class Typed:
                         kind = type(item)
                         if kind in _PLAIN_OR_NIL:
                             continue
-                        form = FORMS[kind] or (base_form(kind) if as_base else None)
+                        form = FORMS[kind] or (BASE_FORMS[kind] if as_base else None)
                         if form is None and (self._codec is None or kind in NATIVE):
                             raise _unsupported(item)
                         if form is not None and form.columns is not None:
@@ -264,7 +264,7 @@ def _check_hashable(keys: list[Any]) -> None:
                 f"a {name_of(type(key))} cannot be stored in a dict key or a set member, because it would be read as "
                 f"a dict, list or set: {short(key)}; use a tuple or a frozenset"
             )
-        form = FORMS[type(key)] or base_form(type(key))
+        form = FORMS[type(key)] or BASE_FORMS[type(key)]
         if form is not None and form.columns is not None:
             keys += (item for items in form.columns(key) for item in items)
 
@@ -294,7 +294,7 @@ def within(wire: Any, length: int, limit_bytes: int) -> Any:
 def _unsupported(value: Any) -> UsageError:
     kind = type(value)
     why = ""
-    if base_form(kind) is not None:
+    if BASE_FORMS[kind] is not None:
         why = ", which is not equal to the value of its base type,"
     elif kind.__module__ not in ("builtins", "numpy") and not classes.is_found(kind):
         why = ", whose class has no name at the top of a module by which a reader could find it,"
