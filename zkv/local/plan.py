@@ -6,6 +6,7 @@ A launcher in a process of its own gets its plan as one line of JSON.
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -14,6 +15,7 @@ from typing import Any, Final, NamedTuple
 from zkv.core.placement.layout import LayoutError, parse
 from zkv.core.settings import ClusterSettings, NodeConfig, settings_of
 from zkv.errors import SettingError, ZkvError
+from zkv.net.layoutfile import read_layout
 from zkv.web import check_installed
 
 __all__ = [
@@ -253,12 +255,12 @@ def nodes_of_shard_map(path: str, nodes: int | None, replicas: int | None) -> tu
     `nodes`, `replicas`: the numbers that the user gave as well, or None. Raises SettingError with the reason if the
     file cannot be read, is not valid, has other numbers, or names other nodes than `server1` … `serverN`.
     """
-    absolute = str(Path(path).expanduser().absolute())
+    absolute = str(Path(os.path.expanduser(path)).absolute())
     try:
-        layout = parse(Path(absolute).read_text(encoding="utf-8"))
+        layout = parse(read_layout(absolute))
     except OSError as error:
         raise SettingError(f"the placement {path} cannot be read: {error.strerror}") from None
-    except (LayoutError, UnicodeDecodeError) as error:
+    except LayoutError as error:
         raise SettingError(f"the placement {path} is refused: {error}") from None
     found, copies = len(layout.nodes), max(map(len, layout.shards))
     strange = sorted(set(layout.nodes).difference(node_names(found)))

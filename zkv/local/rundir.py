@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import shutil
 import signal
 import time
@@ -28,6 +29,7 @@ from zkv.local.dirlock import DirectoryLock
 from zkv.local.plan import LaunchError
 from zkv.local.processes import signal_process, start_time_of, works_in
 from zkv.net.atomic import TEMPORARY_SUFFIX, write_atomically
+from zkv.net.clock import now_ms
 from zkv.net.found import CLUSTER_FILE, CONTROL_SOCKET, usual_run_dir
 from zkv.net.origin import is_copied_cluster
 from zkv.net.versions import check_version
@@ -51,7 +53,7 @@ class RunDir:
     """The paths in a run directory, and its lock. The constructor touches no file."""
 
     def __init__(self, path: Path) -> None:
-        self.path = path.expanduser().absolute()
+        self.path = Path(os.path.expanduser(path)).absolute()
         self.lock_file = self.path / "lock"
         self.cluster_file = self.path / CLUSTER_FILE
         self.cuts_file = self.path / "cuts.json"
@@ -165,10 +167,10 @@ class RunDir:
                 pid, start_time = int(entry["pid"]), entry["start_time"]
                 if works_in(pid, self.path) and signal_process(pid, start_time, signal.SIGKILL):
                     left.append((pid, start_time))
-        deadline = time.monotonic() + _SWEEP_TIMEOUT_S
+        deadline_ms = now_ms() + 1000 * _SWEEP_TIMEOUT_S
         for pid, start_time in left:
             # They are not children of this process, so it cannot wait for them, only look whether they are gone.
-            while start_time_of(pid) == start_time and time.monotonic() < deadline:
+            while start_time_of(pid) == start_time and now_ms() < deadline_ms:
                 time.sleep(0.002)
 
     def _clear(self, *, logs: bool) -> None:

@@ -20,6 +20,7 @@ from zkv.local.plan import MANAGER, LaunchError
 from zkv.local.rundir import RunDir
 from zkv.net.admin import AdminLink, AdminRefused
 from zkv.net.atomic import write_atomically
+from zkv.net.clock import now_ms
 from zkv.net.waiting import LOOK_S, settling
 
 T = TypeVar("T")
@@ -164,19 +165,19 @@ class RollingUpgrade:
 
     def _await_health(self) -> Row:
         """Return the status once the cluster is healthy and no shard is moving."""
-        deadline_s = time.monotonic() + self._timeout_s
+        deadline_ms = now_ms() + 1000 * self._timeout_s
         for status in settling(self._link, lambda: self._launched()["nodes"], healthy=True):
             # Before the first restart these states will not pass by themselves; later a node is about to rejoin.
             is_stuck = not self.restarted and not self.current and status["health"] in ("degraded", "unavailable")
-            if is_stuck or time.monotonic() >= deadline_s:
+            if is_stuck or now_ms() >= deadline_ms:
                 waited = "" if is_stuck else f" and has not settled within {self._timeout_s:g} s"
                 raise LaunchError(f"the cluster is {status['health']}{waited}; `zkv-admin status` shows why")
         return status
 
     def _wait(self, what: str, condition: Callable[[], T | None], timeout_s: float | None = None) -> T:
         timeout_s = self._timeout_s if timeout_s is None else timeout_s
-        deadline_s = time.monotonic() + timeout_s
-        while time.monotonic() < deadline_s:
+        deadline_ms = now_ms() + 1000 * timeout_s
+        while now_ms() < deadline_ms:
             with suppress(ManagerUnreachable):
                 if result := condition():
                     return result

@@ -13,6 +13,7 @@ from typing import Final
 
 from zkv.core.placement.layout import LayoutError, parse
 from zkv.core.settings import ClusterSettings
+from zkv.core.text import decode_text
 from zkv.errors import SettingError
 
 LOOK_MS: Final = 500.0
@@ -74,9 +75,16 @@ class LayoutFile:
         return self._first if first else None
 
     def _read(self) -> str:
-        with self._path.open("rb") as file:
-            self._seen = _identity(os.fstat(file.fileno()))
-            return file.read(SIZE_LIMIT).decode("utf-8", errors="replace")
+        seen = _identity(os.stat(self._path))  # before reading, so that a change in between is read again
+        text = read_layout(self._path)
+        self._seen = seen
+        return text
+
+
+def read_layout(path: str | Path) -> str:
+    """Return the text of a placement file. Raises OSError."""
+    with open(path, "rb") as file:
+        return decode_text(file.read(SIZE_LIMIT), errors="replace")
 
 
 def _identity(about: os.stat_result) -> tuple[int, int, int]:

@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 import zmq
 from zmq.utils import z85
 
+from zkv.core.text import decode_text
 from zkv.errors import SettingError
 from zkv.net.atomic import write_atomically
 
@@ -103,7 +104,7 @@ def read_secrets(path: str, *, of_member: bool = False) -> tuple[Secret, ...]:
         if not stat.S_ISREG(mode):
             raise SettingError(f"the secret {path} is no regular file")
         with open(path, "rb") as file:
-            lines = [line.split() for line in file.read(_FILE_BYTES).decode("utf-8-sig").strip().splitlines()]
+            lines = [line.split() for line in decode_text(file.read(_FILE_BYTES)).splitlines() if line.strip()]
         _check_format(path, lines)
         found = tuple(
             Secret(role, int(number), bytes.fromhex(text)) for mark, role, number, text in lines if mark == _MARK

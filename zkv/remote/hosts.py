@@ -9,11 +9,12 @@ from __future__ import annotations
 import ipaddress
 import re
 import shlex
-from pathlib import Path
 from typing import Final, NamedTuple
 
+from zkv.core.text import decode_text
 from zkv.errors import SettingError
 
+_FILE_BYTES: Final = 2**20
 _LOGIN: Final = re.compile(r"(?:(\w[\w.@-]*)@)?(\w[\w.-]*|\[[0-9a-fA-F:]+\])(?::(\d+))?")
 
 
@@ -32,11 +33,14 @@ class Host(NamedTuple):
 def read_hosts(path: str) -> dict[str, Host]:
     """By name. Raises SettingError."""
     try:
-        lines = Path(path).read_text(encoding="utf-8-sig", errors="replace").splitlines()
+        with open(path, "rb") as file:
+            data = file.read(_FILE_BYTES + 1)
     except OSError as error:
         raise SettingError(f"{path} cannot be read ({error.strerror}): ssh: wants a file with a host a line") from None
+    if len(data) > _FILE_BYTES:
+        raise SettingError(f"{path} has more than {_FILE_BYTES} bytes: name a file with one host on each line")
     hosts: dict[str, Host] = {}
-    for number, line in enumerate(lines, 1):
+    for number, line in enumerate(decode_text(data, errors="replace").splitlines(), 1):
         try:
             if words := shlex.split(line, comments=True):
                 host = _host(*words)

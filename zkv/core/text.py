@@ -1,0 +1,31 @@
+"""Decodes text that people have saved, and escapes text that is shown to them."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+# C0 without the line feed, DEL, C1, line and paragraph separators, bidirectional controls, and surrogates.
+CONTROLS: Final = re.compile("[\x00-\x09\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+
+
+def decode_text(data: bytes, errors: str = "strict") -> str:
+    """Decode UTF-8, UTF-16 or UTF-32, with or without a byte order mark. Raises UnicodeDecodeError.
+
+    Without a mark, UTF-16 and UTF-32 are recognized only if the text begins with an ASCII character.
+    """
+    import json
+
+    return data.decode(json.detect_encoding(data), errors)
+
+
+def escape_controls(text: str) -> str:
+    """Replace control characters other than the line feed by backslash escapes."""
+    return CONTROLS.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
+
+
+def one_line(text: str) -> str:
+    """Replace all characters that are not printable, including line ends and tabs, by backslash escapes."""
+    if text.isprintable():
+        return text
+    return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
