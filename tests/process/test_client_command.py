@@ -72,6 +72,12 @@ class Shell:
         """What it prints; it must succeed."""
         return succeed("client", *arguments, ZKV_MANAGER=self.manager, ZKV_TIMEOUT=str(WAIT_S))
 
+    def listed(self, left_out: int, *arguments: str) -> str:
+        """What a listing prints; it must succeed, and say on stderr that it leaves out so many bytes keys."""
+        done = run("client", *arguments, ZKV_MANAGER=self.manager, ZKV_TIMEOUT=str(WAIT_S))
+        assert (done.returncode, done.stderr.split()[0], "--bytes" in done.stderr) == (0, str(left_out), True)
+        return done.stdout
+
     def json(self, *arguments: str) -> Any:
         return json.loads(self("--json", *arguments))
 
@@ -163,7 +169,7 @@ def test_get_shows_types_and_versions_when_asked(shell: Shell, kv: Client) -> No
     assert shell("get", "n") == f"n, 5, {put.server}\n"
     assert shell("get", "n", "--verbose") == f"n, 5, {put.server}, int, version {put.version}\n"
     expected = {"key": "n", "found": True, "value": 5, "server": put.server, "version": put.version}
-    assert shell.json("get", "n") == expected
+    assert shell.json("get", "n") == expected | {"version_str": str(put.version)}
     for read in ("primary", "any", "stale"):
         assert shell("get", "n", "--read", read).startswith("n, 5, server")
 
@@ -290,13 +296,13 @@ def test_errors_for_programs(shell: Shell) -> None:
 def test_keys(shell: Shell, kv: Client) -> None:
     stored: dict[str | bytes, int] = {"user:1": 1, "user:2": 2, "other": 3, b"user:3": 4}
     kv.mput(stored)
-    assert sorted(shell("keys", "user:").split()) == ["user:1", "user:2"]
-    assert len(shell("keys").split()) == 3
+    assert sorted(shell.listed(1, "keys", "user:").split()) == ["user:1", "user:2"]
+    assert len(shell.listed(1, "keys").split()) == 3
     assert shell("keys", "user:", "--bytes") == "user:3\n"
     assert shell("keys", "none:") == ""
     assert shell("keys", "--count") == "3\n"
     assert shell.json("keys", "user:", "--count") == {"prefix": "user:", "count": 2}
-    lines = shell("keys", "user:", "--json").splitlines()
+    lines = shell.listed(1, "keys", "user:", "--json").splitlines()
     assert sorted(json.loads(line)["key"] for line in lines) == ["user:1", "user:2"]
 
 
@@ -363,14 +369,14 @@ def test_every_command_that_takes_a_time_to_live(shell: Shell, kv: Client) -> No
 def test_scan_and_count(shell: Shell, kv: Client) -> None:
     stored: dict[str | bytes, Any] = {"user:1": "Ada", "user:2": [1, None], "other": 3, b"user:3": 4}
     kv.mput(stored)
-    assert sorted(shell("scan", "user:").splitlines()) == ["user:1, Ada", "user:2, [1, None]"]
-    assert sorted(shell("scan", "user:", "--keys-only").split()) == ["user:1", "user:2"]
+    assert sorted(shell.listed(1, "scan", "user:").splitlines()) == ["user:1, Ada", "user:2, [1, None]"]
+    assert sorted(shell.listed(1, "scan", "user:", "--keys-only").split()) == ["user:1", "user:2"]
     assert shell("scan", "user:", "--bytes") == "user:3, 4\n"
-    assert len(shell("scan").splitlines()) == 3
+    assert len(shell.listed(1, "scan").splitlines()) == 3
     entry = kv.entry("other")
     assert entry is not None
     said = {"key": "other", "value": 3, "version": entry.version, "server": entry.server}
-    assert shell.json("scan", "other") == said
+    assert shell.json("scan", "other") == said | {"version_str": str(entry.version)}
     assert shell.json("scan", "other", "--keys-only") == {"key": "other"}
     assert (shell("count"), shell("count", "user:"), shell("count", "none:")) == ("3\n", "2\n", "0\n")
     assert shell.json("count", "user:", "--bytes") == {"prefix": {"base64": "dXNlcjo="}, "count": 1}
@@ -431,7 +437,7 @@ def test_watch_for_programs(shell: Shell, kv: Client) -> None:
     assert (process.returncode, err) == (0, "")
     first, second = map(json.loads, out.splitlines())
     key = {"base64": "a2V5"}
-    assert first == {"event": "put", "key": key, "value": 5, "version": put.version}
+    assert first == {"event": "put", "key": key, "value": 5, "version": put.version, "version_str": str(put.version)}
     assert (second["event"], second["key"], second["version"] > put.version) == ("expire", key, True)
     assert "value" not in second
 
@@ -478,6 +484,7 @@ def test_command_under_a_lock(shell: Shell, kv: Client) -> None:
         "lock": "job",
         "ok": True,
         "token": int(lines[0]),
+        "token_str": lines[0],
         "status": 0,
         "ran": True,
         "released": True,

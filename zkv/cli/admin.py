@@ -7,7 +7,7 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -26,11 +26,13 @@ from zkv.cli.options import (
     manager_of,
     yes_option,
 )
+from zkv.cli.output import echo
 from zkv.cli.partial import Report, announce, report_of, reporting
 from zkv.cli.render import as_json, byte_count, counted, table
 from zkv.cli.secret import secret
+from zkv.core.locations import parse_location
 from zkv.dump.tally import Tally
-from zkv.errors import ManagerUnreachable, UsageError
+from zkv.errors import ManagerUnreachable, SettingError, UsageError
 
 if TYPE_CHECKING:
     from zkv.cli.live import Screen
@@ -65,6 +67,14 @@ ABSENT_S: Final = 2.0
 _SHARDS = re.compile(r"(\d{1,6})(?:-(\d{1,6}))?", re.ASCII)
 
 
+def _use_url_timeout(ctx: click.Context, _: click.Parameter, named: str | None) -> str | None:
+    """Make `timeout_s` in the URL the default of --timeout."""
+    with suppress(SettingError):  # `manager_of` reports it, if the command needs a cluster
+        if named and (timeout_s := parse_location(named).timeout_s) is not None:
+            ctx.default_map = {"timeout": timeout_s}
+    return named
+
+
 def _common(command: Any, *, timeout_s: float = 5.0) -> Any:
     for option in (
         click.option("--json", "json_", is_flag=True, help="Print JSON."),
@@ -79,7 +89,15 @@ def _common(command: Any, *, timeout_s: float = 5.0) -> Any:
             help="How long to wait for an answer.",
         ),
         click.option("--secret", **SECRET_OPTION),
-        click.option("--manager", metavar="ENDPOINT", envvar="ZKV_MANAGER", show_envvar=True, help=MANAGER_HELP),
+        click.option(
+            "--manager",
+            metavar="ENDPOINT",
+            envvar="ZKV_MANAGER",
+            show_envvar=True,
+            help=MANAGER_HELP,
+            is_eager=True,
+            callback=_use_url_timeout,
+        ),
     ):
         command = option(command)
     return command
@@ -145,11 +163,11 @@ def status(manager: str | None, timeout: float, json_: bool, watch: bool, interv
         answer = link.status()
         answer["standbys"] = link.standbys(answer)
     if json_:
-        click.echo(as_json(answer))
+        echo(as_json(answer))
     else:
         from zkv.cli.clusterview import status_text
 
-        click.echo(status_text(answer))
+        echo(status_text(answer))
 
 
 @main.command(
@@ -164,7 +182,7 @@ def ready(manager: str | None, timeout: float, json_: bool, name: str | None) ->
     why = "" if found["health"] == "healthy" else f"the cluster is {found['health']}"
     if name and not any((one["name"], one["state"], one["draining"]) == (name, "up", False) for one in found["nodes"]):
         why = f"{name} is not up, or is being drained"
-    click.echo(as_json({"ready": not why, "why": why}) if json_ else f"not ready: {why}" if why else "ready")
+    echo(as_json({"ready": not why, "why": why}) if json_ else f"not ready: {why}" if why else "ready")
     raise click.exceptions.Exit(EXIT_UNAVAILABLE if why else 0)
 
 
@@ -188,7 +206,7 @@ def slow(manager: str | None, timeout: float, json_: bool, limit: int) -> None:
         reports = link.timings(found)
     names = {node["boot"]: node["name"] for node in found["nodes"] if node["state"] == "up"}
     for boot in names.keys() - reports:
-        click.echo(f"Warning: {names[boot]} does not answer", err=True)
+        echo(f"Warning: {names[boot]} does not answer", err=True)
     known = [{"node": names[boot], **one} for boot, report in reports.items() for one in report["slow"]]
     slowest = sorted(known, key=lambda one: -one["took_ms"])[:limit]
     rows = [
@@ -199,13 +217,13 @@ def slow(manager: str | None, timeout: float, json_: bool, limit: int) -> None:
             one["node"],
             one["op"],
             one["keys"],
-            one["key"] if one["key"].isprintable() else repr(one["key"]),
+            one["key"],
         )
         for one in slowest
     ]
     text = table(("took ms", "waited ms", "s ago", "node", "op", "keys", "first key"), rows)
     nothing = "no node has answered a request in five minutes" if reports else "no node could be asked"
-    click.echo(as_json(slowest) if json_ else text if rows else nothing)
+    echo(as_json(slowest) if json_ else text if rows else nothing)
 
 
 @main.command(
@@ -239,7 +257,7 @@ def drill(
             raise click.UsageError(f"this would {what}: say --yes")
         ask_first(f"Really {what}? Writes of others wait for a moment, too.", yes=yes)
         if not json_:
-            click.echo(f"drill: {what}, and wait until it has healed")
+            echo(f"drill: {what}, and wait until it has healed")
         steps = Steps(node["name"])
         with reporting(steps.report, json=json_, about=[{"node": node["name"]}]):
             receipt = run(link, manager, node, fault, by, steps)
@@ -260,7 +278,7 @@ def _watch(link: AdminLink, interval_s: float, json_: bool) -> None:
                 try:
                     show()
                 except ManagerUnreachable as error:  # the manager may be restarting
-                    click.echo(f"{error}; still trying", err=True)
+                    echo(f"{error}; still trying", err=True)
                 time.sleep(interval_s)
     except KeyboardInterrupt:
         return
@@ -277,9 +295,9 @@ def _shower(link: AdminLink, screen: Screen | None, json_: bool) -> Callable[[],
     def show() -> None:
         answer = link.status()
         if json_:
-            click.echo(as_json(answer))
+            echo(as_json(answer))
         elif screen is None:
-            click.echo(f"{local_time(int(time.time() * 1000))}  {status_text(answer)}\n")
+            echo(f"{local_time(int(time.time() * 1000))}  {status_text(answer)}\n")
         else:
             last = link.events(limit=0)[1]
             shown = events[-1]["number"] if events else 0
@@ -311,7 +329,7 @@ def map_(manager: str | None, timeout: float, json_: bool) -> None:
         current = link.map()
     from zkv.cli.clusterview import map_json, map_text
 
-    click.echo(as_json(map_json(current)) if json_ else map_text(current))
+    echo(as_json(map_json(current)) if json_ else map_text(current))
 
 
 @main.command(
@@ -354,7 +372,7 @@ def events(manager: str | None, timeout: float, json_: bool, after: int | None, 
                 try:
                     newest = _print_events(link, newest, sys.maxsize, json_, follow=True)
                 except ManagerUnreachable as error:  # the manager may be restarting
-                    click.echo(f"{error}; still trying", err=True)
+                    echo(f"{error}; still trying", err=True)
         except KeyboardInterrupt:
             if not follow:
                 raise
@@ -370,7 +388,7 @@ def _print_events(link: AdminLink, after: int, limit: int, json_: bool, *, follo
             after = 0
             continue
         for event in found:
-            click.echo(as_json(event) if json_ else event_line(event))
+            echo(as_json(event) if json_ else event_line(event))
         if not found:
             break
         after, limit = found[-1]["number"], limit - len(found)
@@ -414,7 +432,7 @@ def drain(manager: str | None, timeout: float, json_: bool, name: str, force: bo
             answer = link.drain(name, force=force)
         if not json_:
             held = f"{counted(answer['shards'], 'copy', 'copies')}, {byte_count(answer['bytes'])}"
-            click.echo(f"{name} of the cluster at {manager} is being drained: it holds {held}")
+            echo(f"{name} of the cluster at {manager} is being drained: it holds {held}")
         if wait:
             _await_drain(link, name, answer["boot"], answer["shards"], quiet=json_)
     if json_:
@@ -480,7 +498,7 @@ def rebalance(manager: str | None, timeout: float, json_: bool, dry_run: bool) -
     """Move shards until each node has its share."""
     with _link(manager, timeout) as link, nullcontext() if dry_run else _changing(1, "rebalance", "begun", json_):
         answer = link.plan() if dry_run else link.rebalance()
-    show = click.echo if dry_run else announce
+    show = echo if dry_run else announce
     if json_:
         show(as_json(answer))
     else:
@@ -506,11 +524,11 @@ def advise(manager: str | None, timeout: float, json_: bool) -> None:
     with _link(manager, timeout) as link:
         answer = link.advise()
     if json_:
-        click.echo(as_json(answer))
+        echo(as_json(answer))
     else:
         from zkv.cli.clusterview import advice_text
 
-        click.echo(advice_text(answer))
+        echo(advice_text(answer))
 
 
 @main.command(
@@ -554,7 +572,7 @@ def reset_shards(
         if served:
             raise UsageError(f"shard {served[0]} is not lost")
         if not json_:
-            click.echo(loss_text(current, numbers))
+            echo(loss_text(current, numbers))
         if not yes and (json_ or not sys.stdin.isatty()):
             raise UsageError(f"nobody can be asked here: repeat it with --yes to give up this data of {where}")
         ask_first(f"Give up this data of {where}?", yes=yes)
@@ -609,7 +627,7 @@ def declare_dead(manager: str | None, timeout: float, json_: bool, nodes: tuple[
         current = link.map()
         meant = silent_members(current, nodes)
         if not json_:
-            click.echo(death_text(current, meant))
+            echo(death_text(current, meant))
         if not yes and (json_ or not sys.stdin.isatty()):
             raise UsageError(f"nobody can be asked here: repeat it with --yes to declare this dead in {where}")
         ask_first(f"Have these processes ended for good, in {where}?", yes=yes)

@@ -18,10 +18,11 @@ import click
 from zkv import __version__
 from zkv.cli.campaign import campaign
 from zkv.cli.ending import ended_by_signals
-from zkv.cli.options import CONTEXT, EXIT_TIMED_OUT, EXIT_UNAVAILABLE, Commands, Failure
+from zkv.cli.options import CONTEXT, EXIT_TIMED_OUT, EXIT_UNAVAILABLE, Commands, Failure, cause_of
+from zkv.cli.output import echo
 from zkv.cli.render import as_json, counted
 from zkv.cli.session import Session, common_options, read_option
-from zkv.errors import AccessDenied, ZkvError
+from zkv.errors import AccessDenied, TooLarge, WrongType, ZkvError
 
 if TYPE_CHECKING:
     from zkv.bench.clients import Plan, Show
@@ -174,7 +175,7 @@ def main(
         timeout_s=session.timeout_s,
         workload=workload,
     )
-    with ended_by_signals(), session.client() as kv:
+    with ended_by_signals(), _many_writes(), session.client() as kv:
         kv.mget([workload.key(0)])  # fails if the cluster cannot be reached
         try:
             with _shown("filling", "keys", session.json) as show:
@@ -185,9 +186,9 @@ def main(
             if not keep:
                 _clear(kv, workload, session.json)
     if session.json:
-        click.echo(as_json(_settings(plan) | tally.figures()))
+        echo(as_json(_settings(plan) | tally.figures()))
     else:
-        click.echo(_text(plan, tally))
+        echo(_text(plan, tally))
     if not tally.operations:
         names = {name for errors in tally.errors.values() for name in errors}
         timed_out = bool(names) and all(name.startswith("TimedOut") for name in names)
@@ -202,6 +203,15 @@ main.add_command(campaign)
 
 
 # --- progress and cleaning up ----------------------------------------------------------------------------------------
+
+
+@contextmanager
+def _many_writes() -> Iterator[None]:
+    """Report a refused value without the claim that nothing was changed: other keys may have been written."""
+    try:
+        yield
+    except (TooLarge, WrongType) as error:
+        raise cause_of(error) from None
 
 
 @contextmanager
@@ -236,8 +246,8 @@ def _clear(kv: Client, workload: Workload, quiet: bool) -> None:
     except AccessDenied:
         pass  # so none was written
     except ZkvError as error:
-        prefix = shlex.quote(workload.prefix)
-        click.echo(f"keys are left, `zkv-client flush {prefix}` deletes them: {error}", err=True)
+        prefix = shlex.quote(workload.prefix) + (f" --namespace {kv.namespace}" if kv.namespace else "")
+        echo(f"keys are left, `zkv-client flush {prefix}` deletes them: {error}", err=True)
 
 
 # --- the result ------------------------------------------------------------------------------------------------------

@@ -16,7 +16,8 @@ from typing import Any, Final
 import click
 
 from zkv.cli.ending import stopped_by_signals
-from zkv.cli.options import EXIT_UNAVAILABLE, Command, Failure, Finite
+from zkv.cli.options import EXIT_UNAVAILABLE, Command, Failure, Finite, UserPath
+from zkv.cli.output import echo
 from zkv.cli.render import as_json
 
 Bar = Callable[[str, str], AbstractContextManager[Callable[[int, int], None]]]
@@ -56,7 +57,7 @@ records and the logs are; 2 wrong usage; 3 the history could not be written; 130
     help="Calls a second; many are of several keys.",
 )
 @click.option(
-    "--history", type=click.Path(dir_okay=False, writable=True, path_type=Path), help="Write all operations to a file."
+    "--history", type=UserPath(dir_okay=False, writable=True, path_type=Path), help="Write all operations to a file."
 )
 @click.option("--keep", is_flag=True, help="Keep the records and the logs, whatever comes out.")
 @click.option("--json", "json_", is_flag=True, help="Print the report as JSON.")
@@ -67,7 +68,7 @@ def campaign(minutes: float, seed: int | None, per_s: float, history: Path | Non
     many reads were stale, and for how long clients had to wait.
     """
     figures = torment(minutes, seed, per_s, history=history, keep=keep, quiet=json_)
-    click.echo(as_json(figures) if json_ else report(figures))
+    echo(as_json(figures) if json_ else report(figures))
     if not figures["violations"] and "history_error" in figures:
         raise Failure(f"{history} could not be written: {figures['history_error']}", EXIT_UNAVAILABLE)
     raise click.exceptions.Exit(1 if figures["violations"] else 0)

@@ -7,15 +7,16 @@ the shard map. The operations on named keys are in `zkv.cli.keycommands`, those 
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 import click
 
 from zkv import __version__
 from zkv.cli import keycommands, scancommands
 from zkv.cli.options import CONTEXT, EXIT_LOCK_LOST, EXIT_NOT_LOCKED, Commands, Failure
+from zkv.cli.output import echo
 from zkv.cli.render import as_json
-from zkv.cli.session import REQUEST_LIMIT_S, Session, common_options, operation, word
+from zkv.cli.session import REQUEST_LIMIT_S, Session, common_options, operation, with_exact_numbers, word
 from zkv.errors import TooLarge, UsageError, ZkvError
 
 EPILOG = """\
@@ -35,9 +36,11 @@ Examples:
   zkv-client scan user:                          them and their values
   zkv-client watch user:                         what happens to them, as it happens
   zkv-client lock nightly -- make report         one at a time, on whatever machine
-  ZKV_MANAGER=tcp://10.0.0.1:5550 zkv-client get key1
+  zkv-client --namespace shop keys               the keys of one application
+  ZKV_MANAGER=zkv://10.0.0.1:5550/shop zkv-client get key1
 
 The server named is the one that answered. Each command has --help with examples of its own.
+One line is one key: line ends and other control characters are escaped, except by --raw into a pipe or file.
 
 Exit status: 0 done; 1 the key does not exist; 2 wrong usage; 3 no manager, no server for the key,
 or no room there; 4 the deadline passed (a write may or may not have been done); 5 the condition did not
@@ -47,7 +50,21 @@ and those that its --help names. When mput, mdelete or flush fails, it says how 
 """
 
 
-@click.group(cls=Commands, epilog=EPILOG, context_settings=CONTEXT)
+_REDIS_NAMES: Final = {"set": "put KEY VALUE [--ttl SECONDS]", "expire": "touch KEY --ttl SECONDS"}
+
+
+class _Operations(Commands):
+    """Points from the names of Redis commands to those of zkv."""
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        if (usage := _REDIS_NAMES.get(args[0].lower())) and not ctx.resilient_parsing:
+            ctx.fail(f"there is no command {args[0]!r}: use `zkv-client {usage}`")
+        return super().resolve_command(ctx, args)
+
+
+@click.group(cls=_Operations, epilog=EPILOG, context_settings=CONTEXT)
 @click.version_option(__version__, prog_name="zkv-client")
 @click.pass_context
 def main(ctx: click.Context, /, **options: Any) -> None:
@@ -79,7 +96,8 @@ The lock is renewed while COMMAND runs. It is lost if that does not succeed for 
 machine was suspended, or the cluster could not be reached. COMMAND is sent SIGTERM then; but it may have gone
 on for a moment while somebody else held the lock, or longer if this process was killed. What COMMAND changes
 should therefore refuse tokens less than the greatest that it has seen: ZKV_LOCK_TOKEN grows from holder to
-holder. A --ttl below two seconds may run out while a server is replaced.
+holder. A --ttl below two seconds may run out while a server is replaced. With a namespace, COMMAND gets a
+ZKV_MANAGER that names the same cluster and namespace.
 
 Exit status: that of COMMAND (128 + N if signal N ended it; 126 or 127 if it cannot be run or found);
 2 wrong usage; 75 the lock could not be taken, and COMMAND was not run; 76 the lock was lost meanwhile.
@@ -123,21 +141,22 @@ def lock(
             raise Failure(f"{error}: the command was not run{doubt}", EXIT_NOT_LOCKED) from None
         except KeyboardInterrupt as error:
             if session.json:
-                click.echo(as_json({"lock": name, **error_fields(error), "outcome_unknown": True, "ran": False}))
-            click.echo("interrupted: the command was not run", err=True)
+                echo(as_json({"lock": name, **error_fields(error), "outcome_unknown": True, "ran": False}))
+            echo("interrupted: the command was not run", err=True)
             raise
         from zkv.cli.locking import run_locked  # only now: a command that does not get the lock should end fast
 
         try:
-            outcome = run_locked(kv, held, command)
+            outcome = run_locked(kv, held, command, session.environment())
         except Failure as error:
             if session.json:
-                click.echo(as_json({"lock": name, **error_fields(error), "outcome_unknown": False, "ran": False}))
+                echo(as_json({"lock": name, **error_fields(error), "outcome_unknown": False, "ran": False}))
             raise
     if session.json:
         fields = {"lock": name, "ok": not outcome.lost, "token": outcome.token, "status": outcome.status}
         fields |= {"ran": True, "released": outcome.released}
-        announce(as_json(fields | ({"error": "LockLost", "message": outcome.lost} if outcome.lost else {})))
+        fields |= {"error": "LockLost", "message": outcome.lost} if outcome.lost else {}
+        announce(as_json(with_exact_numbers(fields)))
     raise click.exceptions.Exit(EXIT_LOCK_LOST if outcome.lost else outcome.status)
 
 

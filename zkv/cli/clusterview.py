@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from zkv.cli.render import as_text, byte_count, counted, table
+from zkv.core.text import one_line
 from zkv.errors import UsageError
 
 if TYPE_CHECKING:
@@ -45,6 +46,10 @@ def headline(status: Mapping[str, Any]) -> str:
 
 def remarks(status: Mapping[str, Any]) -> list[str]:
     """What is unusual about the cluster, a line for each."""
+    return list(map(one_line, _remarks(status)))
+
+
+def _remarks(status: Mapping[str, Any]) -> list[str]:
     lines = [status[name] for name in ("recovery", "doubt") if status.get(name)]
     if "leader" in status:
         lines.append(f"the manager at {status['leader']} leads")
@@ -437,7 +442,7 @@ def advice_text(answer: Mapping[str, Any]) -> str:
 
 def event_line(event: Mapping[str, Any]) -> str:
     """One event as a line."""
-    return f"{event['number']:5}  {local_time(event['time_ms'])}  {event['kind']:14}  {as_text(event['text'])}"
+    return one_line(f"{event['number']:5}  {local_time(event['time_ms'])}  {event['kind']:14}  {event['text']}")
 
 
 def local_time(unix_ms: int) -> str:

@@ -8,12 +8,13 @@ from typing import Any, Final
 
 import click
 
-from zkv.cli.options import CONTEXT, Command
+from zkv.cli.options import CONTEXT, Command, UserPath
+from zkv.cli.output import echo
 from zkv.cli.render import as_json, byte_count, counted
 from zkv.errors import UsageError
 
 EXIT_FAULTS: Final = 1
-_PATH: Final = click.Path(exists=True, path_type=Path)
+_PATH: Final = UserPath(exists=True, path_type=Path)
 _json_option: Final = click.option("--json", "json_", is_flag=True, help="Print the result as one JSON object.")
 
 
@@ -40,7 +41,7 @@ def verify(path: Path, json_: bool) -> None:
     lines = _describe(result)
     if result["faults"] and result["kind"] != "dump":
         lines.append(f"To use what is readable: zkv-admin recover {shlex.quote(str(path))}")
-    click.echo(as_json(result) if json_ else "\n".join(lines))
+    echo(as_json(result) if json_ else "\n".join(lines))
     if result["faults"]:
         raise click.exceptions.Exit(EXIT_FAULTS)
 
@@ -87,14 +88,14 @@ def recover(path: Path, json_: bool) -> None:
         for action in (*done, *datadir.salvage(directory)):
             actions.append({"path": str(directory), "action": action})
             if not json_:
-                click.echo(f"{directory}: {action}")
+                echo(f"{directory}: {action}")
     result = _check_directory(path)
     is_usable = not any(node["problem"] for node in result["nodes"]) and result.get("shards") != 0
     is_usable = is_usable and not result.get("missing_shards")
     if json_:
-        click.echo(as_json(result | {"actions": actions, "usable": is_usable}))
+        echo(as_json(result | {"actions": actions, "usable": is_usable}))
     else:
-        click.echo("\n".join(["Nothing was changed."] * (not actions) + _describe(result)))
+        echo("\n".join(["Nothing was changed."] * (not actions) + _describe(result)))
     if not is_usable:
         raise click.exceptions.Exit(EXIT_FAULTS)
 

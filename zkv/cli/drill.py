@@ -11,8 +11,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
-import click
-
+from zkv.cli.output import echo
 from zkv.cli.partial import Report
 from zkv.client import Client
 from zkv.errors import TimedOut, Unavailable, UsageError
@@ -23,6 +22,7 @@ from zkv.monitor.canary import Canary
 from zkv.monitor.caution import check_room, one_at_a_time
 from zkv.monitor.stories import duration
 from zkv.net.admin import AdminLink, retried
+from zkv.net.clock import now_ms
 from zkv.net.found import usual_run_dir
 
 QUIET_S: Final = 1.0
@@ -107,9 +107,9 @@ def _struck(node: dict[str, Any], fault: str, by: str | None, steps: Steps) -> I
 
 
 def _until(link: AdminLink, holds: Callable[[dict[str, Any]], bool], most_s: float, what: str) -> dict[str, Any]:
-    deadline_s = time.monotonic() + most_s
+    deadline_ms = now_ms() + 1000 * most_s
     while not holds(status := retried(link.status)):
-        if time.monotonic() > deadline_s:
+        if now_ms() > deadline_ms:
             raise TimedOut(f"{what} after {most_s:g} s", outcome_unknown=False)
         time.sleep(0.05)
     return status
@@ -134,7 +134,7 @@ def run(
                 _check_copies(link, node)
                 away.enter_context(_struck(node, fault, by, steps or Steps(node["name"])))
                 if by is not None:
-                    click.echo(f"waiting {NOTICED_S:g} s at most until {node['name']} is missed", err=True)
+                    echo(f"waiting {NOTICED_S:g} s at most until {node['name']} is missed", err=True)
                 _until(link, is_missed, NOTICED_S, f"{node['name']} is still up")
             status = _until(link, lambda status: status["health"] != "healing", HEALED_S, "it has not healed")
             healed_s = time.monotonic()

@@ -17,12 +17,14 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from zkv.cli.ending import ended_by_signals
-from zkv.cli.options import CONTEXT, Command, ask_first, held_by, manager_of, yes_option
+from zkv.cli.options import CONTEXT, Command, UserPath, ask_first, held_by, manager_of, yes_option
+from zkv.cli.output import echo
 from zkv.cli.partial import announce, report_of, reporting
 from zkv.cli.render import as_json, byte_count, counted
 from zkv.cli.session import word
 from zkv.dump.tally import Tally
 from zkv.errors import Unavailable, UsageError
+from zkv.net.clock import now_ms
 
 if TYPE_CHECKING:
     from zkv.core.settings import ClusterSettings
@@ -55,7 +57,7 @@ Examples:
   zkv-admin load backup.zkv --dry-run                check what was written
 """,
 )
-@click.argument("file", type=click.Path(allow_dash=True))
+@click.argument("file", type=UserPath(allow_dash=True))
 def dump(file: str, manager: str | None, timeout: float, json_: bool) -> None:
     """Write all keys of the cluster into FILE, or to standard output (-)."""
     manager = manager_of(manager)
@@ -89,7 +91,7 @@ def dump(file: str, manager: str | None, timeout: float, json_: bool) -> None:
     text += f"{byte_count(done.bytes)} within {seconds:.1f} s{again}"
     summary = as_json(fields) if json_ else text
     if file == STANDARD:
-        click.echo(summary, err=True)
+        echo(summary, err=True)
     else:
         announce(summary)
 
@@ -133,7 +135,7 @@ Examples:
   zstd -dc backup.zkv.zst | zkv-admin load -
 """,
 )
-@click.argument("file", type=click.Path(allow_dash=True))
+@click.argument("file", type=UserPath(allow_dash=True))
 @click.option("--if-absent", is_flag=True, help="Leave keys that exist as they are.")
 @click.option("--prefix", default="", metavar="PREFIX", help="Only keys that begin with this; bytes keys, too.")
 @click.option("--dry-run", is_flag=True, help="Only check the file, and count.")
@@ -152,7 +154,7 @@ def load(
     warn_of_pattern(start)
     with ExitStack() as stack:
         stack.enter_context(reporting(report, json=json_, about=[{"file": file, "dry_run": dry_run}]))
-        to = "" if dry_run else manager_of(manager)
+        to = "" if dry_run else manager_of(manager, changes_keys=True)
         stream = sys.stdin.buffer if file == STANDARD else stack.enter_context(_opened(file))
         spool = None if stream.seekable() else stack.enter_context(Spool(stream))
         begin = 0 if spool else stream.tell()
@@ -189,7 +191,7 @@ def load(
             "seconds": round(seconds, 3),
             "in_file": _about(contents),
         }
-        click.echo(as_json(fields) if json_ else _text(file, contents, done, dry_run, seconds))
+        echo(as_json(fields) if json_ else _text(file, contents, done, dry_run, seconds))
 
 
 TIME_S: Final = 0.1
@@ -208,9 +210,9 @@ def _load(source: Any, contents: Contents, manager: str, timeout_s: float, **opt
 
 def _known_time(manager: str, timeout_s: float, contents: Contents) -> int:
     """Return the cluster's time. If the dump has expiries, wait until the manager knows it."""
-    ends_s = time.monotonic() + timeout_s
+    deadline_ms = now_ms() + 1000 * timeout_s
     while not (cluster_ms := _cluster_ms(manager, timeout_s)) and contents.expiring:
-        if time.monotonic() >= ends_s:
+        if now_ms() >= deadline_ms:
             why = "`zkv-admin status` shows what is missing"
             raise Unavailable(f"the manager at {manager} has not learned the cluster's time in {timeout_s:g} s: {why}")
         time.sleep(TIME_S)

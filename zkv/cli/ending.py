@@ -12,6 +12,8 @@ from typing import Final, NoReturn
 
 import click
 
+from zkv.cli.output import echo
+
 _ENDING: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _AGAIN_S: Final = 0.05
 
@@ -60,7 +62,7 @@ def ended_by_signals(remark: Callable[[], str] = str) -> Iterator[None]:
             signal.signal(each, end)
         yield
     except _Ended as ended:
-        click.echo(": ".join(filter(None, ("interrupted", remark()))), err=True)
+        echo(": ".join(filter(None, ("interrupted", remark()))), err=True)
         raise click.exceptions.Exit(128 + ended.number) from None
     finally:
         sys.unraisablehook = hook

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Final
 
 import click
 
+from zkv.cli.keylines import is_quoted, key_text, keys_in
+from zkv.cli.output import echo
 from zkv.cli.render import as_text
 from zkv.cli.session import (
     Session,
@@ -14,6 +17,7 @@ from zkv.cli.session import (
     operation,
     raw_option,
     read_option,
+    read_stdin,
     shortened,
     ttl_option,
     type_option,
@@ -22,7 +26,7 @@ from zkv.cli.session import (
     version_option,
     word,
 )
-from zkv.errors import WrongType
+from zkv.errors import WrongType, ZkvError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -58,7 +62,7 @@ class _Number(click.ParamType):  # type: ignore[type-arg]  # generic only since 
   zkv-client put visits 5 --type int             a number, for incr
   zkv-client put user:42 '{"name": "Ada"}' --type json
   zkv-client put leader host1 --if-absent        exit status 5 if there is one already
-  zkv-client put key1 new --if-version 1099511627777
+  zkv-client put key1 new --if-version 567453553048682497
   zkv-client put session:7 ada --ttl 60          gone after a minute; without --ttl it stays
   zkv-client put photo - < photo.png             what standard input has, to its last byte
   make report | zkv-client put report -
@@ -109,10 +113,13 @@ def put(
 
 
 @operation("""\
-  zkv-client get key1 --verbose                  key1, value1, server1, str, version 1099511627777
-  zkv-client cas key1 new --version 1099511627777
+  zkv-client get key1 --verbose                  key1, value1, server1, str, version 567453553048682497
+  zkv-client cas key1 new --version 567453553048682497
   zkv-client cas key1 first --version 0          if the key does not exist
-  zkv-client cas key1 - --version 7 < file       the value is standard input
+  zkv-client cas key1 - --version "$v" < file    the value is standard input
+  v=$(zkv-client get key1 --json | jq -r .version_str)
+
+Versions exceed 2^53, so jq and JavaScript round the number `version`. Use the string `version_str`.
 """)
 @click.argument("key")
 @click.argument("value")
@@ -150,7 +157,7 @@ def _not_version(version: int | None) -> str:
 
 @operation("""\
   zkv-client get key1                            key1, value1, server1
-  zkv-client get key1 --verbose                  key1, value1, server1, str, version 1099511627777
+  zkv-client get key1 --verbose                  key1, value1, server1, str, version 567453553048682497
   zkv-client get key1 --read any                 from any in-sync copy
   zkv-client get photo --raw > photo.png         the value alone, to its last byte
   if color=$(zkv-client get color --raw); then   exit status 1 if there is no such key
@@ -164,7 +171,7 @@ def get(ctx: click.Context, /, key: str, verbose: bool, read: str | None, **opti
     session = Session(ctx, options)
     if session.raw and verbose:
         raise click.UsageError("choose one of --raw and --verbose")
-    _get(session, (key,), verbose, read)
+    _get(session, [word(key)], verbose, read)
 
 
 @operation("""\
@@ -182,15 +189,15 @@ def getset(
     ctx: click.Context, /, key: str, value: str, ttl_s: float | None, kind: str, ack: str | None, **options: Any
 ) -> None:
     """Store VALUE under KEY; prints the former value."""
-    session, name, new = Session(ctx, options), word(key), value_of(value, kind)
+    session, name = Session(ctx, options), word(key)
     with session.client(key=name) as kv:
-        former = kv.getset(name, new, _MISSING, ttl_s=ttl_s, ack=ack)
+        former = kv.getset(name, value_of(value, kind), _MISSING, ttl_s=ttl_s, ack=ack)
     if former is not _MISSING:
-        session.show(f"{as_text(name)}, {as_text(former)}", key=name, ok=True, found=True, value=former)
+        session.show(f"{key_text(name)}, {as_text(former)}", key=name, ok=True, found=True, value=former)
         return
     if session.json:
         session.show("", key=name, ok=True, found=False)
-    click.echo(f"{as_text(name)}: there was no value", err=True)
+    echo(f"{key_text(name)}: there was no value", err=True)
 
 
 @operation("""\
@@ -198,25 +205,40 @@ def getset(
   zkv-client incr visits 10                      visits, 11
   zkv-client incr visits -1                      visits, 10
   zkv-client incr balance 0.5
+  zkv-client incr logins:ada --ttl 60            a counter that ends a minute after its first increment
+  zkv-client incr stock -1 --if-present          exit status 5 if there is no such key
   number=$(zkv-client incr visits --raw)         the sum alone
 """)
 @click.argument("key")
 @click.argument("by", type=_Number(), default=1)
+@ttl_option(help="If this creates the key, have it expire after so long.  [default: never]")
+@click.option("--if-present", is_flag=True, help="Only if the key exists.")
 @raw_option
 @ack_option
-def incr(ctx: click.Context, /, key: str, by: int | float, ack: str | None, **options: Any) -> None:
+def incr(
+    ctx: click.Context,
+    /,
+    key: str,
+    by: int | float,
+    ttl_s: float | None,
+    if_present: bool,
+    ack: str | None,
+    **options: Any,
+) -> None:
     """Add BY to the number under KEY; prints the sum.
 
-    BY is 1 if it is not given. A missing key counts from 0.
+    BY is 1 if it is not given. A missing key counts from 0. An existing key keeps its expiry.
     """
     session, name = Session(ctx, options), word(key)
     with session.client(key=name) as kv:
         try:
-            total = kv.incr(name, by, ack=ack)
+            total = kv.incr(name, by, ttl_s=ttl_s, if_present=if_present, ack=ack)
         except WrongType as error:
             error.args = (f"{error} (put --type int, --type float)",)
             raise
-    session.show(f"{as_text(name)}, {total}", key=name, ok=True, value=total)
+    if total is None:
+        session.end_unmet(name, "if_present", "no such key")
+    session.show(f"{key_text(name)}, {as_text(total)}", key=name, ok=True, value=total)
 
 
 @operation("""\
@@ -233,19 +255,20 @@ def append(ctx: click.Context, /, key: str, piece: str, kind: str, ack: str | No
 
     A missing key becomes the piece. Strings are appended to strings, bytes to bytes.
     """
-    session, name, end = Session(ctx, options), word(key), value_of(piece, kind)
+    session, name = Session(ctx, options), word(key)
     with session.client(key=name) as kv:
+        end = value_of(piece, kind)
         try:
             length = kv.append(name, end, ack=ack)
         except WrongType as error:
             error.args = (f"the value under {name!r} is no {type(end).__name__}, which is what would be appended",)
             raise
-    session.show(f"{as_text(name)}, {length}", key=name, ok=True, length=length)
+    session.show(f"{key_text(name)}, {length}", key=name, ok=True, length=length)
 
 
 @operation("""\
   zkv-client delete key1                         exit status 1 if there is no such key
-  zkv-client delete key1 --if-version 1099511627777
+  zkv-client delete key1 --if-version 567453553048682497
 """)
 @click.argument("key")
 @version_option("--if-version", help="Only if the key has this version.")
@@ -335,10 +358,36 @@ def ttl(ctx: click.Context, /, key: str, **options: Any) -> None:
         end_missing()
     expires = left_s != float("inf")
     what = f"{left_s:.3f} s" if expires else "never expires"
-    session.show(f"{as_text(name)}, {what}", key=name, found=True, ttl_s=left_s if expires else None)
+    session.show(f"{key_text(name)}, {what}", key=name, found=True, ttl_s=left_s if expires else None)
 
 
 # --- several keys -------------------------------------------------------------------------------------------------
+
+
+def _key_arguments(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the parameters that `_named_keys` reads."""
+    for parameter in (
+        click.option("--bytes", "of_bytes", is_flag=True, help="The keys are bytes, as those of `keys --bytes`."),
+        click.option("--stdin-json", is_flag=True, help="Read the output of `keys --json` or `scan --json`."),
+        click.option("--stdin", is_flag=True, help="Read the keys from standard input, as `keys` prints them."),
+        click.argument("keys", nargs=-1, metavar="KEY..."),
+    ):
+        command = parameter(command)
+    return command
+
+
+def _named_keys(session: Session, options: dict[str, Any]) -> list[str | bytes]:
+    """Return the keys that are given as arguments or on standard input."""
+    if bool(options["keys"]) + options["stdin"] + options["stdin_json"] != 1:
+        raise click.UsageError("give either KEY..., --stdin or --stdin-json")
+    keys = list(map(word, options["keys"]))
+    if not keys:
+        try:
+            keys = keys_in(read_stdin("give fewer keys at a time"), is_json=options["stdin_json"])
+        except ZkvError as error:
+            session.show_error(error)
+            raise
+    return [key.encode() if options["of_bytes"] and isinstance(key, str) else key for key in keys]
 
 
 @operation("""\
@@ -363,7 +412,7 @@ def mput(
 
     def show(key: str | bytes, result: PutResult) -> None:
         session.show(
-            f"{as_text(key)}, OK, {result.server}", key=key, ok=True, server=result.server, version=result.version
+            f"{key_text(key)}, OK, {result.server}", key=key, ok=True, server=result.server, version=result.version
         )
 
     session.write_all(
@@ -374,17 +423,18 @@ def mput(
 @operation("""\
   zkv-client mget a b c                          a line for each: a, 1, server2
   zkv-client mget a b c --json | jq .value
+  zkv-client keys user: | zkv-client mget --stdin
 """)
-@click.argument("keys", nargs=-1, required=True, metavar="KEY...")
+@_key_arguments
 @_verbose_option
 @read_option
-def mget(ctx: click.Context, /, keys: tuple[str, ...], verbose: bool, read: str | None, **options: Any) -> None:
+def mget(ctx: click.Context, /, verbose: bool, read: str | None, **options: Any) -> None:
     """Print several keys, their values and servers."""
-    _get(Session(ctx, options), keys, verbose, read)
+    session = Session(ctx, options)
+    _get(session, _named_keys(session, options), verbose, read)
 
 
-def _get(session: Session, words: tuple[str, ...], verbose: bool, read: str | None) -> None:
-    keys = list(map(word, words))
+def _get(session: Session, keys: list[str | bytes], verbose: bool, read: str | None) -> None:
     results: list[Any]
     found_all = True
     with session.client(each=keys) as kv:
@@ -405,7 +455,7 @@ def _get(session: Session, words: tuple[str, ...], verbose: bool, read: str | No
             return
         more = f", {type(entry.value).__name__}, version {entry.version}" if verbose else ""
         session.show(
-            f"{as_text(key)}, {as_text(entry.value)}, {entry.server}{more}",
+            f"{key_text(key)}, {as_text(entry.value)}, {entry.server}{more}",
             key=key,
             found=True,
             value=entry.value,
@@ -420,13 +470,20 @@ def _get(session: Session, words: tuple[str, ...], verbose: bool, read: str | No
 
 @operation("""\
   zkv-client mdelete a b c                       a line for each: a, OK, server2
-  zkv-client keys tmp: | xargs zkv-client mdelete
+  zkv-client keys tmp: | grep 2026 | zkv-client mdelete --stdin
+  zkv-client keys tmp: --bytes | zkv-client mdelete --stdin --bytes
+  zkv-client scan job: --json | jq -c 'select(.value == "done")' | zkv-client mdelete --stdin-json
+
+Do not pass keys through xargs: it splits them at spaces and removes quotes and backslashes.
 """)
-@click.argument("keys", nargs=-1, required=True, metavar="KEY...")
+@_key_arguments
 @ack_option
-def mdelete(ctx: click.Context, /, keys: tuple[str, ...], ack: str | None, **options: Any) -> None:
+def mdelete(ctx: click.Context, /, ack: str | None, **options: Any) -> None:
     """Delete several keys in one go; prints a line for each."""
-    session, names = Session(ctx, options), list(map(word, keys))
+    if quoted := next(filter(is_quoted, options["keys"]), None):  # taken literally, it would name another key
+        raise click.UsageError(f"{quoted} is a quoted key from a listing: pipe the listing into `mdelete --stdin`")
+    session = Session(ctx, options)
+    names = _named_keys(session, options)
     existed_all = True
 
     def show(key: str | bytes, result: DeleteResult) -> None:
@@ -436,7 +493,7 @@ def mdelete(ctx: click.Context, /, keys: tuple[str, ...], ack: str | None, **opt
             session.missing(key)
             return
         session.show(
-            f"{as_text(key)}, OK, {result.server}", key=key, ok=True, server=result.server, version=result.version
+            f"{key_text(key)}, OK, {result.server}", key=key, ok=True, server=result.server, version=result.version
         )
 
     session.write_all(names, "deleted", lambda kv: kv.mdelete(names, ack=ack, return_exceptions=True), show)

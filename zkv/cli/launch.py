@@ -12,6 +12,7 @@ import click
 from zkv import __version__
 from zkv.cli.launching import ask_launcher, export_lines, process_table, run_dir_of, run_dir_option, secret_of
 from zkv.cli.options import EXIT_INTERRUPTED, Commands, Failure, Size, ask_first, held_by, yes_option
+from zkv.cli.output import echo
 from zkv.cli.render import as_json, counted
 from zkv.cli.start import start
 from zkv.cli.upgrade import upgrade
@@ -76,13 +77,11 @@ def status(json_: bool, run_dir: Path | None) -> None:
     """
     answer = ask_launcher(run_dir, do="status")
     if json_:
-        import json
-
-        click.echo(json.dumps(answer["status"]))
+        echo(as_json(answer["status"]))
         return
     if answer["phase"] != "running":
-        click.echo(f"The cluster is {answer['phase']}.\n")
-    click.echo(process_table(answer["status"], with_state=True))
+        echo(f"The cluster is {answer['phase']}.\n")
+    echo(process_table(answer["status"], with_state=True))
 
 
 @main.command(epilog='Example:\n\n  (eval "$(zkv-launch env)"; srun python train.py)\n')
@@ -92,7 +91,7 @@ def env(run_dir: Path | None) -> None:
     found = ask_launcher(run_dir, do="status")["status"]
     if not found["manager"]["endpoint"]:
         raise Failure("the cluster still waits for its machines", 3)
-    click.echo("\n".join(export_lines(found["manager"]["endpoint"], found.get("client_secret") or secret_of(run_dir))))
+    echo("\n".join(export_lines(found["manager"]["endpoint"], found.get("client_secret") or secret_of(run_dir))))
 
 
 @main.command(
@@ -133,7 +132,7 @@ def add(
     if run_dir_of(run_dir).read().get("on"):
         wish["timeout_s"] = _QUEUE_S
         if not json_:
-            click.echo("asking for machines; that goes on after Ctrl-C, as `zkv-launch status` shows")
+            echo("asking for machines; that goes on after Ctrl-C, as `zkv-launch status` shows")
     try:
         nodes = ask_launcher(run_dir, do="add", count=count or count_ or 1, **wish)["nodes"]
     except Failure as error:
@@ -143,12 +142,12 @@ def add(
     names = [node["name"] for node in nodes]
     if not json_:
         for node in nodes:
-            click.echo(f"{node['name']} listens on {node['endpoint']} (pid {node['pid']})")
+            echo(f"{node['name']} listens on {node['endpoint']} (pid {node['pid']})")
     try:
         if wait:
             health = _await_rest(run_dir, names, quiet=json_)
             if not json_:
-                click.echo(f"Everything is where it should be; the cluster is {health}.")
+                echo(f"Everything is where it should be; the cluster is {health}.")
     except (ZkvError, Failure) as error:
         raise Failure(
             f"added {', '.join(names)}, but could not wait for the rebalancing ({error}): do not repeat the command, "
@@ -161,7 +160,7 @@ def add(
 
 
 def _print_nodes(nodes: list[dict[str, Any]]) -> None:
-    click.echo(as_json({"nodes": nodes}))
+    echo(as_json({"nodes": nodes}))
 
 
 def _await_rest(run_dir: Path | None, names: list[str], *, quiet: bool) -> str:
@@ -192,7 +191,7 @@ def _await_rest(run_dir: Path | None, names: list[str], *, quiet: bool) -> str:
             if total:
                 show(total, total)  # zones may allow fewer copies than the weights say
     except KeyboardInterrupt:
-        click.echo("\nThe nodes are there, and are given their share without being waited for.", err=True)
+        echo("\nThe nodes are there, and are given their share without being waited for.", err=True)
         raise click.exceptions.Exit(EXIT_INTERRUPTED) from None
     return health
 
@@ -221,15 +220,15 @@ def stop(yes: bool, run_dir: Path | None) -> None:
     outcome = ask_launcher(run_dir, do="stop", until_gone=True, timeout_s=_STOP_S)
     unreached = outcome.get("unreached")
     if outcome.get("killed"):
-        click.echo(f"Warning: killed because they did not end in time: {', '.join(outcome['killed'])}", err=True)
+        echo(f"Warning: killed because they did not end in time: {', '.join(outcome['killed'])}", err=True)
     for file, why in outcome.get("unsaved", {}).items():
-        click.echo(f"Warning: {file} could not be written ({why}): the next start may lack recent changes", err=True)
+        echo(f"Warning: {file} could not be written ({why}): the next start may lack recent changes", err=True)
     start = f"zkv-launch start --on {shlex.quote(on)}" if on else "zkv-launch start"
     if on and run_dir is not None:
         start += f" --run-dir {shlex.quote(str(run_dir))}"
     if unreached:
         text = f"what runs on {', '.join(unreached)} is out of reach: start and stop once more when that is back"
-        click.echo(f"Warning: {text}", err=True)
+        echo(f"Warning: {text}", err=True)
     if not on and data_dir not in (None, str(run_dir_of(run_dir).path / "data")):
         start += f" --data-dir {shlex.quote(str(data_dir))}"
     state = f"is stopped except on {', '.join(unreached)}" if unreached else "is stopped"
@@ -238,9 +237,9 @@ def stop(yes: bool, run_dir: Path | None) -> None:
         check = f"zkv-admin verify {shlex.quote(str(data_dir))}"
         raise Failure(f"{where} {state}, but data may be lost ({reasons}): see what is left with `{check}`", 3)
     if data_dir is None or (phase == "starting" and not on):
-        click.echo(f"{where} {state}")
+        echo(f"{where} {state}")
     elif on or has_node_data(Path(data_dir)):
-        click.echo(f"{where} {state}; {start} gives it back, with its data")
+        echo(f"{where} {state}; {start} gives it back, with its data")
     else:
         raise Failure(f"{where} {state}, but no data is left in {data_dir}: restore a backup, or use --fresh", 3)
 
@@ -256,7 +255,7 @@ def restart(what: str, run_dir: Path | None) -> None:
     """
     answer = ask_launcher(run_dir, do="restart", name=what, timeout_s=_START_S)
     started = answer if what == MANAGER else answer["nodes"][0]
-    click.echo(f"{what} listens on {started['endpoint']} (pid {started['pid']})")
+    echo(f"{what} listens on {started['endpoint']} (pid {started['pid']})")
 
 
 @main.command(
@@ -308,7 +307,7 @@ def kill(names: tuple[str, ...], signal_name: str, after_s: float, yes: bool, ru
         raise Failure(f"{error}, so some of {', '.join(names)} may be signalled: see `zkv-launch status`", 3) from None
     for name, pid in answer["pids"].items():
         when = f"will be sent SIG{signal_name} in {after_s:g} s" if after_s else f"was sent SIG{signal_name}"
-        click.echo(f"{name} (pid {pid or 'none yet'}) of the cluster in {directory} {when}")
+        echo(f"{name} (pid {pid or 'none yet'}) of the cluster in {directory} {when}")
 
 
 if __name__ == "__main__":

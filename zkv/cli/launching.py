@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from zkv.cli.options import Failure
+from zkv.cli.options import Failure, UserPath
 from zkv.core.settings import SECRET_ENV
 from zkv.local.plan import MANAGER, LaunchError
 from zkv.local.rundir import RunDir
@@ -19,7 +19,7 @@ from zkv.net.found import usual_run_dir
 def run_dir_option(command: Callable[..., Any]) -> Callable[..., Any]:
     return click.option(
         "--run-dir",
-        type=click.Path(file_okay=False, path_type=Path),
+        type=UserPath(file_okay=False, path_type=Path),
         default=None,
         envvar="ZKV_RUN_DIR",
         show_envvar=True,

@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
-import click
-
 from zkv.cli.clusterview import event_line, headline, node_table, remarks
 from zkv.cli.meters import Meter
+from zkv.cli.output import echo
+from zkv.core.text import one_line
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -54,7 +54,7 @@ def _plain_progress(label: str, unit: str) -> Callable[[int, int], None]:
         now_s = time.monotonic()
         if (done, total) != last and (done == total or now_s - last_s >= _PLAIN_LINE_S):
             last, last_s = (done, total), now_s
-            click.echo(f"{label}: {done} of {total} {unit}")
+            echo(f"{label}: {done} of {total} {unit}")
 
     return show
 
@@ -110,7 +110,7 @@ def _nodes(status: dict[str, Any]) -> RenderableType:
     for name in head:
         table.add_column(name, justify="left" if name in words else "right", no_wrap=True)
     for row in rows:
-        table.add_row(*(Text(str(cell), style=STATE_COLOURS.get(str(cell), "")) for cell in row))
+        table.add_row(*(Text(one_line(str(cell)), style=STATE_COLOURS.get(str(cell), "")) for cell in row))
     return table
 
 
@@ -122,5 +122,5 @@ def _bars(meters: Sequence[Meter]) -> RenderableType:
     grid = Table.grid(padding=(0, 2))
     for meter in meters:
         bar = ProgressBar(total=max(1, meter.total), completed=meter.done, width=40)
-        grid.add_row(Text(meter.label), bar, Text(f"{meter.done} of {meter.total}"))
+        grid.add_row(Text(one_line(meter.label)), bar, Text(f"{meter.done} of {meter.total}"))
     return grid

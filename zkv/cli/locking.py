@@ -10,16 +10,15 @@ import os
 import signal
 import subprocess
 import threading
-import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
-import click
-
 from zkv.cli.options import Failure
+from zkv.cli.output import echo
 from zkv.client.options import TIMEOUT_LIMIT_S
 from zkv.errors import LockLost, ZkvError
+from zkv.net.clock import now_ms
 
 if TYPE_CHECKING:
     from zkv.client import Client
@@ -49,13 +48,13 @@ class Outcome(NamedTuple):
     """Whether the cluster confirmed the release. If not, the lock was lost, or stays until it expires."""
 
 
-def run_locked(kv: Client, lock: Lock, command: Sequence[str]) -> Outcome:
-    """Run `command` while `lock`, which has been taken, is renewed; then release the lock."""
+def run_locked(kv: Client, lock: Lock, command: Sequence[str], environment: Mapping[str, str]) -> Outcome:
+    """Run `command`, with `environment` added, while the held `lock` is renewed; then release the lock."""
     token = lock.token
     assert token is not None
     with _Signals() as signals:
         try:
-            child = subprocess.Popen(command, env={**os.environ, TOKEN_VARIABLE: str(token)})
+            child = subprocess.Popen(command, env={**os.environ, **environment, TOKEN_VARIABLE: str(token)})
         except OSError as error:
             _release(lock)
             status = EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else EXIT_NOT_EXECUTABLE
@@ -68,7 +67,7 @@ def run_locked(kv: Client, lock: Lock, command: Sequence[str]) -> Outcome:
         # Also if it counts as lost: if nobody else has taken it, the next one need not wait until its time is over.
         released, lost_at_last = _release(lock) if lock.token is not None else (False, "")
     if lost_at_last and not keeper.lost:
-        click.echo(lost_at_last, err=True)
+        echo(lost_at_last, err=True)
     return Outcome(status if status >= 0 else 128 - status, token, keeper.lost or lost_at_last, released)
 
 
@@ -79,7 +78,7 @@ def _release(lock: Lock) -> tuple[bool, str]:
     except LockLost as error:
         return False, str(error)
     except ZkvError as error:
-        click.echo(f"the lock could not be released, and stays for {lock.ttl_s:g} s: {error}", err=True)
+        echo(f"the lock could not be released, and stays for {lock.ttl_s:g} s: {error}", err=True)
         return False, ""
     return True, ""
 
@@ -108,9 +107,9 @@ class _Keeper:
     def _keep(self) -> None:
         signal.pthread_sigmask(signal.SIG_BLOCK, _HANDLED)  # they must wake the main thread, which handles them
         ttl_s = self._lock.ttl_s
-        until_s, pause_s = time.monotonic() + ttl_s, ttl_s / RENEWALS
+        until_s, pause_s = now_ms() / 1000 + ttl_s, ttl_s / RENEWALS
         while not self._ended.wait(pause_s):
-            started_s = time.monotonic()
+            started_s = now_ms() / 1000
             # An answer after the end of the lock's lifetime is of no use.
             self._kv.timeout_s = min(max(until_s - started_s, 0.01), TIMEOUT_LIMIT_S)
             try:
@@ -123,7 +122,7 @@ class _Keeper:
                 if not self._lock.held:
                     self.lost = f"the lock {self._lock.name!r} could not be renewed within its {ttl_s:g} s: {error}"
             if self.lost:
-                click.echo(f"{self.lost}; the command is told to end", err=True)
+                echo(f"{self.lost}; the command is told to end", err=True)
                 self._child.terminate()
                 return
 

@@ -57,7 +57,7 @@ def remote_of(given: Mapping[str, Any], data_dir: str | None, durability: str | 
 
     on, state = given["on"], given["state"] or (former.state if former else "")
     if is_ssh := on.startswith("ssh:"):
-        on = f"ssh:{Path(on[4:]).expanduser().absolute()}"
+        on = f"ssh:{Path(os.path.expanduser(on[4:])).absolute()}"
     if state:
         Etcd(state)
     directory = former.directory if former else HOME * is_ssh

@@ -8,6 +8,7 @@ import click
 
 from zkv import __version__
 from zkv.cli.options import CONTEXT, Command, chosen, setting_options
+from zkv.cli.output import start_logging
 from zkv.core.settings import ClusterSettings, ManagerConfig
 
 EPILOG = """\
@@ -45,6 +46,7 @@ def main(**options: Any) -> None:
 
     from zkv.net.manager import run  # after the checks: `--help` and usage errors need no ZeroMQ
 
+    start_logging()
     run(config)
 
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from typing import Any
 
 import click
 
 from zkv import __version__
-from zkv.cli.options import CONTEXT, MANAGER_HELP, Command, chosen, manager_of, setting_options
+from zkv.cli.options import CONTEXT, MANAGER_HELP, Command, chosen, location_of, manager_of, setting_options
+from zkv.cli.output import echo, start_logging
 from zkv.core.settings import NodeConfig
 
 EPILOG = """\
@@ -39,11 +41,18 @@ Exit status: 0 after SIGTERM or SIGINT, and when it was drained; 2 for wrong set
 def main(**options: Any) -> None:
     """Run one storage node."""
     if options["boot_id"] is not None:  # accepted for old scripts; a reused boot id would break SAFETY 2
-        click.echo("Warning: --boot-id is ignored, because each start of a node needs a new id: remove it", err=True)
-    config = NodeConfig(**chosen(NodeConfig, options | {"manager": manager_of(options["manager"])}))
+        echo("Warning: --boot-id is ignored, because each start of a node needs a new id: remove it", err=True)
+    location = location_of(options["manager"])
+    if location.timeout_s is not None:
+        echo("Warning: timeout_s in the manager's URL is ignored, because a node waits for its manager", err=True)
+    options["manager"] = manager_of(options["manager"])
+    if options["secret"] is None and location.secret:
+        options["secret"] = os.path.expanduser(location.secret)
+    config = NodeConfig(**chosen(NodeConfig, options))
 
     from zkv.net.node import run  # after the checks: `--help` and usage errors need no ZeroMQ
 
+    start_logging()
     run(config)
 
 

@@ -1,7 +1,7 @@
 """What the commands share: options made from the settings, and errors that fit on one line.
 
-An option's name, type, help, default and environment variable all come from `zkv.core.settings`; no setting is
-named here. Users see no traceback: every exception, also from a bug in zkv, becomes one line on stderr and an exit
+An option's name, type, help, default and environment variable all come from `zkv.core.settings`.
+Users see no traceback: every exception, also from a bug in zkv, becomes one line on stderr and an exit
 status. With ZKV_DEBUG=1 the traceback is shown.
 
 Exit statuses, the same for all commands: 0 done; 1 the key does not exist; 2 wrong usage; 3 nobody can serve
@@ -24,8 +24,11 @@ from typing import Any, Final, TypeVar
 import click
 from click.core import ParameterSource
 
+from zkv.cli.output import echo, printing_anything
 from zkv.core.amounts import exact_size, parse_size
+from zkv.core.locations import Location
 from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV, Setting, check_managers, settings_of
+from zkv.core.text import escape_controls
 from zkv.errors import (
     AGAIN,
     AccessDenied,
@@ -57,10 +60,12 @@ __all__ = [
     "Commands",
     "Failure",
     "Size",
+    "UserPath",
     "ask_first",
     "cause_of",
     "chosen",
     "held_by",
+    "location_of",
     "manager_of",
     "setting_options",
     "yes_option",
@@ -83,9 +88,11 @@ EXIT_UNREAD: Final = 141
 CONTEXT: Final = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
 
 MANAGER_HELP: Final = (
-    "The cluster's manager; several with commas.  "
+    "The cluster's manager, as zkv://HOST:PORT, tcp://HOST:PORT or HOST:PORT; several with commas.  "
     f"[default: that of the cluster in ZKV_RUN_DIR or ~/.zkv/default, else {DEFAULT_MANAGER}]"
 )
+
+_PATH_SETTINGS: Final = ("data_dir", "secret", "shard_map", "state", "state_dir")
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -103,15 +110,25 @@ class Failure(click.ClickException):
 
 
 @contextmanager
+def _escaped_errors() -> Iterator[None]:
+    """Escape control characters in the errors that click prints, which may quote arguments and stored text."""
+    try:
+        yield
+    except click.ClickException as error:
+        vars(error)["message"] = escape_controls(error.message)
+        raise
+
+
+@contextmanager
 def _one_line_errors() -> Iterator[None]:
     try:
         with warnings.catch_warnings():
-            warnings.showwarning = lambda message, *_: click.echo(f"Warning: {message}", err=True)
+            warnings.showwarning = lambda message, *_: echo(f"Warning: {message}", err=True)
             yield
     except (click.ClickException, click.exceptions.Exit):
         raise
     except click.Abort:  # Ctrl-C at a question
-        click.echo(err=True)
+        echo(err=True)
         raise click.exceptions.Exit(EXIT_INTERRUPTED) from None
     except KeyboardInterrupt:
         raise click.exceptions.Exit(EXIT_INTERRUPTED) from None
@@ -181,16 +198,43 @@ def _in_words_of_the_command(message: str) -> str:
     return _NAMED.sub(lambda found: names.get(found[0], found[0]), message)
 
 
-def manager_of(named: str | None) -> str:
-    """Endpoint of the manager that a command is meant for. Raises SettingError, ManagerUnreachable."""
-    from zkv.net.found import find_manager
+def location_of(named: str | None) -> Location:
+    """Return the cluster that a command is meant for, and use the secret in its URL unless --secret is given.
 
-    manager = named or find_manager()
-    check_managers(manager)
-    return manager
+    Raises SettingError, ManagerUnreachable.
+    """
+    from zkv.net.found import find_location
+
+    is_flag = bool(named) and named != os.environ.get("ZKV_MANAGER")
+    location = find_location(named if is_flag else None)
+    check_managers(location.managers)
+    ctx = click.get_current_context(silent=True)
+    if ctx is not None and is_flag and location.secret is not None and not _is_flag(ctx, "secret"):
+        _export_secret(ctx, None, location.secret)
+    return location
 
 
-def _export_secret(ctx: click.Context, _: click.Parameter, path: str | None) -> None:
+def _is_flag(ctx: click.Context, name: str) -> bool:
+    """Whether the option is on the command line, before or after the name of the subcommand."""
+    return any(one and one.get_parameter_source(name) is ParameterSource.COMMANDLINE for one in (ctx, ctx.parent))
+
+
+def manager_of(named: str | None, *, changes_keys: bool = False) -> str:
+    """Return the managers for a command that concerns the whole cluster. Raises as `location_of`.
+
+    A namespace in --manager is an error. One in ZKV_MANAGER, which is often set for all programs on a machine, only
+    causes a warning, unless the command `changes_keys` outside that namespace.
+    """
+    location = location_of(named)
+    if location.namespace is not None:
+        problem = f"this command applies to the whole cluster, not only to the namespace {location.namespace!r}"
+        if changes_keys or (named and named != os.environ.get("ZKV_MANAGER")):
+            raise Failure(f"{problem}: give --manager {location.managers}", EXIT_USAGE)
+        echo(f"Warning: {problem} of ZKV_MANAGER", err=True)
+    return location.managers
+
+
+def _export_secret(ctx: click.Context, _: click.Parameter | None, path: str | None) -> None:
     """While the command runs the flag is in the environment, for all its clients and the processes that it starts."""
     if path is not None:
         former = os.environ.get(SECRET_ENV)
@@ -210,17 +254,27 @@ SECRET_OPTION: Final[dict[str, Any]] = {
 
 
 class Command(click.Command):
-    """A command whose errors are one line each."""
+    """A command whose errors are one line each, and whose output no character can end."""
+
+    def main(self, *args: Any, **kwargs: Any) -> Any:
+        with printing_anything():
+            return super().main(*args, **kwargs)
+
+    def make_context(self, *args: Any, **kwargs: Any) -> click.Context:
+        with _escaped_errors():
+            return super().make_context(*args, **kwargs)
 
     def invoke(self, ctx: click.Context) -> Any:
-        with _one_line_errors():
+        with _escaped_errors(), _one_line_errors():
             return super().invoke(ctx)
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        _verbatim_epilog(self.epilog, formatter)
+        """Keep the lines of examples; click would fill them into paragraphs."""
+        if self.epilog:
+            formatter.write("\n" + self.epilog.rstrip() + "\n")
 
 
-class Commands(click.Group):
+class Commands(Command, click.Group):
     """A group of such commands, listed in the order in which they are defined."""
 
     command_class = Command
@@ -228,18 +282,20 @@ class Commands(click.Group):
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(self.commands)
 
-    def invoke(self, ctx: click.Context) -> Any:
-        with _one_line_errors():
-            return super().invoke(ctx)
 
-    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        _verbatim_epilog(self.epilog, formatter)
+class UserPath(click.Path):
+    """A path in which `~` is expanded. Shells do not do that after `--flag=`, in quotes or in environment files."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        return super().convert(os.path.expanduser(value), param, ctx)
 
 
-def _verbatim_epilog(epilog: str | None, formatter: click.HelpFormatter) -> None:
-    """Examples keep their lines; click would fill them into paragraphs."""
-    if epilog:
-        formatter.write("\n" + epilog.rstrip() + "\n")
+def _expand_home(_: click.Context, __: click.Parameter, value: str | None) -> str | None:
+    """Expand `~` in a setting that is a path, or `sqlite:` and a path."""
+    if value is None:
+        return None
+    scheme = "sqlite:" * value.startswith("sqlite:")
+    return scheme + os.path.expanduser(value.removeprefix(scheme))
 
 
 class Finite(click.FloatRange):
@@ -269,8 +325,8 @@ class Size(click.ParamType):  # type: ignore[type-arg]  # generic only since cli
 
 def ask_first(question: str, *, yes: bool) -> None:
     """On a terminal: end the command unless the user agrees. Scripts are not asked."""
-    if not yes and sys.stdin.isatty() and not click.confirm(question):
-        click.echo("Nothing was done.")
+    if not yes and sys.stdin.isatty() and not click.confirm(escape_controls(question)):
+        echo("Nothing was done.")
         raise click.exceptions.Exit(EXIT_INTERRUPTED)
 
 
@@ -278,10 +334,17 @@ def held_by(manager: str, secret: str | None = None) -> str:
     """What the cluster of this manager holds, for the question of `ask_first`: "12 keys", or "" if there are none."""
     from zkv.cli.render import counted
     from zkv.client import Client
+    from zkv.client.scanning import Walk
+    from zkv.core import wire
+    from zkv.core.namespaces import MARKER, MARKER_BYTES
 
     try:
         with Client(manager, subscribe=False, secret=secret) as kv:
-            keys = kv.count() + kv.count(b"")
+            keys = 0
+            for prefix in ("", b"", MARKER, MARKER_BYTES):  # an empty prefix leaves out the keys of namespaces
+                walk = Walk(wire.SCAN_COUNT, prefix, stored=True)
+                while not walk.over:
+                    keys += sum(page.total for page in kv._walk_on(walk))
     except ZkvError:
         return "an unknown number of keys"  # no node answers, but some may still hold keys
     return counted(keys, "key") if keys else ""
@@ -333,6 +396,8 @@ def _option(setting: Setting, changes: Mapping[str, Any]) -> Callable[[F], F]:
     else:
         extra["type"] = setting.kind
         extra["metavar"] = setting.unit.upper() or None
+    if setting.name in _PATH_SETTINGS:
+        extra["callback"] = _expand_home
     if default is ...:
         extra["required"] = True
     else:

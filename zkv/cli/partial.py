@@ -11,6 +11,7 @@ import click
 
 from zkv.cli.ending import ended_by_signals
 from zkv.cli.options import Failure, cause_of
+from zkv.cli.output import echo
 from zkv.cli.render import as_json, counted
 from zkv.dump.tally import Tally
 
@@ -54,7 +55,7 @@ def reporting(
     def show_json(error: BaseException) -> None:
         with suppress(BrokenPipeError):  # the cause and the report still belong on stderr
             for fields in about if json else ():
-                click.echo(as_json({**fields, **error_fields(error), **report().fields}))
+                echo(as_json({**fields, **error_fields(error), **report().fields}))
 
     with ended_by_signals(lambda: report().text):
         try:
@@ -62,7 +63,7 @@ def reporting(
         except (click.exceptions.Exit, click.Abort):
             raise
         except BrokenPipeError:
-            click.echo(f"the output was closed: {report().text}", err=True)
+            echo(f"the output was closed: {report().text}", err=True)
             raise
         except KeyboardInterrupt as error:
             show_json(error)
@@ -78,7 +79,7 @@ def reporting(
 def announce(text: str) -> None:
     """Print the result of a change that has been made. If stdout is closed, print it on stderr instead."""
     try:
-        click.echo(text)
+        echo(text)
     except BrokenPipeError:
-        click.echo(f"the output was closed: {text}", err=True)
+        echo(f"the output was closed: {text}", err=True)
         raise

@@ -3,29 +3,35 @@
 
 from __future__ import annotations
 
+import re
+import sys
 from collections.abc import Sequence
 from typing import Any
 
+from zkv.cli.output import DIGITS_LIMIT, encoding_of
+from zkv.core.text import CONTROLS, one_line
+
 __all__ = ["as_json", "as_raw", "as_text", "byte_count", "counted", "table"]
 
+_DECIMAL_BITS = int(DIGITS_LIMIT * 3.32)  # just below log2(10) bits for each digit
 _SPOKEN = frozenset(("datetime", "decimal", "uuid"))
 """Modules whose types are shown as plain text, without the type's name."""
 
 
 def as_text(value: object) -> str:
-    """One value on a terminal. Bytes that are text read as text, others as b'…'."""
+    """Return a value as one printable line. Bytes that are text read as text, others as b'…'."""
     if type(value) is bytes:
-        try:
-            text = value.decode()
-        except UnicodeDecodeError:
-            return repr(value)
+        text = value.decode(errors="surrogateescape")
         return text if text.isprintable() else repr(value)
     if type(value) is str:
-        # Control characters could rewrite the terminal; line ends and tabs are ordinary text.
-        if value.isprintable():
-            return value
-        return "".join(c if c.isprintable() or c in "\n\t" else c.encode("unicode_escape").decode() for c in value)
-    return _plainly(value) if type(value).__module__ in _SPOKEN else repr(value)
+        return one_line(value)
+    if type(value).__module__ in _SPOKEN:
+        return _plainly(value)
+    try:
+        text = repr(value)
+    except ValueError:  # it is or contains an integer with too many digits
+        text = hex(value) if isinstance(value, int) else as_json(value)
+    return one_line(re.sub(r"\n\s*", " ", text))  # numpy breaks arrays into lines
 
 
 def _plainly(value: Any) -> str:
@@ -38,21 +44,25 @@ def as_raw(value: object) -> bytes:
     if isinstance(value, bytes):
         return value
     if isinstance(value, float) or (isinstance(value, int) and not isinstance(value, bool)):
-        return repr(value).encode()
+        return as_text(value).encode()
     return (value if isinstance(value, str) else as_json(value)).encode()
 
 
 def as_json(fields: object) -> str:
     """JSON on one line. Bytes are {"base64": "…"}; a tuple or set is a list, an array is nested lists, an object is its
-    fields, a length of time is seconds; dates and other types are text."""
+    fields, a length of time is seconds; dates and other types are text. An integer with too many digits is
+    {"hex": "0x…"}, and a dictionary with two keys that read the same, such as 1 and "1", is a list of pairs."""
     import json
 
-    return json.dumps(_jsonable(fields), ensure_ascii=False)
+    text = json.dumps(_jsonable(fields), ensure_ascii=encoding_of(sys.stdout) != "utf-8")
+    return CONTROLS.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
 
 
 def _jsonable(value: Any) -> Any:
-    if value is None or isinstance(value, str | bool | int):
+    if value is None or isinstance(value, str | bool):
         return value
+    if isinstance(value, int):
+        return value if value.bit_length() <= _DECIMAL_BITS else {"hex": hex(value)}
     if isinstance(value, float):
         # JSON has no NaN and no infinities.
         return value if value - value == 0 else repr(value)
@@ -61,17 +71,21 @@ def _jsonable(value: Any) -> Any:
 
         return {"base64": base64.b64encode(value).decode()}
     if isinstance(value, dict):
-        return {key if isinstance(key, str) else as_text(key): _jsonable(item) for key, item in value.items()}
+        names = [key if isinstance(key, str) else as_text(key) for key in value]
+        if len(set(names)) < len(names):
+            return _jsonable(list(value.items()))
+        return dict(zip(names, map(_jsonable, value.values()), strict=True))
     if isinstance(value, list | tuple | set | frozenset):
         return [_jsonable(item) for item in value]
-    if hasattr(value, "tolist"):  # numpy
-        return _jsonable(value.tolist())
+    if hasattr(value, "tolist"):  # numpy; its long doubles have no Python type
+        plain = value.tolist()
+        return str(value) if type(plain) is type(value) else _jsonable(plain)
     return value.total_seconds() if hasattr(value, "total_seconds") else as_text(value)
 
 
 def table(head: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
     """Aligned columns: numbers to the right, words to the left."""
-    cells = [list(map(str, row)) for row in rows]
+    cells = [[one_line(str(cell)) for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(head, *cells, strict=True)]
     right = [bool(rows) and all(isinstance(row[at], int | float) for row in rows) for at in range(len(head))]
     lines = []

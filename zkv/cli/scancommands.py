@@ -6,6 +6,7 @@ Keys are read, printed and deleted a page at a time, so that any number of them 
 from __future__ import annotations
 
 import sys
+import warnings
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
@@ -13,7 +14,9 @@ from typing import Any, Final
 import click
 
 from zkv.cli.counter import counter
+from zkv.cli.keylines import key_text
 from zkv.cli.options import ask_first, yes_option
+from zkv.cli.output import echo
 from zkv.cli.render import as_json, as_text, counted
 from zkv.cli.session import REQUEST_LIMIT_S, Session, operation, word
 from zkv.core import wire
@@ -40,7 +43,12 @@ def _start(prefix: str, of_bytes: bool) -> str | bytes:
   zkv-client keys                                all keys, one a line, in no order
   zkv-client keys user:                          those that begin with user:
   zkv-client keys user: --count                  how many
-  zkv-client keys --json                         also right where keys contain line ends
+  zkv-client keys --json                         one object for each key
+  zkv-client keys tmp: | zkv-client mdelete --stdin
+
+One line is one key. A key that is empty, begins or ends with a space, has characters that cannot be
+printed, or looks quoted itself is quoted as in bash, $'a\\nb', or if it is bytes as in Python, b'\\xff'.
+`mget --stdin` and `mdelete --stdin` read these lines back exactly.
 """)
 @_prefix_argument
 @click.option("--count", "only_count", is_flag=True, help="Print how many there are.")
@@ -66,14 +74,26 @@ def _print_keys(session: Session, kv: Client, start: str | bytes) -> None:
     with counter("{:,} keys", of_output=True) as show:
         while not walk.over:
             for found in [page.keys for page in kv._walk_on(walk) if page.keys]:
-                click.echo("\n".join(as_json({"key": key}) if session.json else as_text(key) for key in found))
+                echo("\n".join(as_json({"key": key}) if session.json else key_text(key) for key in found))
                 show(printed := printed + len(found))
+    _note_bytes_keys(kv, start)
+
+
+def _note_bytes_keys(kv: Client, start: str | bytes) -> None:
+    """After a listing of string keys, say on stderr how many bytes keys have the same prefix."""
+    if isinstance(start, bytes):
+        return
+    with warnings.catch_warnings(action="ignore"):  # the listing has already warned of a * in the prefix
+        left_out = kv.count(start.encode())
+    if left_out:
+        echo(f"{counted(left_out, 'bytes key')} left out: repeat the command with --bytes to list them", err=True)
 
 
 @operation("""\
-  zkv-client scan                                everything: key, value on each line, in no order
+  zkv-client scan                                all string keys: key, value on each line, in no order
+  zkv-client scan --bytes                        all bytes keys; without it stderr says how many there are
   zkv-client scan user:                          keys that begin with user:
-  zkv-client scan user: --json > users.jsonl     objects with key, value, version and server
+  zkv-client scan user: --json > users.jsonl     objects with key, value, version, version_str and server
   zkv-client scan user: --keys-only              as `zkv-client keys`
 """)
 @_prefix_argument
@@ -92,8 +112,9 @@ def scan(ctx: click.Context, /, prefix: str, keys_only: bool, of_bytes: bool, **
             return
         with counter("{:,} keys", of_output=True) as show:
             for number, (key, value, version, server) in enumerate(kv.scan(start), 1):
-                session.show(f"{as_text(key)}, {as_text(value)}", key=key, value=value, version=version, server=server)
+                session.show(f"{key_text(key)}, {as_text(value)}", key=key, value=value, version=version, server=server)
                 show(number)
+        _note_bytes_keys(kv, start)
 
 
 @operation("""\
@@ -119,10 +140,12 @@ def _show_count(session: Session, prefix: str | bytes, number: int) -> None:
 @operation("""\
   zkv-client flush tmp:                          says how many, asks, and deletes them
   zkv-client flush tmp: --yes                    does not ask
-  zkv-client flush --all                         every key of the cluster, strings and bytes
+  zkv-client flush --all                         every key of the namespace, or every key without one
 """)
 @_prefix_argument
-@click.option("--all", "everything", is_flag=True, help="Every key of the cluster.")
+@click.option(
+    "--all", "everything", is_flag=True, help="Every key, strings and bytes. Other namespaces are not affected."
+)
 @yes_option
 @_bytes_option
 def flush(ctx: click.Context, /, prefix: str, everything: bool, yes: bool, of_bytes: bool, **options: Any) -> None:
@@ -142,7 +165,7 @@ def flush(ctx: click.Context, /, prefix: str, everything: bool, yes: bool, of_by
     with reporting(report, json=session.json, about=[{"prefix": start}]), session.open() as kv:
         where = f"from the cluster at {session.manager}"
         if not yes:
-            what = counted(sum(map(kv.count, prefixes)), "key") + f" that begin with {as_text(start)}" * bool(prefix)
+            what = counted(sum(map(kv.count, prefixes)), "key") + f" that begin with {key_text(start)}" * bool(prefix)
             if session.json or not sys.stdin.isatty():
                 raise UsageError(f"nobody can be asked here: repeat it with --yes to delete {what} {where}")
             ask_first(f"Delete {what} {where}?", yes=yes)
@@ -175,7 +198,7 @@ def _delete_all(kv: Client, prefix: str | bytes, tally: Tally, show: Callable[[i
 
 @operation("""\
   zkv-client watch                               put, key1, value1; delete, key1; expire, session:7; …
-  zkv-client watch user: --json                  objects with event, key, value and version
+  zkv-client watch user: --json                  objects with event, key, value, version and version_str
   zkv-client watch job: --count 1 && make        go on when something has happened
 """)
 @_prefix_argument
@@ -192,8 +215,8 @@ def watch(ctx: click.Context, /, prefix: str, limit: int | None, of_bytes: bool,
     with session.client(limit_s=REQUEST_LIMIT_S, subscribe=True, prefix=start) as kv:
         try:
             with kv.watch(start) as events:
-                what = f"keys that begin with {as_text(start)}" if prefix else "all keys"
-                click.echo(f"watching {what}; Ctrl-C ends it", err=True)
+                what = f"keys that begin with {key_text(start)}" if prefix else "all keys"
+                echo(f"watching {what}; Ctrl-C ends it", err=True)
                 for number, event in enumerate(events, 1):
                     _show_event(session, event)
                     if number == limit:
@@ -204,7 +227,7 @@ def watch(ctx: click.Context, /, prefix: str, limit: int | None, of_bytes: bool,
 
 def _show_event(session: Session, event: Event) -> None:
     value = {"value": event.value} if event.kind == "put" else {}
-    text = ", ".join((event.kind, *map(as_text, (event.key, *value.values()))))
+    text = ", ".join((event.kind, key_text(event.key), *map(as_text, value.values())))
     session.show(text, event=event.kind, key=event.key, **value, version=event.version)
 
 

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from zkv.cli.options import SECRET_OPTION, Commands, manager_of
+from zkv.cli.options import SECRET_OPTION, Commands, UserPath, manager_of
+from zkv.cli.output import echo
 from zkv.cli.partial import announce
 from zkv.errors import UsageError
 
@@ -34,7 +35,7 @@ def secret() -> None:
 
 
 @secret.command()
-@click.argument("file")
+@click.argument("file", type=UserPath(readable=False))
 def new(file: str) -> None:
     """Make the secret of a cluster: whoever has FILE can do everything."""
     from zkv.net.secret import Secret, write_secrets
@@ -44,7 +45,7 @@ def new(file: str) -> None:
 
 
 @secret.command()
-@click.argument("file")
+@click.argument("file", type=UserPath(readable=False))
 @click.option("--read-only", is_flag=True, help="It cannot write.")
 @click.option("--secret", **SECRET_OPTION)
 def client(file: str, read_only: bool) -> None:
@@ -64,7 +65,7 @@ def client(file: str, read_only: bool) -> None:
 
 
 @secret.command()
-@click.argument("file")
+@click.argument("file", type=UserPath(readable=False))
 def add(file: str) -> None:
     """Exchange, step 1: put a second secret into the cluster's FILE."""
     from zkv.net.secret import Secret, read_secrets, write_secrets
@@ -79,7 +80,7 @@ def add(file: str) -> None:
 
 
 @secret.command()
-@click.argument("file")
+@click.argument("file", type=UserPath(readable=False))
 @click.option("--back", is_flag=True, help="Listen with the old one again, for a client that was forgotten.")
 def switch(file: str, back: bool) -> None:
     """Exchange, step 2: listen with the new secret."""
@@ -91,7 +92,7 @@ def switch(file: str, back: bool) -> None:
 
 
 @secret.command()
-@click.argument("file")
+@click.argument("file", type=UserPath(readable=False))
 def retire(file: str) -> None:
     """Exchange, step 3: forget the old secret."""
     from zkv.net.secret import write_secrets
@@ -116,4 +117,4 @@ def _say_next(file: str, step: str) -> None:
     from zkv.net.secret import MEMBER, Keyring
 
     awaited = f"all have the secrets {Keyring(file, MEMBER).fingerprint():08x}"
-    click.echo(f'When `zkv-admin status` says "{awaited}": zkv-admin secret {step} {file}')
+    echo(f'When `zkv-admin status` says "{awaited}": zkv-admin secret {step} {file}')

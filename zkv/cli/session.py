@@ -16,9 +16,15 @@ from typing import Any, Final, NoReturn, TypeVar
 
 import click
 
-from zkv.cli.options import EXIT_CONDITION, EXIT_MISSING, MANAGER_HELP, SECRET_OPTION, Command, manager_of
-from zkv.cli.render import as_json, as_raw, as_text
-from zkv.errors import ZkvError
+from zkv.cli.keylines import key_text
+from zkv.cli.options import EXIT_CONDITION, EXIT_MISSING, MANAGER_HELP, SECRET_OPTION, Command, location_of
+from zkv.cli.output import echo, echo_raw
+from zkv.cli.render import as_json, as_raw
+from zkv.core.amounts import exact_size
+from zkv.core.locations import Location, checked_namespace
+from zkv.core.settings import VALUE_BYTES_MOST
+from zkv.core.text import decode_text
+from zkv.errors import SettingError, TooLarge, ZkvError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -58,6 +64,11 @@ def common_options() -> list[click.Parameter]:
     """The options that may stand before or after the name of the operation."""
     return [
         click.Option(["--manager"], metavar="ENDPOINT", envvar="ZKV_MANAGER", show_envvar=True, help=MANAGER_HELP),
+        click.Option(
+            ["--namespace"],
+            metavar="NAME",
+            help="Use only the keys and locks of this namespace.  [default: NAME in zkv://HOST:PORT/NAME, else none]",
+        ),
         click.Option(["--secret"], **SECRET_OPTION),
         click.Option(
             ["--timeout"],
@@ -95,8 +106,8 @@ read_option = click.option(
 raw_option = click.option(
     "--raw",
     is_flag=True,
-    help="Print the value alone, text and bytes untouched, lists and the like as JSON. No line end is added but on a "
-    "terminal.",
+    help="Print the value alone, text and bytes untouched, lists and the like as JSON. On a terminal control "
+    "characters are escaped and a line end is added.",
 )
 
 
@@ -118,9 +129,24 @@ def ttl_option(**extra: Any) -> Callable[[F], F]:
     return click.option("--ttl", "ttl_s", type=kind, metavar="SECONDS", **extra)
 
 
+class _Version(click.IntRange):
+    """A version: the field `version` or `version_str` of --json, with or without its quotes."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        text: Any = str(value).strip().strip('"')
+        if re.fullmatch(r"\d+(\.\d+)?e\+?\d+", text, re.IGNORECASE):
+            self.fail(f"{text} has been rounded: use the field version_str of --json", param, ctx)
+        return super().convert(text, param, ctx)
+
+
+def with_exact_numbers(fields: dict[str, Any]) -> dict[str, Any]:
+    """Add `version_str` and `token_str`. jq and JavaScript round numbers above 2**53, which these usually are."""
+    return fields | {f"{name}_str": str(fields[name]) for name in ("version", "token") if name in fields}
+
+
 def version_option(name: str, **extra: Any) -> Callable[[F], F]:
     """A version as a condition."""
-    kind = click.IntRange(0, 2**64 - 1)
+    kind = _Version(0, 2**64 - 1)
     return click.option(name, "if_version", type=kind, metavar="N", **extra)
 
 
@@ -143,7 +169,7 @@ def typed(text: str, kind: str) -> Any:
         if kind == "json":
             import json
 
-            return json.loads(text)
+            return json.loads(text.removeprefix("\ufeff"))
     except (ValueError, RecursionError) as error:
         why = f" ({error})" if kind == "json" else ""
         raise click.UsageError(f"{shortened(text)} is no {kind} value{why}") from None
@@ -154,10 +180,24 @@ def value_of(text: str, kind: str) -> Any:
     """The value that an argument stands for; `-` is all of standard input, its last line end included."""
     if text != "-":
         return typed(text, kind)
+    given = read_stdin("no cluster takes a larger value; split it over several keys")
+    if kind == "bytes":
+        return given
+    try:
+        decoded = given.decode(errors="surrogateescape") if kind == "str" else decode_text(given)
+    except UnicodeDecodeError as error:
+        raise click.UsageError(f"standard input is not valid text at byte {error.start}: save it as UTF-8") from None
+    return typed(decoded, kind)
+
+
+def read_stdin(advice: str) -> bytes:
+    """Return all of standard input. Raises TooLarge, with `advice`, as soon as it exceeds the highest value limit."""
     if sys.stdin is None:
-        raise click.UsageError("- is standard input, and that is closed")
-    given = sys.stdin.buffer.read()
-    return given if kind == "bytes" else typed(given.decode(errors="surrogateescape"), kind)
+        raise click.UsageError("standard input is closed: give the input through a pipe or a file")
+    given = sys.stdin.buffer.read(VALUE_BYTES_MOST + 1)
+    if len(given) > VALUE_BYTES_MOST:
+        raise TooLarge(f"standard input has more than {exact_size(VALUE_BYTES_MOST)}: {advice}")
+    return given
 
 
 def shortened(text: str) -> str:
@@ -182,13 +222,44 @@ class Session:
         self.raw = bool(given.get("raw"))
         if self.raw and self.json:
             raise click.UsageError("choose one of --raw and --json")
-        self.timeout_s: float = given["timeout"] or 5.0
+        self._timeout_s: float | None = given["timeout"]
+        self._namespace: str | None = given.get("namespace")
         self._named: str | None = given["manager"]
 
     @cached_property
+    def location(self) -> Location:
+        """The cluster and the namespace. Raises SettingError, ManagerUnreachable."""
+        location = location_of(self._named)
+        if self._namespace is None:
+            return location
+        if location.namespace not in (None, checked_namespace(self._namespace)):
+            raise SettingError(
+                f"--namespace is {self._namespace!r}, but the cluster's URL names {location.namespace!r}: "
+                "remove one of them"
+            )
+        return location._replace(namespace=self._namespace)
+
+    @property
     def manager(self) -> str:
-        """The manager's endpoint. Raises SettingError, ManagerUnreachable."""
-        return manager_of(self._named)
+        """The managers' endpoints, followed by `/NAMESPACE` if there is one. Raises as `location`."""
+        return "/".join(filter(None, (self.location.managers, self.location.namespace)))
+
+    @property
+    def timeout_s(self) -> float:
+        """The value of --timeout, else that of the cluster's URL. Raises as `location`."""
+        if (timeout_s := self._timeout_s or self.location.timeout_s) is None:
+            return 5.0
+        return timeout_s
+
+    def environment(self) -> dict[str, str]:
+        """Return the variables with which another program uses the same namespace; none without a namespace."""
+        if self.location.namespace is None:
+            return {}
+        from urllib.parse import urlencode
+
+        options = {"secret": self.location.secret, "timeout_s": self.location.timeout_s}
+        query = urlencode({name: value for name, value in options.items() if value is not None})
+        return {"ZKV_MANAGER": f"{self.manager}?{query}".removesuffix("?")}
 
     @contextmanager
     def client(
@@ -242,15 +313,15 @@ class Session:
     def show(self, text: str, **fields: Any) -> None:
         """A result on stdout, for people or for programs; with --raw its value alone."""
         if self.raw:
-            click.echo(as_raw(fields["value"]), nl=sys.stdout.isatty())
+            echo_raw(as_raw(fields["value"]))
         else:
-            click.echo(as_json(fields) if self.json else text)
+            echo(as_json(with_exact_numbers(fields)) if self.json else text)
 
     def show_error(self, error: ZkvError, **about: Any) -> None:
         """Print an error as JSON, if --json is given. The exception itself becomes a line on stderr."""
         if self.json:
             what = {"error": type(error).__name__, "message": str(error), "outcome_unknown": error.outcome_unknown}
-            click.echo(as_json({**about, "ok": False, **what}))
+            echo(as_json({**about, "ok": False, **what}))
 
     def show_all(self, keys: Sequence[Any], results: Sequence[Any], show: Callable[[Any, Any], None]) -> None:
         """Show the results of several keys, in their order; then raise the first error, if there is one."""
@@ -269,23 +340,23 @@ class Session:
             else:
                 show(key, result)
         if 0 < len(failed) < len(keys):
-            click.echo(f"failed: {', '.join(as_text(key) for key, _ in failed)}", err=True)
+            echo(f"failed: {', '.join(key_text(key) for key, _ in failed)}", err=True)
         unknown = [key for key, error in failed if error.outcome_unknown]
         if 0 < len(unknown) < len(failed):
-            click.echo(f"outcome unknown: {', '.join(map(as_text, unknown))}", err=True)
+            echo(f"outcome unknown: {', '.join(map(key_text, unknown))}", err=True)
         return [error for _, error in failed]
 
     def missing(self, key: str | bytes) -> None:
         """Say that a key does not exist."""
         if self.json:
-            click.echo(as_json({"key": key, "found": False}))
-        click.echo(f"{as_text(key)}: no such key", err=True)
+            echo(as_json({"key": key, "found": False}))
+        echo(f"{key_text(key)}: no such key", err=True)
 
     def end_unmet(self, key: str | bytes, condition: str, why: str) -> NoReturn:
         """End, because a condition did not hold."""
         if self.json:
-            click.echo(as_json({"key": key, "ok": False, "condition": condition}))
-        click.echo(f"{as_text(key)}: {why}; nothing was changed", err=True)
+            echo(as_json({"key": key, "ok": False, "condition": condition}))
+        echo(f"{key_text(key)}: {why}; nothing was changed", err=True)
         raise click.exceptions.Exit(EXIT_CONDITION)
 
 

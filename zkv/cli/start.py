@@ -13,8 +13,10 @@ import click
 
 from zkv.cli.launching import export_lines, process_table, run_dir_of, run_dir_option
 from zkv.cli.machines import check_options, machine_options, memory_of, remote_of
-from zkv.cli.options import Command, Failure, chosen, setting_options, was_given
+from zkv.cli.options import Command, Failure, UserPath, chosen, setting_options, was_given
+from zkv.cli.output import echo
 from zkv.cli.render import counted
+from zkv.core.locations import parse_location
 from zkv.core.settings import SECRET_ENV, ClusterSettings
 from zkv.errors import SettingError
 from zkv.local.plan import Autoscale, LaunchError, Plan, Remote, web_flags
@@ -148,7 +150,7 @@ launcher that is killed, and the next start takes it up.
 )
 @click.option(
     "--shard-map",
-    type=click.Path(dir_okay=False),
+    type=UserPath(dir_okay=False),
     metavar="FILE",
     envvar="ZKV_SHARD_MAP",
     show_envvar=True,
@@ -233,7 +235,9 @@ def start(
         if is_on and is_off:
             raise click.UsageError(f"--no-{name} contradicts another option that was given: leave out one of them")
     default_port = DEFAULT_PORT
-    kept = None if durability == "none" else str(Path(data_dir or run_dir_of(run_dir).path / "data").absolute())
+    # `data_dir` keeps its ~, which with --on means the home directory on each of the other machines.
+    local_dir = str(Path(os.path.expanduser(data_dir or run_dir_of(run_dir).path / "data")).absolute())
+    kept = None if durability == "none" else local_dir
     check_options(settings)
     remote = None
     lasting = run_dir_of(run_dir).read().get("on") or ""
@@ -250,7 +254,7 @@ def start(
         nodes, secure, respawn = size if nodes is None else nodes, True, True
         default_port = DEFAULT_PORT if on.startswith("ssh:") else 0  # others share Slurm's machines
         given = memory_of(settings["mem"]) | given
-    former = left_in(kept or data_dir or str(run_dir_of(run_dir).path / "data"))
+    former = left_in(local_dir)
     left = None if fresh or kept is None else former
     times = {"hold_s": hold_s, "cooldown_s": cooldown_s}
     last = (left or {}).get("options", {})
@@ -306,11 +310,11 @@ def start(
         if detach:
             from zkv.local.background import start_in_background
 
-            ready(start_in_background(plan, click.echo).status)
+            ready(start_in_background(plan, echo).status)
         else:
             from zkv.local.supervisor import supervisor_of
 
-            supervisor_of(plan, on_ready=ready, say=click.echo).run()
+            supervisor_of(plan, on_ready=ready, say=echo).run()
     except LaunchError as error:
         raise Failure(str(error), error.exit_status) from None
 
@@ -357,6 +361,13 @@ def _elsewhere(
 _LACKS_DATA: Final = "But some shards are not served: their data is missing. `zkv-admin status` says what to do."
 
 
+def _names_other_cluster(named: str | None, manager: str) -> bool:
+    try:
+        return bool(named) and parse_location(named or "").managers not in ("", parse_location(manager).managers)
+    except SettingError:
+        return True
+
+
 def _announce(plan: Plan, status: dict[str, Any], notes: list[str], *, detached: bool, goes_on: bool) -> None:
     directory = RunDir(Path(plan.run_dir))
     manager = status["manager"]["endpoint"]
@@ -364,7 +375,7 @@ def _announce(plan: Plan, status: dict[str, Any], notes: list[str], *, detached:
     exports = []
     if directory.path != run_dir_of(None).path:
         exports.append(f"  export ZKV_RUN_DIR={shlex.quote(str(directory.path))}")
-    if os.environ.get("ZKV_MANAGER", manager) != manager:
+    if _names_other_cluster(os.environ.get("ZKV_MANAGER"), manager):
         exports.append(f"  export ZKV_MANAGER={manager}")
     copies = f"with {counted(plan.replicas, 'copy', 'copies')} of each key"
     if plan.shard_map is not None:
@@ -396,7 +407,7 @@ def _announce(plan: Plan, status: dict[str, Any], notes: list[str], *, detached:
     if plan.remote is None and any(directory.path.glob("s*/plan.json")):
         lines.append("This is not the cluster that ran on other machines from here: that one needs --on again.")
     try:
-        click.echo("\n".join(lines))
+        echo("\n".join(lines))
     except OSError:
         pass  # nobody reads the output; the cluster runs all the same
 

@@ -11,6 +11,7 @@ from zkv import __version__
 from zkv.cli.ending import ended_by_signals
 from zkv.cli.launching import ask_launcher, run_dir_of, run_dir_option, secret_of
 from zkv.cli.options import EXIT_UNAVAILABLE, Command, Failure
+from zkv.cli.output import echo
 from zkv.cli.render import as_json
 from zkv.errors import ZkvError
 
@@ -46,12 +47,12 @@ def upgrade(force: bool, timeout_s: float, json_: bool, run_dir: Path | None) ->
     manager = ask_launcher(run_dir, do="status")["status"]["manager"]["endpoint"]
     with AdminLink(manager, timeout_s=30.0, secret=secret_of(run_dir)) as link:
         rolling = RollingUpgrade(
-            run_dir_of(run_dir), link, timeout_s=timeout_s, say=(lambda _: None) if json_ else click.echo
+            run_dir_of(run_dir), link, timeout_s=timeout_s, say=(lambda _: None) if json_ else echo
         )
 
         def report(reason: str) -> str:
             if json_:
-                click.echo(as_json({"error": reason, "restarted": rolling.restarted, "current": rolling.current}))
+                echo(as_json({"error": reason, "restarted": rolling.restarted, "current": rolling.current}))
             stopped = f"; {rolling.current} may be stopped" if rolling.current else ""
             done = ", ".join(rolling.restarted) or "none"
             return f"restarted so far: {done}{stopped}. Run the command again to continue"
@@ -62,9 +63,9 @@ def upgrade(force: bool, timeout_s: float, json_: bool, run_dir: Path | None) ->
         except (ZkvError, OSError) as error:
             raise Failure(f"{error}; {report(str(error))}", getattr(error, "exit_status", EXIT_UNAVAILABLE)) from None
     if json_:
-        click.echo(as_json({"version": __version__, "restarted": rolling.restarted, "features": status["features"]}))
+        echo(as_json({"version": __version__, "restarted": rolling.restarted, "features": status["features"]}))
     else:
-        click.echo(_summary(status, restarted=bool(rolling.restarted)))
+        echo(_summary(status, restarted=bool(rolling.restarted)))
 
 
 def _summary(status: dict[str, Any], *, restarted: bool) -> str:

@@ -11,7 +11,8 @@ from pathlib import Path
 import click
 
 from zkv import __version__
-from zkv.cli.options import CONTEXT, MANAGER_HELP, SECRET_OPTION, Command, manager_of
+from zkv.cli.options import CONTEXT, MANAGER_HELP, SECRET_OPTION, Command, location_of
+from zkv.cli.output import echo
 from zkv.core.settings import WILDCARDS, is_loopback, join_endpoint
 from zkv.errors import SettingError
 from zkv.net.found import find_secret, is_launched, usual_run_dir
@@ -59,7 +60,8 @@ def main(
     from zkv.local.rundir import RunDir
     from zkv.web.access import address_of, token_of
 
-    manager, run_dir = manager_of(manager), RunDir(Path(usual_run_dir()))
+    location, run_dir = location_of(manager), RunDir(Path(usual_run_dir()))
+    manager, timeout_s = location.managers, 5.0 if location.timeout_s is None else location.timeout_s
     secret = find_secret(manager)
     token = token_of(secret)
     if not (token or insecure or is_loopback(join_endpoint(host, port))):
@@ -68,7 +70,9 @@ def main(
         raise SettingError(f"--allow-faults needs this cluster's launcher, and finds none in {run_dir} (ZKV_RUN_DIR)")
     listener = _listen(host, port) if listen_fd is None else socket.socket(fileno=listen_fd)
     address = address_of(socket.gethostname() if host in WILDCARDS else host, listener.getsockname()[1], token)
-    click.echo(f"The cluster at {manager} is shown at {address}")
+    echo(f"The cluster at {manager} is shown at {address}")
+    if location.namespace is not None:
+        echo(f"Only keys of the namespace {location.namespace} are listed; all else shows the whole cluster.")
     if ready_fd is not None:
         os.write(ready_fd, f"{address}\n".encode())
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -82,7 +86,10 @@ def main(
     from zkv.web.server import serve
 
     observer = Observer(AdminLink(manager, secret=secret))
-    with Client(manager, secret=secret) as kv, undecoding(Client(manager, secret=secret)) as browser:
+    with (
+        Client(manager, timeout_s, secret=secret) as kv,
+        undecoding(Client(manager, timeout_s, secret=secret, namespace=location.namespace)) as browser,
+    ):
         saboteur = Saboteur(run_dir, kv, secret, observer) if allow_faults else None
         serve(
             listener,

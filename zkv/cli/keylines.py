@@ -1,0 +1,84 @@
+r"""Formats keys for line-oriented output, and reads such lines back.
+
+Invariant: `parse_key(key_text(key)) == key` for every string key, and the text has no line end of any kind. A plain key
+is printed as it is. Any other string is quoted as in bash, `$'a\nb'`, and any other bytes key as in Python, `b'\xff'`.
+Spaces and quotes within the quotes are escaped, so that `xargs` never splits a quoted key.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from typing import Final
+
+from zkv.cli.output import encoding_of
+from zkv.core.text import decode_text
+from zkv.errors import UsageError
+
+_QUOTED: Final = re.compile(r"([$b])'((?:[^\\']|\\[\\nrt]|\\x[0-9a-f]{2}|\\u[0-9a-f]{4}|\\U[0-9a-f]{8})*)'")
+_SHORT_ESCAPES: Final = {"\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t"}
+
+
+def key_text(key: str | bytes) -> str:
+    """Return the key as one line that no other key of its type has."""
+    encoding = encoding_of(sys.stdout)
+    text = key if isinstance(key, str) else key.decode(errors="surrogateescape")
+    if text and text == text.strip() and _is_visible(text, encoding) and not _QUOTED.fullmatch(text):
+        return text
+    if isinstance(key, bytes):
+        return "b'" + "".join(_escaped(chr(byte), "ascii", 0xFF) for byte in key) + "'"
+    return "$'" + "".join(_escaped(character, encoding, 0x7F) for character in key) + "'"
+
+
+def _is_visible(text: str, encoding: str) -> bool:
+    return text.isprintable() and text.encode(encoding, "ignore").decode(encoding) == text
+
+
+def _escaped(character: str, encoding: str, highest_byte: int) -> str:
+    if character in _SHORT_ESCAPES:
+        return _SHORT_ESCAPES[character]
+    if character not in " '\"" and _is_visible(character, encoding):
+        return character
+    code = ord(character)
+    return f"\\x{code:02x}" if code <= highest_byte else f"\\u{code:04x}" if code <= 0xFFFF else f"\\U{code:08x}"
+
+
+def parse_key(line: str) -> str | bytes:
+    """Return the key that a line of `key_text` stands for. Raises ValueError."""
+    if (found := _QUOTED.fullmatch(line)) is None:
+        return line
+    text = found[2].encode("ascii", "backslashreplace").decode("unicode_escape")
+    return text.encode("latin-1") if found[1] == "b" else text
+
+
+def is_quoted(text: str) -> bool:
+    """Whether the text looks like a key that `key_text` has quoted."""
+    return ("\\" in text or text[1:] == "''") and _QUOTED.fullmatch(text) is not None
+
+
+def keys_in(data: bytes, *, is_json: bool) -> list[str | bytes]:
+    """Return the keys in the output of `zkv-client keys`, without empty lines. Raises UsageError."""
+    try:
+        encoding = encoding_of(sys.stdin)  # `keys` has written in the same one
+        text = decode_text(data) if encoding in ("utf-8", "ascii") else data.decode(encoding)
+    except UnicodeDecodeError as error:
+        raise UsageError(f"standard input is not valid text at byte {error.start}: save it as UTF-8") from None
+    keys = []
+    for number, line in enumerate(re.split("\r?\n", text), 1):
+        try:
+            if line:
+                keys.append(_key_of_json(line) if is_json else parse_key(line))
+        except (ValueError, TypeError, KeyError, RecursionError):
+            source = "zkv-client keys" + " --json" * is_json
+            raise UsageError(
+                f"line {number} of standard input, {line[:60]!r}, names no key: give lines as `{source}` prints them"
+            ) from None
+    return keys
+
+
+def _key_of_json(line: str) -> str | bytes:
+    import base64
+    import json
+
+    key = json.loads(line)["key"]
+    return key if isinstance(key, str) else base64.b64decode(key["base64"], validate=True)

@@ -1,0 +1,74 @@
+"""Writes the output of all commands.
+
+Invariant: no control character other than the line feed, and no character that the stream cannot encode, is written as
+text. Only `--raw` into a pipe or file, dumps and progress displays do not go through `echo`.
+"""
+
+from __future__ import annotations
+
+import codecs
+import io
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+import click
+
+from zkv.core.text import escape_controls, one_line
+
+DIGITS_LIMIT: Final = 100_000
+"""Longer integers are printed in hexadecimal, because conversion to decimal takes quadratic time."""
+_RECURSION_LIMIT: Final = 5000
+"""Enough to format the most deeply nested value that can be stored."""
+
+
+def encoding_of(stream: object) -> str:
+    """Return the canonical name of a text stream's encoding."""
+    return codecs.lookup(getattr(stream, "encoding", None) or "utf-8").name
+
+
+def echo(text: str = "", *, err: bool = False) -> None:
+    """Print text and a line end on stdout, or with `err` on stderr."""
+    encoding = encoding_of(sys.stderr if err else sys.stdout)
+    click.echo(escape_controls(text).encode(encoding, "backslashreplace").decode(encoding), err=err)
+
+
+def echo_raw(data: bytes) -> None:
+    """Write bytes to stdout unchanged. A terminal gets them as escaped text, with a line end."""
+    if sys.stdout.isatty():
+        echo(data.decode(errors="backslashreplace"))
+    else:
+        click.echo(data, nl=False)
+
+
+@contextmanager
+def printing_anything() -> Iterator[None]:
+    """Keep encodings and the interpreter's limits from ending a command, also while click or rich prints."""
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):
+            stream.reconfigure(errors="backslashreplace")
+    digits, depth = sys.get_int_max_str_digits(), sys.getrecursionlimit()
+    sys.set_int_max_str_digits(DIGITS_LIMIT)
+    sys.setrecursionlimit(max(depth, _RECURSION_LIMIT))
+    try:
+        yield
+    finally:
+        sys.set_int_max_str_digits(digits)
+        sys.setrecursionlimit(depth)
+
+
+def start_logging() -> None:
+    """Send a server's log to stderr, one line for each message. Messages contain names that peers have chosen."""
+    import logging
+
+    class OneLine(logging.Formatter):
+        def formatMessage(self, record: logging.LogRecord) -> str:
+            return one_line(super().formatMessage(record))
+
+        def format(self, record: logging.LogRecord) -> str:
+            return escape_controls(super().format(record))  # a traceback keeps its lines
+
+    handler = logging.StreamHandler()
+    handler.setFormatter(OneLine("%(asctime)s %(message)s"))
+    logging.basicConfig(level=logging.INFO, handlers=[handler])
