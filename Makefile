@@ -9,7 +9,8 @@ SHELL := /bin/bash
 VENV := .venv
 PY := $(VENV)/bin/python
 STAMP := $(VENV)/.installed
-INSTALL := $(PY) -m pip install -qq --disable-pip-version-check --constraint constraints.txt
+CONSTRAINTS := constraints.txt
+INSTALL := $(PY) -m pip install -qq --disable-pip-version-check --constraint $(CONSTRAINTS)
 PYTHON ?=
 PYTEST ?=
 FULL ?=
@@ -21,7 +22,7 @@ PAGE ?= docs/REPORT.md
 # Thousands of processes are started here; without bytecode each compiles zkv anew, which takes it as long as to start.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test traces prove fuzz lock audit release bench figures report site pdf screenshots format lint settings reference clean
+.PHONY: help demo test pytest test-lowest traces prove fuzz lock audit release bench figures report site pdf screenshots format lint settings reference clean
 
 help: ## Show the targets
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-11s %s\n", $$1, $$2 }' Makefile
@@ -29,8 +30,14 @@ help: ## Show the targets
 demo: $(STAMP) ## Start 5 nodes, write, kill a primary under load, read everything back
 	@$(PY) -m zkv.demo
 
-test: lint ## Run ruff, mypy and all tests (five to ten minutes on two cores)
+test: lint pytest ## Run ruff, mypy and all tests (about fifteen minutes on two cores)
+
+pytest: $(STAMP) ## Run the tests alone
 	@$(if $(FULL),ZKVTEST_FULL=1) $(PY) -m pytest --numprocesses $(JOBS) --dist loadfile $(PYTEST) tests
+
+# mypy is left out, because the type stubs of old versions differ.
+test-lowest: ## Run the tests with the lowest versions that setup.cfg allows, in an environment of their own
+	@$(MAKE) --no-print-directory pytest VENV=.venv-lowest CONSTRAINTS=constraints-lowest.txt
 
 traces: $(STAMP) ## Run the four traces: print each command and what came back, and keep it in results/ for the report
 	@trap 'rm -f results/traces.partial' EXIT; \
@@ -43,10 +50,12 @@ fuzz: $(STAMP) ## Give each decoder and core a million changed frames (FRAMES=10
 	@$(INSTALL) atheris
 	@$(PY) -m tests.fuzz --frames $(FRAMES) --jobs $(JOBS)
 
-lock: $(STAMP) ## Write constraints.txt anew: the versions with which zkv is developed
+lock: $(STAMP) ## Regenerate constraints.txt (newest versions) and constraints-lowest.txt (lowest allowed)
 	@$(INSTALL) uv
 	@$(PY) -m uv pip compile --quiet --upgrade --universal --python-version 3.11 --extra dev --extra docs --no-annotate \
 	    --custom-compile-command 'make lock' --output-file constraints.txt setup.py
+	@$(PY) -m uv pip compile --quiet --upgrade --resolution lowest-direct --python-version 3.11 --extra dev --no-annotate \
+	    --custom-compile-command 'make lock' --output-file constraints-lowest.txt setup.py
 
 audit: $(STAMP) ## Look for known vulnerabilities in these versions (asks pypi.org)
 	@$(INSTALL) pip-audit
@@ -136,11 +145,11 @@ screenshots: $(STAMP) ## Take the pictures of the web page in docs/pictures/ (ne
 	@$(PY) docs/screenshots.py
 
 clean: ## Remove the environment and what the tools left behind
-	rm -rf $(VENV) build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) .venv-lowest build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # Made anew whenever what the package needs has changed.
-$(STAMP): setup.cfg pyproject.toml constraints.txt
+$(STAMP): setup.cfg pyproject.toml $(CONSTRAINTS)
 	@python="$(PYTHON)"; \
 	if [ -z "$$python" ]; then \
 	    for name in python3 python3.14 python3.13 python3.12 python3.11 python; do \

@@ -53,7 +53,7 @@ CHURN_SHARDS: Final = 64
 HEAD_START_NS: Final = SECOND_NS // 20
 
 
-class Seconds(click.ParamType[float]):
+class Seconds(click.ParamType):  # type: ignore[type-arg]  # generic only since click 8.4
     """A time: 60s, 0.5s, 500ms, 2m, or a number of seconds."""
 
     name = "time"
