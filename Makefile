@@ -13,6 +13,8 @@ CONSTRAINTS := constraints.txt
 INSTALL := $(PY) -m pip install -qq --disable-pip-version-check --constraint $(CONSTRAINTS)
 PYTHON ?=
 PYTEST ?=
+TESTS := tests
+LOWEST := --no-print-directory VENV=.venv-lowest CONSTRAINTS=constraints-lowest.txt
 FULL ?=
 SEEDS ?=
 MINUTES ?= 10
@@ -33,11 +35,14 @@ demo: $(STAMP) ## Start 5 nodes, write, kill a primary under load, read everythi
 test: lint pytest ## Run ruff, mypy and all tests (about fifteen minutes on two cores)
 
 pytest: $(STAMP) ## Run the tests alone
-	@$(if $(FULL),ZKVTEST_FULL=1) $(PY) -m pytest --numprocesses $(JOBS) --dist loadfile $(PYTEST) tests
+	@$(if $(FULL),ZKVTEST_FULL=1) $(PY) -m pytest --numprocesses $(JOBS) --dist loadfile $(PYTEST) $(TESTS)
 
 # mypy is left out, because the type stubs of old versions differ.
 test-lowest: ## Run the tests with the lowest versions that setup.cfg allows, in an environment of their own
-	@$(MAKE) --no-print-directory pytest VENV=.venv-lowest CONSTRAINTS=constraints-lowest.txt
+	@$(MAKE) $(LOWEST) pytest
+	@.venv-lowest/bin/python -m pip install -qq --disable-pip-version-check --upgrade --no-deps \
+	    --target .venv-lowest/extras --requirement constraints-lowest-extras.txt
+	@PYTHONPATH=$(CURDIR)/.venv-lowest/extras $(MAKE) $(LOWEST) pytest TESTS="tests/process/integrations tests/process/test_optuna.py"
 
 traces: $(STAMP) ## Run the four traces: print each command and what came back, and keep it in results/ for the report
 	@trap 'rm -f results/traces.partial' EXIT; \

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 import signal
-from functools import partialmethod
-from inspect import signature
 
 import pytest
-from click.testing import CliRunner
 from hypothesis import HealthCheck, settings
+
+from tests.runner import separate_stderr
+
+separate_stderr()
 
 pytest_plugins = ["pytester"]  # for tests of our own plugin; pytest allows this line only in the top conftest.py
 
@@ -17,10 +18,6 @@ pytest_plugins = ["pytester"]  # for tests of our own plugin; pytest allows this
 settings.register_profile("zkv", deadline=None, print_blob=True, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("zkv-brief", settings.get_profile("zkv"), max_examples=50)
 settings.load_profile("zkv" if os.environ.get("ZKVTEST_FULL") else "zkv-brief")
-
-# Before click 8.2, the test runner captures standard error separately only on request.
-if "mix_stderr" in signature(CliRunner).parameters:
-    CliRunner.__init__ = partialmethod(CliRunner.__init__, mix_stderr=False)
 
 # A shell without job control starts background jobs with SIGINT ignored, and children inherit that: Ctrl-C, which some
 # tests send, would then do nothing.

@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 from click.testing import CliRunner
 
 from tests.compat.support import WAIT_S, parse_json
+from tests.runner import separate_stderr
 
 COMMANDS = """
 zkv-client put key value --json
@@ -201,6 +202,7 @@ class Probe(ExitStack):
         fields_of(self.kv.stats(), "json Client.stats() ", found)
         found |= self.metrics()
         found |= self.exceptions()
+        separate_stderr()
         with socket.socket() as closed, self.writing("changing"):
             closed.bind(("127.0.0.1", 0))  # reserves a port on which nothing listens
             for line in COMMANDS.strip().splitlines():

@@ -14,12 +14,16 @@ pytest.importorskip("optuna")
 
 import optuna
 from optuna.storages import JournalStorage
-from optuna.testing.pytest_storages import StorageTestCase
 
 from tests.process.jobs import no_new_process, printed_by, python, write_recipe
 from tests.process.support import WAIT_S, cluster_of_module
 from zkv import Client, LocalCluster
 from zkv.integrations.optuna import JournalBackend
+
+try:
+    from optuna.testing.pytest_storages import StorageTestCase
+except ImportError:  # Optuna 4.0 does not ship its tests for storages
+    StorageTestCase = object
 
 pytestmark = pytest.mark.process
 

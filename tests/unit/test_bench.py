@@ -239,5 +239,5 @@ def test_help_teaches() -> None:
 def test_wrong_usage(arguments: list[str], words: str) -> None:
     result = CliRunner().invoke(command(), arguments)
     assert result.exit_code == 2
-    assert words in result.output
-    assert "Traceback" not in result.output
+    assert words in result.stderr
+    assert "Traceback" not in result.stderr

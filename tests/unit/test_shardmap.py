@@ -23,7 +23,7 @@ B = Member(2**32 + 2, "b", "tcp://b:1", "", 1.0, 0)
 
 def packed(body: Any) -> Any:
     """`body` as it arrives at the other side."""
-    return wire.decode_body(wire.pack(body), 0)
+    return wire.decode_body(wire.encode(wire.MAP, 0, 0, 0, 0, body))
 
 
 @given(MAPS)
