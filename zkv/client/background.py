@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from typing import Any, Final
 
+from zkv.client.forks import this_process
 from zkv.client.plans import Blocking
 from zkv.errors import ClosedError, ZkvError
 
@@ -16,17 +17,28 @@ _TASKS: Final[set[Any]] = set()
 
 
 def repeat(client: Any, every_s: float, plan: Callable[[], Any]) -> Callable[[], object]:
-    """Run `plan()` after each pause, until its outcome is false or the client is closed. Returns what stops it."""
+    """Run `plan()` after each pause, until its outcome is false or the client is closed. Returns what stops it.
+
+    It runs only in this process: unlike threads, greenlets and tasks live on in a forked child.
+    """
+    process = this_process()
+
+    def steps() -> Generator[Any, Any, Any]:
+        return this_process() == process and (yield from plan())
+
+    stop: Callable[[], object]
     if isinstance(client, Blocking):
         over = threading.Event()
-        threading.Thread(target=_in_thread, args=(client, every_s, plan, over), name="zkv", daemon=True).start()
-        return over.set
-    import asyncio
+        threading.Thread(target=_in_thread, args=(client, every_s, steps, over), name="zkv", daemon=True).start()
+        stop = over.set
+    else:
+        import asyncio
 
-    task = asyncio.create_task(_in_task(client, every_s, plan))
-    _TASKS.add(task)
-    task.add_done_callback(_TASKS.discard)
-    return task.cancel
+        task = asyncio.create_task(_in_task(client, every_s, steps))
+        _TASKS.add(task)
+        task.add_done_callback(_TASKS.discard)
+        stop = task.cancel
+    return lambda: this_process() == process and stop()  # in a child, the event's mutex may be locked for ever
 
 
 def _in_thread(client: Any, every_s: float, plan: Callable[[], Any], over: threading.Event) -> None:
@@ -39,11 +51,11 @@ def _in_thread(client: Any, every_s: float, plan: Callable[[], Any], over: threa
 
 
 async def _in_task(client: Any, every_s: float, plan: Callable[[], Any]) -> None:
-    import asyncio
+    from zkv.net.timers import sleep
 
     pause_s: float | None = every_s
     while pause_s is not None:
-        await asyncio.sleep(pause_s)
+        await sleep(pause_s)
         try:
             pause_s = every_s if await client._run(plan()) else None
         except ZkvError as error:

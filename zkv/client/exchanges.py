@@ -10,6 +10,7 @@ from zkv.client.failures import error_of, refusal_of
 from zkv.client.plans import Many
 from zkv.core import wire
 from zkv.core.client.calls import Answer, Call
+from zkv.core.durations import Duration, seconds
 from zkv.core.shardmap import ShardMap
 from zkv.errors import UsageError, ZkvError
 
@@ -38,8 +39,9 @@ def answers(outcome: Iterable[Any]) -> list[Answer]:
     return found
 
 
-def checked_ms(name: str, seconds: object, least_s: float = 0.0) -> int:
-    """Raises UsageError."""
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not least_s <= seconds <= 1e9:
-        raise UsageError(f"{name} is {seconds!r}, it must be a number of seconds, {least_s:g} or more")
-    return round(1000 * seconds)
+def checked_ms(name: str, duration: Duration, least_s: float = 0.0) -> int:
+    """Return the argument `name` in milliseconds. Raises UsageError."""
+    given_s = seconds(duration)
+    if isinstance(given_s, bool) or not isinstance(given_s, int | float) or not least_s <= given_s <= 1e9:
+        raise UsageError(f"{name} is {duration!r}, it must be a number of seconds, {least_s:g} or more")
+    return round(1000 * given_s)

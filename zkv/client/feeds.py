@@ -6,7 +6,6 @@ If the watch is lost it begins anew. Where the nodes' history is shorter than a 
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -21,6 +20,7 @@ from zkv.core import wire
 from zkv.core.client.calls import Call
 from zkv.core.shardmap import ShardMap
 from zkv.errors import WatchLost
+from zkv.net.clock import now_s
 
 FULL_BYTES: Final = 60_000
 """A shorter answer for a shard has left nothing out."""
@@ -121,12 +121,12 @@ class Feed:
                 self._watch = watch
                 return
         self._watch = None
-        if wait_s > 0 and (pause_s := self._scan_s - time.monotonic()) > 0:
+        if wait_s > 0 and (pause_s := self._scan_s - now_s()) > 0:
             yield Pause(min(wait_s, pause_s))
             return
         watch = self._new()
         rows = yield from watch.scan_steps()
-        self._scan_s = time.monotonic() + RESCAN_S
+        self._scan_s = now_s() + RESCAN_S
         try:
             yield from watch.catch_up_steps()
         except WatchLost:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import logging
-import os
-import time
+import threading
 import weakref
 from collections.abc import Generator, ItemsView, Iterator, Mapping, ValuesView
 from functools import partial
@@ -13,10 +12,13 @@ from typing import Any, Final, Self
 
 from zkv.client.background import repeat
 from zkv.client.feeds import Changes, Feed
+from zkv.client.forks import PerProcess, Process, this_process
 from zkv.client.plans import Awaiting, Blocking, Pause, Step, operation, run_with
 from zkv.client.showing import brief, table
 from zkv.client.waits import patience
+from zkv.core.durations import Duration, seconds
 from zkv.errors import ClosedError, TimedOut, UsageError, ZkvError
+from zkv.net.clock import now_s
 
 LOOK_S: Final = 0.05
 """How soon it notices that somebody waits."""
@@ -35,10 +37,13 @@ class MirrorOperations(Mapping[str, Any]):
         self._values: dict[str, Any] = {}
         self._versions: dict[str, int] = {}
         self._confirmed_s = self._wanted_s = -inf
-        self._is_running = self._is_closed = False
+        self._is_closed = False
+        self._running_in: Process | None = None
+        """The process whose thread or task follows the keys. A forked child starts its own at its first read."""
+        self._starting = PerProcess(threading.Lock)
 
     def __getitem__(self, key: str) -> Any:
-        return self._values[key] if self._is_running else self._current()[key]
+        return self._values[key] if self._running_in == this_process() else self._current()[key]
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._current().copy())
@@ -79,11 +84,11 @@ class MirrorOperations(Mapping[str, Any]):
         ...     config.age_s >= 0
         True
         """
-        return time.monotonic() - self._confirmed_s
+        return now_s() - self._confirmed_s
 
     @operation
     def wait_for(
-        self, version: int, key: str | None = None, *, timeout_s: float | None = None
+        self, version: int, key: str | None = None, *, timeout_s: Duration | None = None
     ) -> Generator[Step, Any, None]:
         """Return once it shows the write that was given this version, or something newer. Raises TimedOut.
 
@@ -97,11 +102,11 @@ class MirrorOperations(Mapping[str, Any]):
         """
         if type(version) is not int:
             raise UsageError(f"version is {version!r}, it must be the `version` of what a write has returned")
-        limit_s, began_s = patience(timeout_s, self._client.timeout_s), time.monotonic()
+        limit_s, began_s = patience(seconds(timeout_s), self._client.timeout_s), now_s()
         self._current()
         while self._confirmed_s < began_s and (key is None or self._versions.get(key, -1) < version):
             self._wanted_s = max(self._wanted_s, began_s)
-            if time.monotonic() - began_s > limit_s:
+            if now_s() - began_s > limit_s:
                 raise TimedOut(f"the mirror has not caught up after {limit_s:g} s", outcome_unknown=False)
             yield Pause(0.001)
 
@@ -110,37 +115,47 @@ class MirrorOperations(Mapping[str, Any]):
 
         >>> kv.mirror("config:").close()
         """
-        self._is_running, self._is_closed = False, True
+        self._running_in, self._is_closed = None, True
 
     def _current(self) -> dict[str, Any]:
         if self._is_closed:
             raise ClosedError("this mirror is closed, or its client")
-        if not self._is_running:
+        if self._running_in != this_process():
             if not isinstance(self, Blocking):
-                raise UsageError("this mirror has not begun: enter it with `async with`")
+                raise UsageError("this mirror has not begun in this process: enter it with `async with`")
             self._client._run(self._beginning())
         return self._values
 
     def _beginning(self) -> Generator[Step, Any, None]:
-        self._feed = feed = Feed(self._client, self.prefix)
-        self._wanted_s = time.monotonic()
-        yield from self._following(feed, confirms=True)
-        self._is_running, _RUNNING[id(self)] = True, self
-        repeat(self._client, 0.0, partial(_follow, weakref.ref(self), feed))
+        feed, began_s = Feed(self._client, self.prefix), now_s()
+        scanned: list[Changes] = []
+        try:
+            yield from feed.steps(scanned.append)
+        except ClosedError:
+            self.close()
+            raise
+        with self._starting.get():
+            if self._running_in == this_process() and isinstance(self, Blocking):
+                return  # another thread was faster
+            self._feed = feed
+            for changes in scanned:
+                self._apply(feed, changes)
+            repeat(self._client, 0.0, partial(_follow, weakref.ref(self), feed))
+            self._confirmed_s, self._running_in = began_s, None if self._is_closed else this_process()
 
     def _following(self, feed: Feed, *, confirms: bool) -> Generator[Step, Any, None]:
-        began_s = time.monotonic()
+        began_s = now_s()
         try:
             yield from feed.steps(partial(self._apply, feed), 0.0 if confirms else LOOK_S)
         except ClosedError:
             self.close()
             raise
-        if confirms:
+        if confirms and feed is self._feed:
             self._confirmed_s = began_s
 
     def _apply(self, feed: Feed, changes: Changes) -> None:
-        if feed is not self._feed and self._is_running:
-            return  # two threads have begun at once
+        if feed is not self._feed:
+            return  # the mirror was started again meanwhile
         values, versions = ({}, {}) if changes.anew else (self._values, self._versions)
         for key, version, stored in changes.rows:
             name = key[len(self.prefix) :]
@@ -198,15 +213,5 @@ class AsyncMirror(MirrorOperations, Awaiting):
     def __exit__(self, *_: object) -> None: ...
 
 
-_RUNNING: Final[weakref.WeakValueDictionary[int, MirrorOperations]] = weakref.WeakValueDictionary()
-
-
-def _after_fork() -> None:
-    """The child has none of the threads. Its next read begins anew."""
-    for mirror in _RUNNING.values():
-        mirror._is_running = False
-
-
-os.register_at_fork(after_in_child=_after_fork)
 for _face in (Mirror, AsyncMirror):
     run_with(_face, lambda mirror, plan: mirror._client._run(plan))

@@ -8,26 +8,27 @@ by the cluster's clock. No queue can promise that work is done exactly once: a w
 from __future__ import annotations
 
 import math
-import os
 import secrets
 import threading
-import time
 import warnings
 from collections import Counter
-from collections.abc import Callable, Generator, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Generator, Iterable, Sequence
+from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, Self
 
 from zkv.client.background import AGAIN_S, repeat
 from zkv.client.exchanges import answers, checked_ms, exchange
 from zkv.client.feeds import Feed
+from zkv.client.forks import Process, this_process
 from zkv.client.jobs import INLINE_BYTES, PRIORITY_MOST, Names, State, Table, state_of
 from zkv.client.locks import PARTING_S
 from zkv.client.plans import Awaiting, Blocking, Pause, Step, operation, run_with
 from zkv.client.waits import patience
+from zkv.client.wallclock import wall_us
 from zkv.core import operations, wire
+from zkv.core.durations import Duration, seconds
 from zkv.errors import LockLost, OutOfMemory, TimedOut, Unavailable, UsageError, ZkvError
-from zkv.net.clock import now_ms
+from zkv.net.clock import now_ms, now_s
 from zkv.values import check_keys
 
 CLOCK_KEY: Final = "zkv:clock"
@@ -46,6 +47,9 @@ class Job:
     back. The block begins or ends with LockLost if another worker has taken it meanwhile, because this one stood still
     for too long.
 
+    A job belongs to the process that took it. A forked child can read it, but does not extend, release or complete it.
+    To hand a job to another process, pickle it.
+
     >>> jobs = kv.queue("jobs")
     >>> name = jobs.put({"page": 1})
     >>> with jobs.take() as job:
@@ -53,13 +57,25 @@ class Job:
     ({'page': 1}, 1)
     """
 
-    __slots__ = ("_held", "_queue", "_stop", "_stored", "_value", "id", "tries")
+    __slots__ = ("_held", "_process", "_queue", "_stop", "_stored", "_value", "id", "tries")
 
     def __init__(self, queue: Any, key: str, version: int, state: State) -> None:
         self.id, self.tries = key.rpartition(":")[2], state.tries
         self._queue, self._stored = queue, state.value
         self._held: tuple[int, State] | None = version, state
         """None once this worker has ended it, or given it back."""
+        self._process: Process | None = this_process()
+        """The process that took it. None for a dead letter, which any process may change."""
+
+    def __setstate__(self, state: tuple[None, dict[str, Any]]) -> None:
+        for name, value in state[1].items():
+            setattr(self, name, value)
+        self._process = this_process()
+
+    @property
+    def _is_inherited(self) -> bool:
+        """Whether this process is a forked child of the one that took the job."""
+        return self._process not in (None, this_process())
 
     @property
     def value(self) -> Any:
@@ -82,6 +98,8 @@ class Job:
         queue = self._queue
         if not isinstance(self._queue, face):
             raise UsageError(f"a job of this queue is used with `{how}`")
+        if self._is_inherited:
+            raise LockLost(f"{self} belongs to the process from which this one was forked: take jobs after the fork")
         return bool(self._held and self._held[1].due_ms <= queue._now_ms())
 
     def _lost(self) -> LockLost:
@@ -95,6 +113,8 @@ class Job:
         return self
 
     def _ending(self, *, failed: bool) -> Generator[Step, Any, None]:
+        if self._is_inherited:
+            return
         self._stop()
         if failed:
             with suppress(ZkvError):  # then it comes back by itself
@@ -145,7 +165,7 @@ class _Worker:
 class QueueOperations:
     """The methods of a queue, for both faces."""
 
-    def __init__(self, client: Any, name: str, hide_s: float, tries: int | None) -> None:
+    def __init__(self, client: Any, name: str, hide_s: Duration, tries: int | None) -> None:
         if not isinstance(name, str) or not 0 < len(name) <= 256:
             raise UsageError(f"the name of a queue is a text of 1 to 256 characters, not {name!r}")
         if tries is not None and (type(tries) is not int or tries < 1):
@@ -164,7 +184,7 @@ class QueueOperations:
         return type(self), (self._client, self.name, self._hide_ms / 1000, self._tries)
 
     @operation
-    def put(self, value: Any, *, delay_s: float = 0.0, priority: int = 0) -> Generator[Step, Any, str]:
+    def put(self, value: Any, *, delay_s: Duration = 0.0, priority: int = 0) -> Generator[Step, Any, str]:
         """Add a job, and return its id. It is ready after `delay_s`. A higher `priority` (-100 to 100) is taken first.
 
         >>> jobs = kv.queue("jobs")
@@ -176,7 +196,7 @@ class QueueOperations:
 
     @operation
     def put_many(
-        self, values: Iterable[Any], *, delay_s: float = 0.0, priority: int = 0
+        self, values: Iterable[Any], *, delay_s: Duration = 0.0, priority: int = 0
     ) -> Generator[Step, Any, list[str]]:
         """Add a job for each value, in one call. After an error some of them may be there.
 
@@ -199,7 +219,7 @@ class QueueOperations:
         return self._changing(jobs, None)
 
     @operation
-    def extend(self, *jobs: Job, hide_s: float | None = None) -> Generator[Step, Any, int]:
+    def extend(self, *jobs: Job, hide_s: Duration | None = None) -> Generator[Step, Any, int]:
         """Hide these jobs for `hide_s` from now, by default the queue's. Returns how many are still this worker's.
 
         >>> jobs = kv.queue("jobs")
@@ -210,7 +230,7 @@ class QueueOperations:
         return self._extending(jobs, self._hide_ms if hide_s is None else checked_ms("hide_s", hide_s))
 
     @operation
-    def release(self, *jobs: Job, delay_s: float = 0.0) -> Generator[Step, Any, int]:
+    def release(self, *jobs: Job, delay_s: Duration = 0.0) -> Generator[Step, Any, int]:
         """Give these jobs back, for another try after `delay_s`, if they have one left. Returns how many it did.
 
         >>> jobs = kv.queue("jobs")
@@ -231,7 +251,10 @@ class QueueOperations:
         """
         table, time_ms = yield from self._reading()
         keys = sorted(key for key, (_, state) in table.jobs.items() if state.name_at(time_ms) == "dead")
-        return (yield from self._with_values([Job(self, key, *table.jobs[key]) for key in keys[:most]]))
+        letters = [Job(self, key, *table.jobs[key]) for key in keys[:most]]
+        for letter in letters:
+            letter._process = None
+        return (yield from self._with_values(letters))
 
     @operation
     def revive(self, *jobs: Job) -> Generator[Step, Any, int]:
@@ -276,7 +299,7 @@ class QueueOperations:
     def _setting_clock(self) -> Generator[Step, Any, None]:
         if now_ms() - self._clocked_ms < CLOCK_READ_MS:
             return
-        wall_ms, asked_ms = time.time_ns() // 1_000_000, now_ms()
+        wall_ms, asked_ms = wall_us() // 1000, now_ms()
         ends, left = answers((yield exchange(self._client, bytes((operations.GET, operations.TTL)), [CLOCK_KEY] * 2)))
         if type(ends.value) is int and (left.value or 0) > 0:
             if now_ms() - asked_ms < 100 or self._clocked_ms == -math.inf:  # a slow answer says little
@@ -288,13 +311,13 @@ class QueueOperations:
             answers((yield exchange(self._client, operations.PUT_IF_VERSION, [CLOCK_KEY], **first)))
         self._offset_ms = wall_ms - asked_ms
 
-    def _putting(self, values: list[Any], delay_s: float, priority: int) -> Generator[Step, Any, list[str]]:
+    def _putting(self, values: list[Any], delay_s: Duration, priority: int) -> Generator[Step, Any, list[str]]:
         if type(priority) is not int or abs(priority) > PRIORITY_MOST:
             raise UsageError(f"priority is {priority!r}, it must be a whole number from -100 to 100")
         client, names, due_ms = self._client, self._names, checked_ms("delay_s", delay_s)
         if not values:
             return []
-        maker, now_us = secrets.randbits(48), time.time_ns() // 1000
+        maker, now_us = secrets.randbits(48), wall_us()
         stored = {names.new(priority, now_us, maker): one for one in client._codec.encode_column(values)}
         if due_ms:
             yield from self._setting_clock()
@@ -333,7 +356,7 @@ class QueueOperations:
                 worker.unsure = []
                 jobs = yield from self._finding(worker, most, until_s)
             except (Unavailable, TimedOut):
-                if not worker.has_begun or time.monotonic() + AGAIN_S > until_s:
+                if not worker.has_begun or now_s() + AGAIN_S > until_s:
                     raise
                 warnings.warn(f"the queue {self.name!r} waits for its cluster", RuntimeWarning, stacklevel=1)
                 worker.is_idle = True
@@ -358,7 +381,7 @@ class QueueOperations:
                 if jobs:
                     return (yield from self._with_values(jobs))
                 wait_s = 0.0  # others were quicker: they get on, and so the queue does
-            elif (left_s := until_s - time.monotonic()) <= 0:
+            elif (left_s := until_s - now_s()) <= 0:
                 return []
             else:
                 worker.rivals, wait_s = 0, max(0.001, min(left_s, (table.due_ms - self._now_ms()) / 1000))
@@ -416,8 +439,11 @@ class QueueOperations:
         extension may have come between, or have had no answer."""
         if not all(isinstance(job, Job) and job._queue.name == self.name for job in jobs):
             raise UsageError(f"name jobs that were taken from {self.name!r}, one by one: done(job), done(*jobs)")
+        for job in jobs:
+            if (namespace := job._queue._client.namespace) != self._client.namespace:
+                raise UsageError(f"{job} is in the namespace {namespace!r}: pass it to the queue that it came from")
         client, names, changed = self._client, self._names, 0
-        held = {job: known for job in jobs if (known := job._held)}
+        held = {job: known for job in jobs if (known := job._held) and not job._is_inherited}
         while held:
             states = [change(state) if change else None for _, state in held.values()]
             outcome = yield exchange(
@@ -448,14 +474,14 @@ class QueueOperations:
         return changed
 
 
-def _deadline_s(most: int, timeout_s: float | None) -> float:
+def _deadline_s(most: int, timeout_s: Duration | None) -> float:
     if type(most) is not int or most < 1:
         raise UsageError(f"most is {most!r}, it must be 1 or more")
-    return time.monotonic() + patience(timeout_s, math.inf)
+    return now_s() + patience(seconds(timeout_s), math.inf)
 
 
 def _turn_s(until_s: float) -> float:
-    return min(max(0.02, until_s - time.monotonic()), 3600)
+    return min(max(0.02, until_s - now_s()), 3600)
 
 
 class WorkQueue(QueueOperations, Blocking):
@@ -468,22 +494,22 @@ class WorkQueue(QueueOperations, Blocking):
     'hello'
     """
 
-    def take(self, timeout_s: float | None = None) -> Job | None:
+    def take(self, timeout_s: Duration | None = None) -> Job | None:
         """The next job, which is hidden from others for `hide_s`. None if none is ready within `timeout_s`.
 
         >>> kv.queue("jobs").take(timeout_s=0.01)
         """
         return next(iter(self.take_many(1, timeout_s)), None)
 
-    def take_many(self, most: int, timeout_s: float | None = None) -> list[Job]:
+    def take_many(self, most: int, timeout_s: Duration | None = None) -> list[Job]:
         """Up to `most` jobs, as soon as one is ready; none after `timeout_s`.
 
         >>> kv.queue("jobs").take_many(100, timeout_s=0)
         []
         """
-        until_s, worker = _deadline_s(most, timeout_s), self._worker(os.getpid(), threading.Lock)
+        until_s, worker = _deadline_s(most, timeout_s), self._worker(this_process(), threading.Lock)
         while not worker.lock.acquire(timeout=_turn_s(until_s)):
-            if worker.is_idle and time.monotonic() >= until_s:
+            if worker.is_idle and now_s() >= until_s:
                 return []
         try:
             return list(self._client._run(self._taking(worker, most, until_s)))
@@ -497,10 +523,10 @@ class WorkQueue(QueueOperations, Blocking):
         return self.take_many(1)[0]
 
 
-def wait_for_any(queues: Sequence[WorkQueue], timeout_s: float) -> bool:
+def wait_for_any(queues: Sequence[WorkQueue], timeout_s: Duration) -> bool:
     """Wait until one of these queues of one client has a job ready; return whether one has. Unlike a `take` that finds
     nothing, it lets the cluster rest. No other thread may use them meanwhile."""
-    until_s, workers = time.monotonic() + timeout_s, [one._worker(os.getpid(), threading.Lock) for one in queues]
+    until_s, workers = now_s() + seconds(timeout_s), [one._worker(this_process(), threading.Lock) for one in queues]
 
     def steps() -> Generator[Step, Any, bool]:
         while True:
@@ -512,7 +538,7 @@ def wait_for_any(queues: Sequence[WorkQueue], timeout_s: float) -> bool:
                     if worker.table.first(1, queue._now_ms(), 0):
                         return True
                     ready_s = min(ready_s, (worker.table.due_ms - queue._now_ms()) / 1000)
-            if (left_s := until_s - time.monotonic()) <= 0:
+            if (left_s := until_s - now_s()) <= 0:
                 return False
             first, *others = workers
             wait_s = max(GLANCE_S, min(left_s, ready_s))
@@ -521,28 +547,44 @@ def wait_for_any(queues: Sequence[WorkQueue], timeout_s: float) -> bool:
     return bool(queues[0]._client._run(steps()))
 
 
+@asynccontextmanager
+async def _timeout(limit_s: float) -> AsyncIterator[None]:
+    """Like `asyncio.timeout`, but it also fires while a test has frozen the clock of the loop."""
+    import asyncio
+
+    from zkv.net.timers import call_later
+
+    async with asyncio.timeout(None) as scope:
+        timer = call_later(asyncio.get_running_loop(), limit_s, lambda: scope.reschedule(-math.inf))
+        try:
+            yield
+        finally:
+            timer.cancel()
+
+
 class AsyncWorkQueue(QueueOperations, Awaiting):
     """The same for `await` and `async for`. A `take` that is cancelled gives back what it has claimed."""
 
-    async def take(self, timeout_s: float | None = None) -> Job | None:
+    async def take(self, timeout_s: Duration | None = None) -> Job | None:
         return next(iter(await self.take_many(1, timeout_s)), None)
 
-    async def take_many(self, most: int, timeout_s: float | None = None) -> list[Job]:
+    async def take_many(self, most: int, timeout_s: Duration | None = None) -> list[Job]:
         import asyncio
 
-        until_s, worker = _deadline_s(most, timeout_s), self._worker(asyncio.get_running_loop(), asyncio.Lock)
+        until_s = _deadline_s(most, timeout_s)
+        worker = self._worker((this_process(), asyncio.get_running_loop()), asyncio.Lock)
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(_turn_s(until_s)):
+                async with _timeout(_turn_s(until_s)):
                     await worker.lock.acquire()
                     break
-            if worker.is_idle and time.monotonic() >= until_s:
+            if worker.is_idle and now_s() >= until_s:
                 return []
         try:
             return list(await self._client._run(self._taking(worker, most, until_s)))
         except asyncio.CancelledError:
             with suppress(ZkvError, TimeoutError):  # then the next take does it
-                async with asyncio.timeout(PARTING_S):
+                async with _timeout(PARTING_S):
                     await self._client._run(self._unclaiming(worker.unsure))
             raise
         finally:
