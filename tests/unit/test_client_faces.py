@@ -129,5 +129,5 @@ def test_faces_say_what_they_are() -> None:
         pipeline.incr("visits")
         assert repr([kv.lock("job"), pipeline]) == "[<Lock 'job': not held>, <Pipeline: 1 queued>]"
         lock = kv.lock("job")
-        lock.token, lock._until_s = 7, float("inf")
+        lock.token, lock._state.until_s = 7, float("inf")
         assert repr(lock) == "<Lock 'job': held, token 7>"

@@ -56,6 +56,11 @@ class LockKey:
             operations.DELETE_IF_VERSION, self._key, _changed, operand=version, timeout_s=timeout_s, ack=wire.ACK_ALL
         )
 
+    def state(self, version: int, value: Any = None) -> str:
+        """Return a text that identifies one write of the lock. Without a `value`, the write is this owner's."""
+        owner = self._owner if value is None else value[0] if isinstance(value, list) and value else ""
+        return f"{version} {owner!s:.32}"
+
     def is_ours(self, entry: Entry | None) -> bool:
         """Whether this owner has the lock."""
         return entry is not None and isinstance(entry.value, list) and entry.value[:1] == [self._owner]

@@ -1,9 +1,21 @@
 """Locks with a lifetime.
 
-A lock is a key that its holder changes with each renewal. A client that has seen the same version of the key for the
-holder's `ttl_s`, by its own clock, may take the lock over by compare-and-set. So clocks need not show the same time,
-only run at the same speed (the DynamoDB lock client works like this; the idea is that of Gray & Cheriton's leases, SOSP
-1989).
+A lock is a key without an expiry, which its holder rewrites with each renewal. The holder counts `ttl_s` from the
+moment before it sends that write.
+
+Invariant: a client replaces another holder only by a compare-and-set on a version that was written at least the
+holder's `ttl_s` ago. By then the holder's own count has ended, so `held` is never true for two holders at once (the
+leases of Gray & Cheriton, SOSP 1989). A client knows the age of a version in one of two ways:
+
+- It has seen the version for that long, by its own clock. This assumes that the clocks of clients run at the same
+  speed. If the client's clock is faster by some fraction, the takeover is early by that fraction of `ttl_s`.
+- The lock's stamp says so (`zkv.client.lockstamps`). This assumes that cluster time runs at most 1% faster than the
+  holder's clock, and jumps ahead by at most 0.1 s. A takeover by the stamp is late by these margins.
+
+The holder writes the stamp after each write of the lock. If it does not, because it died in between or runs an older
+release, the first client that gives up waiting writes it. Waiting clients never change the lock's own key, so they do
+not disturb renewals. Fencing tokens are versions of that key, and do not depend on the clocks of clients. They come
+from the shard's epoch and its primary's counter, so they also grow after the key and its tombstone are gone.
 
 Threads that share a `Lock`, and tasks that share an `AsyncLock`, exclude each other like those that share a
 `threading.Lock` or an `asyncio.Lock`: the second waits until the first has released it. A copy in a forked child, or
@@ -18,19 +30,24 @@ protected is in zkv itself, `cas` alone is simpler, and enough.
 
 from __future__ import annotations
 
-import os
 import random
+import sys
 import threading
-import weakref
 from collections.abc import Generator
+from contextlib import suppress
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from zkv.client.forks import PerProcess
 from zkv.client.lockkeys import LockKey
+from zkv.client.lockstamps import LockStamp, Reading
 from zkv.client.plans import Awaiting, Blocking, Pause, Step, operation, run_with
+from zkv.client.results import Entry
 from zkv.client.waits import LOOK_S, patience
+from zkv.core.durations import Duration, seconds
 from zkv.errors import LockLost, TimedOut, Unavailable, UsageError, ZkvError
-from zkv.net.clock import now_ms
+from zkv.net.clock import now_s
 
 if TYPE_CHECKING:
     from asyncio import Task
@@ -43,10 +60,34 @@ PARTING_S: Final = 1.0
 """Deadline of each step that gives a lock back after an interrupt: long enough for a takeover."""
 
 
+class _State:
+    """What one process knows about a lock. A forked child starts with a new one, as another owner."""
+
+    def __init__(self, name: str, ttl_s: float) -> None:
+        self.key = LockKey(name, ttl_s)
+        self.token: int | None = None
+        self.version = self.stamp_version = 0
+        self.until_s = 0.0
+        self.seen = ""
+        self.seen_s = 0.0
+        """Another holder's lock has been in the state `seen` since this time, or longer. Kept between attempts."""
+        self.reading: Reading | None = None
+        """The stamp as it was read for `seen`. None if it has not been read."""
+        self.in_doubt = False
+        """Whether the lock may have been taken by a write that had no answer."""
+        self.holder: Any = None
+        """The thread or task whose turn it is: it has taken the lock, or tries to. Others with this object wait."""
+        self.in_block = False
+        """Whether the turn lasts until the end of a `with` block, even if the lock is released or lost before."""
+        self.guard = threading.Lock()
+        """Makes `_take_turn` atomic. Never held while waiting."""
+
+
 class LockOperations:
     """What `Lock` and `AsyncLock` have in common."""
 
-    def __init__(self, client: Any, name: str, ttl_s: float) -> None:
+    def __init__(self, client: Any, name: str, ttl_s: Duration) -> None:
+        ttl_s = seconds(ttl_s)
         if not isinstance(name, str):
             raise UsageError(f"the name of a lock is text, not {name!r}")
         if not isinstance(ttl_s, int | float) or not ttl_s > 0:
@@ -54,29 +95,26 @@ class LockOperations:
         self._client = client
         self.name = name
         self.ttl_s = ttl_s
-        self.token: int | None = None
-        """Fencing token while the lock is held: greater than that of every holder before."""
-        self._begin()
-        _locks.add(self)
+        self._stamp = LockStamp(client, name)
+        self._states = PerProcess(partial(_State, name, ttl_s))
 
-    def _begin(self) -> None:
-        """Reset the object to a lock that it has never taken."""
-        self.token = None
-        self._key = LockKey(self.name, self.ttl_s)
-        self._version = 0
-        self._until_s = 0.0
-        self._seen: object = None
-        self._seen_s = 0.0
-        """Since when another's lock is as `_seen`. Kept from one try to the next, so that short ones outlast a dead
-        holder."""
-        self._in_doubt = False
-        """Whether the lock may have been taken by a write that had no answer."""
-        self._holder: Any = None
-        """The thread or task whose turn it is: it has taken the lock, or tries to. Others with this object wait."""
-        self._in_block = False
-        """Whether the turn lasts until the end of a `with` block, even if the lock is released or lost before."""
-        self._guard = threading.Lock()
-        """Makes `_take_turn` atomic. Never held while waiting."""
+    @property
+    def _state(self) -> _State:
+        return self._states.get()
+
+    @property
+    def token(self) -> int | None:
+        """Fencing token while the lock is held: greater than that of every holder before.
+
+        >>> with kv.lock("report") as lock:
+        ...     lock.token > 0
+        True
+        """
+        return self._state.token
+
+    @token.setter
+    def token(self, token: int | None) -> None:
+        self._state.token = token
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self._client, self.name, self.ttl_s)
@@ -97,19 +135,19 @@ class LockOperations:
         >>> lock.held, lock.token
         (False, None)
         """
-        return self.token is not None and _now_s() < self._until_s
+        return self.token is not None and now_s() < self._state.until_s
 
     def __repr__(self) -> str:
         state = f"held, token {self.token}" if self.held else "not held"
         return f"<{type(self).__name__} {self.name!r}: {state}>"
 
     @operation
-    def acquire(self, timeout_s: float | None = None) -> Generator[Step, Any, int]:
+    def acquire(self, timeout_s: Duration | None = None) -> Generator[Step, Any, int]:
         """Take the lock, waiting up to `timeout_s` (by default the client's; 0: try once); returns the fencing token.
 
-        If the holder has died, the lock is free once its lifetime is over: wait, or keep trying with this object, for
-        longer than that. Other threads or tasks that share this object are waited for, too. Raises TimedOut; UsageError
-        if the caller holds the lock already.
+        If the holder has died, the lock is free once the holder's `ttl_s` has passed since its last renewal. Other
+        threads or tasks that share this object are waited for, too. Raises TimedOut; UsageError if the caller holds the
+        lock already.
 
         >>> lock = kv.lock("report", ttl_s=5)
         >>> lock.acquire() == lock.token
@@ -118,7 +156,7 @@ class LockOperations:
         Traceback (most recent call last):
         zkv.errors.TimedOut: the lock 'report' was not free within 0 s
         """
-        return self._acquire_steps(patience(timeout_s, self._client.timeout_s))
+        return self._acquire_steps(patience(seconds(timeout_s), self._client.timeout_s))
 
     @operation
     def renew(self) -> Generator[Step, Any, None]:
@@ -142,12 +180,12 @@ class LockOperations:
         return self._release_steps()
 
     def _acquire_steps(self, limit_s: float) -> Generator[Step, Any, int]:
-        deadline, pause_s = _now_s() + limit_s, LOOK_S
+        deadline, pause_s = now_s() + limit_s, LOOK_S
         caller = self._caller()
-        if self.held and (self._holder in (None, caller) or self._has_ended(self._holder)):
+        if self.held and (self._state.holder in (None, caller) or self._has_ended(self._state.holder)):
             raise UsageError(f"the lock {self.name!r} is held by this very object: release() it first")
         while not self._take_turn(caller):
-            left_s = deadline - _now_s()
+            left_s = deadline - now_s()
             if left_s <= 0:
                 why = "another thread or task that shares this object has not released it"
                 raise TimedOut(
@@ -165,85 +203,121 @@ class LockOperations:
 
     def _take_turn(self, caller: Any) -> bool:
         """Give the caller the turn, unless another has it. Returns whether the caller has it now."""
-        with self._guard:
-            holder = self._holder
+        with self._state.guard:
+            holder = self._state.holder
             free = holder in (None, caller) or (self._has_ended(holder) and not self.held)
             if free:
-                self._holder = caller
+                self._state.holder = caller
             return free
 
     def _end_turn(self) -> None:
         """Let others that share this object try, unless the holder is still in its `with` block."""
-        if not self._in_block:
-            self._holder = None
+        if not self._state.in_block:
+            self._state.holder = None
 
     def _end_block(self) -> None:
         """End a `with` block. If the lock could not be released, the next `acquire` must check whether it is ours."""
-        self._in_doubt |= self.token is not None
+        self._state.in_doubt |= self.token is not None
         self.token = None
-        self._in_block = False
-        self._holder = None
+        self._state.in_block = False
+        self._state.holder = None
 
     def _take_steps(self, deadline: float, limit_s: float) -> Generator[Step, Any, int]:
         """Take the lock once no other holder has it, in this process or elsewhere."""
         pause_s = LOOK_S
         silence: TimedOut | None = None
-        looks = self._in_doubt or not limit_s  # else first write without looking: most locks are free
+        has_looked = False
+        looks = self._state.in_doubt or not limit_s  # else first write without looking: most locks are free
         while True:
-            now_s = _now_s()
-            step_s = min(max(deadline - now_s, SHORTEST_S), self._client.timeout_s)
+            began_s = now_s()
+            step_s = min(max(deadline - began_s, SHORTEST_S), self._client.timeout_s)
             try:
                 version, is_free = 0, True
                 if looks:
-                    entry = yield self._key.look(step_s)
+                    entry = yield self._state.key.look(step_s)
                     version = 0 if entry is None else entry.version
-                    if entry is not None and (version, entry.value) != self._seen:
-                        # The time of the answer, not of the request: the holder may have renewed it in between.
-                        self._seen, self._seen_s = (version, entry.value), _now_s()
+                    has_looked = True
                     is_free = (
-                        entry is None
-                        or now_s - self._seen_s >= self._key.lifetime_s(entry.value)
-                        or self._key.is_ours(entry)
+                        entry is None or self._state.key.is_ours(entry) or (yield from self._is_overdue(entry, step_s))
                     )
                 if is_free:
-                    self._in_doubt = True
-                    taken: int | None = yield self._key.write(version, step_s)
+                    self._state.in_doubt = True
+                    taken: int | None = yield self._state.key.write(version, step_s)
                     if taken is not None:
-                        self._version = self.token = taken
-                        self._until_s = now_s + self.ttl_s
-                    self._in_doubt = False
+                        self._state.version = self.token = taken
+                        self._state.until_s = began_s + self.ttl_s
+                    self._state.in_doubt = False
                     if taken is not None:
+                        yield from self._write_stamp()
                         return taken
                 silence = None
             except TimedOut as error:
                 silence = error  # if the write was done all the same, the next look finds the lock to be ours
-            left_s = deadline - _now_s()
-            if left_s <= 0:
-                if silence is not None:
-                    raise silence  # it is not known whether somebody else has the lock
+            left_s = deadline - now_s()
+            if left_s <= 0 and silence is not None:
+                raise silence  # it is not known whether another client has the lock
+            if left_s <= 0 and has_looked:
+                yield from self._stamp_for_holder()
                 raise TimedOut(f"the lock {self.name!r} was not free within {limit_s:g} s", outcome_unknown=False)
-            if looks:
+            if looks and left_s > 0:
                 yield Pause(min(pause_s * random.uniform(0.5, 1.0), left_s))
                 pause_s = min(2 * pause_s, LOOK_MAX_S)
-            looks = not looks or self._in_doubt  # alternate: whoever always looks first loses to clients that do not
+            # Alternate: a client that always looks first loses to clients that do not.
+            looks = not looks or self._state.in_doubt
+
+    def _is_overdue(self, entry: Entry, step_s: float) -> Generator[Step, Any, bool]:
+        """Return whether another holder wrote this version of the lock at least its `ttl_s` ago."""
+        state, seen = self._state, self._state.key.state(entry.version, entry.value)
+        if seen != state.seen:
+            # The time of the answer, not of the request: the holder may have renewed it in between.
+            state.seen, state.seen_s, state.reading = seen, now_s(), None
+        lifetime_s = self._state.key.lifetime_s(entry.value)
+        if state.reading is None and now_s() - state.seen_s < lifetime_s:
+            state.reading = reading = yield from self._stamp.read(seen, min(step_s, self._stamp_timeout_s))
+            if reading is not None and reading.age_s is not None:
+                state.seen_s = min(state.seen_s, now_s() - reading.age_s)
+        return now_s() - state.seen_s >= lifetime_s
+
+    @property
+    def _stamp_timeout_s(self) -> float:
+        """Deadline of an operation on the stamp. Its shard may be unavailable, which must not use up the lifetime."""
+        return float(min(max(self.ttl_s / 10, SHORTEST_S), PARTING_S, self._client.timeout_s))
+
+    def _write_stamp(self) -> Generator[Step, Any, None]:
+        """Stamp the version of the lock that this holder has just written."""
+        written = yield from self._stamp.write(self._state.key.state(self._state.version), self._stamp_timeout_s)
+        self._state.stamp_version = written or self._state.stamp_version
+
+    def _stamp_for_holder(self) -> Generator[Step, Any, None]:
+        """Before giving up, stamp a lock that has no stamp, so that later attempts count the time watched so far."""
+        state = self._state
+        if state.reading is None or state.reading.age_s is not None:
+            return
+        version, state.reading = state.reading.version, None
+        timeout_s, age_s = min(SHORTEST_S, self._client.timeout_s), now_s() - state.seen_s
+        written = yield from self._stamp.write(state.seen, timeout_s, age_s=age_s, if_version=version)
+        with suppress(ZkvError):
+            if written and (yield self._state.key.look(timeout_s)) is None:  # it was released meanwhile
+                yield from self._stamp.delete(written, timeout_s)
 
     def _renew_steps(self) -> Generator[Step, Any, None]:
         self._check_taken()
         while True:
-            now_s = _now_s()
-            renewed = yield self._key.write(self._version)
+            began_s = now_s()
+            renewed = yield self._state.key.write(self._state.version)
             if renewed is not None:
-                self._version, self._until_s = renewed, now_s + self.ttl_s
+                self._state.version, self._state.until_s = renewed, began_s + self.ttl_s
+                yield from self._write_stamp()
                 return
             yield from self._find_again()
 
     def _release_steps(self) -> Generator[Step, Any, None]:
         self._check_taken()
-        in_doubt = False
+        in_doubt, stamp_version = False, self._state.stamp_version
         try:
             while True:
                 try:
-                    if (yield self._key.delete(self._version)) is not None:
+                    if (yield self._state.key.delete(self._state.version)) is not None:
                         break
                 except Unavailable as error:
                     # An interrupt of another thread may have broken the connection that they share.
@@ -253,11 +327,12 @@ class LockOperations:
                     continue
                 if not in_doubt:
                     yield from self._find_again()
-                elif self._key.is_ours(entry := (yield self._key.look())):
-                    self._version = entry.version
+                elif self._state.key.is_ours(entry := (yield self._state.key.look())):
+                    self._state.version = entry.version
                 else:
                     break
             self.token = None
+            yield from self._stamp.delete(stamp_version, self._stamp_timeout_s)
         except ZkvError:
             raise
         except BaseException:
@@ -270,10 +345,11 @@ class LockOperations:
 
     def _abandon(self) -> None:
         """After an interrupt: give the lock back if it is taken, or may be."""
-        if self._in_doubt or self.token is not None:
-            left, self._key = self._key, LockKey(self.name, self.ttl_s)  # a lock taken from now on is another owner's
-            self.token, self._in_doubt = None, False
-            self._see_to(_give_back_steps(left))
+        if self._state.in_doubt or self.token is not None:
+            # A lock taken from now on is another owner's.
+            left, self._state.key = self._state.key, LockKey(self.name, self.ttl_s)
+            self.token, self._state.in_doubt = None, False
+            self._see_to(_give_back_steps(left, self._stamp))
 
     def _see_to(self, steps: Generator[Step, Any, None]) -> None:
         """Run these steps, now or in a task of its own."""
@@ -282,20 +358,20 @@ class LockOperations:
     def _find_again(self) -> Generator[Step, Any, None]:
         """Look at the lock, because it has another version than we know. It is still ours if that comes from an earlier
         write of ours that was done without an answer. Raises LockLost if it is not ours."""
-        entry = yield self._key.look()
-        if not self._key.is_ours(entry):
+        entry = yield self._state.key.look()
+        if not self._state.key.is_ours(entry):
             self._lose()
             why = "nobody holds it: it was released, or its cluster was started anew"
             if entry is not None:
                 why = f"its {self.ttl_s:g} s were over, and somebody else took it"
             raise LockLost(f"the lock {self.name!r} is not ours any more: {why}")
-        self._version = entry.version
+        self._state.version = entry.version
 
     def _lose(self) -> None:
         """Note that the lock is not held any more. The thread or task that took it keeps the turn until it finds that
         out itself: otherwise another could take the lock with this object, and the first would think that it has it."""
         self.token = None
-        if self._holder is self._caller():
+        if self._state.holder is self._caller():
             self._end_turn()
 
     def _check_taken(self) -> None:
@@ -304,32 +380,18 @@ class LockOperations:
             raise UsageError(f"the lock {self.name!r} is not held: acquire() it first")
 
 
-_locks: weakref.WeakSet[LockOperations] = weakref.WeakSet()
-"""All locks of this process: in a forked child none of them is held."""
-
-
-def _let_go() -> None:
-    for lock in _locks:
-        lock._begin()
-
-
-os.register_at_fork(after_in_child=_let_go)
-
-
-def _give_back_steps(key: LockKey) -> Generator[Step, Any, None]:
+def _give_back_steps(key: LockKey, stamp: LockStamp) -> Generator[Step, Any, None]:
     """Delete a lock if this owner has it. If a write of this owner is still under way, it is done before the look or
     never, because the client has given it up (SAFETY 24)."""
     try:
         entry = yield key.look(PARTING_S)
         if key.is_ours(entry):
             yield key.delete(entry.version, PARTING_S)
+            reading = yield from stamp.read(key.state(entry.version), SHORTEST_S)
+            if reading is not None and reading.age_s is not None:
+                yield from stamp.delete(reading.version, SHORTEST_S)
     except ZkvError:
         pass  # then others get the lock when its time has run out
-
-
-def _now_s() -> float:
-    """Seconds of a clock that also runs while the machine is suspended, as the lifetime of locks does."""
-    return now_ms() / 1000
 
 
 class Lock(LockOperations, Blocking):
@@ -340,18 +402,22 @@ class Lock(LockOperations, Blocking):
     (True, True)
     """
 
-    def _caller(self) -> threading.Thread:
+    def _caller(self) -> Any:
+        # Under eventlet, `current_thread` is the same for all greenlets that `spawn_n` has started.
+        greenlet = sys.modules.get("greenlet")
+        if greenlet is not None and (current := greenlet.getcurrent()).parent is not None:
+            return current
         return threading.current_thread()
 
-    def _has_ended(self, holder: threading.Thread) -> bool:
-        return not holder.is_alive()
+    def _has_ended(self, holder: Any) -> bool:
+        return bool(holder.dead if hasattr(holder, "dead") else not holder.is_alive())
 
     def _see_to(self, steps: Generator[Step, Any, None]) -> None:
         self._client._run(steps)
 
     def __enter__(self) -> Self:
         self.acquire()
-        self._in_block = True
+        self._state.in_block = True
         return self
 
     def __exit__(
@@ -419,7 +485,7 @@ class AsyncLock(LockOperations, Awaiting):
 
     async def __aenter__(self) -> Self:
         await self.acquire()
-        self._in_block = True
+        self._state.in_block = True
         return self
 
     async def __aexit__(

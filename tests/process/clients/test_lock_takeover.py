@@ -1,0 +1,82 @@
+"""A lock whose holder has died becomes free for clients that have never seen it, and a living holder keeps its lock."""
+
+from contextlib import suppress
+from datetime import timedelta
+
+import pytest
+
+from tests.process.support import eventually
+from zkv import LockLost, TimedOut
+from zkv.client.lockstamps import LIFE_MS
+
+pytestmark = pytest.mark.process
+
+LOCK, STAMP = "zkv:lock:job", "zkv:held:job"
+
+
+def attempt(kv, timeout_s=0):
+    """Try with a new object, as a new process does. Return the token, or None."""
+    with suppress(TimedOut):
+        return kv.lock("job", ttl_s=600).acquire(timeout_s)
+
+
+def age_stamp(kv, age_s):
+    assert kv.touch(STAMP, LIFE_MS / 1000 - age_s)
+
+
+@pytest.mark.parametrize("timeout_s", [0, 1e-6, timedelta(milliseconds=10)])
+def test_acquire_after_holders_ttl_succeeds_at_first_attempt(kv, timeout_s):
+    dead = kv.lock("job", ttl_s=timedelta(seconds=1000))
+    token = dead.acquire()
+    age_stamp(kv, 1005)  # within the margin for drift
+    assert attempt(kv, timeout_s) is None
+    age_stamp(kv, 1011)
+    assert attempt(kv, timeout_s) > token
+    with pytest.raises(LockLost):
+        dead.renew()
+
+
+def test_renew_restarts_the_age_of_the_stamp(kv):
+    holder = kv.lock("job", ttl_s=1000)
+    token = holder.acquire()
+    age_stamp(kv, 2000)
+    holder.renew()
+    assert attempt(kv) is None
+    holder.renew()
+    age_stamp(kv, 2000)
+    assert attempt(kv) > token
+
+
+def test_stamp_of_an_earlier_version_frees_nothing(kv):
+    kv.lock("job", ttl_s=1000).acquire()
+    age_stamp(kv, 2000)
+    kv.put(LOCK, kv.get(LOCK))  # a renewal whose stamp was not written
+    assert attempt(kv) is None
+
+
+@pytest.mark.parametrize("damage", [lambda kv: kv.delete(STAMP), lambda kv: kv.persist(STAMP)])
+def test_lost_stamp_frees_nothing_and_is_written_again(kv, damage):
+    token = kv.lock("job", ttl_s=1000).acquire()
+    version = kv.entry(LOCK).version
+    damage(kv)
+    assert attempt(kv) is None
+    assert kv.entry(LOCK).version == version
+    age_stamp(kv, 2000)
+    assert attempt(kv) > token
+
+
+def test_tokens_grow_over_takeovers_and_releases(kv):
+    tokens = []
+    for _ in range(2):
+        tokens.append(kv.lock("job", ttl_s=0.01).acquire(0))
+        tokens.append(eventually(lambda: attempt(kv), "a new object takes the lock"))
+        kv.delete(LOCK)
+    assert tokens == sorted(set(tokens))
+
+
+def test_lock_key_has_no_expiry_and_release_leaves_no_key(kv):
+    with kv.lock("job", ttl_s=600) as lock:
+        lock.renew()
+        assert attempt(kv) is None
+        assert kv.ttl(LOCK) == float("inf")  # so `--eviction ttl` never evicts it
+    assert kv.keys("zkv:") == []
