@@ -6,13 +6,9 @@ stored only if the claim is still there, so what was begun before a `forget` doe
 
 from __future__ import annotations
 
-import hashlib
 import inspect
-import os
 import secrets
-import sys
 import warnings
-from collections import OrderedDict
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -20,11 +16,13 @@ from functools import wraps
 from typing import Any, Final, ParamSpec, Protocol, TypeVar, cast
 
 from zkv.client.background import repeat
+from zkv.client.cachekeys import digest_of_arguments, digest_of_value, name_of
 from zkv.client.exchanges import answers, checked_ms, exchange
+from zkv.client.forks import this_process
 from zkv.client.plans import Awaiting, Step
-from zkv.core import operations, wire
+from zkv.core import operations
+from zkv.core.durations import Duration
 from zkv.errors import OutOfMemory, TimedOut, TooLarge, Unavailable, UsageError, ZkvError
-from zkv.values import TYPED
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -46,21 +44,6 @@ class Cached(Protocol[P, T_co]):
     def forget(self, *arguments: P.args, **named: P.kwargs) -> Any: ...
 
 
-def _canonical(value: Any) -> bytes:
-    """The same for equal values in any process, whatever order their sets and dicts have there."""
-    if isinstance(value, OrderedDict):
-        parts = list(map(_canonical, value.items()))
-    elif isinstance(value, dict):
-        parts = sorted(map(_canonical, value.items()))
-    elif isinstance(value, set | frozenset):
-        parts = sorted(map(_canonical, value))
-    elif isinstance(value, list | tuple):
-        parts = list(map(_canonical, value))
-    else:
-        parts = [wire.pack(TYPED.encode(value))]
-    return wire.pack([type(value).__qualname__, parts])
-
-
 class _Call:
     """One call of the function. `finding` gives the result, or else `ending` must follow."""
 
@@ -70,6 +53,8 @@ class _Call:
         self._token = ""
         """Of our claim; "": we have none."""
         self._stop: Callable[[], object] = bool
+        self._process = this_process()
+        """If the function forks and returns twice, only this process stores the result and releases the claim."""
 
     def _ask(
         self, ops: tuple[int, ...], key: str, value: Any = None, ttl_ms: int = 0, version: int = 0
@@ -128,14 +113,15 @@ class _Call:
 
     def _renewing(self) -> Generator[Step, Any, bool]:
         (claim,) = yield from self._ask((operations.GET,), self._claim)
-        if claim.value == self._token:
+        is_ours = claim.value == self._token and self._process == this_process()
+        if is_ours:
             yield from self._ask((operations.PUT_IF_VERSION,), self._claim, self._token, CLAIM_MS, claim.version)
-        return bool(claim.value == self._token)
+        return bool(is_ours)
 
     def ending(self, result: Any) -> Generator[Step, Any, None]:
         """Store the result, if there is one, and wake those who wait."""
         self._stop()
-        if not self._token:
+        if not self._token or self._process != this_process():
             return
         mistake, written = None, 0
         with suppress(Unavailable, TimedOut, OutOfMemory):
@@ -164,7 +150,7 @@ class _Call:
 
 
 def cached(
-    client: Any, ttl_s: float, stale_s: float, key: Callable[..., Any] | None, name: str | None
+    client: Any, ttl_s: Duration, stale_s: Duration, key: Callable[..., Any] | None, name: str | None
 ) -> Callable[[Callable[P, T]], Cached[P, T]]:
     """See `Client.cached`."""
     if callable(ttl_s):
@@ -174,14 +160,16 @@ def cached(
     def decorate(function: Any) -> Cached[P, T]:
         if inspect.iscoroutinefunction(function) != isinstance(client, Awaiting):
             raise UsageError("a Client caches functions, and an AsyncClient coroutines: take the other one")
-        signature, prefix = inspect.signature(function), f"{PREFIX}{name or _name_of(function)}:"
+        signature, prefix = inspect.signature(function), f"{PREFIX}{name or name_of(function, key)}:"
 
         def call_of(*arguments: Any, **named: Any) -> _Call:
             bound = signature.bind(*arguments, **named)
             bound.apply_defaults()
-            about = key(*bound.args, **bound.kwargs) if key else bound.arguments
+            about = key(*bound.args, **bound.kwargs) if key else None
             try:
-                return _Call(client, prefix + hashlib.blake2b(_canonical(about), digest_size=16).hexdigest(), *times_ms)
+                digest = digest_of_value(about) if key else digest_of_arguments(bound.arguments)
+            except RecursionError:
+                raise UsageError("an argument is nested too deeply or contains itself: pass key=") from None
             except TooLarge:
                 raise
             except UsageError as error:
@@ -189,6 +177,7 @@ def cached(
                 raise UsageError(
                     f"zkv has no type for one of these arguments ({kinds}): say what counts, as key=lambda x: x.id"
                 ) from error
+            return _Call(client, prefix + digest, *times_ms)
 
         def blocking(*arguments: Any, **named: Any) -> Any:
             call = call_of(*arguments, **named)
@@ -220,13 +209,3 @@ def cached(
         return cast("Cached[P, T]", wrapper)
 
     return decorate
-
-
-def _name_of(function: Any) -> str:
-    """Raises UsageError where different functions would have one name, and get each other's results."""
-    if "<" in getattr(function, "__qualname__", "<") or not inspect.ismodule(getattr(function, "__self__", sys)):
-        raise UsageError("other functions may be called as this one is: give it a name of its own, with name=")
-    module = function.__module__
-    if module in ("__main__", "__mp_main__"):
-        module = os.path.realpath(getattr(sys.modules[module], "__file__", "main"))[-500:]  # scripts share names
-    return f"{module}.{function.__qualname__}"

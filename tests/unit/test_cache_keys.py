@@ -1,0 +1,93 @@
+"""Calls that a function can tell apart have different keys, and so have different functions."""
+
+from collections import Counter, OrderedDict, defaultdict, namedtuple
+from copy import deepcopy
+from dataclasses import InitVar, dataclass
+from datetime import UTC, datetime, timedelta, timezone
+from decimal import Decimal
+from functools import cached_property, wraps
+
+import pytest
+
+from zkv.client.cachekeys import digest_of_arguments, digest_of_value, name_of
+
+
+class Text(str):
+    __slots__ = ("language",)
+
+
+def text(language):
+    value = Text("gift")
+    value.language = language
+    return value
+
+
+@dataclass
+class Box:
+    item: object
+    scale: InitVar[int] = 0
+
+    def __post_init__(self, scale):
+        if scale:
+            self.factor = scale
+
+    @cached_property
+    def size(self):
+        return 1
+
+
+@pytest.mark.parametrize(
+    ("one", "other"),
+    [
+        ({"a": 1, "b": 2}, {"b": 2, "a": 1}),
+        ([{"a": 1, "b": 2}], [{"b": 2, "a": 1}]),
+        (Counter("ab"), Counter("ba")),
+        (OrderedDict(a=1, b=2), OrderedDict(b=2, a=1)),
+        (defaultdict(int), defaultdict(list)),
+        (1, 1.0),
+        (1, True),
+        (0.0, -0.0),
+        (Decimal("1.0"), Decimal("1.00")),
+        (namedtuple("Row", "x y")(1, 2), namedtuple("Row", "y x")(1, 2)),
+        (type("Safe", (str,), {"__module__": "a"})(), type("Safe", (str,), {"__module__": "b"})()),
+        (text("de"), text("en")),
+        (datetime(2026, 1, 1, tzinfo=UTC), datetime(2026, 1, 1, tzinfo=timezone(timedelta(0), "WET"))),
+        (Box(["gift"]), Box([text("en")])),
+        (Box(b"x"), Box(bytearray(b"x"))),
+        (Box(1, 2), Box(1, 3)),
+    ],
+)
+def test_digest_of_distinguishable_values_differs(one, other):
+    assert digest_of_value(one) != digest_of_value(other)
+    assert digest_of_value(one) == digest_of_value(deepcopy(one))
+
+
+def test_digest_ignores_order_of_parameters_and_sets_and_cached_properties():
+    assert digest_of_arguments({"a": 1, "b": {0, 8}}) == digest_of_arguments({"b": {8, 0}, "a": 1})
+    used = Box(1)
+    assert used.size == 1
+    assert digest_of_value(used) == digest_of_value(Box(1))
+
+
+def defined(source):
+    scope = {"__name__": __name__}
+    exec(source, scope)
+    return scope.popitem()[1]
+
+
+def test_name_of_second_function_with_one_name_differs():
+    first, second = "def twice(): return 1", "def twice(): return 2"
+    assert name_of(defined(first), None) == name_of(defined("\n" + first), None) == f"{__name__}.twice"
+    assert name_of(defined(second), None) == name_of(defined(second), None) != f"{__name__}.twice"
+
+
+def test_name_of_one_function_differs_by_wrapper_and_key():
+    function = defined("def wrapped(x): return x")
+
+    def times(factor):
+        return wraps(function)(lambda x: factor * function(x))
+
+    names = [name_of(one, None) for one in (function, times(2), times(3))]
+    names += [name_of(function, lambda x: x.id), name_of(function, lambda x: x.owner)]
+    assert len(set(names)) == 5
+    assert name_of(times(2), None) == names[1]

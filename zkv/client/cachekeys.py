@@ -1,0 +1,158 @@
+"""Computes the key of a cached result from the function's name and the arguments of the call.
+
+Invariant: two calls share a key only if the function cannot tell their arguments apart, except by identity or by the
+order in which a set iterates. Keys are stored data: whatever a type's name and encoding leave open is appended to them
+as *details*, so that the key of a value without details never changes.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import inspect
+import os
+import re
+import sys
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable, Mapping
+from datetime import datetime, time, timezone
+from enum import Enum
+from functools import cached_property, partial
+from types import CodeType
+from typing import Any, Final
+
+from zkv.core import wire
+from zkv.errors import UsageError
+from zkv.values import TYPED
+
+_SCRIPTS: Final = ("__main__", "__mp_main__")
+_STANDARD_MODULES: Final = frozenset(("builtins", "datetime", "decimal", "uuid", "numpy"))
+_DEFINITIONS: Final[dict[str, bytes]] = {}
+"""Function name -> fingerprint of the first function that this process cached under it."""
+
+
+def digest_of_arguments(arguments: Mapping[str, Any]) -> str:
+    """Return the digest of a call's arguments by parameter name. Raises UsageError for an unsupported type."""
+    return _digest(wire.pack(["dict", sorted(map(_canonical, arguments.items()))]))
+
+
+def digest_of_value(value: Any) -> str:
+    """Return the digest of what a `key=` function returned. Raises UsageError for an unsupported type."""
+    return _digest(_canonical(value))
+
+
+def _digest(data: bytes) -> str:
+    return hashlib.blake2b(data, digest_size=16).hexdigest()
+
+
+def _canonical(value: Any) -> bytes:
+    """Return bytes that identify the value in any process."""
+    if isinstance(value, dict):
+        parts = list(map(_canonical, value.items()))
+    elif isinstance(value, set | frozenset):
+        parts = sorted(map(_canonical, value))
+    elif isinstance(value, list | tuple):
+        parts = list(map(_canonical, value))
+    else:
+        parts = [wire.pack(TYPED.encode(value))]
+    details = _details(value)
+    if isinstance(value, dict) and not isinstance(value, OrderedDict) and len(value) > 1:
+        details.append("ordered")  # a key without this mark may hold the result for any order of the items
+    return wire.pack([type(value).__qualname__, parts, *details])
+
+
+def _details(value: Any) -> list[Any]:
+    """Return what a function can see of the value beyond its type's name, its items and its encoding."""
+    kind = type(value)
+    details: list[Any] = []
+    if isinstance(value, Enum):
+        return details
+    if isinstance(value, datetime | time):
+        zone = value.tzinfo
+        is_offset = isinstance(zone, timezone) and zone.tzname(None) == timezone(zone.utcoffset(None)).tzname(None)
+        if zone is not None and not is_offset and not getattr(zone, "key", None):
+            details.append(_described(zone))  # the encoding has only its current offset
+    if dataclasses.is_dataclass(kind):
+        fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(kind)}
+        details += [[name, _described(one)] for name, one in _attributes(value).items() if name not in fields]
+        details += [[name, lost] for name, one in fields.items() if (lost := _lost_in_record(one))]
+    elif kind.__module__ not in _STANDARD_MODULES and kind is not OrderedDict:
+        details.append("__main__" if kind.__module__ in _SCRIPTS else kind.__module__)
+        details += [[name, _described(one)] for name, one in _attributes(value).items()]
+        if isinstance(value, tuple):
+            details.append(_described(getattr(kind, "_fields", None)))
+        if isinstance(value, dict):  # `items()` of a dict with several values per key shows only one of them
+            details.append([_described(one) for one in dict.values(value)])
+        if isinstance(value, defaultdict):
+            details.append(_fingerprint(value.default_factory, set()))
+    return details
+
+
+def _lost_in_record(value: Any) -> list[Any]:
+    """Return the details of a dataclass field and its items. Its encoding turns subclasses into their plain types."""
+    lost = _details(value)
+    if lost or isinstance(value, bytearray):
+        lost.append(type(value).__qualname__)
+    if isinstance(value, dict | list | tuple | set | frozenset):
+        items = value.items() if isinstance(value, dict) else value
+        lost += [[place, inner] for place, item in enumerate(items) if (inner := _lost_in_record(item))]
+    return lost
+
+
+def _attributes(value: Any) -> dict[str, Any]:
+    """Return the instance attributes, sorted by name and without those that a `cached_property` has stored."""
+    state: Any = object.__getstate__(value)
+    in_dict, in_slots = state if type(state) is tuple else (state, None)
+    found = {**(in_dict or {}), **(in_slots or {})}
+    names = sorted(name for name in found if isinstance(name, str) and name != "__orig_class__")
+    return {name: found[name] for name in names if not isinstance(getattr(type(value), name, None), cached_property)}
+
+
+def _described(value: Any) -> bytes:
+    """Return the encoding of any value, or its `repr` without memory addresses if it has no encoding."""
+    if isinstance(value, set | frozenset):
+        return wire.pack(sorted(map(_described, value)))
+    try:
+        return wire.pack([type(value).__qualname__, TYPED.encode(value)])
+    except UsageError:
+        return re.sub(r" at 0x[0-9a-f]+", "", repr(value)).encode(errors="backslashreplace")
+
+
+def name_of(function: Any, key: Callable[..., Any] | None) -> str:
+    """Return the name under which the function's results are stored. Raises UsageError if it has no name of its own.
+
+    If this process has already cached a different function under the name (a second `def`, or the same function in
+    another wrapper or with another `key`), the name of this one is extended by its fingerprint.
+    """
+    if "<" in getattr(function, "__qualname__", "<") or not inspect.ismodule(getattr(function, "__self__", sys)):
+        raise UsageError("other functions may be called as this one is: give it a name of its own, with name=")
+    module = function.__module__
+    if module in _SCRIPTS:
+        module = os.path.realpath(getattr(sys.modules[module], "__file__", "main"))[-500:]  # scripts share names
+    name = f"{module}.{function.__qualname__}"
+    fingerprint = _fingerprint((function, key), set())
+    return name if _DEFINITIONS.setdefault(name, fingerprint) == fingerprint else f"{name}#{fingerprint.hex()}"
+
+
+def _fingerprint(value: Any, seen: set[int]) -> bytes:
+    """Return a digest of a function's code and of the values that it closes over. Line numbers do not count."""
+    parts: list[Any]
+    if isinstance(value, CodeType):
+        parts = [value.co_code, value.co_names, value.co_consts]
+    elif isinstance(value, partial):
+        parts = [value.func, value.args, tuple(value.keywords.items())]
+    elif type(value) is tuple:
+        parts = list(value)
+    elif not (inspect.isfunction(value) or (callable(value) and hasattr(value, "__wrapped__"))):
+        return _described(value)
+    elif id(value) in seen:
+        return b"recursive"
+    else:
+        seen.add(id(value))
+        parts = [getattr(value, name, None) for name in ("__code__", "__defaults__", "__kwdefaults__", "__wrapped__")]
+        for cell in getattr(value, "__closure__", None) or ():
+            try:
+                parts.append(cell.cell_contents)
+            except ValueError:  # the variable has not been assigned yet
+                parts.append(None)
+    return hashlib.blake2b(wire.pack([_fingerprint(part, seen) for part in parts]), digest_size=8).digest()
