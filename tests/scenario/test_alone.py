@@ -96,7 +96,7 @@ def test_both_ways_lead_to_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(Alone, "take", take)
     monkeypatch.setattr(Node, "step", step)
-    for seed in (1, 2, 3):
+    for seed in range(1, 7):
         schedule = Singles(seed)
         schedule.run(150)
         schedule.check()

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from zkv.sim.history import NOT_DONE, OK, UNKNOWN, History, Operation, Violation
+from zkv.sim.history import EXPIRED, EXPIRING, EXPIRING_COUNTER, NOT_DONE, OK, UNKNOWN, History, Operation, Violation
 
 Row = tuple[str, Any, int | None, float, float, str]
 """(kind, value, version, start, end, outcome) of one operation on the one key."""
@@ -58,3 +58,51 @@ def test_accepts(name: str) -> None:
 def test_rejects(name: str) -> None:
     with pytest.raises(Violation):
         history(*BAD[name]).check()
+
+
+def increment(start_ms, version, result, ttl_ms=0):
+    return Operation(
+        "c", "incr", "", start_ms, 1, start_ms + 1, OK, version, bool(result), result=result, ttl_ms=ttl_ms
+    )
+
+
+def read(start_ms, version, value):
+    return Operation("c", "get", "", start_ms, value, start_ms + 1, OK, version)
+
+
+def check(key, *operations):
+    History({key: list(operations)}).check()
+
+
+EXPIRY = Operation(EXPIRED, "delete", "", 5000, version=4)
+CREATED = increment(0, 1, 1, ttl_ms=5000)
+
+
+def test_expiring_counter_may_start_again_after_its_expiry():
+    check(EXPIRING_COUNTER, CREATED, increment(9, 2, 2), EXPIRY, increment(5001, 4, None), increment(5005, 5, 1, 50))
+
+
+@pytest.mark.parametrize(
+    "operations",
+    [
+        [increment(0, 1, 1)],
+        [increment(0, 0, None, ttl_ms=50)],
+        [CREATED, increment(9, 2, 3)],
+        [CREATED, increment(5000, 2, 1, ttl_ms=50)],
+        [CREATED, increment(4000, 2, 2, ttl_ms=9000), read(9000, 2, 2)],
+        [CREATED, EXPIRY, read(100, 4, None)],
+    ],
+    ids=["created if present", "not created", "counted twice", "not counted", "prolonged", "expired early"],
+)
+def test_expiring_counter_with_wrong_sum_or_lifetime_is_rejected(operations):
+    with pytest.raises(Violation):
+        check(EXPIRING_COUNTER, *operations)
+
+
+def test_put_keeping_ttl_is_checked_against_the_ttl_that_it_kept():
+    first = Operation("c", "put", "", 0, "a", 1, OK, 1, ttl_ms=5000)
+    second = Operation("c", "put", "", 10, "b", 11, OK, 2, saw=1, keeps_ttl=True)
+    check(EXPIRING, first, second, read(100, 2, "b"), read(5000, 4, None))
+    for wrong in (read(9000, 2, "b"), read(100, 4, None)):
+        with pytest.raises(Violation):
+            check(EXPIRING, first, second, wrong)

@@ -15,6 +15,7 @@ from tests.process.support import eventually
 from zkv.sim.__main__ import (
     DISKS_MUST_FIRE,
     DUMPS_MUST_FIRE,
+    LIMITERS_MUST_FIRE,
     MUST_FIRE,
     STANDBYS_MUST_FIRE,
     never_fired,
@@ -70,6 +71,10 @@ def test_many_seeds_in_which_everything_ends_and_comes_back() -> None:
 
 def test_many_seeds_with_several_managers() -> None:
     assert set(OF_STANDBYS) <= set(exercised(fired_in(range(1, 7), STANDBYS_MUST_FIRE, standbys=1)))
+
+
+def test_many_seeds_with_counters_that_expire() -> None:
+    fired_in(range(1, 5), LIMITERS_MUST_FIRE, limiters=1)
 
 
 def test_a_seed_is_one_run() -> None:

@@ -17,8 +17,10 @@ WAL_3: Final = "wal-3"
 """Nodes convert their data directories to format 3, which zkv 0.1 cannot open."""
 INCR_OPTIONS: Final = "incr-options"
 """Nodes execute the operations INCR_WITH_TTL and INCR_IF_PRESENT."""
+KEEP_TTL: Final = "keep-ttl"
+"""Nodes execute the operation PUT_KEEPING_TTL."""
 
-SUPPORTED: Final = frozenset((INCR_OPTIONS, WAL_3))
+SUPPORTED: Final = frozenset((KEEP_TTL, INCR_OPTIONS, WAL_3))
 """The features of this release."""
 UNANNOUNCED_VERSION: Final = "0.1.0"
 """The only release that speaks protocol 9 and does not announce its version."""

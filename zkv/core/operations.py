@@ -99,6 +99,10 @@ def _put_if_version(version: int, value: Any, expires_ms: int, asked: Asked) -> 
     return _written(asked) if is_version(version, value, asked.operand) else UNMET
 
 
+def _put_keeping_ttl(version: int, value: Any, expires_ms: int, asked: Asked) -> Outcome:
+    return _put_if_version(version, value, expires_ms, asked._replace(expires_ms=0 if value is None else expires_ms))
+
+
 def _delete(version: int, value: Any, expires_ms: int, asked: Asked) -> Outcome:
     return UNMET if value is None else BURIED
 
@@ -272,6 +276,10 @@ INCR_IF_PRESENT: Final = add(
     20, "incr if present", _incr_if_present, effect="incr", value=True, result="the sum", feature=features.INCR_OPTIONS
 )
 """An increment that never creates the entry."""
+PUT_KEEPING_TTL: Final = add(
+    21, "put keeping ttl", _put_keeping_ttl, effect="put", compares=True, value=True, feature=features.KEEP_TTL
+)
+"""PUT_IF_VERSION that leaves the entry's expiry as it is."""
 
 OF_VALUES: Final = frozenset((GET, GET_ANY, GET_STALE, INCR, INCR_WITH_TTL, INCR_IF_PRESENT, APPEND, GETSET, TOUCH))
 """Operations that need the former value. The others need to know at most whether there is one."""

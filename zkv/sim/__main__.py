@@ -8,6 +8,7 @@
     python -m zkv.sim --dumps --seeds 300 --jobs 2               the cluster is dumped and loaded all the while
     python -m zkv.sim --disks --seeds 300 --jobs 2               all nodes end at once, and come back with their disks
     python -m zkv.sim --standbys --seeds 300 --jobs 2            several managers, on a register that times out
+    python -m zkv.sim --limiters --seeds 300 --jobs 2            counters that expire, puts that keep an expiry
     python -m zkv.sim --hunt --seeds 300                         after how many seeds is each planted bug caught?
     python -m zkv.sim --seeds 200 --cover 30                     which thirty of these meet every rare situation?
 
@@ -41,6 +42,7 @@ from zkv.cli.live import is_terminal, progress
 from zkv.cli.options import Finite
 from zkv.core import operations
 from zkv.local.processes import die_with
+from zkv.sim import limiters
 from zkv.sim.archiving import DumpCampaign
 from zkv.sim.campaign import Campaign
 from zkv.sim.disks import DiskCampaign
@@ -116,7 +118,7 @@ MUST_FIRE: Final = (
     "second managers",
     "work turned away",
     "nodes silent for good",
-    *map(asked, operations.TABLE),
+    *(asked(op) for op in operations.TABLE if op not in limiters.OPS),
 )
 """A run of many seeds without one of these events has not tested what it claims to."""
 DUMPS_MUST_FIRE: Final = (
@@ -143,6 +145,7 @@ DISKS_MUST_FIRE: Final = (
 )
 """The same for campaigns in which all nodes end and come back."""
 STANDBYS_MUST_FIRE: Final = (*SITUATIONS[39], *SITUATIONS[40], "leaders cut off", "managers stopped between effects")
+LIMITERS_MUST_FIRE: Final = tuple(map(asked, limiters.OPS))
 
 
 class Variant(NamedTuple):
@@ -159,6 +162,7 @@ VARIANTS: Final = {
     "dumps": Variant(DumpCampaign, MUST_FIRE + DUMPS_MUST_FIRE),
     "disks": Variant(DiskCampaign, DISKS_MUST_FIRE, 6),
     "standbys": Variant(StandbyCampaign, STANDBYS_MUST_FIRE, 3),
+    "limiters": Variant(limiters.LimiterCampaign, LIMITERS_MUST_FIRE, 8),
 }
 MANY: Final = 100
 """So many seeds meet every kind of event."""
@@ -297,6 +301,7 @@ def _in_one_of(name: str, what: str) -> Callable[[Callable[..., None]], Callable
 @click.option("--plant", type=click.Choice(sorted(PLANTS)), help="A bug to plant; the run must catch it.")
 @_in_one_of("--dumps", "Dump and load the cluster all the while")
 @_in_one_of("--disks", "All nodes end at once, and come back with what is on their disks")
+@_in_one_of("--limiters", "Counters expire, and conditional puts keep the expiry")
 @_in_one_of("--standbys", "Several managers share a register, which times out and answers late")
 @click.option("--first-only", is_flag=True, help="Stop at the first violation.")
 @click.option("--cover", type=int, help="Name so many of the seeds that together meet everything.")

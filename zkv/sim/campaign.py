@@ -129,6 +129,7 @@ class Campaign:
         """The operations of pipelines."""
         self.reading = 0.5
         """Part of the calls on expiring keys that only read."""
+        self.expiring_writes: Sequence[int] = EXPIRING_WRITES
         self.ttls_ms: Sequence[int] = TTLS_MS
         self.modes: Sequence[int] = MODES
         """What walks bring."""
@@ -261,7 +262,7 @@ class Campaign:
 
     def _expire(self, client: ClientProcess, keys: list[str]) -> None:
         few = self.rng.sample(self.expiring, self.rng.choice((1, len(self.expiring))))
-        op = self.rng.choice(READS if self.rng.random() < self.reading else EXPIRING_WRITES)
+        op = self.rng.choice(READS if self.rng.random() < self.reading else self.expiring_writes)
         self._submit(client, operations.TTL if op == operations.GET and self.asked % 2 else op, few)
 
     def _count(self, client: ClientProcess, keys: list[str]) -> None:
@@ -316,6 +317,7 @@ class Campaign:
             value = None if values is None else values[place]
             noted.append(world.history.begin(client.pid, kind, key, _word(kind, value), now_ms))
             noted[-1].ttl_ms = 0.0 if ttls is None else ttls[place]
+            noted[-1].keeps_ttl = one == operations.PUT_KEEPING_TTL
         writes = not operations.WRITES.isdisjoint(ops)
         client.submit(
             bytes(ops) if isinstance(op, list) else op,
@@ -329,7 +331,7 @@ class Campaign:
         )
 
     def _value(self, op: int) -> Any:
-        if op == operations.INCR:
+        if operations.TABLE[op].effect == "incr":
             return 1
         self.values += 1
         return f" v{self.values}" if op == operations.APPEND else f"v{self.values}"

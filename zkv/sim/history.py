@@ -18,6 +18,9 @@ whatever was retried), logs, to which words are only appended (each word is ther
 that may have been done, at the time at which a primary decides on them. Keys from a dump are checked like those that
 expire: some do, and their values are not unique, as a load may be repeated.
 
+Counters that expire begin again at 1 only after an expiry, and only by an increment with a time to live. Later
+increments do not change when they expire.
+
 A write that was acknowledged early (SAFETY 27) may be lost. If a client has read it, it was not lost, and counts as
 acknowledged from that early moment on.
 
@@ -47,6 +50,7 @@ NOT_DONE = "not done"
 UNSEEN: Any = ("nothing is said",)
 COUNTER, LOG, EXPIRING, LOADED = "count", "log", "ttl", "load"
 """Prefixes of counters, logs, keys that expire, and keys that are loaded from dumps."""
+EXPIRING_COUNTER = EXPIRING + "-count"
 MAY_EXPIRE = (EXPIRING, LOADED)
 FAST, SLOW = 1.25, 0.85
 """Highest and lowest rate of cluster time at a node, with the clocks and the margin of the simulation."""
@@ -77,7 +81,9 @@ class Operation:
     result: Any = None
     """What incr and append return."""
     ttl_ms: float = 0.0
-    """Of a put or touch: how long the entry lives; 0: for ever."""
+    """Of a put, a touch, or an increment that may create the entry: how long the entry lives; 0: for ever."""
+    keeps_ttl: bool = False
+    """Of a put: whether the entry keeps the expiry of the version that it replaced."""
     early: tuple[float, int] | None = None
     """Of a write that was acknowledged early: when, and its version."""
     told: bool = False
@@ -165,7 +171,13 @@ class History:
     def check(self) -> None:
         """Raise `Violation` with the operations concerned unless every key's history is linearizable."""
         for key in sorted(self.operations):
-            kinds = {COUNTER: _CounterCheck, LOG: _LogCheck, EXPIRING: _ExpiryCheck, LOADED: _ExpiryCheck}
+            kinds = {
+                EXPIRING_COUNTER: _ExpiringCounterCheck,
+                COUNTER: _CounterCheck,
+                LOG: _LogCheck,
+                EXPIRING: _ExpiryCheck,
+                LOADED: _ExpiryCheck,
+            }
             check = next((kind for name, kind in kinds.items() if key.startswith(name)), _KeyCheck)
             check(self.operations[key]).run()
 
@@ -444,16 +456,22 @@ class _ExpiryCheck(_KeyCheck):
                 continue
             if first_ms.get(read.value, float("inf")) > read.end_ms:
                 self._fail("a value was read that nobody had written", read)
-            writer = self.writer_of.get(read.version or 0)
+            writer = self._ttl_setter(self.writer_of.get(read.version or 0))
             if writer is None or read.stale or not writer.ttl_ms:
                 continue
             if read.start_ms > writer.end_ms + writer.ttl_ms / SLOW + OFF_MS:
                 self._fail("a value was read long after it had expired", read, writer)
 
+    def _ttl_setter(self, write: Operation | None) -> Operation | None:
+        """Return the write that set the expiry of the entry which `write` left; None if it is not known."""
+        while write is not None and write.keeps_ttl and write.saw:
+            write = self.writer_of.get(write.saw)
+        return write
+
     def _check_missing(self, read: Operation) -> None:
         """Check that a missing entry was deleted, or may have expired."""
         before = [one for one in self.writer_of.values() if one.end_ms < read.start_ms]
-        last = max(before, key=lambda one: one.version or 0, default=None)
+        last = self._ttl_setter(max(before, key=lambda one: one.version or 0, default=None))
         if last is None or last.kind == "delete" or read.stale:
             return
         for one in self.operations:
@@ -464,3 +482,43 @@ class _ExpiryCheck(_KeyCheck):
             if one.kind == "delete" or (one.ttl_ms and one.start_ms + one.ttl_ms / FAST - OFF_MS <= read.end_ms):
                 return
         self._fail("an entry is missing that had not expired", read, last)
+
+
+class _ExpiringCounterCheck(_KeyCheck):
+    """A key that is incremented by one. An increment with a time to live may create it, and one without may not."""
+
+    def run(self) -> None:
+        """Each increment counts once, and the counter lives as long as the increment that created it said."""
+        self._collect_writes()
+        self._check_order()
+        if self.resets:
+            return
+        expiries = [one.version or 0 for one in self.operations if one.client == EXPIRED]
+        unknown = sum(one.kind == "incr" and one.outcome == UNKNOWN for one in self.operations)
+        done = [self.writer_of[version] for version in sorted(self.writer_of)]
+        for one, other in itertools.pairwise(done):
+            step = other.result - one.result
+            if step > 1 + unknown:
+                self._fail("an increment counted twice", one, other)
+            if step < 1 and not any((one.version or 0) < version < (other.version or 0) for version in expiries):
+                self._fail("an increment did not count", one, other)
+        for creator in (one for one in done if one.result == 1):
+            if not creator.ttl_ms:
+                self._fail("an increment created a counter that it must not create", creator)
+            self._check_lifetime(creator, expiries)
+        for one in self.operations:
+            if one.kind == "incr" and one.outcome == OK and one.ttl_ms and not one.existed:
+                self._fail("an increment did not create a missing counter", one)
+
+    def _check_lifetime(self, creator: Operation, expiries: list[int]) -> None:
+        first = creator.version or 0
+        end = min((version for version in expiries if version > first), default=float("inf"))
+        for one in self.operations:
+            if one.outcome != OK or one.stale or one.told or one.start_ms <= creator.end_ms:
+                continue
+            found = one.value is not None if one.kind == "get" else one.existed and one.result > 1
+            if not found and one.end_ms < creator.start_ms + creator.ttl_ms / FAST - OFF_MS:
+                self._fail("a counter is missing that had not expired", one, creator)
+            is_late = one.start_ms > creator.end_ms + creator.ttl_ms / SLOW + OFF_MS
+            if found and is_late and (one.version or 0) < end:
+                self._fail("a counter was seen long after it had expired", one, creator)

@@ -518,7 +518,8 @@ class World:
         else:
             operation.saw = replaced(op, operand, value)
             # (A delete of nothing fails whatever the version of its tombstone.)
-            if op == operations.PUT_IF_VERSION and not operation.existed and operation.version == operand and operand:
+            compares = op in (operations.PUT_IF_VERSION, operations.PUT_KEEPING_TTL)
+            if compares and not operation.existed and operation.version == operand and operand:
                 raise Violation(f"a condition failed although it held: {operation}")
 
     def run(self, until_ms: float) -> None:

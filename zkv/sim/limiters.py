@@ -1,0 +1,40 @@
+"""A campaign for the operations whose effect on an expiry depends on the entry.
+
+Its counters are those of a rate limiter: INCR_WITH_TTL creates them, INCR_IF_PRESENT never does, and they expire. Other
+expiring keys are also rewritten by PUT_KEEPING_TTL.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from zkv.core import operations
+from zkv.sim.campaign import EXPIRING_WRITES, READS, Campaign
+from zkv.sim.history import EXPIRING_COUNTER
+from zkv.sim.processes import ClientProcess
+
+OPS: Final = (operations.INCR_WITH_TTL, operations.INCR_IF_PRESENT, operations.PUT_KEEPING_TTL)
+_INCREMENTS: Final = OPS[:2]
+
+
+class LimiterCampaign(Campaign):
+    """A run from one seed with counters that expire."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed)
+        if self.counters:
+            self.counters = [f"{EXPIRING_COUNTER}{number}" for number in range(2)]
+        self.kinds += [self._kinds().index(self._count), self.EXPIRE] * 2
+        self.expiring_writes = (*EXPIRING_WRITES, *(operations.PUT_KEEPING_TTL,) * 6)
+        self.ttls_ms = (50, 300, 1000, 2500)
+
+    def _count(self, client: ClientProcess, keys: list[str]) -> None:
+        rng = self.rng
+        if not self.counters:
+            self._read(client, keys)
+        elif rng.random() < 0.25:
+            ops = [rng.choice((*_INCREMENTS, operations.GET)) for _ in range(3)]
+            self._submit(client, ops, rng.choices(self.counters, k=len(ops)))
+        else:
+            op = rng.choice(_INCREMENTS if rng.random() < 0.7 else READS)
+            self._submit(client, op, rng.sample(self.counters, rng.choice((1, 2))))
