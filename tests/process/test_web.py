@@ -86,6 +86,17 @@ def test_the_page_through_a_kill_with_its_keys_and_on_a_phone() -> None:
         press("user:19")
         sees("user:19: not shown")
 
+        with cluster.client(namespace="shop", timeout_s=WAIT_S) as shop:
+            shop.put("other", "in the shop")
+            page.get_by_label("Keys that begin with").fill("oth")
+            press("List")
+            press("[shop] other")
+            sees("'in the shop'")
+            press("Edit")
+            press("Delete")
+            eventually(lambda: not shop.exists("other"), "it is deleted")
+            assert kv.exists("other")
+
         page.set_viewport_size({"width": 360, "height": 740})
         page.emulate_media(color_scheme="dark")
         page.wait_for_function("document.documentElement.scrollWidth <= 360 && document.body.matches('.body--dark')")

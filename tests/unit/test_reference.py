@@ -31,6 +31,6 @@ def test_every_method_has_one_anchor_and_every_link_a_place_to_go() -> None:
 
 def test_signatures_show_what_calls_return() -> None:
     page = to_markdown()
-    assert "\nexists(key: Key, *, timeout_s: float | None = None) -> bool\n" in page
-    assert "\nlocate(key: Key, *, timeout_s: float | None = None) -> str\n" in page
+    assert "\nexists(key: Key, *, timeout_s: Duration | None = None) -> bool\n" in page
+    assert "\nlocate(key: Key, *, timeout_s: Duration | None = None) -> str\n" in page
     assert not re.search(r"(One|Many|Generator|Coroutine)\[", page)

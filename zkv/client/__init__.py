@@ -8,6 +8,7 @@
     namespaces      adds the prefix of a namespace to plans, and removes it from answers
     pipelines       operations queued, then sent together
     locks           locks with a lifetime
+    updating        read, modify and write one key atomically
     waits           waiting until keys exist
     scanning        the keys with a prefix, page by page
     watching        their changes, as they happen

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from zkv.client.results import Key
 from zkv.core import operations, wire
+from zkv.core.durations import Duration, seconds
 from zkv.core.namespaces import MARKER, is_reserved
 from zkv.core.settings import KEY_BYTES_MOST
 from zkv.errors import UsageError
@@ -83,10 +84,11 @@ def warn_of_pattern(prefix: Key) -> None:
     )
 
 
-def lifetime_ms(ttl_s: float | None, *, required: bool = False) -> int:
+def lifetime_ms(ttl_s: Duration | None, *, required: bool = False) -> int:
     """Return a time to live in milliseconds; 0: for ever. Raises UsageError."""
     if ttl_s is None and not required:
         return 0
+    ttl_s = seconds(ttl_s)
     if not isinstance(ttl_s, int | float) or isinstance(ttl_s, bool) or not 0.001 <= ttl_s <= TTL_LIMIT_S:
         raise UsageError(
             f"ttl_s is {ttl_s!r}: it must be a number of seconds from 0.001 to {TTL_LIMIT_S}; "

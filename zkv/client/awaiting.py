@@ -22,9 +22,11 @@ from zkv.client.pipelines import AsyncPipeline
 from zkv.client.plans import AnyOf, Awaiting, Begin, GiveUp, LearnMap, Many, One, Pause, run_with
 from zkv.client.results import DeleteResult, Entry, Key, PutResult
 from zkv.client.scanning import ScanOperations, Walk
+from zkv.client.updating import UpdateOperations
 from zkv.client.waits import WaitOperations
 from zkv.client.watching import AsyncWatch
 from zkv.core import wire
+from zkv.core.durations import Duration, seconds
 from zkv.core.shardmap import ShardMap
 from zkv.errors import ClosedError, Unavailable
 from zkv.net.aio import AsyncConnection
@@ -40,7 +42,7 @@ if TYPE_CHECKING:
     from zkv.client.queues import AsyncWorkQueue
 
 
-class AsyncClient(Configured, Operations, ScanOperations, WaitOperations, Awaiting):
+class AsyncClient(Configured, Operations, ScanOperations, UpdateOperations, WaitOperations, Awaiting):
     __doc__ = documented(
         """\
         A client of one cluster whose calls are awaited; the methods are those of `Client`.
@@ -68,8 +70,8 @@ class AsyncClient(Configured, Operations, ScanOperations, WaitOperations, Awaiti
             key: Key,
             value: Any,
             *,
-            ttl_s: float | None = None,
-            timeout_s: float | None = None,
+            ttl_s: Duration | None = None,
+            timeout_s: Duration | None = None,
             ack: str | None = None,
         ) -> Coroutine[Any, Any, PutResult]: ...
         @overload
@@ -81,24 +83,24 @@ class AsyncClient(Configured, Operations, ScanOperations, WaitOperations, Awaiti
             if_absent: bool = False,
             if_present: bool = False,
             if_version: int | None = None,
-            ttl_s: float | None = None,
-            timeout_s: float | None = None,
+            ttl_s: Duration | None = None,
+            timeout_s: Duration | None = None,
             ack: str | None = None,
         ) -> Coroutine[Any, Any, PutResult | None]: ...
         def put(self, key: Key, value: Any, **options: Any) -> Any: ...
 
         @overload  # type: ignore[override]
         def delete(
-            self, key: Key, *, timeout_s: float | None = None, ack: str | None = None
+            self, key: Key, *, timeout_s: Duration | None = None, ack: str | None = None
         ) -> Coroutine[Any, Any, DeleteResult]: ...
         @overload
         def delete(
-            self, key: Key, *, if_version: int, timeout_s: float | None = None, ack: str | None = None
+            self, key: Key, *, if_version: int, timeout_s: Duration | None = None, ack: str | None = None
         ) -> Coroutine[Any, Any, DeleteResult | None]: ...
         def delete(self, key: Key, **options: Any) -> Any: ...
 
     def pipeline(
-        self, *, timeout_s: float | None = None, ack: str | None = None, return_exceptions: bool = False
+        self, *, timeout_s: Duration | None = None, ack: str | None = None, return_exceptions: bool = False
     ) -> AsyncPipeline:
         """Queue operations, and send them together: one message a node, all nodes in parallel, results in order.
 
@@ -114,7 +116,7 @@ class AsyncClient(Configured, Operations, ScanOperations, WaitOperations, Awaiti
         """
         return AsyncPipeline(self, timeout_s, ack, return_exceptions)
 
-    def scan(self, prefix: Key = "", *, timeout_s: float | None = None) -> AsyncIterator[Entry]:
+    def scan(self, prefix: Key = "", *, timeout_s: Duration | None = None) -> AsyncIterator[Entry]:
         """The entries whose keys begin with `prefix`, in no order, a page at a time. For `async for`.
 
         A key that exists during the whole scan is returned exactly once, whatever fails or moves meanwhile. Keys that
@@ -151,7 +153,7 @@ class AsyncClient(Configured, Operations, ScanOperations, WaitOperations, Awaiti
         """
         return AsyncWatch(self, prefix, since)
 
-    def lock(self, name: str, ttl_s: float = 10.0) -> AsyncLock:
+    def lock(self, name: str, ttl_s: Duration = 10.0) -> AsyncLock:
         """A lock with a lifetime and a fencing token, to be taken in an `async with` block, or by `acquire()`.
 
         To hold it for longer than `ttl_s`, call `renew()` in time. `zkv.client.locks` says what such a lock cannot
@@ -163,9 +165,9 @@ class AsyncClient(Configured, Operations, ScanOperations, WaitOperations, Awaiti
         >>> asyncio.run(nightly())
         True
         """
-        return AsyncLock(self, name, ttl_s)
+        return AsyncLock(self, name, seconds(ttl_s))
 
-    def queue(self, name: str, *, hide_s: float = 30.0, tries: int | None = 5) -> AsyncWorkQueue:
+    def queue(self, name: str, *, hide_s: Duration = 30.0, tries: int | None = 5) -> AsyncWorkQueue:
         """A work queue (docs/RECIPES.md). A job that is taken from it is hidden from others for `hide_s`, and comes
         back unless it is done by then, or extended. After so many `tries` it is a dead letter; None: never.
 
@@ -180,7 +182,7 @@ class AsyncClient(Configured, Operations, ScanOperations, WaitOperations, Awaiti
         """
         from zkv.client.queues import AsyncWorkQueue
 
-        return AsyncWorkQueue(self, name, hide_s, tries)
+        return AsyncWorkQueue(self, name, seconds(hide_s), tries)
 
     def mirror(self, prefix: str) -> AsyncMirror:
         """The keys that begin with `prefix`, as a mapping in this process that a watch keeps current.
@@ -198,7 +200,12 @@ class AsyncClient(Configured, Operations, ScanOperations, WaitOperations, Awaiti
         return AsyncMirror(self, prefix)
 
     def cached(
-        self, ttl_s: float, *, stale_s: float = 0.0, key: Callable[..., Any] | None = None, name: str | None = None
+        self,
+        ttl_s: Duration,
+        *,
+        stale_s: Duration = 0.0,
+        key: Callable[..., Any] | None = None,
+        name: str | None = None,
     ) -> Callable[[Callable[P, T]], Cached[P, T]]:
         """A decorator that keeps results for `ttl_s`: one caller computes, in whatever process, and the others wait.
 
@@ -217,7 +224,7 @@ class AsyncClient(Configured, Operations, ScanOperations, WaitOperations, Awaiti
         """
         from zkv.client.caching import cached
 
-        return cached(self, ttl_s, stale_s, key, name)
+        return cached(self, seconds(ttl_s), seconds(stale_s), key, name)
 
     def stats(self) -> dict[str, int]:
         """What this client sent so far: "requests", "operations" in them, "retries", "hedges", "hedged operations".

@@ -10,7 +10,7 @@ from collections.abc import Generator, Mapping, Sequence
 from functools import partial
 from itertools import repeat
 from math import inf, isfinite
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from zkv.client.arguments import ack_level, checked, checked_keys, checked_version, condition_of, lifetime_ms, read_op
 from zkv.client.failures import check_status, error_of, refusal_of
@@ -19,12 +19,46 @@ from zkv.client.plans import LearnMap, Many, One, Operation, Step, operation
 from zkv.client.results import DeleteResult, Entry, Key, PutResult
 from zkv.core import operations, wire
 from zkv.core.client.calls import Answer, Call
+from zkv.core.durations import Duration
 from zkv.core.shardmap import ShardMap, shard_of
 from zkv.errors import UsageError, WrongType, ZkvError
 from zkv.values import Encoding, plain
 
 
-class KeyOperations:
+class _OtherName:
+    """A method that other stores have and zkv calls differently. Looking it up raises an AttributeError with advice.
+
+    Unlike `__getattr__`, a descriptor does not slow down the lookup of other attributes.
+    """
+
+    def __init__(self, advice: str) -> None:
+        self._advice = advice
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, instance: object, owner: type) -> _OtherName:
+        if instance is None:
+            return self  # tools look up every name that dir() lists for a class
+        # With name=None, Python does not add its own suggestion ("Did you mean: 'get'?").
+        raise AttributeError(
+            f"{owner.__name__!r} object has no attribute {self._name!r}: use {self._advice}", name=None
+        )
+
+
+class _OtherNames:
+    """Points users of other stores to the methods of zkv."""
+
+    if not TYPE_CHECKING:
+        set = _OtherName("put(key, value, ttl_s=…)")
+        expire = _OtherName("touch(key, ttl_s)")
+
+    def __dir__(self) -> list[str]:
+        names = super().__dir__()
+        return [name for name in names if not isinstance(getattr(type(self), name, None), _OtherName)]
+
+
+class KeyOperations(_OtherNames):
     """Operations on one key, of clients and pipelines."""
 
     _codec: Encoding
@@ -34,7 +68,7 @@ class KeyOperations:
 
     @operation
     def get(
-        self, key: Key, default: Any = None, *, read: str | None = None, timeout_s: float | None = None
+        self, key: Key, default: Any = None, *, read: str | None = None, timeout_s: Duration | None = None
     ) -> One[Any]:
         """The value under `key`, or `default` where there is none.
 
@@ -51,7 +85,7 @@ class KeyOperations:
         return One(self._read if read is None else read_op(read), checked(key), finish, timeout_s=timeout_s)
 
     @operation
-    def entry(self, key: Key, *, read: str | None = None, timeout_s: float | None = None) -> One[Entry | None]:
+    def entry(self, key: Key, *, read: str | None = None, timeout_s: Duration | None = None) -> One[Entry | None]:
         """The value under `key` with its version and the server that answered; None where there is none.
 
         >>> put = kv.put("color", "green")
@@ -70,7 +104,7 @@ class KeyOperations:
         return One(self._read if read is None else read_op(read), checked(key), finish, timeout_s=timeout_s)
 
     @operation
-    def exists(self, key: Key, *, timeout_s: float | None = None) -> One[bool]:
+    def exists(self, key: Key, *, timeout_s: Duration | None = None) -> One[bool]:
         """Whether there is a value under `key`, without fetching it.
 
         >>> put = kv.put("color", None)
@@ -91,8 +125,8 @@ class KeyOperations:
         if_absent: bool = False,
         if_present: bool = False,
         if_version: int | None = None,
-        ttl_s: float | None = None,
-        timeout_s: float | None = None,
+        ttl_s: Duration | None = None,
+        timeout_s: Duration | None = None,
         ack: str | None = None,
     ) -> One[PutResult | None]:
         """Store `value` under `key`; returns once every in-sync replica has it (see `ack` of the class).
@@ -141,8 +175,8 @@ class KeyOperations:
         value: Any,
         *,
         version: int,
-        ttl_s: float | None = None,
-        timeout_s: float | None = None,
+        ttl_s: Duration | None = None,
+        timeout_s: Duration | None = None,
         ack: str | None = None,
     ) -> One[PutResult | None]:
         """Compare and set: store `value` if the key still has `version` (0: if it does not exist), else return None.
@@ -165,8 +199,8 @@ class KeyOperations:
         value: Any,
         default: Any = None,
         *,
-        ttl_s: float | None = None,
-        timeout_s: float | None = None,
+        ttl_s: Duration | None = None,
+        timeout_s: Duration | None = None,
         ack: str | None = None,
     ) -> One[Any]:
         """Store `value` under `key`; returns the former value, `default` where there was none. `ttl_s`: as with `put`.
@@ -198,15 +232,15 @@ class KeyOperations:
         )
 
     def _delete(
-        self, key: Key, *, if_version: int | None = None, timeout_s: float | None = None, ack: str | None = None
+        self, key: Key, *, if_version: int | None = None, timeout_s: Duration | None = None, ack: str | None = None
     ) -> One[DeleteResult | None]:
-        """Remove `key`; the result says whether it existed.
+        """Remove `key`; the result is true if it existed.
 
         With `if_version`: only if the key has this version; otherwise the result is None. (`if_version=None` is no
         condition.)
 
         >>> put = kv.put("note", "milk, bread")
-        >>> kv.delete("note").existed, kv.delete("note").existed
+        >>> bool(kv.delete("note")), bool(kv.delete("note"))
         (True, False)
         >>> kv.put("note", "tea").version > put.version
         True
@@ -233,9 +267,9 @@ class KeyOperations:
         key: Key,
         by: float = 1,
         *,
-        ttl_s: float | None = None,
+        ttl_s: Duration | None = None,
         if_present: bool = False,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
         ack: str | None = None,
     ) -> One[Any]:
         """Add `by` to the number under `key`; returns the sum. A missing key counts from 0.
@@ -279,7 +313,7 @@ class KeyOperations:
 
     @operation
     def append(
-        self, key: Key, piece: str | bytes, *, timeout_s: float | None = None, ack: str | None = None
+        self, key: Key, piece: str | bytes, *, timeout_s: Duration | None = None, ack: str | None = None
     ) -> One[int]:
         """Append `piece` to the str or bytes under `key`; returns the new length. A missing key counts as empty.
 
@@ -301,7 +335,7 @@ class KeyOperations:
 
     @operation
     def touch(
-        self, key: Key, ttl_s: float, *, timeout_s: float | None = None, ack: str | None = None
+        self, key: Key, ttl_s: Duration, *, timeout_s: Duration | None = None, ack: str | None = None
     ) -> One[PutResult | None]:
         """Let `key` expire in `ttl_s` seconds from now, and keep its value; None if there is no such key.
 
@@ -316,7 +350,7 @@ class KeyOperations:
         return self._touch(key, lifetime_ms(ttl_s, required=True), timeout_s, ack)
 
     @operation
-    def persist(self, key: Key, *, timeout_s: float | None = None, ack: str | None = None) -> One[PutResult | None]:
+    def persist(self, key: Key, *, timeout_s: Duration | None = None, ack: str | None = None) -> One[PutResult | None]:
         """Remove the expiry of `key`, and keep its value; None if there is no such key. This counts as a change.
 
         >>> put = kv.put("session", "ada", ttl_s=60)
@@ -326,7 +360,7 @@ class KeyOperations:
         return self._touch(key, 0, timeout_s, ack)
 
     @operation
-    def ttl(self, key: Key, *, timeout_s: float | None = None) -> One[float | None]:
+    def ttl(self, key: Key, *, timeout_s: Duration | None = None) -> One[float | None]:
         """Seconds until `key` expires; `math.inf` if it never does, None where there is no such key.
 
         >>> puts = kv.put("session", "ada", ttl_s=60), kv.put("color", "green")
@@ -344,7 +378,7 @@ class KeyOperations:
 
     _numbers: Encoding
 
-    def _touch(self, key: Key, ttl_ms: int, timeout_s: float | None, ack: str | None) -> One[PutResult | None]:
+    def _touch(self, key: Key, ttl_ms: int, timeout_s: Duration | None, ack: str | None) -> One[PutResult | None]:
         def finish(answer: Answer, shard_map: ShardMap) -> PutResult | None:
             return _written(answer, key, shard_map)
 
@@ -364,9 +398,9 @@ class Operations(KeyOperations):
         self,
         items: Mapping[str, Any] | Mapping[bytes, Any] | Mapping[Key, Any],
         *,
-        ttl_s: float | None = None,
+        ttl_s: Duration | None = None,
         return_exceptions: bool = False,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
         ack: str | None = None,
     ) -> Many[list[PutResult]]:
         """Store many values, all nodes in parallel; results in the order of `items`. Each key is atomic by itself.
@@ -411,7 +445,7 @@ class Operations(KeyOperations):
         *,
         return_exceptions: bool = False,
         read: str | None = None,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
     ) -> Many[list[Any]]:
         """The values under `keys`, in their order, `default` where there is none; all nodes in parallel.
 
@@ -437,7 +471,7 @@ class Operations(KeyOperations):
         keys: Sequence[Key],
         *,
         return_exceptions: bool = False,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
         ack: str | None = None,
     ) -> Many[list[DeleteResult]]:
         """Remove many keys, all nodes in parallel; results in their order. `return_exceptions`: as in `mput`.
@@ -457,7 +491,7 @@ class Operations(KeyOperations):
         return Many(operations.DELETE, checked_keys(keys), finish, timeout_s=timeout_s, ack=self._level(ack))
 
     @operation
-    def locate(self, key: Key, *, timeout_s: float | None = None) -> Generator[Step, Any, str]:
+    def locate(self, key: Key, *, timeout_s: Duration | None = None) -> Generator[Step, Any, str]:
         """Name of the key's primary, by the newest shard map that this client knows.
 
         Right after a takeover this may still be the former one; `entry(key).server` is the node that answered.

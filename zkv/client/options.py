@@ -19,7 +19,7 @@ from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
 from zkv.core.durations import Duration, seconds
 from zkv.core.locations import Location, checked_namespace, parse_location
-from zkv.core.operations import label_of
+from zkv.core.operations import INCR_WITH_TTL, label_of
 from zkv.core.settings import DEFAULT_MANAGER, ClusterSettings, managers_in, split_endpoint
 from zkv.core.shardmap import STATE_NAMES
 from zkv.errors import SettingError, UsageError, ZkvError
@@ -68,8 +68,8 @@ class Configured:
         on_call: is given a `CallReport` after each call, in the caller's thread: for metrics (docs/MONITORING.md). It
             is not pickled with the client.
 
-    `read`, `ack` and `timeout_s` can also be given with each call. Nothing is sent before the first call, and the
-    manager is needed only for the shard map.
+    `read`, `ack` and `timeout_s` can also be given with each call. Every argument in seconds may be a `timedelta`.
+    Nothing is sent before the first call, and the manager is needed only for the shard map.
 
     Raises (all calls):
         UsageError: a key, value or argument that zkv does not take; nothing was sent.
@@ -160,11 +160,16 @@ class Configured:
         whether it is another one. Raises UsageError, ManagerUnreachable."""
         former = self.manager, self._secret
         if not self._is_named:
-            self._join(_location_in_environment().namespace, "ZKV_MANAGER")
-            self.manager = _location_of(find_manager()).managers
+            usual = _location_in_environment()
+            self._join(usual.namespace, "ZKV_MANAGER")
+            self.manager = usual.managers or find_manager()
         if self._given_secret is None:
             self._secret = find_secret(self.manager) or self._secret  # it never goes on with an open cluster
         return (self.manager, self._secret) != former
+
+    def _may_have_old_nodes(self) -> bool:
+        """Whether the cluster may have a node of zkv 0.1: it has not confirmed a feature that all later nodes have."""
+        return any(INCR_WITH_TTL in host.core.common.gate.closed_ops for host in self._user.hosts[-1:])
 
     def _leave(self) -> None:
         self._user.leave()
@@ -219,7 +224,7 @@ class Configured:
             user.forgotten()
             warnings.warn(f"unclosed {name}", ResourceWarning, source=self, stacklevel=2)
 
-    def _timeout_ms(self, timeout_s: float | None) -> float:
+    def _timeout_ms(self, timeout_s: Duration | None) -> float:
         return 1000 * (self.timeout_s if timeout_s is None else checked_timeout(timeout_s))
 
     def _repr_html_(self) -> str:

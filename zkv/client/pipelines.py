@@ -16,6 +16,7 @@ from zkv.client.operations import KeyOperations
 from zkv.client.plans import Handle, Many, One, Queueing, run_with
 from zkv.core import operations, wire
 from zkv.core.client.calls import Answer, Call
+from zkv.core.durations import Duration
 from zkv.core.shardmap import ShardMap
 from zkv.errors import UsageError, ZkvError
 
@@ -24,7 +25,7 @@ class Queue(KeyOperations, Queueing):
     """The queue of a pipeline. Its methods are those of a client on single keys, without `timeout_s` and `ack`; each
     returns a `Handle`."""
 
-    def __init__(self, client: Any, timeout_s: float | None, ack: str | None, return_exceptions: bool) -> None:
+    def __init__(self, client: Any, timeout_s: Duration | None, ack: str | None, return_exceptions: bool) -> None:
         self._client = client
         self._codec, self._numbers, self._read = client._codec, client._numbers, operations.GET
         self._ack = wire.ACK_DEFAULT

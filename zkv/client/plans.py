@@ -14,6 +14,7 @@ from types import FunctionType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, cast, overload
 
 from zkv.core import wire
+from zkv.core.durations import Duration
 from zkv.errors import UsageError, ZkvError
 
 if TYPE_CHECKING:
@@ -78,7 +79,7 @@ class One(Generic[T_co]):
         *,
         value: Any = None,
         operand: int | None = None,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
         ack: int = wire.ACK_DEFAULT,
         ttl_ms: int = 0,
     ) -> None:
@@ -108,7 +109,7 @@ class Many(Generic[T_co]):
         *,
         values: Sequence[Any] | None = None,
         operands: Sequence[int] | None = None,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
         ack: int = wire.ACK_DEFAULT,
         ttls: Sequence[int] | None = None,
         shards: Sequence[int] | None = None,
@@ -136,7 +137,7 @@ class LearnMap:
 
     __slots__ = ("ack", "timeout_s")
 
-    def __init__(self, timeout_s: float | None) -> None:
+    def __init__(self, timeout_s: Duration | None) -> None:
         self.timeout_s = timeout_s
         self.ack = wire.ACK_DEFAULT
 

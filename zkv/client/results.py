@@ -22,17 +22,22 @@ class PutResult(NamedTuple):
 
 
 class DeleteResult(NamedTuple):
-    """An acknowledged delete.
+    """An acknowledged delete. It is true if the key existed.
 
     >>> put = kv.put("color", "green")
     >>> kv.delete("color")
     DeleteResult(existed=True, version=..., server='server...')
+    >>> bool(kv.delete("color"))
+    False
     """
 
     existed: bool
     version: int
     """Version of the tombstone; 0 if the key never existed, or its tombstone was removed since."""
     server: str
+
+    def __bool__(self) -> bool:
+        return self.existed
 
 
 class Entry(NamedTuple):

@@ -20,7 +20,8 @@ from zkv.client.plans import LearnMap, Many, Step, operation
 from zkv.client.results import Entry, Key
 from zkv.core import messages, operations, wire
 from zkv.core.client.calls import Call
-from zkv.core.namespaces import MARKER, MARKER_BYTES
+from zkv.core.durations import Duration
+from zkv.core.namespaces import MARKER, MARKER_BYTES, hidden_from
 from zkv.core.shardmap import ShardMap
 from zkv.errors import ProtocolError, Unavailable
 from zkv.values import Encoding
@@ -61,10 +62,12 @@ class ScanOperations:
     """Operations that go through the keys."""
 
     manager: str
+    namespace: str | None
     _codec: Encoding
+    _may_have_old_nodes: Callable[[], bool]
 
     @operation
-    def keys(self, prefix: Key = "", *, timeout_s: float | None = None) -> Generator[Step, Any, list[Key]]:
+    def keys(self, prefix: Key = "", *, timeout_s: Duration | None = None) -> Generator[Step, Any, list[Key]]:
         """All keys that begin with `prefix`, in no order: str keys for a str prefix, bytes keys for a bytes prefix.
 
         `timeout_s`: for each single request. For many millions of keys use `scan`, or iterate over a `zkv.Map`: both
@@ -89,7 +92,7 @@ class ScanOperations:
         return steps()
 
     @operation
-    def count(self, prefix: Key = "", *, timeout_s: float | None = None) -> Generator[Step, Any, int]:
+    def count(self, prefix: Key = "", *, timeout_s: Duration | None = None) -> Generator[Step, Any, int]:
         """How many keys begin with `prefix`: str keys for a str prefix, bytes keys for a bytes prefix.
 
         The nodes count them, shard after shard. `timeout_s`: for each single request.
@@ -102,7 +105,7 @@ class ScanOperations:
 
     @operation
     def flush(
-        self, prefix: Key = "", *, progress: Callable[[int], Any] | None = None, timeout_s: float | None = None
+        self, prefix: Key = "", *, progress: Callable[[int], Any] | None = None, timeout_s: Duration | None = None
     ) -> Generator[Step, Any, int]:
         """Delete the keys that begin with `prefix`, some thousand at a time; returns how many were deleted.
 
@@ -134,15 +137,22 @@ class ScanOperations:
             deleted += yield from self._flush_steps(prefix, None, None, stored=True)
         return deleted
 
-    def _count_steps(self, prefix: Key, timeout_s: float | None, *, stored: bool = False) -> Generator[Step, Any, int]:
+    def _count_steps(
+        self, prefix: Key, timeout_s: Duration | None, *, stored: bool = False
+    ) -> Generator[Step, Any, int]:
         total = 0
-        walk = Walk(wire.SCAN_COUNT, prefix, timeout_s, stored=stored)
+        mode = wire.SCAN_COUNT
+        if hidden_from(prefix) and (stored or self.namespace is None):
+            yield LearnMap(timeout_s)
+            if self._may_have_old_nodes():
+                mode = wire.SCAN_KEYS  # they would count the keys of namespaces, which the client removes from pages
+        walk = Walk(mode, prefix, timeout_s, stored=stored)
         while not walk.over:
-            total += sum(page.total for page in (yield from walk.steps(self.manager)))
+            total += sum(page.total or len(page.keys) for page in (yield from walk.steps(self.manager)))
         return total
 
     def _flush_steps(
-        self, prefix: Key, progress: Callable[[int], Any] | None, timeout_s: float | None, *, stored: bool = False
+        self, prefix: Key, progress: Callable[[int], Any] | None, timeout_s: Duration | None, *, stored: bool = False
     ) -> Generator[Step, Any, int]:
         deleted = 0
         walk = Walk(wire.SCAN_KEYS, prefix, timeout_s, stored=stored)
@@ -156,7 +166,7 @@ class ScanOperations:
 
     @operation
     def _scan_page(
-        self, mode: int, prefix: Key, position: Position, walk: int, *, timeout_s: float | None = None
+        self, mode: int, prefix: Key, position: Position, walk: int, *, timeout_s: Duration | None = None
     ) -> Many[dict[int, ShardPage]]:
         """Fetch a page of each shard in `position` (at most 64), from its cursor on; 0 is the beginning.
 
@@ -185,7 +195,7 @@ class ScanOperations:
 class Walk:
     """A scan of all shards, some at a time."""
 
-    def __init__(self, mode: int, prefix: Key, timeout_s: float | None = None, *, stored: bool = False) -> None:
+    def __init__(self, mode: int, prefix: Key, timeout_s: Duration | None = None, *, stored: bool = False) -> None:
         warn_of_pattern(prefix)
         self.stored = stored
         """Whether the client's namespace does not apply to `prefix`."""
@@ -255,7 +265,7 @@ def _in_turn(by_primary: Iterable[Iterable[int]]) -> list[int]:
 
 
 def survey_plan(
-    manager: str, mode: int, prefix: Key, asked: Sequence[Sequence[int]], timeout_s: float | None
+    manager: str, mode: int, prefix: Key, asked: Sequence[Sequence[int]], timeout_s: Duration | None
 ) -> Many[tuple[list[ShardPage], list[int]]]:
     """The plan of a call with a survey for each list of shards. Its result: (pages, shards that were left out)."""
 
@@ -284,7 +294,7 @@ def survey_plan(
 
 
 def page_plan(
-    manager: str, mode: int, prefix: Key, position: Position, walk: int, timeout_s: float | None
+    manager: str, mode: int, prefix: Key, position: Position, walk: int, timeout_s: Duration | None
 ) -> Many[dict[int, ShardPage]]:
     """The plan of a call for pages."""
     shards = list(position)

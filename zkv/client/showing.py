@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import reprlib
 import sys
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from html import escape
 from typing import Any, Final
+
+from zkv.net.clock import now_ms
 
 ROWS: Final = 20
 DRAW_S: Final = 0.3
@@ -42,13 +43,13 @@ def bar(label: str) -> Iterator[Callable[[int], None]]:
     """The block says how much is left. Outside of a notebook nothing is shown."""
     shell = sys.modules["IPython"].get_ipython() if "IPython" in sys.modules else None
     handle: Any = None
-    most, drawn_s = 1, time.monotonic()
+    most, drawn_s = 1, now_ms() / 1000
 
     def show(left: int) -> None:
         nonlocal handle, most, drawn_s
         most = max(most, left)
-        if hasattr(shell, "kernel") and time.monotonic() - drawn_s >= DRAW_S:
-            drawn_s, display = time.monotonic(), sys.modules["IPython.display"]
+        if hasattr(shell, "kernel") and now_ms() / 1000 - drawn_s >= DRAW_S:
+            drawn_s, display = now_ms() / 1000, sys.modules["IPython.display"]
             drawn = display.HTML(f'<progress max="{most}" value="{most - left}"></progress> {escape(label)}')
             handle = handle or display.display(drawn, display_id=True)
             handle.update(drawn)

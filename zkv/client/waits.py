@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Generator, Sequence
 from typing import Any, Final
 
@@ -14,8 +13,10 @@ from zkv.client.plans import LearnMap, Many, Pause, Step, operation
 from zkv.client.results import Key
 from zkv.core import operations, wire
 from zkv.core.client.calls import TIMED_OUT, Call
+from zkv.core.durations import Duration, seconds
 from zkv.core.shardmap import ShardMap, shards_of
 from zkv.errors import TimedOut, UsageError
+from zkv.net.clock import now_ms
 
 LOOK_S: Final = 0.005
 """Pause between two checks, where polling is needed."""
@@ -31,7 +32,7 @@ class WaitOperations:
     timeout_s: float
 
     @operation
-    def wait(self, keys: Key | Sequence[Key], *, timeout_s: float | None = None) -> Generator[Step, Any, None]:
+    def wait(self, keys: Key | Sequence[Key], *, timeout_s: Duration | None = None) -> Generator[Step, Any, None]:
         """Return once all `keys` exist; waits for at most `timeout_s` (by default the client's).
 
         It returns as soon as the last missing key is put. A key that was put and deleted again counts. Raises TimedOut,
@@ -47,11 +48,11 @@ class WaitOperations:
         return self._wait_steps(wanted, patience(timeout_s, self.timeout_s))
 
     def _wait_steps(self, wanted: Sequence[Key], limit_s: float) -> Generator[Step, Any, None]:
-        deadline = time.monotonic() + limit_s
+        deadline = now_ms() / 1000 + limit_s
         missing = dict.fromkeys(wanted)
         watched = _Watched()
         while missing:
-            left_s = deadline - time.monotonic()
+            left_s = deadline - now_ms() / 1000
             if left_s <= 0:
                 names = ", ".join(map(repr, list(missing)[:3])) + (", …" if len(missing) > 3 else "")
                 what = f"{len(missing)} keys do" if len(missing) > 1 else "1 key does"
@@ -152,10 +153,11 @@ def _beginning(keys: Sequence[Any]) -> Key:
     return beginning
 
 
-def patience(timeout_s: float | None, usual_s: float) -> float:
+def patience(timeout_s: Duration | None, usual_s: float) -> float:
     """Return how long to wait. Raises UsageError."""
     if timeout_s is None:
         return usual_s
+    timeout_s = seconds(timeout_s)
     if not isinstance(timeout_s, int | float) or not timeout_s >= 0:
         raise UsageError(f"timeout_s is {timeout_s!r}, it must be a number of seconds, 0 or more")
     return timeout_s

@@ -13,7 +13,6 @@ interrupt causes neither a gap nor a duplicate: an event that is fetched twice i
 
 from __future__ import annotations
 
-import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Generator, Mapping, Sequence
@@ -28,8 +27,10 @@ from zkv.client.plans import AnyOf, Awaiting, Begin, Blocking, GiveUp, LearnMap,
 from zkv.client.results import Key
 from zkv.core import wire
 from zkv.core.client.calls import REFUSED, Call
+from zkv.core.durations import Duration, seconds
 from zkv.core.shardmap import ShardMap
 from zkv.errors import ClosedError, ManagerUnreachable, TimedOut, Unavailable, UsageError, WatchLost
+from zkv.net.clock import now_ms
 
 POLL_S: Final = 2.0
 """Timeout of one request."""
@@ -133,7 +134,7 @@ class WatchOperations:
         return self._since
 
     @operation
-    def poll(self, timeout_s: float | None = None) -> Generator[Step, Any, Event | None]:
+    def poll(self, timeout_s: Duration | None = None) -> Generator[Step, Any, Event | None]:
         """The next event; waits for it up to `timeout_s` (None: without limit), and returns None if none came.
 
         Raises WatchLost, ClosedError, and ManagerUnreachable if no process of the cluster is there any more.
@@ -143,6 +144,7 @@ class WatchOperations:
         ...     events.poll(timeout_s=5).value, events.poll(timeout_s=0.01)
         ('green', None)
         """
+        timeout_s = seconds(timeout_s)
         if timeout_s is not None and (not isinstance(timeout_s, int | float) or not timeout_s >= 0):
             raise UsageError(f"timeout_s is {timeout_s!r}, it must be a number of seconds, 0 or more")
         return self._poll_steps(timeout_s)
@@ -168,7 +170,7 @@ class WatchOperations:
         return self._next_steps(float("inf"))
 
     def _poll_steps(self, timeout_s: float | None) -> Generator[Step, Any, Event | None]:
-        event = yield from self._next_steps(float("inf") if timeout_s is None else time.monotonic() + timeout_s)
+        event = yield from self._next_steps(float("inf") if timeout_s is None else now_ms() / 1000 + timeout_s)
         if event is None and self._closed:
             raise ClosedError("this watch is closed")
         return event
@@ -182,7 +184,7 @@ class WatchOperations:
             self._waiting = weakref.ref(mark)
             event, looked = self._delivered(), False
             while event is None and not self._closed:
-                left_s = until_s - time.monotonic()
+                left_s = until_s - now_ms() / 1000
                 if left_s <= 0 and looked:
                     return None
                 yield from self._fetch_steps(max(0.0, left_s))
@@ -265,7 +267,7 @@ class WatchOperations:
     def _ask_steps(self, shard_map: ShardMap) -> Generator[Step, Any, None]:
         """Send a request for idle shards to each primary that has none under way. The shards of other primaries wait
         for its answer: else there would be ever more requests, each for fewer shards."""
-        now_s = time.monotonic()
+        now_s = now_ms() / 1000
         groups: dict[tuple[int, bool, int], list[int]] = {}
         for shard in sorted(self._idle):
             trouble = self._trouble.get(shard)
@@ -293,7 +295,7 @@ class WatchOperations:
         """How long there is nothing to do unless an answer comes."""
         if not self._trouble:
             return LOOK_S
-        now_s = time.monotonic()
+        now_s = now_ms() / 1000
         rests = [self._trouble[shard][1] - now_s for shard in self._idle if shard in self._trouble]
         return max(0.001, min(rests, default=LOOK_S))
 
@@ -318,7 +320,7 @@ class WatchOperations:
     def _take_quiet(self, poll: _Poll, call: Call) -> bool:
         """Take an answer without events, as most are; False if it is not one."""
         versions, values, statuses, _ = call.columns()
-        if call.failures or self._trouble or any(statuses) or any(values) or time.monotonic() - poll.begun_s < PAUSE_S:
+        if call.failures or self._trouble or any(statuses) or any(values) or now_ms() / 1000 - poll.begun_s < PAUSE_S:
             return False
         for shard, version in zip(poll.shards, versions, strict=True):
             if version > self._tokens[shard]:
@@ -326,7 +328,7 @@ class WatchOperations:
         return True
 
     def _take_answer(self, poll: _Poll, call: Call, answers: Mapping[int, _Answer]) -> None:
-        now_s = time.monotonic()
+        now_s = now_ms() / 1000
         # A node without events waits before it answers, unless it has too many watches, or is being replaced.
         turned_away = now_s - poll.begun_s < PAUSE_S and not any(one.value for one in answers.values())
         for place, shard in enumerate(poll.shards):

@@ -10,6 +10,7 @@ from zkv import __version__
 from zkv.client.operations import call_error
 from zkv.client.plans import LearnMap, Many
 from zkv.core import operations
+from zkv.core.durations import Duration
 from zkv.dump.format import Head, Sink
 from zkv.dump.pictures import ATTEMPTS, Dumped, Pictures
 
@@ -28,7 +29,7 @@ def dump(
     sink: Sink,
     *,
     cluster_ms: int = 0,
-    timeout_s: float | None = None,
+    timeout_s: Duration | None = None,
     show: Callable[[Dumped], object] = lambda _: None,
 ) -> Dumped:
     """Write the whole cluster, with all namespaces, into `sink`, which is only appended to, and not closed.

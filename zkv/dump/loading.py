@@ -18,11 +18,13 @@ from msgpack import ExtType
 from zkv.client.failures import error_of, refusal_of
 from zkv.client.plans import Many
 from zkv.core import operations, wire
+from zkv.core.durations import Duration
 from zkv.core.shardmap import ShardMap
 from zkv.dump.format import Source
 from zkv.dump.puts import BATCH_KEYS, Batch, Batches, Contents, CountedTime, Show, gone, ignore, put_of, verify
 from zkv.dump.tally import Counts, Tally, main_error
 from zkv.errors import ProtocolError, TooLarge, ZkvError
+from zkv.net import clock
 from zkv.values.codes import short
 
 if TYPE_CHECKING:
@@ -132,7 +134,7 @@ class ClusterTime(CountedTime):
     """A cluster's time: begins at `cluster_ms`, and goes on with this machine's monotonic clock."""
 
     def __init__(self, cluster_ms: int) -> None:
-        super().__init__(cluster_ms, lambda: time.monotonic_ns() // 1_000_000)
+        super().__init__(cluster_ms, lambda: int(clock.now_ms()))
 
 
 def load(
@@ -143,7 +145,7 @@ def load(
     *,
     if_absent: bool = False,
     prefix: str | bytes = "",
-    timeout_s: float | None = None,
+    timeout_s: Duration | None = None,
     show: Show = ignore,
     tally: Tally | None = None,
 ) -> Loaded:
@@ -205,7 +207,7 @@ class _Outcome(NamedTuple):
 class _Put:
     """Puts batches, in any thread."""
 
-    def __init__(self, kv: Client, now_ms: Callable[[], int], op: int, timeout_s: float | None) -> None:
+    def __init__(self, kv: Client, now_ms: Callable[[], int], op: int, timeout_s: Duration | None) -> None:
         self._kv = kv
         self._now_ms = now_ms
         self._op = op

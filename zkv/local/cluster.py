@@ -11,12 +11,14 @@ import time
 import warnings
 import weakref
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, overload
 
 from zkv.client.showing import bar, of_status, table
 from zkv.core.amounts import as_bytes
+from zkv.core.durations import Duration, seconds
 from zkv.errors import SettingError, TimedOut, UsageError, ZkvError
 from zkv.local.background import Background, start_in_background
 from zkv.local.control import call
@@ -24,6 +26,7 @@ from zkv.local.keeping import as_before, left_in, security_of
 from zkv.local.plan import MANAGER, Autoscale, LaunchError, Plan, web_flags
 from zkv.local.resume import Options, resume
 from zkv.local.rundir import RunDir
+from zkv.net.clock import now_ms
 from zkv.net.cuts import Cut
 
 if TYPE_CHECKING:
@@ -54,7 +57,7 @@ class LocalCluster:
         port: int | None = None,
         manager_restart: bool | None = None,
         run_dir: str | os.PathLike[str] | None = None,
-        start_timeout_s: float = 30.0,
+        start_timeout_s: Duration = 30.0,
         respawn: bool | None = None,
         autoscale: Autoscale | tuple[int, int] | Literal[False] | None = None,
         shard_map: str | os.PathLike[str] | Literal[False] | None = None,
@@ -70,7 +73,7 @@ class LocalCluster:
         allow_faults: bool = False,
         restore: bool = False,
         fresh: bool = False,
-        **settings: int | float | str,
+        **settings: int | Duration | str,
     ) -> None:
         """Start it.
 
@@ -95,6 +98,12 @@ class LocalCluster:
 
         Raises SettingError for settings that contradict each other, LaunchError if the cluster cannot be started.
         """
+        start_timeout_s = seconds(start_timeout_s)
+        for name, setting in settings.items():
+            if name.endswith("_s") and not name.endswith("_per_s") and not isinstance(setting, str):
+                settings[name] = seconds(setting)
+        if isinstance(autoscale, Autoscale):
+            autoscale = replace(autoscale, hold_s=seconds(autoscale.hold_s), cooldown_s=seconds(autoscale.cooldown_s))
         self._temporary = run_dir is None
         if run_dir is None:
             import tempfile
@@ -193,8 +202,8 @@ class LocalCluster:
         return self._disturbed
 
     def client(self, **options: Any) -> Client:
-        """A new `zkv.Client` for this cluster, with its `options`. The caller closes it; as long as it exists the
-        cluster is not garbage-collected."""
+        """A new `zkv.Client` for this cluster, with its `options`, such as `namespace`. The caller closes it; as long
+        as it exists the cluster is not garbage-collected."""
         from zkv.client import Client
 
         options.setdefault("secret", self.secret)
@@ -223,13 +232,13 @@ class LocalCluster:
         with self._admin() as link:
             return link.events(after)[0]
 
-    def wait_healthy(self, timeout_s: float = 30.0) -> dict[str, Any]:
+    def wait_healthy(self, timeout_s: Duration = 30.0) -> dict[str, Any]:
         """Wait until the cluster is healthy and all copies are where they should be. Returns what `health` returns.
 
         Right after `pause` or `partition` it also waits until the manager has given up the nodes that it cannot hear;
         right after `resume` or `reconnect`, until they are members again. Raises TimedOut, ManagerUnreachable.
         """
-        return self._wait(timeout_s, healthy=True)
+        return self._wait(seconds(timeout_s), healthy=True)
 
     @overload
     def add(
@@ -240,7 +249,7 @@ class LocalCluster:
         weight: float = 1.0,
         memory_limit: int | str | None = None,
         wait: bool = True,
-        timeout_s: float = 60.0,
+        timeout_s: Duration = 60.0,
     ) -> str: ...
 
     @overload
@@ -252,7 +261,7 @@ class LocalCluster:
         weight: float = 1.0,
         memory_limit: int | str | None = None,
         wait: bool = True,
-        timeout_s: float = 60.0,
+        timeout_s: Duration = 60.0,
     ) -> list[str]: ...
 
     def add(
@@ -263,7 +272,7 @@ class LocalCluster:
         weight: float = 1.0,
         memory_limit: int | str | None = None,
         wait: bool = True,
-        timeout_s: float = 60.0,
+        timeout_s: Duration = 60.0,
     ) -> str | list[str]:
         """Start another node, or `count` of them. Returns its name, or the list of names.
 
@@ -274,6 +283,7 @@ class LocalCluster:
         """
         if (count is not None and (type(count) is not int or count < 1)) or not isinstance(zone, str):
             raise UsageError(f"add takes a number of nodes, 1 or more, and the name of a zone: {count!r}, {zone!r}")
+        timeout_s = seconds(timeout_s)
         limit = None if memory_limit is None else as_bytes(memory_limit)
         wish = {"count": count or 1, "zone": zone, "weight": weight, "memory_limit_bytes": limit}
         nodes = self._disturb(do="add", timeout_s=max(timeout_s, 15.0), **wish)["nodes"]
@@ -282,7 +292,7 @@ class LocalCluster:
             self._wait(timeout_s, healthy=False)
         return names if count is not None else names[0]
 
-    def drain(self, name: str, *, force: bool = False, wait: bool = True, timeout_s: float = 60.0) -> None:
+    def drain(self, name: str, *, force: bool = False, wait: bool = True, timeout_s: Duration = 60.0) -> None:
         """Move all copies from a node to others, then end it. `force`: even if fewer nodes remain than each key is to
         have copies. `wait`: return when its process has ended.
 
@@ -291,16 +301,17 @@ class LocalCluster:
         """
         from zkv.net.waiting import LOOK_S, draining
 
-        deadline = time.monotonic() + timeout_s
+        timeout_s = seconds(timeout_s)
+        deadline = now_ms() / 1000 + timeout_s
         self._disturbed = True
         with self._admin() as link, bar(f"{name} is drained") as show:
             boot = link.drain(name, force=force).get("boot")
             for left in draining(link, name, boot) if wait else ():
                 show(left)
-                if time.monotonic() > deadline:
+                if now_ms() / 1000 > deadline:
                     raise TimedOut(f"{name} still holds {left} copies after {timeout_s:g} s", outcome_unknown=False)
         while wait and any(node["name"] == name and node["up"] for node in self.status()["nodes"]):
-            if time.monotonic() > deadline:
+            if now_ms() / 1000 > deadline:
                 raise TimedOut(f"{name} is empty and still runs after {timeout_s:g} s", outcome_unknown=False)
             time.sleep(LOOK_S)
 
@@ -385,12 +396,12 @@ class LocalCluster:
     def _wait(self, timeout_s: float, *, healthy: bool) -> dict[str, Any]:
         from zkv.net.waiting import settling
 
-        deadline = time.monotonic() + timeout_s
+        deadline = now_ms() / 1000 + timeout_s
         status: dict[str, Any] = {}
         with self._admin() as link, bar("copies are made and moved") as show:
             for status in settling(link, self._processes, healthy=healthy):
                 show(status["short_shards"] + int(status["balance"]["copies"]))
-                if time.monotonic() > deadline:
+                if now_ms() / 1000 > deadline:
                     moving, draining = status["moving"]["shards"], ", ".join(status["draining"]) or "nobody"
                     what = f"{moving} shards are moving, {draining} is being drained"
                     text = f"the cluster is {status['health']} and not at rest after {timeout_s:g} s: {what}"

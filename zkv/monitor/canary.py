@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import secrets
 import threading
-import time
 from contextlib import suppress
 from typing import Final
 
 from zkv.client import Client
 from zkv.errors import OutOfMemory, ZkvError
+from zkv.net.clock import now_ms
 
 PREFIX: Final = "zkv:canary:"
 PAUSE_S: Final = 0.01
@@ -31,7 +31,7 @@ class Canary:
         """Keys that were flushed, evicted, or lost with all copies."""
         self.longest_ms = 0.0
         """For which a write has waited. May be set back."""
-        self._kv, self._until_s = kv, time.monotonic() + most_s
+        self._kv, self._until_s = kv, now_ms() / 1000 + most_s
         by_node: dict[str, list[str]] = {}
         own = f"{PREFIX}{secrets.token_hex(3)}:"
         for key in (f"{own}{number}" for number in range(TRIED_KEYS)):
@@ -59,10 +59,10 @@ class Canary:
     def _run(self) -> None:
         waits_since_s = None
         with suppress(ZkvError):
-            while not self._over.wait(PAUSE_S) and time.monotonic() < self._until_s:
-                waits_since_s, errors = waits_since_s or time.monotonic(), self.errors
+            while not self._over.wait(PAUSE_S) and now_ms() / 1000 < self._until_s:
+                waits_since_s, errors = waits_since_s or now_ms() / 1000, self.errors
                 self._count()
-                self.longest_ms = max(self.longest_ms, 1000 * (time.monotonic() - waits_since_s))
+                self.longest_ms = max(self.longest_ms, 1000 * (now_ms() / 1000 - waits_since_s))
                 if self.errors == errors:
                     waits_since_s = None
             self._kv.mdelete([*self._known])

@@ -15,6 +15,7 @@ from zkv.core.shardmap import ShardMap
 from zkv.errors import ZkvError
 from zkv.monitor.rates import Rate, between, together
 from zkv.monitor.stories import Happening, Story
+from zkv.net.clock import now_ms
 
 LOOK_S: Final = 1.0
 EAGER_S: Final = 0.25
@@ -87,12 +88,12 @@ class Observer:
             self.look(time.time_ns() // 1_000_000)
             status = self.view.status
             is_eager = self.view.is_fresh and (status["health"] == "healing" or status["moving"]["shards"])
-            self._stirred.wait(EAGER_S if is_eager or time.monotonic() < self._eager_until_s else LOOK_S)
+            self._stirred.wait(EAGER_S if is_eager or now_ms() / 1000 < self._eager_until_s else LOOK_S)
             self._stirred.clear()
 
     def stir(self) -> None:
         """Something is about to happen."""
-        self._eager_until_s = time.monotonic() + 3 * LOOK_S
+        self._eager_until_s = now_ms() / 1000 + 3 * LOOK_S
         self._stirred.set()
 
     def look(self, now_ms: int) -> None:

@@ -9,7 +9,8 @@ import ast
 import asyncio
 import pprint
 import reprlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple
@@ -22,6 +23,7 @@ from zkv.client import Client
 from zkv.client.results import Key
 from zkv.client.scanning import Walk
 from zkv.core import wire
+from zkv.core.namespaces import MARKER, MARKER_BYTES, split
 from zkv.core.shardmap import shard_of
 from zkv.errors import UsageError, ZkvError
 from zkv.monitor.observer import Observer
@@ -64,7 +66,9 @@ def _literal(text: str) -> Any:
 
 
 def _name(key: Key, most: int = 2000) -> str:
+    namespace, key = split(key)
     name = key if isinstance(key, str) and key.isprintable() and key.strip() else repr(key)
+    name = name if namespace is None else f"[{namespace}] {name}"
     return name if len(name) <= most else f"{name[: most // 2]}…{name[-most // 2 :]}"
 
 
@@ -117,10 +121,28 @@ class Keys:
         self._back.visible = self._on.visible = self._edit.visible = False
 
     def _walk(self, prefix: str) -> Iterator[Key]:
-        for start in (prefix, prefix.encode()):
-            walk = Walk(wire.SCAN_KEYS, start)
+        """Yield the stored keys that begin with the prefix: first those without a namespace, then those with one."""
+        for start, wanted in (
+            (prefix, prefix),
+            (prefix.encode(), prefix.encode()),
+            (MARKER, prefix),
+            (MARKER_BYTES, prefix.encode()),
+        ):
+            walk = Walk(wire.SCAN_KEYS, start, stored=True)
             while not walk.over:
-                yield from sorted(key for page in self._kv._walk_on(walk) for key in page.keys)
+                keys = (key for page in self._kv._walk_on(walk) for key in page.keys)
+                yield from sorted(key for key in keys if split(key)[1][: len(wanted)] == wanted)
+
+    @contextmanager
+    def _opened(self, stored: Key) -> Iterator[tuple[Client, Key]]:
+        """Yield a client in the namespace of a stored key, and the key's name there."""
+        namespace, key = split(stored)
+        if namespace is None:
+            yield self._kv, key
+            return
+        # It shares the connection of the page's client.
+        with Client(self._kv.manager, secret=self._kv._secret, namespace=namespace) as kv:
+            yield undecoding(kv), key
 
     async def _list(self) -> None:
         async with self._turning:
@@ -145,10 +167,11 @@ class Keys:
         self._back.enabled, self._on.enabled = first > 0, len(self._keys) > last
 
     def _read(self, key: Key) -> Found:
-        entry, shard_map = self._kv.entry(key), self._observer.view.map
+        with self._opened(key) as (kv, name):
+            entry, ttl_s, shard_map = kv.entry(name), kv.ttl(name), self._observer.view.map
         if entry is None or not shard_map.shards:
             return Found()
-        size, ttl_s, shard = len(wire.pack(entry.value)), self._kv.ttl(key), shard_of(key, len(shard_map.shards))
+        size, shard = len(wire.pack(entry.value)), shard_of(key, len(shard_map.shards))
         try:
             kind, text, is_literal = _shown(entry.value, size)
         except (ZkvError, ValueError, RecursionError) as error:
@@ -187,28 +210,35 @@ class Keys:
 
     def _open_editor(self) -> None:
         """It changes the version that it shows, and no other."""
-        key, found, kv = self._key, self._found, self._kv
+        stored, found = self._key, self._found
 
-        def save() -> bool:
+        def delete(kv: Client, key: Key) -> bool:
+            return bool(kv.delete(key, if_version=found.version))
+
+        def save(kv: Client, key: Key) -> bool:
             value, ttl_s = _literal(text.value or ""), kv.ttl(key)
             if not found.version:
                 return bool(kv.put(key, value, if_absent=True))
             return bool(kv.cas(key, value, version=found.version, ttl_s=None if ttl_s == float("inf") else ttl_s))
 
-        async def change(how: Any) -> None:
-            if done := await attempt(how):
+        def perform(how: Callable[[Client, Key], bool]) -> bool:
+            with self._opened(stored) as (kv, key):
+                return how(kv, key)
+
+        async def change(how: Callable[[Client, Key], bool]) -> None:
+            if done := await attempt(partial(perform, how)):
                 self._editor.close()
             elif done is not None:
                 ui.notify("Somebody has changed it meanwhile. Nothing was done.", type="warning", position="center")
 
         with self._editor.clear(), ui.card().style("width: 560px; align-items: stretch"):
-            ui.label(_name(key))
+            ui.label(_name(stored))
             text = ui.textarea("Value, as in Python", value=found.text * found.is_literal).props("outlined autofocus")
             if not found.is_literal:
                 html("The present value cannot be written that way. Saving replaces it.", "small")
             with line():
                 button("Save", partial(change, save))
                 if found.version:
-                    button("Delete", partial(change, lambda: bool(kv.delete(key, if_version=found.version))))
+                    button("Delete", partial(change, delete))
                 button("Cancel", self._editor.close)
         self._editor.open()

@@ -1,0 +1,55 @@
+"""What this client's newer operations do on a cluster of the last release, and what its clients see of namespaces."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from tests.compat import releases
+from tests.compat.test_upgrade import OLD, launch
+from tests.process.support import WAIT_S, environment
+from zkv import Client, LocalCluster, Unsupported
+
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.skipif(not releases.is_available(OLD), reason="the git history lacks the last release"),
+]
+
+
+def test_old_cluster_refuses_incr_options_and_serves_update_and_namespaces(tmp_path):
+    old, run_dir = releases.extract(OLD, tmp_path / "old"), f"--run-dir={tmp_path / 'run'}"
+    launch(old, "start", "--nodes=1", "--rep=1", "--shards=4", "--port=0", "--detach", run_dir)
+    try:
+        manager = json.loads(launch(old, "status", "--json", run_dir))["manager"]["endpoint"]
+        with Client(manager, WAIT_S) as kv, Client(manager, WAIT_S, namespace="shop") as shop:
+            for options in ({"ttl_s": 60}, {"if_present": True}):
+                with pytest.raises(Unsupported) as caught:
+                    kv.incr("a", **options)
+                assert not caught.value.outcome_unknown
+                pipeline = kv.pipeline()
+                pipeline.incr("a")
+                pipeline.incr("a", **options)
+                with pytest.raises(Unsupported):
+                    pipeline.execute()
+            assert kv.incr("a") == 1
+
+            with kv.watch() as events:
+                shop.put("a", 10, ttl_s=600)
+                assert (shop.update("a", lambda value: value + 1), kv.incr("a")) == (11, 2)
+                assert events.poll(WAIT_S)[:3] == ("put", "a", 2)
+            assert 0 < shop.ttl("a") <= 600
+            assert (kv.keys(), kv.count(), shop.count(), kv._count_all()) == (["a"], 1, 1, 2)
+            assert (kv.flush(), shop.get("a")) == (1, 11)
+    finally:
+        launch(old, "stop", "--yes", run_dir)
+
+
+def test_old_client_neither_lists_nor_flushes_namespaces(tmp_path):
+    env = environment(PYTHONPATH=str(releases.extract(OLD, tmp_path / "old")))
+    program = "import sys, zkv\nwith zkv.Client(sys.argv[1], 60) as kv: print(kv.keys(), kv.count(), kv.flush())"
+    with LocalCluster(nodes=1, shards=4) as cluster, cluster.client() as kv, cluster.client(namespace="shop") as shop:
+        kv.put("plain", 1)
+        shop.put("a", 1)
+        done = subprocess.run([sys.executable, "-P", "-c", program, cluster.manager], env=env, capture_output=True)
+        assert (done.stdout, shop.get("a")) == (b"['plain'] 1 1\n", 1)

@@ -1,0 +1,150 @@
+"""`update`: read a value, compute the next one, and store it with compare-and-swap until no other write interferes."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Generator
+from typing import Any, Final, NamedTuple
+
+from zkv.client.arguments import ack_level, checked, lifetime_ms
+from zkv.client.failures import check_status
+from zkv.client.operations import call_error
+from zkv.client.plans import Many, One, Pause, Step, operation
+from zkv.client.results import Key
+from zkv.core import operations
+from zkv.core.client.calls import Answer, Call
+from zkv.core.durations import Duration
+from zkv.core.shardmap import ShardMap
+from zkv.errors import TimedOut, Unsupported, UsageError
+from zkv.net.clock import now_ms
+from zkv.values import Encoding
+from zkv.values.codes import short
+
+FIRST_BACKOFF_MS: Final = 1.0
+MAX_BACKOFF_MS: Final = 64.0
+"""After a conflict the client pauses for a random time up to the backoff, which doubles between these bounds."""
+_GET_AND_TTL: Final = bytes((operations.GET, operations.TTL))
+
+
+class _Current(NamedTuple):
+    """An entry as it was read."""
+
+    version: int
+    value: Any
+    """Encoded; None if the key is missing."""
+    expires_ms: float | None
+    """By this process's clock; None if it does not expire."""
+
+
+class UpdateOperations:
+    """Read-modify-write of one key."""
+
+    manager: str
+    _codec: Encoding
+    _ack: int
+    _timeout_ms: Callable[[Duration | None], float]
+
+    @operation
+    def update(
+        self,
+        key: Key,
+        function: Callable[[Any], Any],
+        default: Any = None,
+        *,
+        ttl_s: Duration | None = None,
+        timeout_s: Duration | None = None,
+        ack: str | None = None,
+    ) -> Generator[Step, Any, Any]:
+        """Replace the value under `key` by `function(value)` atomically, and return the new value.
+
+        For a missing key `function` gets `default`. If another client writes the key in between, `function` is called
+        again with the newer value, so it should have no side effects and must not change `default`. It is a plain
+        function, not a coroutine. If it raises, nothing is written. The key keeps its expiry unless `ttl_s` is given.
+
+        `timeout_s` covers all attempts. At most one result is stored. After an error, such as TimedOut under heavy
+        contention, `outcome_unknown` says whether that may have happened.
+
+        >>> kv.update("cart", lambda items: [*items, "tea"], default=[])
+        ['tea']
+        >>> kv.update("cart", lambda items: [*items, "milk"], default=[])
+        ['tea', 'milk']
+        """
+        if not callable(function):
+            raise UsageError(f"function is {short(function)}: give a function from the old value to the new one")
+        key, ttl_ms, limit_ms = checked(key), lifetime_ms(ttl_s), self._timeout_ms(timeout_s)
+        level = self._ack if ack is None else ack_level(ack)
+
+        def steps() -> Generator[Step, Any, Any]:
+            attempts = _Attempts(key, self.manager, level, limit_ms)
+            while True:
+                current = yield attempts.read()
+                if current is not None:
+                    value = function(self._codec.decode(current.value, default))
+                    if (yield from attempts.swap(current, self._codec.encode(value), ttl_ms)):
+                        return value
+                yield attempts.back_off()
+
+        return steps()
+
+
+class _Attempts:
+    """The requests of one `update`, which share a deadline.
+
+    Invariant: another attempt begins only after a node has answered that the condition of the last write did not hold.
+    Every other failure of a write is raised, so at most one write takes effect.
+    """
+
+    def __init__(self, key: Key, manager: str, ack: int, limit_ms: float) -> None:
+        self._key, self._manager, self._ack, self._limit_ms = key, manager, ack, limit_ms
+        self._deadline_ms = now_ms() + limit_ms
+        self._backoff_ms = FIRST_BACKOFF_MS
+        self._conflicts = 0
+
+    def read(self) -> Many[_Current | None]:
+        """Read value and expiry at the primary. The result is None if a write came between the two."""
+
+        def finish(call: Call, _: ShardMap) -> _Current | None:
+            if call.failures:
+                raise call_error(call, self._manager)
+            (version, ttl_version), (value, left_ms), _statuses, _sources = call.columns()
+            expires_ms = None if left_ms in (None, operations.FOR_EVER) else now_ms() + left_ms
+            return _Current(version, value, expires_ms) if version == ttl_version else None
+
+        return Many(_GET_AND_TTL, [self._key] * 2, finish, timeout_s=self._left_s())
+
+    def swap(self, current: _Current, value: Any, ttl_ms: int) -> Generator[Step, Any, bool]:
+        """Store the encoded value if the entry is still `current`. Return whether it was."""
+        version = operations.MISSING_VERSION if current.value is None else current.version
+        if not ttl_ms and current.expires_ms is not None:
+            try:
+                return bool((yield self._write(operations.PUT_KEEPING_TTL, version, value, 0)))
+            except Unsupported:  # nothing was sent, and a cluster of zkv 0.1 can only be given the time that is left
+                ttl_ms = max(1, round(current.expires_ms - now_ms()))
+        return bool((yield self._write(operations.PUT_IF_VERSION, version, value, ttl_ms)))
+
+    def back_off(self) -> Pause:
+        """Count a conflict, and return the pause before the next attempt."""
+        self._conflicts += 1
+        pause_ms = random.uniform(0, self._backoff_ms)
+        self._backoff_ms = min(2 * self._backoff_ms, MAX_BACKOFF_MS)
+        return Pause(min(pause_ms / 1000, self._left_s()))
+
+    def _write(self, op: int, version: int, value: Any, ttl_ms: int) -> One[bool]:
+        def finish(answer: Answer, shard_map: ShardMap) -> bool:
+            check_status(answer, self._key, shard_map)
+            return not answer.status
+
+        return One(
+            op, self._key, finish, value=value, operand=version, timeout_s=self._left_s(), ack=self._ack, ttl_ms=ttl_ms
+        )
+
+    def _left_s(self) -> float:
+        """Return the time until the deadline. Raises TimedOut if it has passed."""
+        left_ms = min(self._deadline_ms - now_ms(), self._limit_ms)
+        if left_ms <= 0:
+            raise TimedOut(
+                f"{short(self._key)} was not updated within {self._limit_ms / 1000:g} s, in which other writes came "
+                f"first {self._conflicts} times: raise timeout_s, or spread the updates over more keys",
+                outcome_unknown=False,
+            )
+        return left_ms / 1000
