@@ -61,7 +61,7 @@ STARLETTE: Final = """
 from tests.middleware import test_session as theirs
 from zkv import AsyncClient
 from zkv.integrations.starlette import SessionMiddleware
-theirs.SessionMiddleware = lambda app, secret_key, **options: SessionMiddleware(app, AsyncClient(), **options)
+theirs.SessionMiddleware = lambda app, **options: SessionMiddleware(app, AsyncClient(), **options)
 globals().update(
     (name, test) for name, test in vars(theirs).items()
     if name.startswith("test_") and "SessionMiddleware" in test.__code__.co_names

@@ -24,8 +24,9 @@ from torch.distributed.elastic import rendezvous
 
 from tests.process.jobs import no_new_process, printed_by, python, write_recipe
 from tests.process.support import WAIT_S, cluster_of_module, eventually
-from zkv import Client, LocalCluster
+from zkv import Client, LocalCluster, UsageError
 from zkv.integrations.torch import RendezvousBackend, Store
+from zkv.integrations.torchrun import create_handler
 
 pytestmark = pytest.mark.process
 
@@ -170,3 +171,21 @@ def test_a_job_survives_rank_0s_host_and_a_node(
         cluster.kill(kv.locate("torchrun:job42:state"))
         assert [*map(printed_by, others)] == ["rank 0 of 2 is done\n", "rank 1 of 2 is done\n"]
         assert kv.get("steps done") == 500
+
+
+@pytest.mark.parametrize(
+    ("endpoint", "settings"), [("zkv://{}/team", {}), ("tcp://{}/team", {}), ("{}", {"namespace": "team"})]
+)
+def test_rendezvous_with_a_namespace_keeps_its_state_there(cluster, monkeypatch, endpoint, settings):
+    monkeypatch.setenv("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
+    endpoint = endpoint.format(cluster.manager.removeprefix("tcp://"))
+    parameters = rendezvous.RendezvousParameters("zkv", endpoint, "apart", 1, 1, secret=cluster.secret, **settings)
+    with ExitStack() as stack, cluster.client() as kv, cluster.client(namespace="team") as team:
+        monkeypatch.setattr("atexit.register", stack.callback)
+        create_handler(parameters).set_closed()
+        assert (kv.count("torchrun:apart:"), team.flush("torchrun:apart:")) == (0, 1)
+
+
+def test_rendezvous_with_a_setting_of_another_backend_is_refused(cluster):
+    with pytest.raises(UsageError):
+        create_handler(rendezvous.RendezvousParameters("zkv", cluster.manager, "job", 1, 1, etcd_prefix="team"))

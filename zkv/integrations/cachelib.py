@@ -1,25 +1,34 @@
 """A cache for cachelib, and so for Flask-Caching (docs/RECIPES.md).
 
-Flask-Caching passes CACHE_OPTIONS to the class itself because the name of this module has "cachelib" in it.
+Because the name of this module contains "cachelib", Flask-Caching calls the class with CACHE_OPTIONS alone. It does not
+pass CACHE_KEY_PREFIX, and there need be no application context, so the cache reads that from its caller's frame.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import sys
+from collections.abc import Callable, Mapping
 from datetime import timedelta
-from typing import Any
+from typing import Any, Final
 
 from cachelib import BaseCache
 from cachelib.serializers import BaseSerializer
 
 from zkv.client.arguments import TTL_LIMIT_S
+from zkv.errors import UsageError
 from zkv.integrations.clients import client_at, is_counter
 
 Timeout = int | timedelta | None
+Prefix = str | Callable[[], str] | None
+FLASK_DEFAULT_PREFIX: Final = "flask_cache_"
+"""What Flask-Caching fills in for a site without CACHE_KEY_PREFIX. It is not part of the keys."""
 
 
 class ZkvCache(BaseCache):
-    """Further options are those of `Client`. Values are pickled, unless `serializer` is set to another."""
+    """Further options are those of `Client`. Values are pickled, unless `serializer` is set to another.
+
+    `key_prefix` and Flask's CACHE_KEY_PREFIX both apply. Each may be a function, which is called for every operation.
+    """
 
     serializer = BaseSerializer()
 
@@ -27,18 +36,26 @@ class ZkvCache(BaseCache):
         self,
         manager: str | list[str] | None = None,
         default_timeout: int | timedelta = 300,
-        key_prefix: str | None = None,
+        key_prefix: Prefix = None,
         ignore_delete_many_errors: bool = True,
         **options: Any,
     ) -> None:
         super().__init__(default_timeout, ignore_delete_many_errors)
         self.kv = client_at(manager, **options)
-        self._prefix = f"cachelib:{key_prefix or ''}:"
+        self.key_prefix = key_prefix or ""
+        self._flask_prefix = _flask_prefix(self)
+
+    def _prefix(self) -> str:
+        site, own = (f"{one() if callable(one) else one}" for one in (self._flask_prefix, self.key_prefix))
+        return f"cachelib:{site}/{own}:" if site and own and site != own else f"cachelib:{site or own}:"
+
+    def _key(self, key: object) -> str:
+        return f"{self._prefix()}{key}"
 
     def _ttl_s(self, timeout: Timeout) -> float | None:
-        """To cachelib 0 is for ever, and less is over already."""
+        """Return None for cachelib's 0, which means for ever. A negative result means that the value has expired."""
         seconds: int = self._normalize_timeout(timeout)
-        return min(max(seconds, 0.001), TTL_LIMIT_S) if seconds else None
+        return min(seconds, TTL_LIMIT_S) if seconds else None
 
     def _stored(self, value: Any) -> Any:
         """None if the serializer refuses it."""
@@ -48,38 +65,57 @@ class ZkvCache(BaseCache):
         return self.get_many(key)[0]
 
     def get_many(self, *keys: str) -> list[Any]:
-        found = self.kv.mget([self._prefix + key for key in keys])
+        found = self.kv.mget([self._key(key) for key in keys])
         return [self.serializer.loads(stored) if isinstance(stored, bytes | str) else stored for stored in found]
 
     def has(self, key: str) -> bool:
-        return self.kv.exists(self._prefix + key)
+        return self.kv.exists(self._key(key))
 
     def set(self, key: str, value: Any, timeout: Timeout = None) -> bool:
         return bool(self.set_many({key: value}, timeout))
 
     def set_many(self, mapping: Mapping[str, Any], timeout: Timeout = None) -> list[str]:
         items = {key: stored for key, value in mapping.items() if (stored := self._stored(value)) is not None}
-        self.kv.mput({self._prefix + key: stored for key, stored in items.items()}, ttl_s=self._ttl_s(timeout))
+        if (ttl_s := self._ttl_s(timeout)) is not None and ttl_s < 0:
+            self.delete_many(*items)
+        else:
+            self.kv.mput({self._key(key): stored for key, stored in items.items()}, ttl_s=ttl_s)
         return list(items)
 
     def add(self, key: str, value: Any, timeout: Timeout = None) -> bool:
         if (stored := self._stored(value)) is None:
             return False
-        return self.kv.put(self._prefix + key, stored, if_absent=True, ttl_s=self._ttl_s(timeout)) is not None
+        if (ttl_s := self._ttl_s(timeout)) is not None and ttl_s < 0:
+            return not self.has(key)
+        return self.kv.put(self._key(key), stored, if_absent=True, ttl_s=ttl_s) is not None
 
     def inc(self, key: str, delta: int = 1) -> Any:
-        return self.kv.incr(self._prefix + key, delta)
+        return self.kv.incr(self._key(key), delta)
 
     def dec(self, key: str, delta: int = 1) -> Any:
         return self.inc(key, -delta)
 
     def delete(self, key: str) -> bool:
-        return self.kv.delete(self._prefix + key).existed
+        return self.kv.delete(self._key(key)).existed
 
     def delete_many(self, *keys: str) -> list[str]:
-        self.kv.mdelete([self._prefix + key for key in keys])
+        self.kv.mdelete([self._key(key) for key in keys])
         return list(keys)
 
     def clear(self) -> bool:
-        self.kv.flush(self._prefix)
+        self.kv.flush(self._prefix())
         return True
+
+
+def _flask_prefix(cache: ZkvCache) -> Prefix:
+    """Return CACHE_KEY_PREFIX if Flask-Caching is constructing `cache`, else "". Raises UsageError."""
+    frame = sys._getframe(1)
+    while frame.f_back is not None and frame.f_code.co_name == "__init__" and frame.f_locals.get("self") is cache:
+        frame = frame.f_back
+    if frame.f_globals.get("__name__", "").partition(".")[0] != "flask_caching":
+        return ""
+    config = frame.f_locals.get("config")
+    if not isinstance(config, Mapping) or "CACHE_KEY_PREFIX" not in config:
+        raise UsageError("cannot read CACHE_KEY_PREFIX from this version of Flask-Caching: install version 2.5")
+    prefix: Prefix = config["CACHE_KEY_PREFIX"]
+    return "" if prefix in (None, FLASK_DEFAULT_PREFIX) else prefix

@@ -7,33 +7,46 @@ from __future__ import annotations
 
 from inspect import signature
 from typing import Any
-from urllib.parse import parse_qsl
 
 from zkv.client import Client
+from zkv.core.durations import seconds
+from zkv.core.locations import parse_location
 from zkv.errors import UsageError
 
-_OPTIONS = signature(Client).parameters.keys() - {"manager"}
+OPTIONS = signature(Client).parameters.keys() - {"manager"}
 _clients: dict[object, Client] = {}
+"""Safe to inherit through any fork: it has no lock, and each client compares the pid and reconnects by itself."""
 
 
 def client_at(location: str | list[str] | None, **options: Any) -> Client:
-    """This process's client with these options of `Client`. Raises UsageError.
+    """Return this process's client for `location`, with these options of `Client`. Raises UsageError.
 
-    `location`: what `Client` takes as its manager, a list of managers, or `zkv://A:1,B:2?secret=FILE&timeout_s=5`. If
-    it names no manager, the cluster is found as by `Client()`.
+    `location` is what `Client` takes as its manager, such as `zkv://A:1,B:2/shop?secret=FILE`, or a list of such names.
+    If it names no manager, the cluster is found as by `Client()`.
     """
-    managers, _, query = (location if isinstance(location, str) else ",".join(location or ())).partition("?")
-    for name, text in parse_qsl(query, keep_blank_values=True):
-        if name not in ("secret", "timeout_s"):
-            raise UsageError(f"{location!r} has the option {name!r}: a URL takes secret and timeout_s")
-        options[name] = text if name == "secret" else float(text)
-    managers = managers.replace("zkv://", "").removeprefix("tcp://").rstrip("/")
-    if "://" in managers.replace("tcp://", ""):
-        raise UsageError("a cluster is named as zkv://HOST:PORT, or as zkv:// for the one that Client() finds")
-    if unknown := options.keys() - _OPTIONS:
-        raise UsageError(f"zkv has no option {min(unknown)!r}: there are {', '.join(sorted(_OPTIONS))}")
+    managers, options = client_arguments(location, **options)
     key = managers, frozenset(options.items())
-    return _clients.get(key) or _clients.setdefault(key, Client(f"tcp://{managers}" if managers else None, **options))
+    return _clients.get(key) or _clients.setdefault(key, Client(managers, **options))
+
+
+def client_arguments(location: str | list[str] | None, **options: Any) -> tuple[str | None, dict[str, Any]]:
+    """Return the managers, and `options` together with those that `location` contains. Raises UsageError."""
+    if unknown := options.keys() - OPTIONS:
+        raise UsageError(f"zkv has no option {min(unknown)!r}: there are {', '.join(sorted(OPTIONS))}")
+    if "timeout_s" in options:
+        options["timeout_s"] = seconds(options["timeout_s"])
+    managers = []
+    for text in [location] if isinstance(location, str) else location or ():
+        is_unnamed = isinstance(text, str) and not text.partition("?")[0]
+        found = parse_location(f"zkv://{text}" if is_unnamed else text, "the cluster's location")._asdict()
+        managers.append(found.pop("managers"))
+        for name, value in found.items():
+            if value is None:
+                continue
+            if options.get(name) not in (None, value):
+                raise UsageError(f"{name} is given as {options[name]!r}, and as {value!r} in {text!r}: remove one")
+            options[name] = value
+    return ",".join(filter(None, managers)) or None, options
 
 
 def close_all() -> None:

@@ -7,38 +7,45 @@ from __future__ import annotations
 
 import pickle
 from collections.abc import Iterable, Mapping
-from math import inf
 from typing import Any, Final
 
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.contrib.sessions.backends.base import CreateError, SessionBase, UpdateError
+from django.contrib.sessions.backends.cache import KEY_PREFIX
 from django.core.cache import caches
-from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, default_key_func
 from django.core.exceptions import ImproperlyConfigured
 
 from zkv.client.arguments import TTL_LIMIT_S
-from zkv.integrations.clients import client_at, is_counter
+from zkv.core.durations import Duration, seconds
+from zkv.integrations.clients import OPTIONS, client_at, is_counter
+from zkv.integrations.counters import incr_existing
 
 SESSIONS: Final = "django:session:"
+SITE_SESSIONS: Final = "django:site-session:"
+"""For sites with KEY_PREFIX, VERSION or KEY_FUNCTION. Not below SESSIONS, where a cookie could spell out their keys."""
 SESSION_KEY_MOST: Final = 40
 """As in Django's table. A cookie may be longer than any key."""
 
 
 class ZkvCache(BaseCache):
-    """LOCATION names the managers; OPTIONS are those of `Client`. `clear` empties all Django caches of a cluster."""
+    """LOCATION names the managers and the namespace; OPTIONS are those of `Client`.
+
+    As with Django's own backends, `clear` does not look at KEY_PREFIX: it empties all Django caches of the namespace.
+    """
 
     def __init__(self, location: str | list[str], params: dict[str, Any]) -> None:
-        super().__init__(params)
-        self.kv = client_at(location, **params.get("OPTIONS", {}))
+        super().__init__(_checked(params))
+        self.kv = client_at(location.split(";") if isinstance(location, str) else location, **params.get("OPTIONS", {}))
 
     def _key(self, key: str, version: int | None) -> str:
         return f"django:cache:{self.make_and_validate_key(key, version)}"
 
     def _ttl_s(self, timeout: Any) -> float | None:
         """None: for ever; 0: not at all."""
-        seconds = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
-        return None if seconds is None else _lifetime_s(seconds)
+        duration = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
+        return None if duration is None else _lifetime_s(duration)
 
     def get(self, key: str, default: Any = None, version: int | None = None) -> Any:
         stored = self.kv.get(self._key(key, version))
@@ -76,14 +83,9 @@ class ZkvCache(BaseCache):
         return (self.kv.persist(name) if ttl_s is None else self.kv.touch(name, ttl_s)) is not None
 
     def incr(self, key: str, delta: int = 1, version: int | None = None) -> Any:
-        name = self._key(key, version)
-        if (before_s := self.kv.ttl(name)) is not None:
-            with self.kv.pipeline() as p:
-                total, after_s = p.incr(name, delta), p.ttl(name)
-            if before_s == inf or after_s.result() != inf:
-                return total.result()
-            self.kv.delete(name)  # it expired in between, and the one that incr has made never would
-        raise ValueError(f"Key {key!r} not found")
+        if (total := incr_existing(self.kv, self._key(key, version), delta)) is None:
+            raise ValueError(f"Key {key!r} not found")
+        return total
 
     async def aincr(self, key: str, delta: int = 1, version: int | None = None) -> Any:
         """Django's own would get and set, which loses counts."""
@@ -103,9 +105,10 @@ class SessionStore(SessionBase):
     """Sessions in the cluster of the cache that SESSION_CACHE_ALIAS names.
 
     Unlike with Django's sessions in a cache, neither `cache.clear()` nor a failed read logs anybody out, and a slow
-    request cannot undo a logout.
+    request cannot undo a logout. The cache's namespace, KEY_PREFIX, VERSION and KEY_FUNCTION apply to sessions, too.
     """
 
+    cache_key_prefix = KEY_PREFIX
     _session_key: str | None
 
     def __init__(self, session_key: str | None = None) -> None:
@@ -113,17 +116,22 @@ class SessionStore(SessionBase):
         cache = caches[settings.SESSION_CACHE_ALIAS]
         if not isinstance(cache, ZkvCache):
             raise ImproperlyConfigured(f"SESSION_CACHE_ALIAS must name a cache whose BACKEND is {__name__}.ZkvCache")
-        self._kv = cache.kv
+        self._cache, self._kv = cache, cache.kv
+
+    def _key(self, session_key: str) -> str:
+        made = self._cache.make_key(self.cache_key_prefix + session_key)
+        is_default = made == default_key_func(KEY_PREFIX + session_key, "", 1)
+        return SESSIONS + session_key if is_default else f"{SITE_SESSIONS}{made}"
 
     def load(self) -> Any:
-        stored = self.session_key and self._kv.get(SESSIONS + self.session_key, read="primary")
+        stored = self.session_key and self._kv.get(self._key(self.session_key), read="primary")
         if stored is None:
             self._session_key = None
             return {}
         return self.decode(stored)
 
     def exists(self, session_key: str | None) -> bool:
-        return session_key is not None and self._kv.exists(SESSIONS + session_key)
+        return session_key is not None and self._kv.exists(self._key(session_key))
 
     def create(self) -> None:
         self._session_key = self._get_new_session_key()
@@ -137,7 +145,7 @@ class SessionStore(SessionBase):
         elif not (ttl_s := _lifetime_s(self.get_expiry_age())):
             self.delete()
         elif not self._kv.put(
-            SESSIONS + self.session_key,
+            self._key(self.session_key),
             self.encode(data),
             if_absent=must_create,
             if_present=not must_create,
@@ -147,15 +155,35 @@ class SessionStore(SessionBase):
 
     def delete(self, session_key: str | None = None) -> None:
         if key := session_key or self.session_key:
-            self._kv.delete(SESSIONS + key)
+            self._kv.delete(self._key(key))
 
     @classmethod
     def clear_expired(cls) -> None:
         """The cluster does that."""
 
 
-def _lifetime_s(seconds: float) -> float:
-    return min(seconds, TTL_LIMIT_S) if seconds >= 0.001 else 0
+def _checked(params: dict[str, Any]) -> dict[str, Any]:
+    """Return a cache's settings for `BaseCache`. Raises ImproperlyConfigured for those that would have no effect.
+
+    Names that neither Django nor zkv knows are allowed, because other packages keep their settings here.
+    """
+    checked = dict(params)
+    for name, value in params.items():
+        if name.lower() in ("max_entries", "cull_frequency"):
+            raise ImproperlyConfigured(f"zkv cannot limit one cache by {name}: remove it, and limit the nodes' memory")
+        if name.lower() in OPTIONS:
+            raise ImproperlyConfigured(f"{name} has no effect beside LOCATION: write {name.lower()!r} in OPTIONS")
+        if name in ("TIMEOUT", "timeout") and value is not None:
+            try:
+                checked[name] = int(seconds(value))
+            except (TypeError, ValueError, OverflowError):  # Django would silently use 300
+                raise ImproperlyConfigured(f"{name} is {value!r}: give a number of seconds, or None") from None
+    return checked
+
+
+def _lifetime_s(duration: Duration) -> float:
+    lifetime_s = seconds(duration)
+    return min(lifetime_s, TTL_LIMIT_S) if lifetime_s >= 0.001 else 0
 
 
 def _stored(value: Any) -> Any:

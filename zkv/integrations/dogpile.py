@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections import deque
 from collections.abc import Iterable, Mapping
@@ -10,6 +11,10 @@ from typing import Any, Final
 from dogpile.cache.api import NO_VALUE, BytesBackend
 
 from zkv.client import Client
+from zkv.client.arguments import lifetime_ms
+from zkv.client.results import Key
+from zkv.core.durations import Duration, seconds
+from zkv.errors import UsageError
 from zkv.integrations.clients import client_at
 
 VALUES: Final = "dogpile:value:"
@@ -23,47 +28,62 @@ class ZkvBackend(BytesBackend):
 
     def __init__(self, arguments: Mapping[str, Any]) -> None:
         options = dict(arguments)
-        self._ttl_s = options.pop("ttl_s", None)
-        self._lock_ttl_s = options.pop("lock_ttl_s", 30.0)
+        self._ttl_s = seconds(options.pop("ttl_s", None))
+        self._lock_ttl_s = seconds(options.pop("lock_ttl_s", 30.0))
+        lifetime_ms(self._ttl_s)
+        lifetime_ms(self._lock_ttl_s)
         self._is_distributed = options.pop("distributed_lock", True)
         self.kv = client_at(options.pop("manager", None), **options)
 
     def get_mutex(self, key: str) -> Mutex | None:
-        return Mutex(self.kv, MUTEXES + key, self._lock_ttl_s) if self._is_distributed else None
+        return Mutex(self.kv, _key(MUTEXES, key), self._lock_ttl_s) if self._is_distributed else None
 
     def get_serialized(self, key: str) -> Any:
-        return self.kv.get(VALUES + key, NO_VALUE)
+        return self.kv.get(_key(VALUES, key), NO_VALUE)
 
     def get_serialized_multi(self, keys: Iterable[str]) -> list[Any]:
-        return self.kv.mget([VALUES + key for key in keys], NO_VALUE)
+        return self.kv.mget([_key(VALUES, key) for key in keys], NO_VALUE)
 
     def set_serialized(self, key: str, value: bytes) -> None:
-        self.kv.put(VALUES + key, value, ttl_s=self._ttl_s)
+        self.kv.put(_key(VALUES, key), value, ttl_s=self._ttl_s)
 
     def set_serialized_multi(self, mapping: Mapping[str, bytes]) -> None:
-        self.kv.mput({VALUES + key: value for key, value in mapping.items()}, ttl_s=self._ttl_s)
+        self.kv.mput({_key(VALUES, key): value for key, value in mapping.items()}, ttl_s=self._ttl_s)
 
     def delete(self, key: str) -> None:
-        self.kv.delete(VALUES + key)
+        self.kv.delete(_key(VALUES, key))
 
     def delete_multi(self, keys: Iterable[str]) -> None:
-        self.kv.mdelete([VALUES + key for key in keys])
+        self.kv.mdelete([_key(VALUES, key) for key in keys])
+
+
+def _key(prefix: str, key: object) -> Key:
+    """Return the name in zkv. A `key_mangler` may return the same types as with Redis. Raises UsageError."""
+    if isinstance(key, bytes):
+        return prefix.encode() + key
+    if isinstance(key, str):
+        return prefix + key
+    if isinstance(key, int | float):
+        return f"{prefix}{key}"
+    raise UsageError(f"cannot use {key!r} as a key: give the region a key_mangler that returns str or bytes")
 
 
 class Mutex:
-    """A key that expires. Not `kv.lock`: only who waits takes that from a dead holder, and dogpile does not wait while
-    it has a stale value."""
+    """A key that expires. Unlike `kv.lock`, it may be released by another thread, as dogpile's async runners do."""
 
-    def __init__(self, kv: Client, key: str, ttl_s: float) -> None:
-        self._kv, self._key, self._ttl_s = kv, key, ttl_s
+    def __init__(self, kv: Client, key: Key, ttl_s: Duration | None) -> None:
+        self._kv, self._key, self._ttl_s = kv, key, seconds(ttl_s)
         self._versions: deque[int] = deque()
-        """Threads share this object, and one whose time is over must not release for the next."""
+        """Of unreleased acquisitions, oldest first: a thread whose TTL has passed must not release for the next one."""
+        self._pid = os.getpid()
 
     def acquire(self, wait: bool = True) -> bool:
         while not (taken := self._kv.put(self._key, True, if_absent=True, ttl_s=self._ttl_s, ack="all")):
             if not wait:
                 return False
             time.sleep(LOOK_S)
+        if self._pid != os.getpid():  # the inherited versions are outdated, or this put would have failed
+            self._pid, self._versions = os.getpid(), deque()
         self._versions.append(taken.version)
         return True
 

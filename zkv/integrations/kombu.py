@@ -26,8 +26,10 @@ from zkv import __version__
 from zkv.client import Client
 from zkv.client.background import AGAIN_S
 from zkv.client.queues import Job, WorkQueue, wait_for_any
+from zkv.core.durations import seconds
 from zkv.errors import ClosedError, TimedOut, Unavailable, ZkvError
 from zkv.integrations.clients import client_at
+from zkv.net.clock import now_ms
 
 QUEUES: Final = "kombu:queue:"
 EXCHANGES: Final = "kombu:exchange:"
@@ -93,8 +95,8 @@ class _Keeper:
             try:
                 outcome = work()
             except (Unavailable, TimedOut):
-                self._until_s = min(self._until_s, time.monotonic() + self.hide_s / 2)
-                if not self.jobs or time.monotonic() > self._until_s:
+                self._until_s = min(self._until_s, now_ms() / 1000 + self.hide_s / 2)
+                if not self.jobs or now_ms() / 1000 > self._until_s:
                     raise
                 time.sleep(AGAIN_S)
             else:
@@ -235,7 +237,7 @@ class Transport(virtual.Transport):
     def __init__(self, client: Any, **options: Any) -> None:
         super().__init__(client, **options)
         self.kv = client_at(client.hostname)
-        self.hide_s: float = client.transport_options.get("hide_s", 30.0)
+        self.hide_s: float = seconds(client.transport_options.get("hide_s", 30.0))
         self._keeper: _Keeper | None = None
 
     @property
@@ -264,7 +266,7 @@ class Transport(virtual.Transport):
             self._keeper = None
 
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
-        until_s = time.monotonic() + (inf if timeout is None else timeout)
+        until_s = now_ms() / 1000 + (inf if timeout is None else timeout)
         is_ready = timeout is not None and timeout < LOOK_S  # news of what was just put may take longer
         keeper = self.keeper
         while not keeper.over.is_set():
@@ -275,14 +277,14 @@ class Transport(virtual.Transport):
             consuming = [channel for channel in self.channels if channel._active_queues]
             willing = [channel for channel in consuming if channel.qos.can_consume()]
             is_full = len(willing) < len(consuming)
-            wait_s = max(0.0, min(until_s - time.monotonic(), FULL_S if is_full else LOOK_S))
+            wait_s = max(0.0, min(until_s - now_ms() / 1000, FULL_S if is_full else LOOK_S))
             if queues := [channel._source(name) for channel in willing for name in channel._active_queues]:
                 is_ready = keeper.patiently(partial(wait_for_any, queues, wait_s))
             else:
                 is_ready = False
                 time.sleep(wait_s)
             # If it is full then early, because Celery acknowledges only between two calls.
-            if not is_ready and (time.monotonic() >= until_s or (is_full and timeout is not None)):
+            if not is_ready and (now_ms() / 1000 >= until_s or (is_full and timeout is not None)):
                 raise TimeoutError
         raise ClosedError("this connection was closed meanwhile")
 

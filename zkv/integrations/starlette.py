@@ -3,51 +3,103 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import secrets
 from collections.abc import Awaitable, Callable
 from copy import deepcopy
-from dataclasses import KW_ONLY, dataclass
-from math import ceil, inf
-from typing import Any, Final
+from dataclasses import KW_ONLY, dataclass, field
+from datetime import timedelta
+from inspect import isawaitable
+from math import ceil
+from typing import Any, Final, Self
 
-from starlette.datastructures import MutableHeaders
+from starlette.datastructures import MutableHeaders, Secret
 from starlette.exceptions import HTTPException
 from starlette.requests import HTTPConnection
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from zkv.client import AsyncClient
+from zkv.client.arguments import lifetime_ms
+from zkv.core.durations import Duration, seconds
 from zkv.errors import UsageError
+from zkv.integrations.counters import incr_expiring
 
 FORTNIGHT_S: Final = 14 * 86400
+BOUND: Final = "s."
+"""Begins each session id that is bound to its cookie's path and domain. The ids of zkv 0.1 contain no dot."""
 
 
 class _Session(dict[str, Any]):
+    """Behaves like Starlette's `Session`, whose module cannot be imported without itsdangerous."""
+
     accessed = False
+    modified = False
     renews = False
 
     def mark_accessed(self) -> None:
         """Called by `request.session`."""
         self.accessed = True
 
+    def mark_modified(self) -> None:
+        """Have the session saved, and its lifetime restarted, even if its content is the same."""
+        self.accessed = self.modified = True
+
+    def __setitem__(self, key: str, value: Any) -> None:
+        self.mark_modified()
+        super().__setitem__(key, value)
+
+    def __delitem__(self, key: str) -> None:
+        self.mark_modified()
+        super().__delitem__(key)
+
+    def __ior__(self, other: Any) -> Self:  # type: ignore[override,misc]
+        self.update(other)
+        return self
+
+    def update(self, *others: Any, **items: Any) -> None:
+        self.mark_modified()
+        super().update(*others, **items)
+
+    def setdefault(self, key: str, default: Any = None) -> Any:
+        if key not in self:
+            self[key] = default
+        return self[key]
+
+    def pop(self, key: str, *default: Any) -> Any:
+        if key in self:
+            self.mark_modified()
+        return super().pop(key, *default)
+
+    def popitem(self) -> tuple[str, Any]:
+        if self:
+            self.mark_modified()
+        return super().popitem()
+
+    def clear(self) -> None:
+        self.mark_modified()
+        super().clear()
+
 
 @dataclass(eq=False)
 class SessionMiddleware:
     """Keeps `request.session` in the cluster; the cookie is a random id. The options are those of Starlette's own.
 
-    A session ends `max_age` seconds after its last change; None: with the browser, or after a fortnight. Of requests
-    that change it at the same time the last one wins. WebSockets can only read it.
+    A session ends `max_age` seconds after it was last assigned to or changed; None: with the browser, or after a
+    fortnight. Of requests that change it at the same time the last one wins. WebSockets can only read it. Sites share
+    sessions only if their namespace, `session_cookie`, `path`, `domain` and `secret_key` are the same.
     """
 
     app: ASGIApp
     kv: AsyncClient
     _: KW_ONLY
     session_cookie: str = "session"
-    max_age: int | None = FORTNIGHT_S
+    max_age: int | timedelta | None = FORTNIGHT_S
     path: str = "/"
     same_site: str = "lax"
     https_only: bool = False
     domain: str | None = None
     partitioned: bool = False
+    secret_key: str | Secret | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
         _check(self.kv)
@@ -66,8 +118,8 @@ class SessionMiddleware:
                 headers = MutableHeaders(scope=message)
                 if session.accessed:
                     headers.add_vary_header("Cookie")
-                is_changed = session != before or session.renews
-                # An id that the cluster does not know is never adopted: somebody else may have chosen it.
+                is_changed = (session or before) and (session.modified or session.renews or session != before)
+                # An id that the cluster does not know is never adopted: an attacker may have chosen it.
                 if is_changed and (cookie := await self._save(token if before else None, session)):
                     headers.append("Set-Cookie", cookie)
             await send(message)
@@ -82,13 +134,19 @@ class SessionMiddleware:
             token = None
         if not session:
             return self._cookie("null", 0)
-        ttl_s = FORTNIGHT_S if self.max_age is None else max(self.max_age, 0.001)
-        new = token or secrets.token_urlsafe(32)
+        max_age = ceil(self.max_age.total_seconds()) if isinstance(self.max_age, timedelta) else self.max_age
+        ttl_s = FORTNIGHT_S if max_age is None else max(max_age, 0.001)
+        new = token or BOUND + secrets.token_urlsafe(32)
         saved = await self.kv.put(self._key(new), dict(session), if_present=bool(token), ttl_s=ttl_s)
-        return self._cookie(new, self.max_age) if saved else None
+        return self._cookie(new, max_age) if saved else None
 
     def _key(self, token: str) -> str:
-        """Hashed, so that who can list keys cannot make cookies of them."""
+        """Return the session's key. The id is hashed, so that a list of keys does not reveal valid cookies."""
+        # An id of zkv 0.1 does not say which path and domain it was made for. It stays valid until its session ends.
+        is_bound = token.startswith(BOUND) and (self.path, self.domain) != ("/", None)
+        if is_bound or self.secret_key is not None:
+            site = json.dumps([self.path, self.domain, str(self.secret_key), token])
+            return f"starlette:site-session:{self.session_cookie}:{_hashed(site)}"
         return f"starlette:session:{self.session_cookie}:{_hashed(token)}"
 
     def _cookie(self, token: str, max_age: int | None) -> str:
@@ -113,23 +171,53 @@ def _address(request: HTTPConnection) -> str:
 
 
 def rate_limit(
-    kv: AsyncClient, name: str, times: int, per_s: float, *, who: Callable[[HTTPConnection], object] = _address
+    kv: AsyncClient, name: str, times: int, per_s: Duration, *, who: Callable[[HTTPConnection], object] = _address
 ) -> Callable[[HTTPConnection], Awaitable[None]]:
-    """A check that lets a caller pass `times` in the `per_s` seconds from his first request, and answers 429 to the
-    rest. For FastAPI's `Depends`, or to be awaited with the request. `who` tells callers apart: by address."""
+    """Return a check that lets each caller pass `times` in the `per_s` seconds from the caller's first request, and
+    answers 429 to the rest. Give it to FastAPI's `Depends`, or await it with the request.
+
+    `who`, a function or a coroutine function, tells callers apart; by default their address does. Limits share their
+    counts only if `name`, `times` and `per_s` are all the same.
+    """
     _check(kv)
+    window_s = seconds(per_s)
+    window_ms = lifetime_ms(window_s, required=True)
+    if not isinstance(times, int | float) or not times >= 0:
+        raise UsageError(f"times is {times!r}: give the number of requests that may pass, 0 or more")
+    if not callable(who):
+        raise UsageError(f"who is {who!r}: give a function that takes the request and returns the caller's name")
 
     async def check(request: HTTPConnection) -> None:
-        key = f"starlette:rate:{name}:{_hashed(str(who(request)))}"
-        async with kv.pipeline() as p:
-            p.put(key, 0, if_absent=True, ttl_s=per_s)
-            count, left = p.incr(key), p.ttl(key)
-        if left.result() == inf:  # it expired between put and incr
-            await kv.touch(key, per_s)
-        if count.result() > times:
-            raise HTTPException(429, headers={"Retry-After": str(ceil(min(left.result() or 0, per_s)))})
+        caller = _hashed(await _caller(who, request))
+        key = f"starlette:limit:{name}:{times}:{window_ms}:{caller}"
+        # If equal limits guard one request, say on a router and on its route, only the first of them counts it.
+        if request.scope.setdefault("zkv.rate_limits", {}).setdefault(key, check) is not check:
+            count = await kv.get(key, 0, read="primary")
+        elif (count := await incr_expiring(kv, key, 1, window_s)) == 1:
+            count = await _continue_window(kv, f"starlette:rate:{name}:{caller}", key, window_s) or count
+        if count > times:
+            raise HTTPException(429, headers={"Retry-After": str(ceil(min(await kv.ttl(key) or 0, window_s)))})
 
     return check
+
+
+async def _caller(who: Callable[[HTTPConnection], object], request: HTTPConnection) -> str:
+    caller = who(request)
+    if isawaitable(caller):
+        caller = await caller
+    if (text := str(caller)) == object.__repr__(caller):  # a memory address, which differs between requests
+        raise UsageError(f"who returned {text}, which does not identify a caller: return a name or an id")
+    return text
+
+
+async def _continue_window(kv: AsyncClient, old_key: str, key: str, window_s: float) -> Any:
+    """Carry over the count and the end of a window that zkv 0.1 began. Return the sum, or None if there is none."""
+    left_s = await kv.ttl(old_key)
+    if not left_s or left_s > window_s:
+        return None
+    count = await incr_expiring(kv, key, await kv.get(old_key, 0, read="primary"), left_s)
+    await kv.touch(key, left_s)
+    return count
 
 
 def _hashed(text: str) -> str:

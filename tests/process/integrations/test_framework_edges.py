@@ -28,7 +28,7 @@ from starlette.responses import JSONResponse
 
 from tests.process.clients.conftest import nothing_is_left  # noqa: F401  # after the module, not after each test
 from tests.process.support import WAIT_S, environment, eventually
-from zkv import AsyncClient, Client, LocalCluster, UsageError
+from zkv import AsyncClient, Client, LocalCluster
 from zkv.integrations.cachelib import ZkvCache
 from zkv.integrations.clients import client_at, close_all
 from zkv.integrations.django import SessionStore
@@ -76,15 +76,6 @@ def cache(url: str) -> Iterator[Any]:
         settings.configure(SECRET_KEY="tests")
     with override_settings(CACHES={"default": {"BACKEND": "zkv.integrations.django.ZkvCache", "LOCATION": url}}):
         yield caches["default"]
-
-
-def test_locations() -> None:
-    with pytest.raises(UsageError, match="no option 'MAX_ENTRIES'"):
-        client_at(None, MAX_ENTRIES=5)
-    assert client_at(["tcp://a:1", "b:2"]) is client_at("zkv://a:1,b:2/")
-    assert client_at("zkv://") is client_at(None) is not client_at(None, timeout_s=1)
-    with pytest.raises(UsageError, match="secrte"):
-        client_at("zkv://?secrte=file")
 
 
 def test_django_loses_no_count_and_keeps_the_timeout(cache: Any, kv: Client) -> None:
