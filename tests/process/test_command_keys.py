@@ -67,6 +67,12 @@ def test_scan_in_a_narrow_encoding_prints_exact_json(cluster, kv, encoding):
     assert (json.loads(document)["key"], json.loads(document)["value"]) == ("é€", "😀")
 
 
+def test_put_in_an_ascii_locale_stores_what_was_given(cluster, kv):
+    variables = environment(ZKV_MANAGER=cluster.manager, LC_ALL="C", PYTHONUTF8="0", PYTHONCOERCECLOCALE="0")
+    subprocess.run(command("client", "put", "é", "-"), env=variables, input=b"\xc3\xa9\xff", check=True)
+    assert kv.get("é") == b"\xc3\xa9\xff"
+
+
 def test_scan_with_a_long_integer_prints_it(shell, kv):
     kv.put("long", 10**5000)
     assert shell("scan") == "long, 1" + "0" * 5000 + "\n"

@@ -19,8 +19,6 @@ from zkv.core.text import escape_controls, one_line
 
 DIGITS_LIMIT: Final = 100_000
 """Longer integers are printed in hexadecimal, because conversion to decimal takes quadratic time."""
-_RECURSION_LIMIT: Final = 5000
-"""Enough to format the most deeply nested value that can be stored."""
 
 
 def encoding_of(stream: object) -> str:
@@ -44,18 +42,16 @@ def echo_raw(data: bytes) -> None:
 
 @contextmanager
 def printing_anything() -> Iterator[None]:
-    """Keep encodings and the interpreter's limits from ending a command, also while click or rich prints."""
+    """Keep encodings and the interpreter's limit on digits from ending a command, also if click or rich prints."""
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")
-    digits, depth = sys.get_int_max_str_digits(), sys.getrecursionlimit()
+    digits = sys.get_int_max_str_digits()
     sys.set_int_max_str_digits(DIGITS_LIMIT)
-    sys.setrecursionlimit(max(depth, _RECURSION_LIMIT))
     try:
         yield
     finally:
         sys.set_int_max_str_digits(digits)
-        sys.setrecursionlimit(depth)
 
 
 def start_logging() -> None:

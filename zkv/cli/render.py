@@ -77,9 +77,8 @@ def _jsonable(value: Any) -> Any:
         return dict(zip(names, map(_jsonable, value.values()), strict=True))
     if isinstance(value, list | tuple | set | frozenset):
         return [_jsonable(item) for item in value]
-    if hasattr(value, "tolist"):  # numpy; its long doubles have no Python type
-        plain = value.tolist()
-        return str(value) if type(plain) is type(value) else _jsonable(plain)
+    if hasattr(value, "tolist"):  # numpy
+        return _jsonable(value.tolist())
     return value.total_seconds() if hasattr(value, "total_seconds") else as_text(value)
 
 

@@ -151,12 +151,19 @@ def version_option(name: str, **extra: Any) -> Callable[[F], F]:
 
 
 def word(text: str) -> str | bytes:
-    """A word of the command line as a string, or as bytes if it is not valid in the locale's encoding."""
+    """A word of the command line as a string, or as bytes if it is valid neither in the locale nor as UTF-8."""
     try:
         text.encode()
     except UnicodeEncodeError:
-        return os.fsencode(text)
+        return _text_or_bytes(os.fsencode(text))
     return text
+
+
+def _text_or_bytes(data: bytes) -> str | bytes:
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        return data
 
 
 def typed(text: str, kind: str) -> Any:
@@ -181,10 +188,10 @@ def value_of(text: str, kind: str) -> Any:
     if text != "-":
         return typed(text, kind)
     given = read_stdin("no cluster takes a larger value; split it over several keys")
-    if kind == "bytes":
-        return given
+    if kind in ("bytes", "str"):
+        return given if kind == "bytes" else _text_or_bytes(given)
     try:
-        decoded = given.decode(errors="surrogateescape") if kind == "str" else decode_text(given)
+        decoded = decode_text(given)
     except UnicodeDecodeError as error:
         raise click.UsageError(f"standard input is not valid text at byte {error.start}: save it as UTF-8") from None
     return typed(decoded, kind)
