@@ -3,6 +3,7 @@
 import io
 import subprocess
 import tarfile
+from importlib.metadata import version
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -10,7 +11,9 @@ RELEASES = ("6c4b3b7", "af4916d")
 
 
 def is_available(commit):
-    """Return whether the commit is in this clone's history; a shallow clone or an sdist lacks it."""
+    """Return whether the release can run here. A shallow clone or an sdist lacks its commit."""
+    if tuple(map(int, version("click").split(".")[:2])) < (8, 4):
+        return False  # the commands of both releases fail at import
     found = subprocess.run(["git", "-C", ROOT, "cat-file", "-e", f"{commit}^{{commit}}"], capture_output=True)
     return found.returncode == 0
 

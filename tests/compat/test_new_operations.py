@@ -13,7 +13,7 @@ from zkv import Client, LocalCluster, Unsupported
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.skipif(not releases.is_available(OLD), reason="the git history lacks the last release"),
+    pytest.mark.skipif(not releases.is_available(OLD), reason="needs git history and click 8.4"),
 ]
 
 

@@ -12,7 +12,10 @@ from tests.compat.releases import extract, is_available
 from tests.process.support import eventually
 from zkv import LocalCluster, LockLost, TimedOut
 
-pytestmark = [pytest.mark.process, pytest.mark.skipif(not is_available("af4916d"), reason="needs the git history")]
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.skipif(not is_available("af4916d"), reason="needs git history and click 8.4"),
+]
 
 INTERPRETER = """
 import sys, zkv

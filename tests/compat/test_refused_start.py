@@ -11,7 +11,10 @@ from zkv import LocalCluster
 from zkv.local.keeping import left_in
 from zkv.net.secret import Secret, write_secrets
 
-pytestmark = [pytest.mark.process, pytest.mark.skipif(not is_available("af4916d"), reason="needs the git history")]
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.skipif(not is_available("af4916d"), reason="needs git history and click 8.4"),
+]
 
 
 def test_plan_overwritten_by_refused_old_start_is_rebuilt(tmp_path):

@@ -18,7 +18,7 @@ OLD = releases.RELEASES[-1]
 pytestmark = [
     pytest.mark.process,
     pytest.mark.slow,
-    pytest.mark.skipif(not releases.is_available(OLD), reason="the git history lacks the last release"),
+    pytest.mark.skipif(not releases.is_available(OLD), reason="needs git history and click 8.4"),
 ]
 
 

@@ -20,7 +20,10 @@ from zkv.integrations.counters import incr_existing
 from zkv.integrations.django import SessionStore
 from zkv.integrations.starlette import rate_limit
 
-pytestmark = [pytest.mark.process, pytest.mark.skipif(not is_available("af4916d"), reason="needs the git history")]
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.skipif(not is_available("af4916d"), reason="needs git history and click 8.4"),
+]
 
 OLD_APPLICATION = """
 import json, sys
