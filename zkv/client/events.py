@@ -62,7 +62,7 @@ def tokens_plan(
     return watch_plan(prefixes, [wire.NOW] * len(shards), shards, finish, timeout_s)
 
 
-def events_of(value: Any, prefix: Key) -> Sequence[tuple[int, int, Key, Any]]:
+def events_of(value: Any, prefix: Key = "") -> Sequence[tuple[int, int, Key, Any]]:
     """Return (version, kind, key, encoded value) of each event found for a stored prefix. Raises ProtocolError."""
     try:
         packed, kinds, keys, values, _ = messages.News(*value)

@@ -19,7 +19,7 @@ from typing import Any, Final, Self
 from zkv.client.background import AGAIN_S, repeat
 from zkv.client.exchanges import answers, checked_ms, exchange
 from zkv.client.feeds import Feed
-from zkv.client.forks import Process, this_process
+from zkv.client.forks import this_process
 from zkv.client.jobs import INLINE_BYTES, PRIORITY_MOST, Names, State, Table, state_of
 from zkv.client.locks import PARTING_S
 from zkv.client.plans import Awaiting, Blocking, Pause, Step, operation, run_with
@@ -47,8 +47,7 @@ class Job:
     back. The block begins or ends with LockLost if another worker has taken it meanwhile, because this one stood still
     for too long.
 
-    A job belongs to the process that took it. A forked child can read it, but does not extend, release or complete it.
-    To hand a job to another process, pickle it.
+    A child that is forked inside the block does not complete the job by leaving it; the parent does.
 
     >>> jobs = kv.queue("jobs")
     >>> name = jobs.put({"page": 1})
@@ -57,25 +56,13 @@ class Job:
     ({'page': 1}, 1)
     """
 
-    __slots__ = ("_held", "_process", "_queue", "_stop", "_stored", "_value", "id", "tries")
+    __slots__ = ("_entered_by", "_held", "_queue", "_stop", "_stored", "_value", "id", "tries")
 
     def __init__(self, queue: Any, key: str, version: int, state: State) -> None:
         self.id, self.tries = key.rpartition(":")[2], state.tries
         self._queue, self._stored = queue, state.value
         self._held: tuple[int, State] | None = version, state
         """None once this worker has ended it, or given it back."""
-        self._process: Process | None = this_process()
-        """The process that took it. None for a dead letter, which any process may change."""
-
-    def __setstate__(self, state: tuple[None, dict[str, Any]]) -> None:
-        for name, value in state[1].items():
-            setattr(self, name, value)
-        self._process = this_process()
-
-    @property
-    def _is_inherited(self) -> bool:
-        """Whether this process is a forked child of the one that took the job."""
-        return self._process not in (None, this_process())
 
     @property
     def value(self) -> Any:
@@ -98,8 +85,6 @@ class Job:
         queue = self._queue
         if not isinstance(self._queue, face):
             raise UsageError(f"a job of this queue is used with `{how}`")
-        if self._is_inherited:
-            raise LockLost(f"{self} belongs to the process from which this one was forked: take jobs after the fork")
         return bool(self._held and self._held[1].due_ms <= queue._now_ms())
 
     def _lost(self) -> LockLost:
@@ -109,11 +94,12 @@ class Job:
         queue = self._queue
         left_ms = self._held[1].due_ms - queue._now_ms() if self._held else 0
         every_s = max(left_ms, queue._hide_ms / 10) / 3000
+        self._entered_by = this_process()
         self._stop = repeat(queue._client, every_s, lambda: queue._extending([self], queue._hide_ms, at_least=True))
         return self
 
     def _ending(self, *, failed: bool) -> Generator[Step, Any, None]:
-        if self._is_inherited:
+        if self._entered_by != this_process():
             return
         self._stop()
         if failed:
@@ -252,8 +238,6 @@ class QueueOperations:
         table, time_ms = yield from self._reading()
         keys = sorted(key for key, (_, state) in table.jobs.items() if state.name_at(time_ms) == "dead")
         letters = [Job(self, key, *table.jobs[key]) for key in keys[:most]]
-        for letter in letters:
-            letter._process = None
         return (yield from self._with_values(letters))
 
     @operation
@@ -443,7 +427,7 @@ class QueueOperations:
             if (namespace := job._queue._client.namespace) != self._client.namespace:
                 raise UsageError(f"{job} is in the namespace {namespace!r}: pass it to the queue that it came from")
         client, names, changed = self._client, self._names, 0
-        held = {job: known for job in jobs if (known := job._held) and not job._is_inherited}
+        held = {job: known for job in jobs if (known := job._held)}
         while held:
             states = [change(state) if change else None for _, state in held.values()]
             outcome = yield exchange(

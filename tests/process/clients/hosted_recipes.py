@@ -18,12 +18,11 @@ elif HOST == "eventlet":
 import asyncio  # noqa: E402
 import ctypes  # noqa: E402
 import os  # noqa: E402
-import pickle  # noqa: E402
 import threading  # noqa: E402
 import time  # noqa: E402
 from datetime import UTC, datetime, timedelta  # noqa: E402
 
-from zkv import AsyncClient, Client, LockLost, TimedOut, UsageError  # noqa: E402
+from zkv import AsyncClient, Client, TimedOut, UsageError  # noqa: E402
 
 LONG, SHORT = timedelta(minutes=10), timedelta(milliseconds=50)
 kv = Client(MANAGER, timeout_s=30)
@@ -62,8 +61,6 @@ def fork():
             assert raises(UsageError, lock.renew)
             assert raises(UsageError, lock.release)
             assert raises(TimedOut, lock.acquire, 0)
-            assert (jobs.extend(job), jobs.release(job), jobs.done(job)) == (0, 0, 0)
-            assert raises(LockLost, job.__enter__)
             with jobs.take() as own:
                 assert own.value == "child's"
             for number in range(2):
@@ -84,9 +81,9 @@ def fork():
         os._exit(0)
     assert [entry.value for entry in kv.scan("zkv:cached:") if ":claim" not in entry.key] == ["parent"]
     jobs.put("handed over")
-    pickled = pickle.dumps(jobs.take())
+    job = jobs.take()
     if not (child := fork_in_c()):
-        os._exit(jobs.done(pickle.loads(pickled)) - 1)
+        os._exit(jobs.done(job) - 1)
     wait_for_child(child)
 
 
