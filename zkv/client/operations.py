@@ -29,6 +29,10 @@ class _OtherName:
     """A method that other stores have and zkv calls differently. Looking it up raises an AttributeError with advice.
 
     Unlike `__getattr__`, a descriptor does not slow down the lookup of other attributes.
+
+    >>> kv.set("color", "green")
+    Traceback (most recent call last):
+    AttributeError: 'Client' object has no attribute 'set': use put(key, value, ttl_s=…)
     """
 
     def __init__(self, advice: str) -> None:
