@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import resource
 import socket
 from collections.abc import Callable
@@ -49,3 +50,16 @@ def is_over(connection: socket.socket) -> bool:
     except OSError:
         pass
     return True
+
+
+def test_local_cluster_starts_when_low_descriptors_are_taken(local_cluster):
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if hard < 2048:
+        pytest.skip("the limit on open files is too low")
+    with ExitStack() as stack:
+        stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, (soft, hard))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 2048), hard))
+        for _ in range(1030):
+            stack.callback(os.close, os.open(os.devnull, os.O_RDONLY))
+        with local_cluster(1, 1, shards=4) as cluster, cluster.client() as kv:
+            assert kv.incr("key") == 1

@@ -29,6 +29,7 @@ from zkv.core import wire
 from zkv.core.durations import Duration, seconds
 from zkv.core.shardmap import ShardMap
 from zkv.errors import ClosedError, Unavailable
+from zkv.net import timers
 from zkv.net.aio import AsyncConnection
 from zkv.net.clock import now_ms
 from zkv.net.sharing import Retired, enter
@@ -256,7 +257,7 @@ class AsyncClient(Configured, Operations, ScanOperations, UpdateOperations, Wait
         """
         loop = asyncio.get_running_loop()
         if releasing := [one for one in self._releasing if one.get_loop() is loop]:
-            await asyncio.wait(releasing, timeout=2 * PARTING_S)
+            await timers.wait_first({asyncio.gather(*releasing, return_exceptions=True)}, 2 * PARTING_S)
         self._leave()
 
     async def __aenter__(self) -> Self:
@@ -307,7 +308,7 @@ class AsyncClient(Configured, Operations, ScanOperations, UpdateOperations, Wait
                     if now_ms() >= call.deadline_ms:
                         raise
         if kind is Pause:
-            return await asyncio.sleep(plan.seconds)
+            return await timers.sleep(plan.seconds)
         if kind is AnyOf:
             return await self._any_of(plan)
         if kind is Begin:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import os
-import select
+import selectors
 import signal
 import subprocess
 import sys
@@ -95,7 +95,9 @@ def _first_answer(process: subprocess.Popen[bytes], plan: Plan, say: Callable[[s
         raise lost from None
     # A launcher whose nodes read their data takes as long as they do, and answers in any case.
     limit_s = plan.start_timeout_s + _ANSWER_GRACE_S if plan.data_dir is None else None
-    readable, _, _ = select.select([process.stdout], [], [], limit_s)
+    with selectors.DefaultSelector() as selector:  # select() fails for descriptors above 1023
+        selector.register(process.stdout, selectors.EVENT_READ)
+        readable = selector.select(limit_s)
     for line in process.stdout if readable else ():
         answer: dict[str, Any] = json.loads(line)
         if "says" not in answer:

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from types import BuiltinFunctionType
-from typing import Protocol
+from typing import Any, Protocol
 
 
 class Timer(Protocol):
@@ -38,7 +38,7 @@ async def sleep(delay_s: float) -> None:
     await wait_first(set(), delay_s)
 
 
-async def wait_first(futures: set[asyncio.Future[None]], timeout_s: float) -> None:
+async def wait_first(futures: set[asyncio.Future[Any]], timeout_s: float) -> None:
     """Wait until one of the futures is done, or `timeout_s` of real time has passed. Never cancels the futures."""
     loop = asyncio.get_running_loop()
     timeout: asyncio.Future[None] = loop.create_future()

@@ -19,6 +19,7 @@ from typing import Any, Final
 from zkv.core.manager.election import Answer, Read, Swap
 from zkv.core.placement.initial import natural_order
 from zkv.core.settings import join_endpoint, split_endpoint
+from zkv.core.text import decode_text
 from zkv.errors import UsageError
 from zkv.local.control import Reply
 from zkv.local.disk import Content
@@ -300,7 +301,7 @@ class ManyMachines(Supervisor):
     def _hand_out_secret(self) -> None:
         """Also each step of an exchange."""
         with suppress(OSError, ValueError, UsageError):
-            text = Path(self.plan.secret_file).read_text(encoding="utf-8")
+            text = decode_text(Path(self.plan.secret_file).read_bytes())
             if text != self._secret or not os.path.exists(self._client_secret):
                 secrets = read_secrets(self.plan.secret_file, of_member=True)
                 write_secrets(self._client_secret, [one.narrowed(CLIENT) for one in secrets], replace=True)

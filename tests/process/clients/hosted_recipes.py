@@ -152,8 +152,8 @@ async def frozen_tasks():
         await jobs.put(1)
         assert (await first).value == 1
         await client.put("config:a", 2)
-        while mirror["a"] != 2:
-            await client.get("config:a")  # lets the task of the mirror run
+        await mirror.wait_for((await client.entry("config:a")).version)
+        assert mirror["a"] == 2
 
 
 globals()[SCENARIO]()
