@@ -82,6 +82,7 @@ bench: $(STAMP) ## Run every experiment, write results/ (about an hour; has a us
 	@$(PY) experiments/failures/acknowledgement.py
 	@$(PY) experiments/failures/stops.py
 	@$(PY) experiments/failures/backups.py --copies 50
+	@$(PY) experiments/failures/webservers.py
 	@$(PY) experiments/failures/standbys.py
 	@$(PY) experiments/failures/machines.py
 	@$(PY) experiments/speed/watched.py

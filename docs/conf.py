@@ -16,7 +16,7 @@ from zkv import __version__
 
 NAVIGATION: Final = {
     "README": {
-        "Use it": ["docs/CLIENT", "docs/RECIPES", "examples/README", "docs/REFERENCE", "docs/TESTING"],
+        "Use it": ["docs/CLIENT", "docs/SERVERS", "docs/RECIPES", "examples/README", "docs/REFERENCE", "docs/TESTING"],
         "Run it": [
             "docs/OPERATIONS",
             "docs/MACHINES",
