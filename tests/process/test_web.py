@@ -81,8 +81,9 @@ def test_the_page_through_a_kill_with_its_keys_and_on_a_phone() -> None:
         press("Save")
         eventually(lambda: kv.get(evil) == (1, "two"), "it is saved")
         assert 0 < (kv.ttl(evil) or 0) <= 600
+        page.get_by_role("dialog").wait_for(state="detached")
 
-        kv.put("user:19", 10**5000)
+        kv.put("user:19", 10**1_000_000)
         press("user:19")
         sees("user:19: not shown")
 
