@@ -49,7 +49,8 @@ HEAD: Final = """\
 <!-- Made by `python docs/reference.py > docs/REFERENCE.md` (`make reference`); a test keeps it true. -->
 
 Everything that `from zkv import …` gives, and `zkv.codecs`, from the docstrings; [CLIENT.md](CLIENT.md) is the guide.
-A `Key` is a `str` or `bytes`. Names that end in `_s` are seconds. In the examples, which the tests run, `kv` is a
+A `Key` is a `str` or `bytes`. Names that end in `_s` are seconds; as arguments they take a `Duration`, which is a
+number or a `timedelta`. In the examples, which the tests run, `kv` is a
 `Client` of a cluster without keys, `cluster` its `LocalCluster`, and `...` stands for anything.
 """
 

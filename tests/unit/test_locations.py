@@ -41,3 +41,9 @@ def test_location_is_parsed(text, expected):
 def test_invalid_location_is_refused(text):
     with pytest.raises(SettingError):
         parse_location(text)
+
+
+def test_password_is_not_repeated_in_the_error():
+    with pytest.raises(SettingError) as raised:
+        parse_location("zkv://user:hunter2@db:5550")
+    assert "hunter2" not in str(raised.value)

@@ -111,7 +111,7 @@ Exit status: that of COMMAND (128 + N if signal N ended it; 126 or 127 if it can
     default=10.0,
     show_default=True,
     metavar="SECONDS",
-    help="For how long the lock stays when its holder vanishes.",
+    help="If the holder dies, the lock is free this long after its last renewal.",
 )
 @click.option(
     "--wait",

@@ -137,7 +137,12 @@ Examples:
 )
 @click.argument("file", type=UserPath(allow_dash=True))
 @click.option("--if-absent", is_flag=True, help="Leave keys that exist as they are.")
-@click.option("--prefix", default="", metavar="PREFIX", help="Only keys that begin with this; bytes keys, too.")
+@click.option(
+    "--prefix",
+    default="",
+    metavar="PREFIX",
+    help="Only str and bytes keys without a namespace that begin with this. If empty, all keys of all namespaces.",
+)
 @click.option("--dry-run", is_flag=True, help="Only check the file, and count.")
 @yes_option
 def load(

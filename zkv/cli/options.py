@@ -181,7 +181,10 @@ def cause_of(error: Exception) -> Failure:
 
 
 # Names of settings in error messages: any word with underscores; other words only before a value or in a comparison.
-_NAMED: Final = re.compile(r"\b[a-z]+(?:_[a-z]+)+\b|\b(?!secret )[a-z]+(?= (?:is|must|[<>]=?) )|(?<=[<>]= )[a-z]+")
+# A word behind a dash is part of a flag already.
+_NAMED: Final = re.compile(
+    r"\b[a-z]+(?:_[a-z]+)+\b|(?<!-)\b(?!secret )[a-z]+(?= (?:is|must|[<>]=?) )|(?<=[<>]= )[a-z]+"
+)
 
 
 def _in_words_of_the_command(message: str) -> str:
@@ -334,17 +337,10 @@ def held_by(manager: str, secret: str | None = None) -> str:
     """What the cluster of this manager holds, for the question of `ask_first`: "12 keys", or "" if there are none."""
     from zkv.cli.render import counted
     from zkv.client import Client
-    from zkv.client.scanning import Walk
-    from zkv.core import wire
-    from zkv.core.namespaces import MARKER, MARKER_BYTES
 
     try:
         with Client(manager, subscribe=False, secret=secret) as kv:
-            keys = 0
-            for prefix in ("", b"", MARKER, MARKER_BYTES):  # an empty prefix leaves out the keys of namespaces
-                walk = Walk(wire.SCAN_COUNT, prefix, stored=True)
-                while not walk.over:
-                    keys += sum(page.total for page in kv._walk_on(walk))
+            keys = kv._count_all()
     except ZkvError:
         return "an unknown number of keys"  # no node answers, but some may still hold keys
     return counted(keys, "key") if keys else ""

@@ -151,7 +151,8 @@ def _show_count(session: Session, prefix: str | bytes, number: int) -> None:
 def flush(ctx: click.Context, /, prefix: str, everything: bool, yes: bool, of_bytes: bool, **options: Any) -> None:
     """Delete the keys that begin with PREFIX; prints how many.
 
-    A page at a time; what others put meanwhile may stay. A flush that was interrupted is gone on with by another.
+    A page at a time; what others put meanwhile may stay. A flush that was interrupted can be repeated.
+    --all also deletes queues and locks, so a lock that is held becomes free.
     """
     if everything == bool(prefix):
         raise click.UsageError("name a PREFIX, or say --all to delete every key" + " (not both)" * bool(prefix))

@@ -75,7 +75,7 @@ def add(file: str) -> None:
         step = "switch" if had[0].number < had[1].number else "retire"
         raise UsageError(f"{file} has two secrets already: go on with `zkv-admin secret {step} {file}`")
     write_secrets(file, [*had, Secret.new(had[0].number + 1)], replace=True)
-    announce(f"{file} has a second secret. Copy it to all machines, and make the clients' files anew.")
+    announce(f"{file} has a second secret. Copy it to all machines, and create new files for the clients.")
     _say_next(file, "switch")
 
 
@@ -101,7 +101,7 @@ def retire(file: str) -> None:
     if used.number < other.number:
         raise UsageError(f"the old secret is still in use: first `zkv-admin secret switch {file}`")
     write_secrets(file, [used], replace=True)
-    announce(f"{file} has one secret again. Copy it to all machines, and make the clients' files anew.")
+    announce(f"{file} has one secret again. Copy it to all machines, and create new files for the clients.")
 
 
 def _both(file: str) -> tuple[Secret, ...]:

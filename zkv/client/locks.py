@@ -363,7 +363,7 @@ class LockOperations:
             self._lose()
             why = "nobody holds it: it was released, or its cluster was started anew"
             if entry is not None:
-                why = f"its {self.ttl_s:g} s were over, and somebody else took it"
+                why = f"another client took it after its {self.ttl_s:g} s, or its key was deleted"
             raise LockLost(f"the lock {self.name!r} is not ours any more: {why}")
         self._state.version = entry.version
 

@@ -114,6 +114,9 @@ class ScanOperations:
         called now and then with the number of keys deleted so far. `timeout_s`: for each single request. After an error
         some keys are deleted and others are not; call `flush` again to go on.
 
+        Locks, queues and cached results are keys that begin with `zkv:`. An empty prefix deletes them too, so a lock
+        that is held becomes free.
+
         >>> puts = kv.mput({"fruit:apple": 1, "fruit:pear": 2, "tool:saw": 3})
         >>> kv.flush("fruit:", progress=print), kv.keys()
         2

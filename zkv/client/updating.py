@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Generator
+from copy import deepcopy
 from typing import Any, Final, NamedTuple
 
 from zkv.client.arguments import ack_level, checked, lifetime_ms
@@ -57,9 +58,10 @@ class UpdateOperations:
     ) -> Generator[Step, Any, Any]:
         """Replace the value under `key` by `function(value)` atomically, and return the new value.
 
-        For a missing key `function` gets `default`. If another client writes the key in between, `function` is called
-        again with the newer value, so it should have no side effects and must not change `default`. It is a plain
-        function, not a coroutine. If it raises, nothing is written. The key keeps its expiry unless `ttl_s` is given.
+        For a missing key `function` gets `default`, or a copy if that is a list, dict or set. If another client writes
+        the key in between, `function` is called again with the newer value, so it should have no side effects. It is a
+        plain function, not a coroutine. If it raises, nothing is written. The key keeps its expiry unless `ttl_s` is
+        given.
 
         `timeout_s` covers all attempts. At most one result is stored. After an error, such as TimedOut under heavy
         contention, `outcome_unknown` says whether that may have happened.
@@ -79,12 +81,18 @@ class UpdateOperations:
             while True:
                 current = yield attempts.read()
                 if current is not None:
-                    value = function(self._codec.decode(current.value, default))
+                    missing = current.value is None
+                    value = function(_fresh(default) if missing else self._codec.decode(current.value))
                     if (yield from attempts.swap(current, self._codec.encode(value), ttl_ms)):
                         return value
                 yield attempts.back_off()
 
         return steps()
+
+
+def _fresh(default: Any) -> Any:
+    """Copy a container, so that a function which changes its argument affects no later attempt or call."""
+    return deepcopy(default) if isinstance(default, list | dict | set) else default
 
 
 class _Attempts:

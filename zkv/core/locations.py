@@ -33,6 +33,8 @@ def parse_location(text: str, name: str = "manager") -> Location:
     )
     if not isinstance(text, str):
         raise wrong
+    if "@" in text.partition("?")[0]:  # the text is not quoted, because it may contain a password
+        raise SettingError(f"{name} has a user name or a password: zkv takes a secret file instead, as ?secret=FILE")
     place, _, query = text.strip().partition("?")
     hosts, _, path = _SCHEMES.sub(r"\1", place).partition("/")
     addresses = [one.strip() for one in hosts.split(",")] if hosts or not place.lower().startswith("zkv://") else []

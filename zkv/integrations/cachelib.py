@@ -50,6 +50,8 @@ class ZkvCache(BaseCache):
         return f"cachelib:{site}/{own}:" if site and own and site != own else f"cachelib:{site or own}:"
 
     def _key(self, key: object) -> str:
+        if isinstance(key, list | set):  # else delete_many(["a", "b"]) would delete nothing and report success
+            raise TypeError(f"a cache key cannot be a {type(key).__name__}: pass several keys as separate arguments")
         return f"{self._prefix()}{key}"
 
     def _ttl_s(self, timeout: Timeout) -> float | None:

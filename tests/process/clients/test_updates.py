@@ -128,3 +128,13 @@ def test_method_of_other_stores_is_missing_and_points_to_ours(kind, name, ours):
         assert name not in dir(one)
         with pytest.raises(AttributeError, match=rf"{ours}\("):
             getattr(one, name)
+
+
+def test_update_does_not_change_a_default_that_the_function_mutates(kv):
+    def append_one(items):
+        items.append(1)
+        return items
+
+    default = []
+    assert [kv.update(key, append_one, default) for key in "ab"] == [[1], [1]]
+    assert default == []

@@ -194,6 +194,11 @@ def test_cachelib_key_of_another_type_works_in_every_operation(url, key):
     assert (cache.delete(key), cache.delete(key), cache.delete_many(key)) == (True, False, [key])
 
 
+def test_cachelib_delete_many_refuses_a_list_of_keys(url):
+    with pytest.raises(TypeError):
+        ZkvCache(url).delete_many(["a", "b"])
+
+
 def test_cachelib_negative_timeout_stores_nothing(url):
     cache = ZkvCache(url)
     cache.set("page", 1)

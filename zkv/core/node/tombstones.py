@@ -36,7 +36,7 @@ PRESSED_PART: Final = 0.8
 """Beyond this part of the memory limit no tombstone is kept for `tombstone_ms`."""
 
 
-class Buried(NamedTuple):
+class TombstoneBatch(NamedTuple):
     """Tombstones that were made together."""
 
     at_ms: float
@@ -44,7 +44,7 @@ class Buried(NamedTuple):
     """Shards, versions and keys as MessagePack. As objects they would take nearly as much memory as the tombstones."""
 
     @classmethod
-    def of(cls, at_ms: float, *columns: Sequence[Any]) -> Buried:
+    def of(cls, at_ms: float, *columns: Sequence[Any]) -> TombstoneBatch:
         """Pack the columns."""
         return cls(at_ms, wire.pack(list(map(list, columns))))
 
@@ -55,10 +55,10 @@ class Tombstones:
     def __init__(self, keep_ms: float) -> None:
         """`keep_ms`: how long tombstones of clients' deletes are kept."""
         self._keep_ms = keep_ms
-        self._deleted: deque[Buried] = deque()
+        self._deleted: deque[TombstoneBatch] = deque()
         """Tombstones of clients' deletes."""
-        self._spent: deque[Buried] = deque()
-        self._spent_elsewhere: deque[Buried] = deque()
+        self._spent: deque[TombstoneBatch] = deque()
+        self._spent_elsewhere: deque[TombstoneBatch] = deque()
         """Tombstones of expired and evicted entries, as a primary and as a backup."""
         self._dropped_ms = float("-inf")
 
@@ -66,11 +66,11 @@ class Tombstones:
         """Note clients' deletes."""
         for first in range(0, len(keys), DROPPED):
             last = first + DROPPED
-            self._deleted.append(Buried.of(now_ms, shards[first:last], versions[first:last], keys[first:last]))
+            self._deleted.append(TombstoneBatch.of(now_ms, shards[first:last], versions[first:last], keys[first:last]))
 
     def removed(self, now_ms: float, part: WritesPart, *, here: bool) -> None:
         """Note expired or evicted entries. `here`: this node, their primary, has removed them."""
-        buried = Buried.of(now_ms, part.shards, part.versions, part.keys)
+        buried = TombstoneBatch.of(now_ms, part.shards, part.versions, part.keys)
         (self._spent if here else self._spent_elsewhere).append(buried)
 
     def drop(self, primary: Primary, *, now: bool = False) -> None:
@@ -92,7 +92,7 @@ class Tombstones:
 
     def _drop_from(
         self,
-        queue: deque[Buried],
+        queue: deque[TombstoneBatch],
         keep_ms: float,
         most: int,
         primary: Primary,
@@ -119,4 +119,4 @@ class Tombstones:
                     store.drop_tombstone(shard, key, version)
                     dropped[group].append(row)
             if kept:
-                queue.append(Buried.of(local.now_ms, *zip(*kept, strict=True)))
+                queue.append(TombstoneBatch.of(local.now_ms, *zip(*kept, strict=True)))
