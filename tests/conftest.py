@@ -25,6 +25,15 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport():
+    """With ZKVTEST_CI set, fail a test that would skip because a program such as etcd is not installed."""
+    report = yield
+    if os.environ.get("ZKVTEST_CI") and report.skipped and "(apt install " in str(report.longrepr):
+        report.outcome, report.longrepr = "failed", f"CI must not skip this test: {report.longrepr[-1]}"
+    return report
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Leave out slow tests, unless ZKVTEST_FULL is set, as in `make test FULL=1`."""
     if not os.environ.get("ZKVTEST_FULL"):
