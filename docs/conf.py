@@ -20,6 +20,7 @@ NAVIGATION: Final = {
         "Run it": [
             "docs/OPERATIONS",
             "docs/MACHINES",
+            "docs/PLATFORMS",
             "docs/BACKUP",
             "docs/UPGRADING",
             "docs/MEMORY",

@@ -13,7 +13,8 @@ import pytest
 
 from tests.process.support import WAIT_S, environment, gone, is_up, sleeper
 from zkv.local.loop import Loop
-from zkv.local.processes import Child, child_environment, signal_process, start_time_of
+from zkv.local.processes import Child, child_environment
+from zkv.net.system import signal_process, start_time_of
 
 pytestmark = [
     pytest.mark.process,

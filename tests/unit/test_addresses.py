@@ -15,9 +15,10 @@ import pytest
 
 from zkv.core.settings import NodeConfig
 from zkv.net import probes
-from zkv.net.addresses import is_listened_on, is_local, route_to, stack_id
+from zkv.net.addresses import is_local, route_to, stack_id
 from zkv.net.places import Place, place_of
 from zkv.net.probes import Probes
+from zkv.net.system import is_listened_on
 
 
 def listener() -> socket.socket:

@@ -18,12 +18,12 @@ from zkv.local.disk import Content, FileWriter, full_disk
 from zkv.local.keeping import left_in, plan_files
 from zkv.local.nodes import Nodes
 from zkv.local.plan import Autoscale, LaunchError, Plan, Remote, Traits
-from zkv.local.processes import start_time_of
 from zkv.local.resume import Options, resume
 from zkv.local.rundir import RunDir
 from zkv.net.cuts import Cuts
 from zkv.net.found import find_manager
 from zkv.net.origin import is_copied, origin_of
+from zkv.net.system import start_time_of
 from zkv.remote.keeper import _running_in
 from zkv.remote.places import Places
 

@@ -24,11 +24,11 @@ from zkv.client.jobs import INLINE_BYTES, PRIORITY_MOST, Names, State, Table, st
 from zkv.client.locks import PARTING_S
 from zkv.client.plans import Awaiting, Blocking, Pause, Step, operation, run_with
 from zkv.client.waits import patience
-from zkv.client.wallclock import wall_us
 from zkv.core import operations, wire
 from zkv.core.durations import Duration, seconds
 from zkv.errors import LockLost, OutOfMemory, TimedOut, Unavailable, UsageError, ZkvError
 from zkv.net.clock import now_ms, now_s
+from zkv.net.system import wall_us
 from zkv.values import check_keys
 
 CLOCK_KEY: Final = "zkv:clock"

@@ -21,6 +21,7 @@ from typing import Any, Final, Self
 
 from zkv.errors import UsageError
 from zkv.net.atomic import sync_path
+from zkv.net.system import sync_file
 
 SUFFIX: Final = ".partial"
 _ENDING: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -61,7 +62,7 @@ class WholeFile:
         """Bring all that was written to the disk, and rename it to FILE."""
         assert self._stream is not None
         self._stream.flush()
-        os.fsync(self._fd)
+        sync_file(self._fd)
         with _undisturbed():
             os.replace(self.partial, self.path)
             self.kept = True

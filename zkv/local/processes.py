@@ -24,30 +24,16 @@ from typing import Any
 
 import zkv
 from zkv.local.loop import Loop
+from zkv.net import system
 from zkv.net.lifeline import PARENT_PID_ENV
+from zkv.net.system import die_with, start_time_of
 
-__all__ = ["Child", "Process", "child_environment", "python_command", "signal_process", "start_time_of", "works_in"]
+__all__ = ["Child", "Process", "child_environment", "python_command", "works_in"]
 
-_PR_SET_PDEATHSIG = 1
-_SERVERS = frozenset({b"zkv.cli.node", b"zkv.cli.manager", b"zkv.remote.keeper"})
+_SERVERS = frozenset({"zkv.cli.node", "zkv.cli.manager", "zkv.remote.keeper"})
 _ENDPOINT_LIMIT_BYTES = 4096
 # A killed process is gone at once, unless a device holds it up in the kernel.
 _DEATH_TIMEOUT_S = 5.0
-
-
-def _load_prctl() -> Any:
-    if not sys.platform.startswith("linux"):
-        return None
-    import ctypes
-
-    try:
-        return ctypes.CDLL(None, use_errno=True).prctl
-    except (OSError, AttributeError):
-        return None
-
-
-# Looked up before any fork: between fork and exec as little as possible should run.
-_prctl = _load_prctl()
 
 
 def python_command(module: str, *arguments: str) -> list[str]:
@@ -175,10 +161,9 @@ class Child(Process):
         self.start_time = start_time_of(self.pid)
         os.set_blocking(self._ready_fd, False)
         loop.add(self._ready_fd, self._read_ready)
-        if hasattr(os, "pidfd_open"):
-            with contextlib.suppress(OSError):  # an old kernel or a sandbox: SIGCHLD is enough
-                self._pidfd = os.pidfd_open(self.pid)
-                loop.add(self._pidfd, self.reap)
+        self._pidfd = system.open_pidfd(self.pid)
+        if self._pidfd is not None:  # otherwise SIGCHLD is enough
+            loop.add(self._pidfd, self.reap)
 
     def signal(self, number: int) -> None:
         if number in (signal.SIGSTOP, signal.SIGCONT):
@@ -226,71 +211,9 @@ class Child(Process):
             self._ready_fd = None
 
 
-def die_with(parent_pid: int) -> Callable[[], None] | None:
-    """What a forked child runs before exec, so that it dies with its parent; None if the system has no such thing."""
-    prctl = _prctl
-    if prctl is None:
-        return None
-
-    def arm() -> None:
-        prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-        if os.getppid() != parent_pid:  # the parent died before the line above
-            os._exit(1)
-
-    return arm
-
-
-def start_time_of(pid: int) -> str | None:
-    """When a process started, as a text that is only compared; None if there is no such process, or it is a zombie.
-
-    The pid alone may be used again for another process; pid and start time together belong to one process only.
-    """
-    try:
-        stat = Path(f"/proc/{pid}/stat").read_bytes()
-    except ProcessLookupError:
-        return None
-    except OSError:
-        return None if Path("/proc/self/stat").exists() else _start_time_by_ps(pid)
-    # The second field is the name in brackets, and may hold anything; the start time is the 22nd, in clock ticks.
-    fields = stat.rpartition(b")")[2].split()
-    return None if fields[0] in (b"Z", b"X") else fields[19].decode()
-
-
-def _start_time_by_ps(pid: int) -> str | None:
-    done = subprocess.run(["ps", "-o", "lstart=", "-p", str(pid)], capture_output=True, text=True, check=False)
-    return done.stdout.strip() or None
-
-
 def works_in(pid: int, directory: Path) -> bool:
     """Return whether the process is a node, manager or keeper of zkv whose working directory is `directory`.
 
     Returns True on systems without /proc. Their start times are dates, which do not repeat after a reboot.
     """
-    if not Path("/proc/self/stat").exists():
-        return True
-    try:
-        arguments = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
-        return not _SERVERS.isdisjoint(arguments) and Path(f"/proc/{pid}/cwd").samefile(directory)
-    except OSError:
-        return False
-
-
-def signal_process(pid: int, start_time: str | None, number: int) -> bool:
-    """Signal the process `pid` if it is still the one that started at `start_time`. Returns whether it was."""
-    pidfd = None
-    try:
-        if hasattr(os, "pidfd_open"):
-            with contextlib.suppress(OSError):
-                pidfd = os.pidfd_open(pid)
-        if start_time is None or start_time_of(pid) != start_time:
-            return False
-        with contextlib.suppress(ProcessLookupError):
-            if pidfd is not None:
-                signal.pidfd_send_signal(pidfd, number)
-            else:
-                os.kill(pid, number)
-            return True
-        return False
-    finally:
-        if pidfd is not None:
-            os.close(pidfd)
+    return not system.has_proc() or not _SERVERS.isdisjoint(system.arguments_in(pid, directory))

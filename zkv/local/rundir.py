@@ -27,11 +27,12 @@ from typing import Any
 from zkv.errors import SettingError
 from zkv.local.dirlock import DirectoryLock
 from zkv.local.plan import LaunchError
-from zkv.local.processes import signal_process, start_time_of, works_in
+from zkv.local.processes import works_in
 from zkv.net.atomic import TEMPORARY_SUFFIX, write_atomically
 from zkv.net.clock import now_ms
 from zkv.net.found import CLUSTER_FILE, CONTROL_SOCKET, usual_run_dir
 from zkv.net.origin import is_copied_cluster
+from zkv.net.system import signal_process, start_time_of
 from zkv.net.versions import check_version
 
 __all__ = ["RunDir", "shown"]

@@ -31,13 +31,14 @@ from zkv.local.loop import Loop
 from zkv.local.nodes import Nodes
 from zkv.local.partitions import Partitions
 from zkv.local.plan import MANAGER, LaunchError, Plan, Traits
-from zkv.local.processes import Child, Process, start_time_of
+from zkv.local.processes import Child, Process
 from zkv.local.reports import ManagerTalk
 from zkv.local.requests import SIGNALS, handle
 from zkv.local.rundir import FORMAT, RunDir
 from zkv.net.datadir import needs_rewrite
 from zkv.net.lifeline import INCOMPLETE_DATA, NOT_SAVED, SAVE_S, WITHOUT_DATA
 from zkv.net.origin import origin_of
+from zkv.net.system import open_pidfd, start_time_of
 
 __all__ = ["Supervisor", "supervisor_of"]
 
@@ -205,9 +206,8 @@ class Supervisor(ABC):
         if parent_pid is None:
             return
         # The pipe alone is not enough: processes that the parent has forked may hold its other end open.
-        try:
-            pidfd = os.pidfd_open(parent_pid)
-        except (AttributeError, OSError):
+        pidfd = open_pidfd(parent_pid)
+        if pidfd is None:
             self._look_for_parent(parent_pid)
             return
         if os.getppid() == parent_pid:

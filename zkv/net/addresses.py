@@ -4,16 +4,12 @@ from __future__ import annotations
 
 import hashlib
 import ipaddress
-import os
 import socket
 from contextlib import suppress
-from pathlib import Path
 from typing import Final, NamedTuple
 
-_KERNEL: Final = Path("/proc/sys/kernel/random/boot_id")
-_NAMESPACE: Final = "/proc/thread-self/ns/net"
-_TABLES: Final = (Path("/proc/thread-self/net/tcp"), Path("/proc/thread-self/net/tcp6"))
-_LISTENING: Final = "0A"
+from zkv.net.system import network_id
+
 _ANY_PORT: Final = 9
 """Connecting a datagram socket only chooses a route: no packet is sent to this port."""
 
@@ -24,9 +20,7 @@ def stack_id() -> int:
 
     Each container has its own stack, unless it uses its host's.
     """
-    try:
-        name = f"{_KERNEL.read_text(encoding='ascii').strip()} {os.stat(_NAMESPACE).st_ino}"
-    except OSError:
+    if not (name := network_id()):
         return 0
     return int.from_bytes(hashlib.blake2b(name.encode(), digest_size=8).digest()) >> 1
 
@@ -71,18 +65,3 @@ def is_local(host: str) -> bool:
         return ipaddress.ip_address(host).is_loopback or route_to(host).is_local
     except (OSError, ValueError):
         return False
-
-
-def is_listened_on(port: int) -> bool:
-    """Whether a process in this network stack listens on the TCP port `port`, as the kernel says. True if the kernel
-    does not say."""
-    tables = [table for table in _TABLES if table.exists()]
-    ending = f":{port:04X}"
-    try:
-        for table in tables:
-            with table.open(encoding="ascii") as lines:
-                if any(row[3] == _LISTENING and row[1].endswith(ending) for row in map(str.split, lines)):
-                    return True
-    except (OSError, IndexError):
-        return True
-    return not tables

@@ -11,6 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from zkv.net.system import sync_file
+
 TEMPORARY_SUFFIX: Final = ".new"
 """Suffix of a file that is still being written. A process that is killed may leave one behind."""
 
@@ -34,7 +36,7 @@ def write_atomically(
                 os.fchown(file.fileno(), previous.st_uid, previous.st_gid)
                 os.fchmod(file.fileno(), previous.st_mode & 0o640)
             if sync:
-                os.fsync(file.fileno())
+                sync_file(file.fileno())
         (os.replace if replace else os.link)(temporary, path)
     finally:
         with suppress(OSError):
@@ -47,6 +49,6 @@ def sync_path(path: Path) -> None:
     """Flush a file, or the names in a directory, to the disk. Raises OSError."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        os.fsync(fd)
+        sync_file(fd)
     finally:
         os.close(fd)

@@ -11,30 +11,15 @@ All deadlines use this clock, because libraries that freeze the time in tests le
 from __future__ import annotations
 
 import time
-from contextlib import suppress
-from typing import Final
 
-# On macOS CLOCK_MONOTONIC counts during sleep, and `time.monotonic` is another clock.
-_CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+from zkv.net.system import BOOT_CLOCK
 
 
 def now_ms() -> float:
     """Return the milliseconds since an arbitrary moment, sleep included. They never go back."""
-    return time.clock_gettime(_CLOCK) * 1000.0
+    return time.clock_gettime(BOOT_CLOCK) * 1000.0
 
 
 def now_s() -> float:
     """Return `now_ms` in seconds."""
-    return time.clock_gettime(_CLOCK)
-
-
-def clock_id() -> str:
-    """Return a text that is equal in two processes only if `now_ms` reads the same clock in both; "" if unknown."""
-    parts = []
-    # A time namespace, as in a restored container, shifts the clock within one boot.
-    for path in ("/proc/sys/kernel/random/boot_id", "/proc/self/timens_offsets"):
-        with suppress(OSError), open(path, encoding="ascii") as file:
-            parts += file.read().split()
-        if not parts:
-            break
-    return " ".join(parts)
+    return time.clock_gettime(BOOT_CLOCK)

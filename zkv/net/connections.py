@@ -18,7 +18,7 @@ from struct import Struct
 from typing import Final
 
 from zkv.core.limits import AHEAD_BYTES, BEHIND_BYTES, CONNECTIONS, DESCRIPTORS, MIB, STRANGER_BYTES
-from zkv.net.usage import rss_bytes
+from zkv.net.system import rss_bytes, tcp_info
 
 GROWN_BYTES: Final = 16 * MIB
 LOOKED_AT: Final = 256
@@ -138,7 +138,7 @@ class Connections:
         descriptor = connection.fileno()
         if descriptor >= self._most:
             return "connection"
-        info = connection.getsockopt(socket.IPPROTO_TCP, getattr(socket, "TCP_INFO", -1), _INFO.size)
+        info = tcp_info(connection, _INFO.size)
         silent_ms, answered, sent = _INFO.unpack(info.ljust(_INFO.size, b"\0"))
         if answered <= self._handshake_bytes and (sent > STRANGER_BYTES or (self.is_full and silent_ms > SILENT_MS)):
             return "handshake"

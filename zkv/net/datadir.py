@@ -16,6 +16,7 @@ from zkv.core.shardmap import ShardMap
 from zkv.errors import UsageError
 from zkv.net.atomic import sync_path, write_atomically
 from zkv.net.segments import INCOMPLETE, Damaged, Wal, all_segment_files, read_format, segment_files, set_aside
+from zkv.net.system import sync_file
 
 
 class Inspection(NamedTuple):
@@ -101,7 +102,7 @@ def adopt_copy(directory: Path) -> None:
     if directory.is_dir():
         with _locked(directory) as lock:
             os.ftruncate(lock, 0)
-            os.fsync(lock)
+            sync_file(lock)
 
 
 def _wal(directory: Path) -> Wal:

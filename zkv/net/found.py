@@ -23,6 +23,7 @@ from zkv.core.locations import Location, parse_location
 from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV, managers_in
 from zkv.errors import ManagerUnreachable, SettingError, ZkvError
 from zkv.net.origin import is_copied_cluster
+from zkv.net.system import has_proc, path_of_descriptor
 
 __all__ = [
     "CLUSTER_FILE",
@@ -139,12 +140,12 @@ def address_of(path: str) -> Iterator[str]:
     if len(os.fsencode(path)) <= _PATH_LIMIT_BYTES:
         yield path
         return
-    if not os.path.isdir("/proc/self/fd"):
+    if not has_proc():
         from zkv.local.plan import LaunchError
 
         raise LaunchError(f"{path} is too long for a socket: name a shorter directory with --run-dir", exit_status=2)
     directory = os.open(os.path.dirname(path), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        yield f"/proc/self/fd/{directory}/{os.path.basename(path)}"
+        yield f"{path_of_descriptor(directory)}/{os.path.basename(path)}"
     finally:
         os.close(directory)

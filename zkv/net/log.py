@@ -28,6 +28,7 @@ from zkv.net import nodeoptions
 from zkv.net import segments as layout
 from zkv.net.atomic import TEMPORARY_SUFFIX, sync_path, write_atomically
 from zkv.net.segments import BEFORE, FORMAT, HEAD, INCOMPLETE, Checkpoint, Extent, Record, Wal, framed, segment_name
+from zkv.net.system import boot_id, sync_file
 
 logger = logging.getLogger("zkv.node")
 
@@ -138,7 +139,7 @@ class Log:
     def _sign_lock(self) -> None:
         if not self.is_copy:
             os.pwrite(self._lock, " ".join(self._identity()).ljust(100).encode(), 0)
-            os.fsync(self._lock)
+            sync_file(self._lock)
 
     def _check_format(self) -> int:
         version, files = layout.read_format(self.path), layout.segment_files(self.path).values()
@@ -382,11 +383,11 @@ class Log:
             with self._guarded():
                 try:
                     for former in finished:
-                        os.fdatasync(former)
+                        sync_file(former, data_only=True)
                 finally:
                     _close(*finished)
                 if upto > self._synced:
-                    os.fdatasync(fd)
+                    sync_file(fd, data_only=True)
                     if not os.fstat(fd).st_nlink:
                         raise FileNotFoundError(errno.ENOENT, f"{self._file(upto[0]).name} was deleted")
                 if upto[0] > self._synced[0]:
@@ -410,7 +411,7 @@ class Log:
             try:
                 _write_all(fd, extent.packed())
                 if first != before.first or is_probe:  # else an older extent is true as well
-                    os.fdatasync(fd)
+                    sync_file(fd, data_only=True)
                     self._probe_s = time.monotonic() + PROBE_S
             finally:
                 os.close(fd)
@@ -493,7 +494,7 @@ class Log:
             # By descriptor: the directory may have been moved, and another may have its name.
             if os.fstat(self._directory).st_nlink:
                 os.close(os.open(INCOMPLETE, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600, dir_fd=self._directory))
-                os.fsync(self._directory)
+                sync_file(self._directory)
             self.is_incomplete = True
 
     def mark_complete(self) -> None:
@@ -600,7 +601,4 @@ def _reason(error: OSError) -> str:
 
 def _machine_start() -> str:
     """Identifies the time since this machine was started; where the system does not say it, nothing is certain."""
-    try:
-        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    except OSError:
-        return f"unknown-{time.time_ns()}"
+    return boot_id() or f"unknown-{time.time_ns()}"

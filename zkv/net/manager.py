@@ -26,7 +26,7 @@ from zkv.core.manager.pages import Book
 from zkv.core.settings import WILDCARDS, ManagerConfig, join_endpoint, split_endpoint
 from zkv.errors import SettingError
 from zkv.net import sockets
-from zkv.net.clock import clock_id, now_ms
+from zkv.net.clock import now_ms
 from zkv.net.descriptors import occupy_standard_streams, raise_limit
 from zkv.net.gate import Gate
 from zkv.net.layoutfile import LayoutFile
@@ -34,6 +34,7 @@ from zkv.net.lifeline import parent_is_gone, random_id
 from zkv.net.probes import Probes
 from zkv.net.signals import Termination
 from zkv.net.stranded import explain
+from zkv.net.system import clock_id
 from zkv.net.tenures import Elected, Sole, Turn, Unwritable
 
 logger = logging.getLogger("zkv.manager")

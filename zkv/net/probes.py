@@ -14,7 +14,8 @@ from typing import Final
 
 from zkv.core.settings import split_endpoint
 from zkv.errors import SettingError
-from zkv.net.addresses import is_listened_on, is_local, stack_id
+from zkv.net.addresses import is_local, stack_id
+from zkv.net.system import is_listened_on
 
 TIMEOUT_MS: Final = 1000.0
 

@@ -14,10 +14,9 @@ from contextlib import suppress
 from typing import Final
 
 from zkv.core.node.entries import Place
+from zkv.net.system import nonblocking_pipe, read_cached
 
 THREADS: Final = 4
-_AT_ONCE: Final = getattr(os, "RWF_NOWAIT", 0)
-"""Linux only: read what needs no disk, or fail."""
 
 
 class Reader:
@@ -28,35 +27,34 @@ class Reader:
         self._open_segment = open_segment
         self._threads = ThreadPoolExecutor(THREADS, "log-read")
         self._done: deque[tuple[bytes, bytes | None]] = deque()
-        self.fd, self._bell = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        self.fd, self._bell = nonblocking_pipe()
         """Readable when a thread has read something."""
 
     def ask(self, wanted: Iterable[tuple[bytes, Place]]) -> None:
         """Read these values, each with its name."""
         for name, place in wanted:
-            content = self._read(place, _AT_ONCE) if _AT_ONCE else None
+            content = self._read(place, read_cached)
             if content is not None:
                 self._done.append((name, content))
             else:
                 self._threads.submit(self._fetch, name, place)
 
     def _fetch(self, name: bytes, place: Place) -> None:
-        self._done.append((name, self._read(place)))
+        self._done.append((name, self._read(place, os.pread)))
         with suppress(BlockingIOError):  # the bell has rung already
             os.write(self._bell, b"!")
 
-    def _read(self, place: Place, how: int = 0) -> bytes | None:
+    def _read(self, place: Place, read: Callable[[int, int, int], bytes]) -> bytes | None:
         """The bytes at a place; None if they cannot be read, or not in this way."""
-        content = bytearray(place.length)
         try:
             file = self._open_segment(place.segment)
             try:
-                length = os.preadv(file, [content], place.begin, how)
+                content = read(file, place.length, place.begin)
             finally:
                 os.close(file)
         except OSError:
             return None
-        return bytes(content) if length == place.length else None
+        return content if len(content) == place.length else None
 
     @property
     def has_some(self) -> bool:

@@ -15,7 +15,7 @@ from zkv.core.node.local import Local
 from zkv.net.allocator import Pools, disable_huge_pages, trim_heap
 from zkv.net.cgroup import Cgroup
 from zkv.net.clock import now_ms
-from zkv.net.usage import rss_bytes
+from zkv.net.system import rss_bytes
 
 logger = logging.getLogger("zkv.node")
 

@@ -6,12 +6,12 @@ the machine's other processes do.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from typing import Final
 
 from zkv.core.messages import Load
 from zkv.net.cgroup import Cgroup
+from zkv.net.system import available_bytes, rss_bytes
 
 EVERY_MS: Final = 1000.0
 SELDOM_MS: Final = 5000.0
@@ -57,26 +57,9 @@ class Usage:
         )
 
 
-def rss_bytes() -> int:
-    """The memory of this process; 0: not known."""
-    try:
-        with open("/proc/self/statm") as statm:
-            return int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-    except (OSError, ValueError):
-        return 0  # not Linux
-
-
 def free_bytes(cgroup: Cgroup) -> int:
     """Return the memory that this process can still get from its machine and its cgroups; 0: not known."""
-    machine, allowed = _machine_free_bytes(), cgroup.free_bytes()
+    machine, allowed = available_bytes(), cgroup.free_bytes()
     if allowed is None:
         return machine
     return max(1, min(machine or allowed, allowed))  # a full cgroup must not be reported as unknown
-
-
-def _machine_free_bytes() -> int:
-    try:
-        with open("/proc/meminfo") as meminfo:
-            return next((int(line.split()[1]) * 1024 for line in meminfo if line.startswith("MemAvailable:")), 0)
-    except (OSError, ValueError):
-        return 0

@@ -28,13 +28,14 @@ from zkv.core.wire import PROTOCOL
 from zkv.errors import SettingError, ZkvError
 from zkv.local.journal import last_line
 from zkv.local.loop import Loop
-from zkv.local.processes import Child, Process, python_command, signal_process, start_time_of, works_in
-from zkv.net.addresses import is_listened_on, route_to, stack_id
+from zkv.local.processes import Child, Process, python_command, works_in
+from zkv.net.addresses import route_to, stack_id
 from zkv.net.atomic import write_atomically
 from zkv.net.datadir import adopt_copy, is_copy
 from zkv.net.found import address_of
 from zkv.net.lifeline import BOOT_ID_ENV, DRAINED, random_id
 from zkv.net.places import OUTSIDE
+from zkv.net.system import all_pids, is_listened_on, signal_process, start_time_of
 from zkv.net.versions import check_version
 from zkv.remote.pipes import Pipes
 
@@ -81,7 +82,7 @@ def _running_in(directory: Path) -> list[_Adopted]:
     The record only adds their names and endpoints: it may be lost, a copy, or older than the last reboot.
     """
     found = {}
-    for pid in (int(place.name) for place in Path("/proc").glob("[0-9]*")):
+    for pid in all_pids():
         if works_in(pid, directory):
             found[pid] = _Adopted({"name": "", "pid": pid, "start_time": start_time_of(pid)})
     try:

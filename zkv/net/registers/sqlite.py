@@ -59,7 +59,7 @@ class Sqlite:
         try:
             self._db.execute("PRAGMA locking_mode=EXCLUSIVE").fetchall()
             has_format4 = self._check_tables()  # before the first write: a refused file stays as it is
-            for pragma in ("journal_mode=WAL", "synchronous=FULL"):
+            for pragma in ("journal_mode=WAL", "synchronous=FULL", "fullfsync=ON"):  # the last is for macOS
                 self._db.execute(f"PRAGMA {pragma}").fetchall()
             self._db.execute("BEGIN EXCLUSIVE")
             self._db.execute("CREATE TABLE IF NOT EXISTS pages (name TEXT PRIMARY KEY, version INTEGER, body BLOB)")

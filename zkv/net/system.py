@@ -1,0 +1,218 @@
+"""The calls that only Linux has, each with its fallback for macOS and other Unix systems.
+
+No other module makes such a call or reads /proc, except `allocator` and `cgroup`, which do nothing on other systems.
+A fallback may know less, but never reports anything untrue.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import signal
+import socket
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+BOOT_CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+"""A clock that also counts while the machine sleeps. On macOS, CLOCK_MONOTONIC does."""
+
+_CLOCK_REALTIME_COARSE: Final = 5
+_PR_SET_PDEATHSIG: Final = 1
+_TCP_LISTEN: Final = "0A"
+
+
+def _read_proc(path: str) -> str | None:
+    try:
+        with open(f"/proc/{path}", encoding="utf-8", errors="replace") as file:
+            return file.read()
+    except OSError:
+        return None
+
+
+def has_proc() -> bool:
+    """Return whether /proc describes the processes of this machine."""
+    return os.path.exists("/proc/self/stat")
+
+
+# --- files ------------------------------------------------------------------------------------------------------------
+
+
+def nonblocking_pipe() -> tuple[int, int]:
+    """Return the two ends of a pipe that never blocks and that child programs do not inherit."""
+    ends = os.pipe()
+    for fd in ends:
+        os.set_blocking(fd, False)
+    return ends
+
+
+def sync_file(fd: int, *, data_only: bool = False) -> None:
+    """Return when a file would survive a power failure. `data_only` allows its times to be lost. Raises OSError."""
+    if hasattr(fcntl, "F_FULLFSYNC"):  # macOS, whose fsync leaves the data in the drive's cache
+        try:
+            fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
+            return
+        except OSError as error:
+            if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):  # some network file systems
+                raise
+    if data_only and hasattr(os, "fdatasync"):
+        os.fdatasync(fd)
+    else:
+        os.fsync(fd)
+
+
+def read_cached(fd: int, length: int, offset: int) -> bytes:
+    """Read as much as needs no access to the disk, which may be nothing. Raises OSError."""
+    if not hasattr(os, "RWF_NOWAIT"):
+        return b""
+    content = bytearray(length)
+    return bytes(memoryview(content)[: os.preadv(fd, [content], offset, os.RWF_NOWAIT)])
+
+
+def path_of_descriptor(fd: int) -> str:
+    """Return a short path that leads to an open directory. Valid only if `has_proc`."""
+    return f"/proc/self/fd/{fd}"
+
+
+# --- the machine ------------------------------------------------------------------------------------------------------
+
+
+def boot_id() -> str:
+    """Return a text that is unique to this boot of the machine, or "" if the system has none."""
+    return (_read_proc("sys/kernel/random/boot_id") or "").strip()
+
+
+def clock_id() -> str:
+    """Return a text that is equal in two processes only if their BOOT_CLOCK is the same; "" if unknown."""
+    # A time namespace, as in a restored container, shifts the clock within one boot.
+    return (boot := boot_id()) and " ".join([boot, *(_read_proc("self/timens_offsets") or "").split()])
+
+
+def wall_us() -> int:
+    """Return the microseconds since the Unix epoch. On Linux, freezegun and time-machine do not change the result."""
+    if hasattr(time, "CLOCK_TAI"):
+        with suppress(OSError):
+            # The coarse clock moves in steps of milliseconds. CLOCK_TAI is precise, but whole seconds ahead of it.
+            coarse_ns, tai_ns = time.clock_gettime_ns(_CLOCK_REALTIME_COARSE), time.clock_gettime_ns(time.CLOCK_TAI)
+            return (tai_ns - round(tai_ns - coarse_ns, -9)) // 1000
+    return time.clock_gettime_ns(time.CLOCK_REALTIME) // 1000
+
+
+def rss_bytes() -> int:
+    """Return the resident memory of this process, or 0 if it is not known."""
+    pages = _read_proc("self/statm")
+    return int(pages.split()[1]) * os.sysconf("SC_PAGE_SIZE") if pages else 0
+
+
+def available_bytes() -> int:
+    """Return the memory that the machine has left, or 0 if it is not known."""
+    lines = (_read_proc("meminfo") or "").splitlines()
+    return next((int(line.split()[1]) * 1024 for line in lines if line.startswith("MemAvailable:")), 0)
+
+
+# --- the network ------------------------------------------------------------------------------------------------------
+
+
+def network_id() -> str:
+    """Return a text that is unique to this boot and to the network namespace of this thread; "" if unknown."""
+    try:
+        return (boot := boot_id()) and f"{boot} {os.stat('/proc/thread-self/ns/net').st_ino}"
+    except OSError:
+        return ""
+
+
+def is_listened_on(port: int) -> bool:
+    """Return whether a process in this network namespace listens on a TCP port; True if that is not known."""
+    tcp4, tcp6 = _read_proc("thread-self/net/tcp"), _read_proc("thread-self/net/tcp6")
+    if tcp4 is None or (tcp6 is None and os.path.exists("/proc/thread-self/net/tcp6")):
+        return True
+    rows = map(str.split, (tcp4 + (tcp6 or "")).splitlines())
+    return any(len(row) < 4 or (row[3] == _TCP_LISTEN and row[1].endswith(f":{port:04X}")) for row in rows)
+
+
+def tcp_info(connection: socket.socket, length: int) -> bytes:
+    """Return the beginning of Linux's `struct tcp_info` for a connection. Raises OSError on other systems."""
+    if sys.platform != "linux" or not hasattr(socket, "TCP_INFO"):
+        raise OSError(errno.ENOPROTOOPT, "TCP_INFO is not available")
+    return connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, length)
+
+
+# --- processes --------------------------------------------------------------------------------------------------------
+
+
+def open_pidfd(pid: int) -> int | None:
+    """Return a descriptor that becomes readable when the process ends, or None if there is none."""
+    try:
+        return os.pidfd_open(pid)
+    except (AttributeError, OSError):
+        return None
+
+
+def die_with(parent_pid: int) -> Callable[[], None] | None:
+    """Return a function that a forked child runs before exec, so that it dies with its parent; None if unsupported."""
+    try:
+        import ctypes
+
+        prctl = ctypes.CDLL(None).prctl  # looked up here, because little may run between fork and exec
+    except (ImportError, OSError, AttributeError):
+        return None
+
+    def arm() -> None:
+        prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+        if os.getppid() != parent_pid:  # the parent died before the line above
+            os._exit(1)
+
+    return arm
+
+
+def start_time_of(pid: int) -> str | None:
+    """Return when a process started, as a text that is only compared; None if it has ended or that is not known.
+
+    A pid may be used again for another process, but pid and start time together belong to one process only.
+    """
+    if not has_proc():
+        import subprocess
+
+        with suppress(OSError):
+            command, plain = ["ps", "-o", "lstart=", "-p", str(pid)], os.environ | {"LC_ALL": "C", "TZ": "UTC"}
+            return (
+                subprocess.run(command, env=plain, capture_output=True, text=True, check=False).stdout.strip() or None
+            )
+    # The second field is the name in brackets, and may hold anything; the start time is the 22nd, in clock ticks.
+    fields = (_read_proc(f"{pid}/stat") or "").rpartition(")")[2].split()
+    return fields[19] if fields and fields[0] not in ("Z", "X") else None
+
+
+def signal_process(pid: int, start_time: str | None, number: int) -> bool:
+    """Signal the process `pid` if it is still the one that started at `start_time`. Return whether it was."""
+    pidfd = open_pidfd(pid)  # opened before the check, so that the pid cannot be reused between check and signal
+    try:
+        if start_time is None or start_time_of(pid) != start_time:
+            return False
+        if pidfd is None:
+            os.kill(pid, number)
+        else:
+            signal.pidfd_send_signal(pidfd, number)
+        return True
+    except ProcessLookupError:
+        return False
+    finally:
+        if pidfd is not None:
+            os.close(pidfd)
+
+
+def all_pids() -> list[int]:
+    """Return the pids of all processes; none without /proc."""
+    return [int(place.name) for place in Path("/proc").glob("[0-9]*")]
+
+
+def arguments_in(pid: int, directory: Path) -> list[str]:
+    """Return the command line of a process if its working directory is `directory`, else nothing. Needs /proc."""
+    with suppress(OSError):
+        if directory.samefile(f"/proc/{pid}/cwd"):
+            return (_read_proc(f"{pid}/cmdline") or "").split("\0")
+    return []
