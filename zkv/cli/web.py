@@ -16,6 +16,7 @@ from zkv.cli.output import echo
 from zkv.core.settings import WILDCARDS, is_loopback, join_endpoint
 from zkv.errors import SettingError
 from zkv.net.found import find_secret, is_launched, usual_run_dir
+from zkv.net.resolver import wait_for_addresses
 from zkv.web import PORT, check_installed
 
 EPILOG = """\
@@ -60,6 +61,7 @@ def main(
     from zkv.local.rundir import RunDir
     from zkv.web.access import address_of, token_of
 
+    host = host.removeprefix("[").removesuffix("]")
     location, run_dir = location_of(manager), RunDir(Path(usual_run_dir()))
     manager, timeout_s = location.managers, 5.0 if location.timeout_s is None else location.timeout_s
     secret = find_secret(manager)
@@ -104,7 +106,8 @@ def main(
 
 def _listen(host: str, port: int) -> socket.socket:
     try:
-        return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+        address = host and wait_for_addresses(host, 30.0)[0]
+        return socket.create_server((address, port), family=socket.AF_INET6 if ":" in address else socket.AF_INET)
     except OSError as error:
         why = str(error.strerror).partition(" (while")[0]
         raise SettingError(f"cannot listen on {host}:{port} ({why}): name another --host or --port") from None

@@ -5,9 +5,9 @@ from __future__ import annotations
 import hashlib
 import ipaddress
 import socket
-from contextlib import suppress
 from typing import Final, NamedTuple
 
+from zkv.net import resolver
 from zkv.net.system import network_id
 
 _ANY_PORT: Final = 9
@@ -38,22 +38,20 @@ class Route(NamedTuple):
         return self.own == self.other or ipaddress.ip_address(self.other).is_loopback
 
 
-def route_to(host: str) -> Route:
-    """Return the route to `host`, an address or a name. Looking up a name may take a while. Raises OSError if there is
-    no route, or no such name. A name's IPv4 address is preferred."""
-    if ":" in host:
-        return _route_in(socket.AF_INET6, host)
-    try:
-        return _route_in(socket.AF_INET, host)
-    except OSError:
-        if not host.replace(".", "").isdecimal():
-            with suppress(OSError):
-                return _route_in(socket.AF_INET6, host)
-        raise
+def route_to(host: str, wait_s: float = 30.0) -> Route:
+    """Return the route to `host`, an address or a name. Waits for at most `wait_s` for the lookup of a name. Raises
+    OSError if there is no route, or no such name. A name's IPv4 address is preferred."""
+    errors = []
+    for address in resolver.wait_for_addresses(host, wait_s):
+        try:
+            return _route_to_address(address)
+        except OSError as error:
+            errors.append(error)
+    raise errors[0]
 
 
-def _route_in(family: socket.AddressFamily, host: str) -> Route:
-    with socket.socket(family, socket.SOCK_DGRAM) as probe:
+def _route_to_address(host: str) -> Route:
+    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as probe:
         probe.connect((host, _ANY_PORT))
         return Route(str(probe.getsockname()[0]), str(probe.getpeername()[0]))
 

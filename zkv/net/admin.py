@@ -42,7 +42,7 @@ from zkv.core.messages import (
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, ShardMap
 from zkv.errors import AccessDenied, ManagerUnreachable, ProtocolError, Unavailable, UsageError, ZkvError, unreachable
-from zkv.net import sockets
+from zkv.net import names, sockets
 from zkv.net.clock import now_s
 from zkv.net.found import find_location, find_secret
 from zkv.net.knocking import FULL, look_at
@@ -388,7 +388,7 @@ class AdminLink:
                         trouble = self._passing(read(Refused, reply))
         finally:
             self._links.drop_waiting(lambda _: True)  # or the next call would send what this one has given up
-        why = trouble or self._links.leaders.trouble or self._absence()
+        why = trouble or self._links.leaders.trouble or self._absence() or names.unresolved(self._links.leaders.known)
         raise unreachable(self._endpoint, why or f"whatever listens there has said nothing for {self._timeout_s:g} s")
 
     def _passing(self, refused: Refused) -> str:

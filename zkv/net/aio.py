@@ -49,7 +49,7 @@ class AsyncConnection(ClientHost):
         super().__init__(manager, **options)
         self._loop = loop
         self._watched: dict[Any, int] = {}
-        """Socket -> file descriptor that the loop watches."""
+        """Socket, or the links' wake-up pipe -> file descriptor that the loop watches."""
         self._scheduled = False
         self._timer: timers.Timer | None = None
         self._timer_is_thread = False
@@ -196,14 +196,19 @@ class AsyncConnection(ClientHost):
 
     def _watch(self) -> None:
         """Have the loop watch exactly the sockets that exist now."""
-        sockets = self.links.poller.zmq_sockets
+        sockets: list[Any] = self.links.poller.zmq_sockets
+        wakeup = self.links.wakeup
+        if wakeup is not None:
+            sockets.append(wakeup)
         if len(sockets) == len(self._watched) and all(socket in self._watched for socket in sockets):
             return
         for gone in self._watched.keys() - set(sockets):
             self._loop.remove_reader(self._watched.pop(gone))
         for socket in sockets:
             if socket not in self._watched:
-                descriptor = self._watched[socket] = int(socket.getsockopt(zmq.FD))
+                descriptor = self._watched[socket] = int(
+                    socket.getsockopt(zmq.FD) if socket is not wakeup else socket.fd
+                )
                 self._loop.add_reader(descriptor, self._turns)
 
     def _set_timer(self) -> None:
@@ -256,4 +261,5 @@ class AsyncConnection(ClientHost):
         if not self._loop.is_closed():
             for descriptor in self._watched.values():
                 self._loop.remove_reader(descriptor)
+        self._watched.clear()
         super().close()

@@ -1,7 +1,7 @@
 """Finds out why nothing answers at an endpoint, in words for people.
 
 ZeroMQ itself never reports it: it just tries again. So if an answer is missing, an ordinary connection is made to the
-same port, in a thread of its own, because looking up a name blocks. A ZeroMQ peer sends a greeting at once. One that
+same port, in a thread of its own, because connecting blocks. A ZeroMQ peer sends a greeting at once. One that
 sends nothing may be stopped, so silence proves nothing. The greeting says whether it encrypts; which of our secrets
 it takes, only a handshake shows.
 """
@@ -22,7 +22,7 @@ import zmq
 from zkv.core.client.presence import Denial
 from zkv.core.settings import managers_in, split_endpoint
 from zkv.errors import NOBODY
-from zkv.net import names, sockets
+from zkv.net import names, resolver, sockets
 from zkv.net.clock import now_ms
 from zkv.net.names import CONNECT_S
 from zkv.net.poller import Poller, has_frames
@@ -65,12 +65,26 @@ class Finding(NamedTuple):
 
 def look_at(endpoint: str, keyring: Keyring | None) -> Finding:
     """Find out whether a process of zkv listens there, and would let us in. Of several managers one is enough."""
+    for one in managers_in(endpoint):
+        if (name := names.name_in(one)) is not None:
+            resolver.refresh(name)  # all at once, so that the waits for a slow name server overlap
     findings = []
     for one in managers_in(endpoint):
-        findings.append(_look_at(one, keyring))
+        findings.append(_look_at_current(one, keyring))
         if findings[-1].why is None:
             return findings[-1]
     return next((finding for finding in findings if isinstance(finding.why, Denial)), findings[0])
+
+
+def _look_at_current(endpoint: str, keyring: Keyring | None) -> Finding:
+    """Like `_look_at`, but repeat a failed probe if the endpoint's name turns out to have other addresses now."""
+    name, before = names.name_in(endpoint), set(names.targets(endpoint))
+    finding = _look_at(endpoint, keyring)
+    if name is None or not before or finding.why is None:
+        return finding
+    with suppress(OSError):
+        resolver.wait_for_addresses(name, names.LOOKUP_S)
+    return finding if set(names.targets(endpoint)) == before else _look_at(endpoint, keyring)
 
 
 def _look_at(endpoint: str, keyring: Keyring | None) -> Finding:
@@ -98,7 +112,7 @@ def _shake_hands(endpoint: str, keys: Keys) -> tuple[int, int]:
     with suppress(zmq.ZMQError), sockets.dealer(sockets.process_context()) as dealer:
         events = sockets.monitor(dealer, _ENDS)
         try:
-            sockets.connect(dealer, endpoint, keys, ipv6=names.uses_ipv6(endpoint))
+            sockets.connect(dealer, next(iter(names.targets(endpoint)), endpoint), keys)
             poller, ends_ms = Poller(), now_ms() + 2000 * CONNECT_S  # ZeroMQ's own poll would block all green threads
             poller.register(events)
             while (left_ms := ends_ms - now_ms()) > 0 and not poller.is_inherited:

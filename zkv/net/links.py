@@ -7,14 +7,18 @@ the boot id of their receiver, so a later start of the node refuses them.
 
 A core knows of one manager only. Where there are several, *scouts* ask them who leads (`zkv.core.leaders`): links with
 negative addresses, of which the right one becomes the link to the manager.
+
+A link to a host name connects to one literal address, its *target* (`zkv.net.names`). It has none until a lookup
+ends. When the addresses of a name change, a pipe in the poller becomes readable, and `drain` moves the links.
 """
 
 from __future__ import annotations
 
+import errno
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import zmq
 
@@ -25,7 +29,7 @@ from zkv.core.leaders import Leaders
 from zkv.core.limits import TURN_BYTES, TURN_FRAMES
 from zkv.core.settings import join_endpoint, managers_in, split_endpoint
 from zkv.errors import SettingError
-from zkv.net import names, sockets
+from zkv.net import names, resolver, sockets
 from zkv.net.clock import now_ms
 from zkv.net.poller import BROKEN, READABLE, WRITABLE, Poller, has_frames
 
@@ -42,9 +46,9 @@ OVERTAKEN: Final = 4
 """A link that so many handshakes have got ahead of has given up."""
 SCOUT_MS: Final = 3000.0
 """A scout without a connection is replaced after this time: ZeroMQ gives up after a refusal."""
-FAMILY_MS: Final = 50.0
-"""If a link to a host name has no connection after this time, a probe looks for the address family that works."""
-FAMILY_AGAIN_MS: Final = 1000.0
+SEARCH_MS: Final = 50.0
+"""If a link to a host name has no connection after this time, the name is looked up again and its addresses probed."""
+SEARCH_AGAIN_MS: Final = 500.0
 OUTBOX_FRAMES: Final = 256
 OUTBOX_BYTES: Final = 16 * 1024 * 1024
 QUESTIONS: Final = frozenset((wire.HELLO, wire.LEASE, wire.READ_LEASE, wire.MAP_PULL, wire.LEADER_PULL))
@@ -55,13 +59,14 @@ ones would be answered too late to be of use, and fill the outbox."""
 class _Link:
     """One DEALER, and the frames that wait for its connection."""
 
-    __slots__ = ("bytes", "endpoint", "ipv6", "keys", "outbox", "overtaken", "probe_ms", "socket", "was_missed")
+    __slots__ = ("bytes", "endpoint", "keys", "outbox", "overtaken", "search_ms", "socket", "target", "was_missed")
 
-    def __init__(self, socket: Socket, endpoint: str, keys: Keys | None, *, ipv6: bool) -> None:
+    def __init__(self, socket: Socket, endpoint: str, target: str | None, keys: Keys | None) -> None:
         self.keys = keys
-        self.ipv6 = ipv6
-        self.probe_ms = now_ms() + FAMILY_MS if names.has_name(endpoint) else None
-        """When its address family may be probed next; None if its host is an address."""
+        self.target = target
+        """The endpoint with a literal address that the socket connects to; None if its name has no address yet."""
+        self.search_ms = None if target == endpoint else now_ms() + SEARCH_MS
+        """When the next search for a working address may start; None if its host is an address."""
         self.overtaken = 0
         """Handshakes that have succeeded while it had no connection."""
         self.was_missed = False
@@ -92,6 +97,10 @@ class Links:
         self._subscriber: Socket | None = None
         self.broken: list[int] = []
         """Peers whose connections the last `drain` found broken."""
+        self.wakeup: resolver.Wakeup | None = None
+        """Readable when addresses have changed. Made for the first host name."""
+        self._beside_host: str | None = None
+        """The address at which the manager's other ports are connected."""
         self.open(MANAGER, self.leaders.current)
 
     def open(self, address: int, endpoint: str) -> None:
@@ -100,17 +109,36 @@ class Links:
         if known is None or known.endpoint != endpoint:
             self._open(address, endpoint, self.keyring.candidates()[0] if self.keyring else None)
 
-    def _open(self, address: int, endpoint: str, keys: Keys | None) -> None:
-        socket, ipv6 = sockets.dealer(self.context), names.uses_ipv6(endpoint)
-        try:
-            sockets.connect(socket, endpoint, keys, ipv6=ipv6)
-        except zmq.ZMQError:
-            socket.close()
-            raise
+    def _open(self, address: int, endpoint: str, keys: Keys | None, *, refresh: bool = True) -> None:
+        if (name := names.name_in(endpoint)) is not None:
+            self._watch_names()  # before the addresses are read, so that no change is missed
+            if refresh:
+                resolver.refresh(name)
+        # The first address of the manager decides which cluster a client uses, so a fresh one is worth a short wait.
+        is_first = address == MANAGER and (MANAGER not in self._links or self._links[MANAGER].target is None)
+        target = None if is_first and names.is_pending(endpoint) else next(iter(names.targets(endpoint)), None)
+        socket = sockets.dealer(self.context)
+        if target is not None:
+            try:
+                sockets.connect(socket, target, keys)
+            except zmq.ZMQError:
+                socket.close()
+                raise
+            if address == MANAGER and self._beside_host not in (None, split_endpoint(target)[0]):
+                self.moved, self._beside_host = True, None
         self.close_link(address)
-        self._links[address] = _Link(socket, endpoint, keys, ipv6=ipv6)
+        self._links[address] = _Link(socket, endpoint, target, keys)
         self._addresses[socket] = address
         self.poller.register(socket, paired=self._watchful)
+
+    def _watch_names(self) -> None:
+        if self.wakeup is None:
+            try:
+                wakeup = resolver.Wakeup()
+            except OSError as error:
+                raise zmq.ZMQError(error.errno) from error
+            self.poller.register(wakeup.fd)
+            self.wakeup = wakeup
 
     def found(self, address: int, finding: Finding) -> bool:
         """Take the result of a knock. If the peer wants other keys, or is there again, connect anew: ZeroMQ would do so
@@ -122,12 +150,12 @@ class Links:
         if self._is_connected(link):
             return False
         if link.was_missed:
-            if isinstance(finding.why, Denial):
+            if isinstance(finding.why, Denial) and link.target is not None:
                 with suppress(zmq.ZMQError):
-                    link.socket.disconnect(link.endpoint)  # ZeroMQ would go on, ten times a second
+                    sockets.disconnect(link.socket, link.target)  # ZeroMQ would go on, ten times a second
             return False
         link.overtaken += finding.keys is not None
-        is_outdated = finding.keys not in (None, link.keys) or link.ipv6 != names.uses_ipv6(link.endpoint)
+        is_outdated = finding.keys not in (None, link.keys) or self._has_wrong_target(link)
         if not (was_missed or is_outdated or link.overtaken >= OVERTAKEN):
             return False  # it may still be connecting, on a slow network
         self._reopen(address, link, finding.keys or link.keys)
@@ -135,26 +163,43 @@ class Links:
 
     def _reopen(self, address: int, link: _Link, keys: Keys | None) -> None:
         """Replace a link, and keep the frames that wait for it. Raises zmq.ZMQError."""
-        self._open(address, link.endpoint, keys)
+        self._open(address, link.endpoint, keys, refresh=False)
         for frame in link.outbox:
             self.send(address, frame)
 
     def follow_names(self) -> None:
-        """Correct the address family of links to host names that have no connection. `send` does this for its link, so
+        """Search for the address of links to host names that have no connection. `send` does this for its link, so
         only a host that waits without sending has to call it."""
-        for address in list(self._links):
-            self._follow_name(address)
+        if self.wakeup is not None:
+            for link in self._links.values():
+                self._search(link)
 
-    def _follow_name(self, address: int) -> None:
-        link = self._links.get(address)
-        if link is None or link.probe_ms is None or self._is_connected(link):
+    def _search(self, link: _Link) -> None:
+        if link.search_ms is None or (time_ms := now_ms()) < link.search_ms or self._is_connected(link):
             return
-        if link.ipv6 != names.uses_ipv6(link.endpoint):
-            with suppress(zmq.ZMQError):  # no descriptors are left: the next frame tries again
-                self._reopen(address, link, link.keys)
-        elif (time_ms := now_ms()) >= link.probe_ms:
-            link.probe_ms = time_ms + FAMILY_AGAIN_MS
-            names.probe_family(link.endpoint)
+        link.search_ms = time_ms + SEARCH_AGAIN_MS
+        names.search(link.endpoint)
+        if self.wakeup is not None and self._has_wrong_target(link):
+            self.wakeup.set()
+
+    def _has_wrong_target(self, link: _Link) -> bool:
+        """Whether a link should move. A connected one moves only if its name has lost the address, which may belong to
+        another process by now."""
+        if link.search_ms is None or not (targets := names.targets(link.endpoint)) or link.target == targets[0]:
+            return False
+        if link.target is None:
+            return not names.is_pending(link.endpoint)
+        return link.target not in targets or not self._is_connected(link)
+
+    def _retarget(self, wakeup: resolver.Wakeup) -> None:
+        wakeup.clear()
+        for address in list(self._links):
+            link = self._links[address]
+            if self._has_wrong_target(link):
+                if self._is_connected(link) and address >= MANAGER and self._watchful:
+                    self.broken.append(address)
+                with suppress(zmq.ZMQError):  # no descriptors are left: `_search` tries again
+                    self._reopen(address, link, link.keys)
 
     def unconnected(self) -> list[tuple[int, str]]:
         """Address and endpoint of the links that have no connection."""
@@ -192,12 +237,15 @@ class Links:
         endpoints: dict[Address, str] = {address: endpoint for endpoint, address in self._scouts.items()}
         known = len(leaders.known)
         frames += [one for one in arrived if leaders.receive(endpoints.get(one[0], former), one[1], time_ms)]
+        if len(leaders.known) > known:
+            for name in filter(None, map(names.name_in, leaders.known)):
+                resolver.refresh(name)  # now, because the name server may be down when the leader fails
         if leaders.current != former:
             self.unsubscribe()
             self.close_link(MANAGER)
             self._links[MANAGER] = link = self._links.pop(self._scouts[leaders.current])
             self._addresses[link.socket] = MANAGER
-            self.moved = True
+            self.moved, self._beside_host = True, None
         if not leaders.is_searching(time_ms):
             while self._scouts:
                 self.close_link(self._scouts.popitem()[1])
@@ -233,15 +281,19 @@ class Links:
             link.socket.close()
 
     def connect_beside_manager(self, socket: Socket, endpoint: str) -> None:
-        """Connect to another port of the manager, with the host and the keys by which this process reaches it. A
-        manager that listens on all its addresses, or behind a forwarder, does not know that host.
+        """Connect to another port of the manager, with the address and the keys by which this process reaches it. A
+        manager that listens on all its addresses, or behind a forwarder, does not know that address.
 
         Raises zmq.ZMQError, and closes the socket then.
         """
-        with suppress(SettingError):  # ZeroMQ says what is wrong with it
-            endpoint = join_endpoint(split_endpoint(self.leaders.current)[0], split_endpoint(endpoint)[1])
+        link = self._links[MANAGER]
         try:
-            sockets.connect(socket, endpoint, self._links[MANAGER].keys, ipv6=self._links[MANAGER].ipv6)
+            if link.target is None:
+                raise zmq.ZMQError(errno.EHOSTUNREACH)
+            self._beside_host = split_endpoint(link.target)[0]
+            with suppress(SettingError):  # `connect` refuses it
+                endpoint = join_endpoint(self._beside_host, split_endpoint(endpoint)[1])
+            sockets.connect(socket, endpoint, link.keys)
         except zmq.ZMQError:
             socket.close()
             raise
@@ -282,7 +334,7 @@ class Links:
         if len(link.outbox) < OUTBOX_FRAMES and link.bytes < OUTBOX_BYTES:
             link.outbox.append(frame)
             link.bytes += len(frame)
-        self._follow_name(address)
+        self._search(link)
 
     def ask(self, address: int, frame: bytes) -> bytes | None:
         """Send a frame, and wait for a moment for the next one of that peer. None: none has come."""
@@ -320,13 +372,16 @@ class Links:
             link.bytes -= len(link.outbox.popleft())
         self.poller.modify(link.socket, READABLE)
 
-    def drain(self, events: list[tuple[Socket, int]], frames: list[tuple[Address, bytes]]) -> None:
+    def drain(self, events: list[tuple[Any, int]], frames: list[tuple[Address, bytes]]) -> None:
         """Add the frames that wait on the links' sockets among `events`, as (address, frame)."""
         self.broken.clear()
         of_managers: list[tuple[Address, bytes]] = []
+        changed = None
         for socket, event in events:
             address = self._addresses.get(socket)
             if address is None:
+                if self.wakeup is not None and socket == self.wakeup.fd:
+                    changed = self.wakeup
                 continue
             if event & BROKEN and address >= MANAGER:
                 self.broken.append(address)
@@ -345,9 +400,14 @@ class Links:
                     pass
         if of_managers:
             self._hear_managers(of_managers, frames)
+        if changed is not None:
+            self._retarget(changed)
 
     def close(self) -> None:
         """Close every socket."""
         self.unsubscribe()
         for address in list(self._links):
             self.close_link(address)
+        wakeup, self.wakeup = self.wakeup, None
+        if wakeup is not None:
+            self.poller.unregister(wakeup.fd)

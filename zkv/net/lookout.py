@@ -32,6 +32,7 @@ class Lookout:
     def findings(self, now_ms: float) -> Iterator[tuple[int, Finding]]:
         """Yield (address, what was found) for the knocks that have ended, and begin new ones."""
         keyring = self._links.keyring
+        self._links.follow_names()
         while self._found:
             address, finding = self._found.popleft()
             self._quiet_ms[address] = now_ms + (LOOK_MS if finding.why else EXCHANGING_MS)

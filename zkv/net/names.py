@@ -1,84 +1,124 @@
-"""Chooses between IPv4 and IPv6 for endpoints that have a host name.
+"""Chooses the literal address for an endpoint that has a host name.
 
-ZeroMQ tries only one address of a name: an IPv4 address by default, and an IPv6 address if the socket has the option
-IPV6 and the name has one. Neither setting reaches every server. So a link starts with IPv4. If it gets no connection, a
-probe tries all addresses of the name and records the family that worked, and the link connects again with that one.
-Probes run in other threads, because a name lookup blocks. ZeroMQ still looks up the name for each connection, so it
-follows an address that changes.
+ZeroMQ would look up a name on its only I/O thread, which stops every connection of the process while the name server is
+slow. So it gets addresses from `zkv.net.resolver`. A link starts with the first address of a name. If it gets no
+connection, a probe in the background tries all addresses and records the one that worked, and the link moves there.
 """
 
 from __future__ import annotations
 
-import _thread
+import re
 import socket
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
-from zkv.core.settings import split_endpoint
+from zkv.core.settings import join_endpoint, split_endpoint
 from zkv.errors import SettingError
+from zkv.net import resolver
+from zkv.net.workers import Workers
 
 CONNECT_S: Final = 1.0
 """How long a probe waits for each address."""
-ADDRESSES_LIMIT: Final = 8
-"""Most addresses of one family that a probe tries."""
-ENDPOINTS_LIMIT: Final = 16_384
+LOOKUP_S: Final = 0.25
+"""How long a new client or a failed probe waits for a lookup, before it relies on the last good addresses."""
+_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
 
-_ipv6_endpoints: Final[set[str]] = set()
-"""Endpoints with a host name that were last reached over IPv6."""
-
-
-def has_name(endpoint: str) -> bool:
-    """Return whether the endpoint's host is a name rather than an address."""
-    host = endpoint.removeprefix("tcp://").rpartition(":")[0]
-    return ":" not in host and not host.replace(".", "").isdecimal()
+_reached: Final[dict[str, str]] = {}
+"""Endpoint with a host name -> the address that last accepted a connection."""
+_probes: Final = Workers()
 
 
-def uses_ipv6(endpoint: str) -> bool:
-    """Return whether a connection to the endpoint should use IPv6. Does not block."""
-    return endpoint.startswith("tcp://[") or endpoint in _ipv6_endpoints
+def name_in(endpoint: str) -> str | None:
+    """Return the endpoint's host name; None if its host is an address, or the endpoint is invalid."""
+    try:
+        host, _ = split_endpoint(endpoint)
+    except SettingError:
+        return None
+    return host if not resolver.is_address(host) and _NAME.fullmatch(host) else None
+
+
+def targets(endpoint: str) -> list[str]:
+    """Return the endpoint with each known address in place of its name, the best first. Does not block."""
+    name = name_in(endpoint)
+    if name is None:
+        return [endpoint]
+    port = split_endpoint(endpoint)[1]
+    return [join_endpoint(address, port) for address in _best_first(endpoint, resolver.addresses(name))]
+
+
+def _best_first(endpoint: str, addresses: tuple[str, ...]) -> list[str]:
+    reached = _reached.get(endpoint)
+    return sorted(addresses, key=lambda address: address != reached)
+
+
+def is_pending(endpoint: str) -> bool:
+    """Return whether a lookup of the endpoint's name has just started, so that its addresses may be about to change."""
+    name = name_in(endpoint)
+    return name is not None and resolver.is_pending(name, LOOKUP_S)
 
 
 def open_connection(endpoint: str) -> socket.socket:
-    """Return a TCP connection to the first address of the endpoint that accepts one, and record its family.
+    """Return a TCP connection to the first address of the endpoint that accepts one, and record that address.
 
     Raises OSError. Of several errors it raises a timeout first, because a server may be there, and then a refusal.
     """
     host, port = split_endpoint(endpoint)
-    try:
-        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    except UnicodeError as error:
-        raise socket.gaierror(socket.EAI_NONAME, "it is not a valid host name") from error
-    errors: list[OSError] = []
-    for ipv6 in (True, False) if uses_ipv6(endpoint) else (False, True):
-        addresses = [one for one in found if (one[0] == socket.AF_INET6) == ipv6]
-        for *_, address in addresses[:ADDRESSES_LIMIT]:
-            # The address of a link-local name is incomplete without its interface.
-            scope = f"%{address[3]}" if len(address) == 4 and address[3] else ""
+    resolver.refresh(host)
+    errors: dict[str, OSError] = {}
+    connection = _connect_any(endpoint, resolver.addresses(host), port, errors)
+    if connection is not None:
+        return connection
+    current = resolver.wait_for_addresses(host, LOOKUP_S)
+    connection = _connect_any(endpoint, current, port, errors)
+    if connection is not None:
+        return connection
+    raise max(
+        (errors[address] for address in current),
+        key=lambda error: (isinstance(error, TimeoutError), isinstance(error, ConnectionError)),
+    )
+
+
+def _connect_any(
+    endpoint: str, addresses: tuple[str, ...], port: int, errors: dict[str, OSError]
+) -> socket.socket | None:
+    """Try the addresses that are not in `errors`, and add the failures to it."""
+    for address in _best_first(endpoint, addresses):
+        if address not in errors:
             try:
-                connection = socket.create_connection((f"{address[0]}{scope}", port), CONNECT_S)
+                connection = socket.create_connection((address, port), CONNECT_S)
             except OSError as error:
-                errors.append(error)
+                errors[address] = error
             else:
-                _record(endpoint, ipv6=ipv6)
+                if len(addresses) > 1:
+                    _record(endpoint, address)
                 return connection
-    raise max(errors, key=lambda error: (isinstance(error, TimeoutError), isinstance(error, ConnectionError)))
+    return None
 
 
-def probe_family(endpoint: str) -> None:
-    """Find out in a new thread which family reaches the endpoint; `uses_ipv6` then gives the result."""
-
-    def probe() -> None:
-        with suppress(OSError, SettingError):
-            open_connection(endpoint).close()
-
-    with suppress(RuntimeError):  # no thread can be started: the caller probes again later
-        _thread.start_new_thread(probe, ())
+def _record(endpoint: str, address: str) -> None:
+    if _reached.get(endpoint) != address:
+        if len(_reached) >= resolver.NAMES_LIMIT:
+            _reached.clear()
+        _reached[endpoint] = address
+        resolver.announce_change()
 
 
-def _record(endpoint: str, *, ipv6: bool) -> None:
-    if not ipv6:
-        _ipv6_endpoints.discard(endpoint)
-    elif has_name(endpoint):
-        if len(_ipv6_endpoints) >= ENDPOINTS_LIMIT:
-            _ipv6_endpoints.clear()
-        _ipv6_endpoints.add(endpoint)
+def search(endpoint: str) -> None:
+    """Look up the endpoint's name again and probe its addresses, both in the background."""
+    host, _ = split_endpoint(endpoint)
+    resolver.refresh(host)
+    if len(resolver.addresses(host)) > 1:
+        _probes.submit(endpoint, partial(_probe, endpoint))
+
+
+def _probe(endpoint: str) -> None:
+    with suppress(OSError):
+        open_connection(endpoint).close()
+
+
+def unresolved(endpoints: list[str]) -> str | None:
+    """Return a reason for an error message if none of the endpoints has an address yet."""
+    if any(targets(endpoint) for endpoint in endpoints):
+        return None
+    return f"the lookup of the name {name_in(endpoints[0])} has not finished: check the name server"

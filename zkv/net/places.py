@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from zkv.core.settings import WILDCARDS, NodeConfig, is_loopback, join_endpoint, managers_in, split_endpoint
 from zkv.errors import SettingError
+from zkv.net import resolver
 from zkv.net.addresses import Route, is_local, route_to
 from zkv.net.clock import now_s
 
@@ -22,8 +23,12 @@ logger = logging.getLogger("zkv.node")
 NETWORK_S: Final = 30.0
 """How long a node waits for a network, or until the manager's name can be looked up: both may be just starting."""
 RETRY_S: Final = 0.5
+LOOKUP_S: Final = 1.0
+"""How long a slow lookup of one manager's name delays the use of the others."""
 OUTSIDE: Final = "192.0.2.1"
 """An address that nobody has (RFC 5737): the route to it is the default route."""
+OUTSIDE_IPV6: Final = "2001:db8::1"
+"""The same for IPv6 (RFC 3849)."""
 
 
 class Place(NamedTuple):
@@ -81,26 +86,34 @@ def place_of(config: NodeConfig) -> Place:
         return Place(join_endpoint(own, 0), own, 0)
     host, _ = split_endpoint(config.bind)
     if host in WILDCARDS:
-        return Place(config.bind, _outward(_route(config.manager)), 0)
+        own = _outward(_route(config.manager), ipv6=host == "::")
+        if ":" in own and host != "::":
+            raise SettingError(
+                f"bind is {config.bind}, which listens on IPv4 only, and this machine reaches the manager by IPv6: "
+                f"write {join_endpoint('::', split_endpoint(config.bind)[1])}"
+            )
+        return Place(config.bind, own, 0)
     return Place(config.bind, _checked("bind", config.bind, config.manager)[0], 0)
 
 
 def _route(manager: str) -> Route:
-    *others, last = (split_endpoint(endpoint)[0] for endpoint in managers_in(manager))
-    for host in others:
+    hosts = [split_endpoint(endpoint)[0] for endpoint in managers_in(manager)]
+    for host in hosts:
+        resolver.refresh(host)
+    for host in hosts[:-1]:
         with suppress(OSError):
-            return route_to(host)
-    return route_to(last)
+            return route_to(host, LOOKUP_S)
+    return route_to(hosts[-1], LOOKUP_S)
 
 
-def _outward(route: Route) -> str:
-    """The address that others are told if a node listens on all: not a loopback one, if there is another."""
-    if not ipaddress.ip_address(route.own).is_loopback:
-        return route.own
-    try:
-        return route_to(OUTSIDE).own
-    except OSError:
-        return route.own
+def _outward(route: Route, *, ipv6: bool) -> str:
+    """The address that others are told if a node listens on all: not a loopback one, if there is another. `ipv6`:
+    whether the node listens on IPv6, too."""
+    if ipaddress.ip_address(route.own).is_loopback:
+        for outside in (OUTSIDE, OUTSIDE_IPV6) if ipv6 else (OUTSIDE,):
+            with suppress(OSError):
+                return route_to(outside).own
+    return route.own
 
 
 def _checked(name: str, endpoint: str, manager: str) -> tuple[str, int]:

@@ -29,9 +29,11 @@ from zkv.core.limits import (
     SUBSCRIPTION_BYTES,
     SUBSCRIPTIONS,
 )
-from zkv.core.settings import split_endpoint
+from zkv.core.settings import join_endpoint, split_endpoint
 from zkv.core.wire import FRAGMENT_BYTES
+from zkv.errors import SettingError
 from zkv.net.descriptors import check_spare
+from zkv.net.resolver import is_address
 
 if TYPE_CHECKING:
     from zkv.net.secret import Keys
@@ -166,20 +168,32 @@ def why_unbound(endpoint: str, error: zmq.ZMQError) -> str:
     if error.errno == zmq.EADDRINUSE:
         return f"port {port} is taken: choose another one, or 0 for any that is free"
     if error.errno in (errno.ENODEV, zmq.EADDRNOTAVAIL):
-        return f"{host} is no address of this machine: write one that is, or 0.0.0.0 for all"
+        return f"{host} is no address of this machine: write one that is, or 0.0.0.0 for all ([::] with IPv6)"
     return os.strerror(error.errno or 0)
 
 
-def connect(socket: zmq.Socket[bytes], endpoint: str, keys: Keys | None = None, *, ipv6: bool = False) -> None:
-    """Start to connect; ZeroMQ keeps trying. `ipv6`: use the IPv6 address of a host name (see `zkv.net.names`).
+def connect(socket: zmq.Socket[bytes], endpoint: str, keys: Keys | None = None) -> None:
+    """Start to connect to a literal address; ZeroMQ keeps trying.
 
-    Raises zmq.ZMQError for an invalid endpoint.
+    Raises zmq.ZMQError for an invalid endpoint, and for a host name: ZeroMQ would look that up on the thread that
+    serves all connections (see `zkv.net.names`).
     """
-    if ipv6 or endpoint.startswith("tcp://["):
+    try:
+        host, port = split_endpoint(endpoint)
+    except SettingError:
+        raise zmq.ZMQError(errno.EINVAL) from None
+    if not is_address(host):
+        raise zmq.ZMQError(errno.EINVAL)
+    if ":" in host:
         socket.set(zmq.IPV6, 1)
     if keys is not None:
         secure(socket, keys)
-    socket.connect(endpoint)
+    socket.connect(join_endpoint(host, port))
+
+
+def disconnect(socket: zmq.Socket[bytes], endpoint: str) -> None:
+    """Undo `connect`. Raises zmq.ZMQError if the socket is not connecting there."""
+    socket.disconnect(join_endpoint(*split_endpoint(endpoint)))
 
 
 def secure(socket: zmq.Socket[bytes], keys: Keys, domain: bytes = b"") -> None:

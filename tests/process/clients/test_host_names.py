@@ -35,10 +35,10 @@ with ExitStack() as stack:
     with AdminLink(f"zkv://{name}:5550", 30) as link:
         *_, status = settling(link, list, healthy=True)
         assert len(link.timings(status)) == 2
-    names._ipv6_endpoints.clear()  # each kind of client has to find the family by itself
+    names._reached.clear()  # each kind of client has to find the family by itself
     with zkv.Client(f"tcp://{name}:5550", 30) as kv:
         kv.mput(dict.fromkeys("abcdefgh", 1))
-    names._ipv6_endpoints.clear()
+    names._reached.clear()
     assert asyncio.run(read()) == 1
 """
 
