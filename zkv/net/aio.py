@@ -197,7 +197,7 @@ class AsyncConnection(ClientHost):
     def _watch(self) -> None:
         """Have the loop watch exactly the sockets that exist now."""
         sockets: list[Any] = self.links.poller.zmq_sockets
-        wakeup = self.links.wakeup
+        wakeup: Any = self.links.wakeup
         if wakeup is not None:
             sockets.append(wakeup)
         if len(sockets) == len(self._watched) and all(socket in self._watched for socket in sockets):

@@ -78,6 +78,10 @@ async def main(kv, link):
         node.terminate()
         node.wait()
         start_node()
+        old = status["nodes"][0]["boot"]
+        while all(one["boot"] == old for one in link.status()["nodes"]):
+            await asyncio.sleep(0.05)
+        settle("m.test:5550")
         assert await awaited.get("a") == 1
         assert kv.get("a") == 1
 
