@@ -396,7 +396,7 @@ def test_what_ends_early_leaves_the_former_file(tmp_path: Path) -> None:
 def test_two_do_not_write_the_same_file(tmp_path: Path) -> None:
     path = tmp_path / "file"
     with WholeFile(path) as whole:
-        with pytest.raises(UsageError, match="somebody else is writing"), WholeFile(path):
+        with pytest.raises(UsageError, match="another process is writing"), WholeFile(path):
             pass
         whole.write(b"first")
         whole.keep()

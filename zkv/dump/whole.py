@@ -7,13 +7,12 @@ only one writer of a FILE at a time, and what a killed one left behind can be re
 
 from __future__ import annotations
 
-import fcntl
 import os
 import signal
 import stat
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from io import BufferedWriter, FileIO
 from pathlib import Path
 from types import TracebackType
@@ -21,6 +20,7 @@ from typing import Any, Final, Self
 
 from zkv.errors import UsageError
 from zkv.net.atomic import sync_path
+from zkv.net.filelock import LocksUnsupported, open_locked
 from zkv.net.system import sync_file
 
 SUFFIX: Final = ".partial"
@@ -84,17 +84,20 @@ class WholeFile:
         """Open FILE.partial, locked and empty."""
         while True:
             try:
-                fd = os.open(self.partial, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+                fd = open_locked(self.partial, os.O_WRONLY | os.O_NOFOLLOW)
+            except BlockingIOError:
+                raise UsageError(f"another process is writing {self.path}: wait for it, or name another file") from None
+            except LocksUnsupported as error:
+                with suppress(OSError):
+                    if not self.partial.stat().st_size:  # otherwise a machine that has locks may be writing it
+                        self.partial.unlink()
+                raise UsageError(f"{self.path} cannot be written: {error.strerror}") from error
             except OSError as error:
                 raise UsageError(f"{self.partial} cannot be written: {error.strerror}") from None
             try:
-                fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 if _is_at(fd, self.partial):
                     os.ftruncate(fd, 0)
                     return fd
-            except BlockingIOError:
-                os.close(fd)
-                raise UsageError(f"somebody else is writing {self.path}: wait for him, or name another file") from None
             except BaseException:
                 os.close(fd)
                 raise

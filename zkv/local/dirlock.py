@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 from pathlib import Path
+
+from zkv.net.filelock import open_locked
 
 
 class DirectoryLock:
@@ -31,12 +32,7 @@ class DirectoryLock:
         if self.is_held:
             return
         self._file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        fd = os.open(self._file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError:
-            os.close(fd)
-            raise
+        fd = open_locked(self._file)
         for deleted in [one for one in self._fds if not os.fstat(one).st_nlink]:
             self._fds.remove(deleted)
             os.close(deleted)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -15,6 +14,7 @@ from zkv.core.node.node import Node
 from zkv.core.shardmap import ShardMap
 from zkv.errors import UsageError
 from zkv.net.atomic import sync_path, write_atomically
+from zkv.net.filelock import LocksUnsupported, open_locked
 from zkv.net.segments import INCOMPLETE, Damaged, Wal, all_segment_files, read_format, segment_files, set_aside
 from zkv.net.system import sync_file
 
@@ -77,12 +77,13 @@ def is_copy(directory: Path) -> bool:
 @contextmanager
 def _locked(directory: Path) -> Iterator[int]:
     """Keep nodes out of the directory, and yield the lock's descriptor. Raises UsageError if a node uses it."""
-    lock = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise UsageError(f"a node is running on {directory}: stop it first") from None
+        lock = open_locked(directory / "lock")
+    except BlockingIOError:
+        raise UsageError(f"a node is running on {directory}: stop it first") from None
+    except LocksUnsupported as error:
+        raise UsageError(f"the data directory {directory} cannot be used: {error.strerror}") from error
+    try:
         yield lock
     finally:
         os.close(lock)

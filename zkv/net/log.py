@@ -12,7 +12,6 @@ After any I/O error the WAL has `failure` set and drops what it is given, until 
 from __future__ import annotations
 
 import errno
-import fcntl
 import logging
 import os
 import threading
@@ -27,6 +26,7 @@ from zkv.errors import UsageError, ZkvError
 from zkv.net import nodeoptions
 from zkv.net import segments as layout
 from zkv.net.atomic import TEMPORARY_SUFFIX, sync_path, write_atomically
+from zkv.net.filelock import open_locked
 from zkv.net.segments import BEFORE, FORMAT, HEAD, INCOMPLETE, Checkpoint, Extent, Record, Wal, framed, segment_name
 from zkv.net.system import boot_id, sync_file
 
@@ -117,11 +117,9 @@ class Log:
         self._syncer = threading.Thread(target=self._sync_regularly, name="log-sync", daemon=True)
 
     def _take_lock(self) -> None:
-        lock = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError:
-            os.close(lock)
+            lock = open_locked(self.path / "lock")
+        except BlockingIOError:
             raise UsageError(
                 f"another node uses the data directory {self.path}: end it, or name another with --data-dir"
             ) from None

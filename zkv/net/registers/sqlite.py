@@ -16,11 +16,21 @@ from typing import Final
 from zkv.core.manager.election import HEAD
 from zkv.core.manager.pages import FORMAT, Book, Damaged, Pages
 from zkv.errors import SettingError, UsageError
+from zkv.net.filelock import LocksUnsupported, check_record_locks
 from zkv.net.registers import Unanswered, format4
 
 logger = logging.getLogger("zkv.manager")
 
 FILE_NAME: Final = "manager.sqlite"
+
+
+def _check_locks(directory: Path) -> None:
+    """Raise UsageError if the directory has no locks, which SQLite reports as a busy database or an I/O error."""
+    try:
+        check_record_locks(directory)
+    except LocksUnsupported as error:
+        text = f"the state directory {directory} cannot be used: {error.strerror}; name another one with --state-dir"
+        raise UsageError(text) from error
 
 
 class Sqlite:
@@ -45,6 +55,8 @@ class Sqlite:
         try:
             self._open()
         except sqlite3.OperationalError as error:
+            if directory is not None:
+                _check_locks(Path(directory))
             if error.sqlite_errorname.startswith(("SQLITE_BUSY", "SQLITE_LOCKED")):
                 raise SettingError(
                     f"the state in {directory} is in use by another manager: stop that one, "

@@ -1,0 +1,73 @@
+"""Every place that locks a file, on a file system without locks. The system calls are replaced by ones that fail."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+from contextlib import closing
+
+import pytest
+
+from zkv.dump.whole import WholeFile
+from zkv.errors import SettingError, UsageError
+from zkv.local.keeping import kept
+from zkv.local.plan import LaunchError, Plan
+from zkv.local.rundir import RunDir
+from zkv.net.datadir import adopt_copy, check_unused
+from zkv.net.filelock import LocksUnsupported, open_locked
+from zkv.net.log import Log
+from zkv.net.registers.sqlite import Sqlite
+
+PLACES = {
+    "node": Log,
+    "offline check": check_unused,
+    "restore": adopt_copy,
+    "dump": lambda path: WholeFile(path / "dump").__enter__(),
+    "run directory": lambda path: RunDir(path).acquire(),
+    "data directory": lambda path: kept(
+        Plan(nodes=3, replicas=3, run_dir=str(path / "run"), data_dir=str(path))
+    ).__enter__(),
+}
+
+
+def fail_with(monkeypatch, call, number):
+    def fail(*_):
+        raise OSError(number, os.strerror(number))
+
+    monkeypatch.setattr(fcntl, call, fail)
+
+
+@pytest.mark.parametrize("number", [errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP])
+@pytest.mark.parametrize("place", PLACES)
+def test_locking_without_flock_reports_the_file_system(tmp_path, monkeypatch, place, number):
+    fail_with(monkeypatch, "flock", number)
+    with pytest.raises((UsageError, LaunchError)) as caught:
+        PLACES[place](tmp_path)
+    assert LocksUnsupported(number, tmp_path).strerror in str(caught.value)
+    assert not [*tmp_path.glob("dump*")]
+
+
+def test_open_locked_refuses_a_held_lock_until_it_is_closed(tmp_path):
+    fd = open_locked(tmp_path / "lock")
+    with pytest.raises(BlockingIOError):
+        open_locked(tmp_path / "lock")
+    os.close(fd)
+    os.close(open_locked(tmp_path / "lock"))
+
+
+def test_log_reports_an_io_error_of_flock_as_such(tmp_path, monkeypatch):
+    fail_with(monkeypatch, "flock", errno.EIO)
+    with pytest.raises(UsageError) as caught:
+        Log(tmp_path)
+    assert caught.value.__cause__.errno == errno.EIO
+
+
+def test_sqlite_that_is_busy_reports_the_file_system_only_if_it_has_no_locks(tmp_path, monkeypatch):
+    with closing(Sqlite(tmp_path)):  # SQLite gives the same result for ENOLCK as for this second user
+        with pytest.raises(SettingError):
+            Sqlite(tmp_path)
+        fail_with(monkeypatch, "lockf", errno.ENOLCK)
+        with pytest.raises(UsageError) as caught:
+            Sqlite(tmp_path)
+    assert isinstance(caught.value.__cause__, LocksUnsupported)
