@@ -9,7 +9,7 @@ from collections.abc import Callable
 from zkv.local.backoff import Backoff
 from zkv.local.loop import Loop
 from zkv.local.plan import LaunchError, Plan
-from zkv.local.ports import HOST, reserve
+from zkv.local.ports import reserve
 from zkv.local.processes import Child, python_command
 from zkv.local.rundir import RunDir
 from zkv.web import PORT
@@ -41,7 +41,8 @@ class Dashboard:
         flags = [f"--manager={self._manager()}", f"--secret={secret}", f"--listen-fd={fd}", *(self._plan.web or ())]
         self._backoff.started(time.monotonic())
         try:
-            self._address = address_of(HOST, self._listener.getsockname()[1], token_of(secret))
+            host, port = self._listener.getsockname()[:2]
+            self._address = address_of(host, port, token_of(secret))
             self._child = Child(
                 self._loop,
                 "web",

@@ -12,14 +12,14 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
 
-from zkv.core.settings import split_endpoint
+from zkv.core.settings import join_endpoint, split_endpoint
 from zkv.local.backoff import Backoff
 from zkv.local.control import Reply
 from zkv.local.disk import Content
 from zkv.local.journal import last_line
 from zkv.local.keeping import kept, plan_files
 from zkv.local.plan import MANAGER, LaunchError, Plan, Traits
-from zkv.local.ports import HOST, reserve
+from zkv.local.ports import reserve
 from zkv.local.processes import Child, Process, python_command
 from zkv.local.supervisor import Supervisor
 from zkv.net.lifeline import BOOT_ID_ENV, random_id
@@ -49,7 +49,7 @@ class OneMachine(Supervisor):
 
     def _reserve_port(self) -> None:
         self._listener = reserve(self.plan.port)
-        self._manager_endpoint = f"tcp://{HOST}:{self._listener.getsockname()[1]}"
+        self._manager_endpoint = join_endpoint(*self._listener.getsockname()[:2])
 
     def _begin(self, former: dict[str, Traits]) -> None:
         self._start_manager()
@@ -85,7 +85,7 @@ class OneMachine(Supervisor):
     def _start_node(self, name: str, traits: Traits) -> Child:
         boot_id = random_id()
         command = python_command("zkv.cli.node", "--name", name, "--manager", self._manager_endpoint)
-        command += ["--bind", f"tcp://{HOST}:0", *traits.flags()]
+        command += ["--bind", join_endpoint(split_endpoint(self._manager_endpoint)[0], 0), *traits.flags()]
         if self.plan.data_dir is not None:
             command += ["--data-dir", str(Path(self.plan.data_dir, name)), "--durability", self.plan.durability]
         try:
