@@ -15,6 +15,7 @@ from experiments.failures.machines import HOSTS, Trial, torment_on_slurm, tormen
 from experiments.shared.engines import Site, missing, until
 from tests.process.pages import ROOT, Comparison, blocks_of
 from tests.process.support import gone
+from zkv.remote.slurm import job_state
 
 pytestmark = pytest.mark.process
 on_ssh, on_slurm = (pytest.mark.parametrize("site", [daemon], indirect=True) for daemon in ("sshd", "slurmd"))
@@ -162,3 +163,52 @@ def test_lost_files_and_a_keeper_that_hangs(site: Site) -> None:
     assert "must name them so" in site.run(f"echo delta > hosts2; {start.replace('hosts', 'hosts2')}", 2)
     site.run(f"sed -i /gamma/d hosts; {start} && zkv-client get key1")
     assert trial.node("server3")["host"] == "gamma"
+
+
+@on_slurm
+@pytest.mark.slow
+def test_slurm_jobs_get_the_users_partition_and_added_nodes_get_separate_machines(site: Site) -> None:
+    site.run("scontrol create PartitionName=other Nodes=ALL")
+    site.run("SLURM_PARTITION=other zkv-launch start --on slurm --nodes 3 --detach && zkv-launch add 2")
+    assert sorted(node["host"] for node in Trial(site).status()["nodes"]) == sorted(HOSTS)
+    assert set(site.run("squeue -h -t all -o %P").split()) == {"other"}
+    job = Trial(site).node("server1")["job"].partition(".")[0]
+    site.run(f"scancel {job}")
+    until(lambda: not Trial(site).run_dir.read(), "the launcher has ended with its first job")
+    until(lambda: not site.run("squeue -h"), "no job is left")
+    nothing_runs(site)
+
+
+@on_slurm
+def test_job_state_reads_the_answers_of_a_real_controller(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SLURM_CONF", site.variables["SLURM_CONF"])
+    job = site.run("sbatch --parsable --hold --wrap true").strip()
+    assert job_state(job) == "alive"
+    site.run(f"scancel {job}")
+    assert (job_state(job), job_state("999")) == ("ended", "ended")
+
+
+@on_slurm
+@pytest.mark.slow
+def test_cluster_on_slurm_survives_a_controller_that_does_not_answer(site: Site) -> None:
+    site.run("zkv-launch start --on slurm --nodes 3 --detach && zkv-client put key value")
+    trial, controller = Trial(site), int((site.home / "slurmctld.pid").read_text())
+    node = trial.node("server3")
+    keeper = int(site.run(f"ps -o ppid= -p {node['pid']}"))
+    os.kill(controller, signal.SIGSTOP)
+    os.kill(keeper, signal.SIGTERM)
+    until(lambda: "invalid job" in trial.run_dir.log("server3").read_text(), "srun has given up on the controller")
+    os.kill(controller, signal.SIGCONT)
+    until(partial(trial.is_healthy, 3, node["boot"]), "the node is replaced")
+    assert site.run("zkv-client get key --raw") == "value"
+    site.run("zkv-launch stop")
+
+
+@on_slurm
+@pytest.mark.slow
+def test_node_on_a_silent_slurm_machine_is_replaced_once_no_shard_needs_it(site: Site) -> None:
+    site.run("zkv-launch start --on slurm --nodes 3 --detach && zkv-client put key value")
+    trial = Trial(site)
+    trial.strike("silent", "server3", lambda node: site.network.cut(node["host"]), 3)
+    assert site.run("zkv-client get key --raw") == "value"
+    site.run("zkv-launch stop")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import shlex
@@ -15,7 +16,9 @@ from zkv.errors import SettingError
 from zkv.local.plan import Remote
 
 DATA_PART: Final = 0.6
-"""Of the memory that Slurm grants, which ends a job that takes more."""
+"""The largest part of --mem that is used for data. Slurm ends a job that takes more memory than it was granted."""
+BESIDE_NODE_BYTES: Final = 128 * 2**20
+"""Memory set aside for the keeper and the manager, which run in the same step as the node."""
 _OF_SLURM: Final = {"cpus": "--cpus-per-task", "mem": "--mem", "time": "--time", "partition": "--partition"}
 _OPTIONS: Final = {
     "on": (
@@ -29,7 +32,7 @@ _OPTIONS: Final = {
         "etcd://HOST:PORT,HOST:PORT/NAME for the managers there.  [default: the launcher keeps their state]",
     ),
     "cpus": ("N", "Slurm: processors on each machine."),
-    "mem": ("SIZE", "Slurm: memory on each machine, as 8G. --memory-limit is 60 % of it, unless given."),
+    "mem": ("SIZE", "Slurm: memory on each machine, as 8G. --memory-limit is at most 60 % of it, unless given."),
     "time": ("H:MM:SS", "Slurm: for how long."),
     "partition": ("NAME", "Slurm: in which partition."),
     "options": ("'...'", "Further options for ssh ('-i KEY'), or for Slurm's jobs ('--account=NAME')."),
@@ -89,9 +92,18 @@ def remote_of(given: Mapping[str, Any], data_dir: str | None, durability: str | 
     return Remote(on, former.python if given["python"] is None else given["python"], state, directory, options)
 
 
-def memory_of(mem: str | None) -> dict[str, int]:
-    """The setting that follows from Slurm's --mem."""
+def memory_of(mem: str | None, history_bytes: int) -> dict[str, int]:
+    """Return the memory limit that follows from Slurm's --mem, as a setting. Raises SettingError if none fits."""
+    from zkv.net.resident import MIB, largest_limit_bytes, overhead_bytes
+
     found = re.fullmatch(r"(\d+)([KMGT]?)B?", (mem or "").upper())
     if found is None:
         return {}
-    return {"memory_limit_bytes": int(DATA_PART * int(found[1]) * 1024 ** " KMGT".index(found[2] or "M"))}
+    granted: int = int(found[1]) * 1024 ** " KMGT".index(found[2] or "M")
+    if not granted:  # --mem=0 asks for all the memory of a machine
+        return {"memory_limit_bytes": 0}
+    limit = min(int(DATA_PART * granted), largest_limit_bytes(granted - BESIDE_NODE_BYTES, history_bytes))
+    if limit < MIB:
+        least = math.ceil((BESIDE_NODE_BYTES + MIB + overhead_bytes(MIB, history_bytes) + 1) / MIB)
+        raise SettingError(f"--mem {mem} leaves no memory for data: ask for at least {least}M, or give --memory-limit")
+    return {"memory_limit_bytes": limit}

@@ -253,9 +253,11 @@ def start(
         remote, size, fresh = _elsewhere(settings, kept, data_dir, said, fresh=fresh)
         nodes, secure, respawn = size if nodes is None else nodes, True, True
         default_port = DEFAULT_PORT if on.startswith("ssh:") else 0  # others share Slurm's machines
-        given = memory_of(settings["mem"]) | given
     former = left_in(local_dir)
     left = None if fresh or kept is None else former
+    if settings["mem"] and "memory_limit_bytes" not in given:
+        wanted = dict((left or {}).get("settings", {})) | given
+        given = memory_of(settings["mem"], wanted.get("history_bytes", ClusterSettings().history_bytes)) | given
     times = {"hold_s": hold_s, "cooldown_s": cooldown_s}
     last = (left or {}).get("options", {})
     if last.get("autoscale"):

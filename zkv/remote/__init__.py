@@ -5,6 +5,7 @@ nothing has to be installed, opened or shared on those machines but zkv itself.
 
     launcher   which machine runs what
     engines    ssh and Slurm: which machine, and the command that gets there
+    slurm      the environment for Slurm's commands, and the state of a job
     hosts      the file of hosts for ssh
     places     where the data of each node is, for the next start
     machine    the launcher's end of one keeper

@@ -8,6 +8,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import threading
 import time
 from abc import ABC, abstractmethod
 from collections import Counter
@@ -20,11 +21,14 @@ from zkv.errors import SettingError
 from zkv.local.journal import last_line
 from zkv.local.loop import Loop
 from zkv.local.plan import Remote
+from zkv.remote import slurm
 from zkv.remote.hosts import Host, read_hosts
 
 SSH_OPTIONS: Final = ("BatchMode=yes", "ConnectTimeout=8", "ServerAliveInterval=2", "ServerAliveCountMax=5")
 SHUNNED_S: Final = 30.0
 """A machine of a job on which nothing could be started is not tried again for so long."""
+ASK_AGAIN_S: Final = 10.0
+"""Interval between questions about a job whose salloc has ended."""
 _FIND_PYTHON: Final = (
     'for p in {}; do "$p" -P -c "import zkv.remote" 2>/dev/null && exec "$p" -P -m zkv.remote.keeper; done; '
     "echo {} >&2; exit 2"
@@ -56,9 +60,13 @@ class Engine(ABC):
         """Call `then` when there are machines, and `lost` when there are none any more."""
         then()
 
-    def failed(self, host: str, why: str) -> None:
-        """No keeper could be started there."""
+    def failed(self, host: str) -> None:
+        """No keeper could be started there, or the one there has stopped answering."""
         self._failed_s[host] = time.monotonic()
+
+    def reached(self, host: str) -> None:
+        """A keeper has started there, so earlier failures no longer count."""
+        self._failed_s.pop(host, None)
 
     def check(self, former: Collection[str], copies: int) -> None:  # noqa: B027
         """Raise SettingError unless a cluster that was on these hosts can go on."""
@@ -104,29 +112,63 @@ class Ssh(Engine):
 
 
 class Allocation(Engine):
-    """The job of Slurm in which the launcher runs. Each keeper is a step, beside those of the job's own work."""
+    """The job of Slurm in which the launcher runs. Each keeper is a step, beside those of the job's own work.
+
+    The job counts as ended only when the controller says so. The messages of srun prove nothing: it also prints
+    "Expired or invalid job" when the controller is too busy to answer.
+    """
 
     def __init__(self, remote: Remote) -> None:
         super().__init__(remote, "srun")
         self._job = ""
         self._hosts: list[str] = []
+        self._cluster_flags: list[str] = []
+        self._suspects: set[str] = set()
+        """Hosts on which a step has failed. While there are any, a question to the controller is in flight."""
 
     def size(self) -> int | None:
         if "SLURM_JOB_NODELIST" not in os.environ:
             raise SettingError("--on allocation works inside of sbatch or salloc; --on slurm asks for machines itself")
         self._job = os.environ["SLURM_JOB_ID"]
-        self._hosts = subprocess.getoutput("scontrol show hostnames").split()
+        self._hosts = self._hosts or slurm.job_hosts()
+        self._cluster_flags = slurm.cluster_flags(self._remote.options, os.environ.get("SLURM_CLUSTER_NAME", ""))
         return len(self._hosts)
 
     def begin(self, loop: Loop, nodes: int, log: Path, then: Callable[[], None], lost: Callable[[str], None]) -> None:
-        self._lost = lost
-        self.size()
+        self._loop, self._lost = loop, lost
+        try:
+            self.size()
+        except SettingError as error:
+            lost(str(error))
+            return
         then()
 
-    def failed(self, host: str, why: str) -> None:
-        super().failed(host, why)
-        if f"invalid job {self._job}" in why:
+    def failed(self, host: str) -> None:
+        if host in self._hosts:
+            if not self._suspects:
+                self._ask_state(self._explain_failures)
+            self._suspects.add(host)
+
+    def reached(self, host: str) -> None:
+        super().reached(host)
+        self._suspects.discard(host)
+
+    def _explain_failures(self, state: slurm.JobState) -> None:
+        hosts, self._suspects = self._suspects, set()
+        if state == "ended":
             self._lost(f"job {self._job} has ended")
+        elif state == "alive":  # otherwise the controller is at fault, and the same machines are tried again
+            for host in hosts:
+                super().failed(host)
+
+    def _ask_state(self, then: Callable[[slurm.JobState], None]) -> None:
+        """Ask for the job's state in a thread, and call `then` from the loop."""
+
+        def ask() -> None:
+            state = slurm.job_state(self._job, self._cluster_flags)
+            self._loop.post(lambda: then(state))
+
+        threading.Thread(target=ask, name="squeue", daemon=True).start()
 
     def _sound(self) -> list[str]:
         return [host for host in self._hosts if time.monotonic() - self._failed_s.get(host, -SHUNNED_S) >= SHUNNED_S]
@@ -140,6 +182,7 @@ class Allocation(Engine):
             "--whole",
             "--gres=none",
             "--immediate=10",
+            *self._cluster_flags,
         ]
         return host, [*_srun(name), *step, *self._keeper(host)]
 
@@ -148,14 +191,16 @@ class Slurm(Allocation):
     """A job of the launcher's own, so that all machines come at once. Each one that is needed later is another job."""
 
     _holder: subprocess.Popen[bytes] | None = None
+    _is_orphaned = False
+    """Whether salloc has ended, and the job may still exist."""
 
     def size(self) -> None:
         return None
 
     def begin(self, loop: Loop, nodes: int, log: Path, then: Callable[[], None], lost: Callable[[str], None]) -> None:
-        self._lost = lost
+        self._loop, self._lost = loop, lost
         # The job lasts while `cat` does, and that ends with the launcher, however this ends.
-        holds = "echo $SLURM_JOB_ID $(scontrol show hostnames); exec cat"
+        holds = 'echo "$SLURM_JOB_ID:$SLURM_CLUSTER_NAME" $(unset SLURM_CLUSTERS; scontrol show hostnames); exec cat'
         asks = ["salloc", f"--nodes={nodes}", "--job-name=zkv", "--no-kill", "--kill-command", *self._remote.options]
         self._holder = holder = spawn([*asks, "sh", "-c", holds], log)
         assert holder.stdout is not None
@@ -163,27 +208,39 @@ class Slurm(Allocation):
 
         def hear() -> None:
             if words := said.readline().decode().split():
-                self._job, *self._hosts = words
+                self._job, _, cluster = words[0].partition(":")
+                self._hosts = words[1:]
+                self._cluster_flags = slurm.cluster_flags(self._remote.options, cluster)
                 then()
+                return
+            loop.remove(said.fileno())
+            if self._job:  # the job and its steps outlive a salloc that was killed
+                self._is_orphaned = True
+                self._ask_state(confirm)
             else:
-                loop.remove(said.fileno())
-                lost(
-                    f"job {self._job} has ended ({last_line(log)})"
-                    if self._job
-                    else f"Slurm gives no machines ({last_line(log)})"
-                )
+                lost(f"Slurm gives no machines ({last_line(log)})")
+
+        def confirm(state: slurm.JobState) -> None:
+            if state == "ended":
+                self._is_orphaned = False
+                lost(f"job {self._job} has ended ({last_line(log)})")
+            else:
+                loop.later(ASK_AGAIN_S, lambda: self._ask_state(confirm))
 
         loop.add(said.fileno(), hear)
 
     def place(self, name: str, former: str, taken: Counter[str]) -> tuple[Host, list[str]]:
         if any(not taken[host] for host in self._sound()):
             return super().place(name, former, taken)
-        others = [f"--exclude={','.join(taken)}"] * bool(taken)
-        return Host(""), [*_srun(name), *others, *self._remote.options, *self._keeper(Host(""))]
+        avoided = sorted({*taken, *self._hosts})  # those of the first job have a node, or have just failed
+        others = [f"--exclude={','.join(avoided)}"] * bool(avoided)
+        return Host(""), [*_srun(name), *others, *self._remote.options, *self._cluster_flags, *self._keeper(Host(""))]
 
     def close(self) -> None:
         if self._holder is not None:
             end(self._holder, patience_s=2.0 if self._job else 0.0)
+        if self._is_orphaned:
+            slurm.cancel(self._job, self._cluster_flags)
 
 
 def _srun(name: str) -> list[str]:
@@ -201,13 +258,10 @@ def engine_of(remote: Remote) -> Engine:
 
 def spawn(command: list[str], log: Path) -> subprocess.Popen[bytes]:
     """Run a command of an engine. What the launcher's own job has asked for is not meant for it. Raises OSError."""
-    environment = {
-        name: value for name, value in os.environ.items() if not name.startswith(("SLURM_", "SRUN_")) or "CONF" in name
-    }
     with log.open("ab") as errors:
         pipe = subprocess.PIPE
         return subprocess.Popen(
-            command, stdin=pipe, stdout=pipe, stderr=errors, env=environment, start_new_session=True
+            command, stdin=pipe, stdout=pipe, stderr=errors, env=slurm.environment(), start_new_session=True
         )
 
 

@@ -6,6 +6,7 @@ launcher that is killed, ends the keeper alone, and the next one adopts them by 
 
 from __future__ import annotations
 
+import errno
 import ipaddress
 import json
 import os
@@ -38,6 +39,7 @@ from zkv.net.places import OUTSIDE
 from zkv.net.system import all_pids, is_listened_on, signal_process, start_time_of
 from zkv.net.versions import check_version
 from zkv.remote.pipes import Pipes
+from zkv.remote.slurm import local_environment
 
 VERSION: Final = f"{__version__} (protocol {PROTOCOL})"
 SECRET: Final = "secret"
@@ -141,11 +143,11 @@ class Keeper:
         self._lasting = bool(directory)
         own = Path(directory).expanduser().absolute() / "run" if directory else Path(tempfile.mkdtemp(prefix="zkv-"))
         own.mkdir(mode=0o700, parents=True, exist_ok=True)
-        address = address or _own_address()
+        wanted, address = address, address or _own_address()
         for process in _running_in(own):
-            if re.search(rf"//\[?{re.escape(address)}]?:", process.endpoint or ""):
+            if _is_usable(process.endpoint, wanted):
                 self._processes[process.name] = process
-            else:  # the former keeper, or it never said where it listens, or the machine has another address now
+            else:  # the former keeper, or it never said where it listens, or that address is gone
                 process.kill()
         self._directory = own
         os.chdir(own)  # so that the next keeper recognizes this one
@@ -271,11 +273,30 @@ class Keeper:
                 self._asking.sendall(msgpack.packb(answer))
 
 
+def _is_usable(endpoint: str | None, wanted: str) -> bool:
+    """Return whether a process that listens at `endpoint` can stay. `wanted`: the address in the hosts file, or "".
+
+    On a machine with several addresses ssh may arrive at another one each time, so only the kernel's answer counts.
+    """
+    if not endpoint:
+        return False
+    address = endpoint.partition("//")[2].rpartition(":")[0].strip("[]")
+    if wanted:
+        return address == wanted
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as probe:
+            probe.bind((address, 0))
+    except OSError as error:
+        return error.errno != errno.EADDRNOTAVAIL
+    return True
+
+
 def _own_address() -> str:
     """The one by which the engine reaches this machine. Raises OSError."""
     if not (node := os.environ.get("SLURMD_NODENAME")):
         return os.environ["SSH_CONNECTION"].split()[2] if "SSH_CONNECTION" in os.environ else route_to(OUTSIDE).own
-    shown = subprocess.run(["scontrol", "show", "node", node], capture_output=True, text=True, check=False).stdout
+    command = ["scontrol", "show", "node", node]
+    shown = subprocess.run(command, env=local_environment(), capture_output=True, text=True, check=False).stdout
     name = found[1] if (found := re.search(r"NodeAddr=(\S+)", shown)) else node
     address = route_to(name).other
     # Debian gives a machine's own name a loopback address.

@@ -19,6 +19,7 @@ from typing import Any, Final
 from zkv.core.manager.election import Answer, Read, Swap
 from zkv.core.placement.initial import natural_order
 from zkv.core.settings import join_endpoint, split_endpoint
+from zkv.core.shardmap import ShardMap
 from zkv.core.text import decode_text
 from zkv.errors import UsageError
 from zkv.local.control import Reply
@@ -43,7 +44,7 @@ TEND_S: Final = 1.0
 FAILED_S: Final = 10.0
 """A machine on which a manager did not come up gets no other for so long."""
 SILENCE: Final = 20
-"""A keeper that has missed so many pings is given up, if most others answer."""
+"""A keeper that has missed so many pings counts as silent."""
 STOP_S: Final = 5.0
 """After this a stop waits no more for machines that do not answer."""
 
@@ -70,6 +71,8 @@ class ManyMachines(Supervisor):
         """Nodes that were lost with their keepers, by network stack and port."""
         self._forsaken: set[str] = set()
         """Hosts from which nodes were moved while they did not answer."""
+        self._in_doubt: set[Machine] = set()
+        """Silent machines about which the manager is being asked."""
         self._takes_up = False
         """Whether the cluster has outlived its last launcher, and this one has not got hold of it yet."""
 
@@ -197,7 +200,8 @@ class ManyMachines(Supervisor):
     def _leave(self) -> None:
         self._hang_up()
         self._engine.close()
-        if self._is_new or not (self._remote.directory or self._unreached):  # nothing is left to go on with
+        is_left = self._remote.directory or self._unreached or self._takes_up  # data, or processes that hold data
+        if self._is_new or not is_left:
             with suppress(OSError):
                 delete(self._own)
                 self._places.anew(self._remote).write(self._own)
@@ -247,6 +251,9 @@ class ManyMachines(Supervisor):
     def arrived(self, machine: Machine) -> None:
         """Its keeper is ready."""
         self._arrived_s = time.monotonic()
+        self._engine.reached(machine.host.name)
+        if self._ask_again(machine):
+            return
         self._unreached.discard(machine.name)
         self._journal.note(f"{machine.name} has {machine.host.name} at {machine.address} {machine.job}".rstrip())
         machine.pipes.send("secret", text=self._secret)
@@ -254,11 +261,27 @@ class ManyMachines(Supervisor):
             machine.pipes.send("restore", name=machine.name, directory=f"{self._places.directory}/{machine.name}/data")
         self._tend()
 
+    def _ask_again(self, machine: Machine) -> bool:
+        """Exchange a machine from the queue for another if it has a node already. Return whether that was done.
+
+        Jobs that wait at the same time cannot exclude each other's machines, so Slurm may give them the same one.
+        """
+        hosts = [one.host.name for one in self._machines if one is not machine and not one.is_ending]
+        if not machine.is_queued or machine.is_ending or machine.host.name not in hosts:
+            return False
+        try:
+            machine.hand_over(self._ask(machine.name))
+        except LaunchError as error:
+            self.say(f"{error}; it shares {machine.host.name} with another node")
+            return False
+        self._journal.note(f"{machine.name} was given {machine.host.name}, which has a node: asking for another")
+        return True
+
     def departed(self, machine: Machine) -> None:
         """The way to its keeper has ended."""
         self._machines.remove(machine)
         if not machine.address:
-            self._engine.failed(machine.host.name, last_line(self.run_dir.log(machine.name)))
+            self._engine.failed(machine.host.name)
         elif (node := machine.processes.get(machine.name)) and node.endpoint and machine.stack:
             self._unproven[machine.stack, split_endpoint(node.endpoint)[1]] = node
         if machine.processes and self._engine.lasting:
@@ -270,7 +293,26 @@ class ManyMachines(Supervisor):
             machine.silence += self.phase == "running"
             machine.pipes.send("ping", ports=[port for stack, port in self._unproven if stack == machine.stack])
             if machine.silence > SILENCE and (self._engine.lasting or 2 * answering > len(self._machines)):
+                self._give_up_silent(machine)
+
+    def _give_up_silent(self, machine: Machine) -> None:
+        """Disconnect from a silent keeper. On Slurm that ends its node, so the manager must first confirm that no shard
+        depends on the node: silence may mean only that srun is stuck, or that the network will come back."""
+        node = machine.processes.get(machine.name)
+        if self._engine.lasting or node is None or not node.endpoint:
+            machine.pipes.close()
+            return
+
+        def decide(shard_map: ShardMap) -> None:
+            self._in_doubt.discard(machine)
+            is_needed = not shard_map.shards or any(node.boot_id in shard.replicas for shard in shard_map.shards)
+            if machine.silence > SILENCE and not is_needed:
+                self._engine.failed(machine.host.name)
                 machine.pipes.close()
+
+        if machine not in self._in_doubt:
+            self._in_doubt.add(machine)
+            self.talk.ask(lambda link: link.map(), decide, lambda _: self._in_doubt.discard(machine))
 
     def found_closed(self, stack: int, ports: Sequence[int]) -> None:
         """Nobody listens there."""

@@ -59,6 +59,8 @@ class Machine:
     def __init__(self, launcher: ManyMachines, loop: Loop, name: str, host: Host, command: list[str]) -> None:
         self._launcher, self._loop = launcher, loop
         self.name, self.host = name, host
+        self.is_queued = not host.name
+        """Whether the engine chose the host only after the command was started."""
         self.address = self.job = ""
         self.running: list[str] = []
         """Processes that the keeper has found there."""
@@ -83,6 +85,13 @@ class Machine:
         self.is_ending = True
         self.pipes.send("end")
         self._loop.later(END_S + 1 if self.address else 0, self.pipes.close)
+
+    def hand_over(self, other: Machine) -> None:
+        """Let `other` start the processes that wait here, and release this machine."""
+        other.processes, self.processes = self.processes, {}
+        for process in other.processes.values():
+            process.machine = other
+        self.release()
 
     def give_up(self, name: str) -> None:
         """A process that still waits for its start is wanted no more."""

@@ -1,0 +1,166 @@
+"""What the launcher concludes from Slurm and ssh. Slurm's commands are shell scripts here."""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+from collections import Counter
+from contextlib import closing
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from zkv.cli.machines import BESIDE_NODE_BYTES, memory_of
+from zkv.core.shardmap import Shard, ShardMap
+from zkv.errors import SettingError
+from zkv.local.loop import Loop
+from zkv.local.plan import Remote
+from zkv.net.resident import MIB, overhead_bytes
+from zkv.remote import slurm
+from zkv.remote.engines import Allocation, Slurm, Ssh
+from zkv.remote.keeper import _is_usable
+from zkv.remote.launcher import SILENCE, ManyMachines
+
+BUSY = "echo 'slurm_load_jobs error: Socket timed out on send/recv operation' >&2; exit 1"
+
+
+@pytest.fixture
+def script(tmp_path, monkeypatch):
+    def write(name, text):
+        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+
+    for name in [name for name in os.environ if name.startswith(("SLURM_", "SALLOC_"))]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
+    for name in ("srun", "ssh", "salloc", "squeue", "scancel"):
+        write(name, "exit 1")
+    write("scontrol", 'echo "scontrol: warning" >&2; test -z "$SLURM_CLUSTERS" && echo n1 n2')
+    return write
+
+
+@pytest.fixture
+def loop():
+    with closing(Loop()) as made:
+        made.later(30, lambda: pytest.fail("nothing happened"))
+        yield made
+
+
+@pytest.fixture
+def in_job(script, monkeypatch):
+    monkeypatch.setenv("SLURM_JOB_ID", "77")
+    monkeypatch.setenv("SLURM_JOB_NODELIST", "n[1-2]")
+
+
+@pytest.mark.parametrize(
+    ("squeue", "state"),
+    [
+        (BUSY, "unknown"),
+        ("true", "unknown"),
+        ("echo 78 COMPLETED", "unknown"),
+        ("echo 78 COMPLETED; echo 77 RUNNING", "alive"),
+        ("echo 77 SUSPENDED", "alive"),
+        ("echo CLUSTER: b; echo 77 TIMEOUT", "ended"),
+        ("echo 'slurm_load_jobs error: Invalid job id specified' >&2; exit 1", "ended"),
+    ],
+)
+def test_job_state_is_ended_only_on_an_answer_of_the_controller(script, squeue, state):
+    script("squeue", squeue)
+    assert slurm.job_state("77") == state
+
+
+@pytest.mark.parametrize(
+    ("squeue", "is_lost", "host"),
+    [(BUSY, False, "n2"), ("echo 77 RUNNING", False, "n1"), ("echo 77 FAILED", True, "n2")],
+)
+def test_allocation_after_a_failed_step_follows_the_controller(script, in_job, loop, tmp_path, squeue, is_lost, host):
+    script("squeue", squeue)
+    engine, lost = Allocation(Remote("allocation")), Mock()
+    engine.begin(loop, 2, tmp_path / "log", Mock(), lost)
+    engine.failed("n2")
+    loop.turn()
+    assert lost.called == is_lost
+    assert engine.place("server2", "n2", Counter(["n1"]))[0].name == host
+
+
+def test_allocation_takes_no_message_of_scontrol_for_a_host(script, in_job):
+    assert Allocation(Remote("allocation")).size() == 2
+    script("scontrol", "echo fatal error >&2; exit 1")
+    with pytest.raises(SettingError):
+        Allocation(Remote("allocation")).size()
+
+
+def test_environment_has_the_users_choices_for_salloc_and_srun_but_not_the_outer_job(script, in_job, monkeypatch):
+    given = {"SLURM_ACCOUNT": "a", "SLURM_QOS": "q", "SLURM_PARTITION": "x", "SALLOC_PARTITION": "p"}
+    for name, value in (given | {"SQUEUE_USERS": "u"}).items():
+        monkeypatch.setenv(name, value)
+    found = {name: value for name, value in slurm.environment().items() if name.startswith(("SLURM", "SALL", "SQU"))}
+    wanted = {"ACCOUNT": "a", "QOS": "q", "PARTITION": "p"}
+    assert found == {f"{prefix}_{name}": value for prefix in ("SLURM", "SALLOC") for name, value in wanted.items()}
+
+
+@pytest.mark.parametrize("state", ["RUNNING", "CANCELLED"])
+def test_slurm_uses_the_cluster_of_its_job_and_outlives_salloc(script, loop, tmp_path, monkeypatch, state):
+    monkeypatch.setenv("SLURM_CLUSTERS", "a,b")
+    grant = 'SLURM_JOB_ID=77 SLURM_CLUSTER_NAME=${SLURM_CLUSTERS#*,} exec "$@" < /dev/null'
+    script("salloc", f'while [ "$1" != sh ]; do shift; done; {grant}')
+    script("squeue", f'test "$1" = --clusters=b && echo 77 {state}')
+    script("scancel", f'echo "$@" > {tmp_path}/cancelled')
+    engine, lost, answered = Slurm(Remote("slurm")), Mock(), []
+    post = loop.post
+    monkeypatch.setattr(loop, "post", lambda callback: post(lambda: answered.append(callback())))
+    engine.begin(loop, 2, tmp_path / "log", Mock(), lost)
+    while not answered:
+        loop.turn()
+    for taken, host in ((["n1"], "n2"), (["n1", "n2"], "")):
+        placed, command = engine.place("server3", "", Counter(taken))
+        assert (placed.name, "--clusters=b" in command) == (host, True)
+    engine.close()
+    assert lost.called == (state == "CANCELLED")
+    assert [file.read_text() for file in tmp_path.glob("cancelled")] == ["--clusters=b 77\n"] * (not lost.called)
+
+
+def test_ssh_keeps_a_node_on_an_unlisted_host_that_has_answered_since_it_failed(script, tmp_path):
+    (tmp_path / "hosts").write_text("alpha")
+    engine = Ssh(Remote(f"ssh:{tmp_path}/hosts"))
+    engine.failed("beta")
+    assert engine.place("server2", "beta", Counter())[0].name == "alpha"
+    engine.reached("beta")
+    assert engine.place("server2", "beta", Counter())[0].name == "beta"
+
+
+@pytest.mark.parametrize(("number", "stays"), [(errno.EADDRNOTAVAIL, False), (errno.EADDRINUSE, True)])
+def test_keeper_keeps_a_process_unless_its_address_is_gone(monkeypatch, number, stays):
+    assert _is_usable("tcp://127.0.0.1:5", "")
+    assert not _is_usable("tcp://127.0.0.1:5", "127.0.0.2")
+    monkeypatch.setattr(socket.socket, "bind", Mock(side_effect=OSError(number, "")))
+    assert _is_usable("tcp://127.0.0.1:5", "") == stays
+
+
+@pytest.mark.parametrize(("replicas", "silence", "ends"), [((5,), 1, False), ((6,), 1, True), ((6,), -SILENCE, False)])
+def test_silent_step_is_ended_only_if_no_shard_depends_on_its_node(replicas, silence, ends):
+    launcher = Mock(_engine=Mock(lasting=False), _in_doubt=set())
+    machine = Mock(processes={"server1": SimpleNamespace(endpoint="tcp://127.0.0.1:5", boot_id=5)})
+    machine.name, machine.silence = "server1", SILENCE + silence
+    ManyMachines._give_up_silent(launcher, machine)
+    assert not machine.pipes.close.called
+    launcher.talk.ask.call_args.args[1](ShardMap(1, 1, {}, (Shard(1, 1, replicas),)))
+    assert machine.pipes.close.called == ends
+
+
+@pytest.mark.parametrize("mem_mib", [300, 512, 1024, 8192])
+@pytest.mark.parametrize("history", [16 * MIB, 100 * MIB])
+def test_memory_of_leaves_room_for_the_overhead(mem_mib, history):
+    limit = memory_of(str(mem_mib), history)["memory_limit_bytes"]
+    assert limit > 0
+    assert limit + overhead_bytes(limit, history) + BESIDE_NODE_BYTES <= mem_mib * MIB
+
+
+def test_memory_of_handles_large_zero_and_too_small_sizes():
+    assert memory_of("10G", 16 * MIB) == {"memory_limit_bytes": 6 * 1024 * MIB}
+    assert memory_of("0", 16 * MIB) == {"memory_limit_bytes": 0}
+    with pytest.raises(SettingError, match="210M"):
+        memory_of("209M", 16 * MIB)
+    assert memory_of("210M", 16 * MIB)["memory_limit_bytes"] >= MIB
