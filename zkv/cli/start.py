@@ -253,7 +253,7 @@ def start(
         remote, size, fresh = _elsewhere(settings, kept, data_dir, said, fresh=fresh)
         nodes, secure, respawn = size if nodes is None else nodes, True, True
         default_port = DEFAULT_PORT if on.startswith("ssh:") else 0  # others share Slurm's machines
-    former = left_in(local_dir)
+    former = left_in(kept or local_dir)
     left = None if fresh or kept is None else former
     if settings["mem"] and "memory_limit_bytes" not in given:
         wanted = dict((left or {}).get("settings", {})) | given
