@@ -1,7 +1,7 @@
-# docs/MACHINES.md says how this is used.
+# docs/KUBERNETES.md says how this is used.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
-resources: [settings.yaml, etcd.yaml, managers.yaml, nodes.yaml]
+resources: [settings.yaml, etcd.yaml, managers.yaml, nodes.yaml, web.yaml]
 images:
   - {name: zkv, newName: zkv, newTag: local}  # yours; another tag is a rolling upgrade
   - {name: etcd, newName: etcd, newTag: v3.5.21}  # the etcd project's, from the registry that you use

@@ -27,6 +27,7 @@ spec:
     metadata: {labels: {app: zkv-manager}}
     spec:
       terminationGracePeriodSeconds: 10
+      shareProcessNamespace: true  # so that zkv is not PID 1, which misses a SIGTERM while Python starts
       enableServiceLinks: false
       automountServiceAccountToken: false
       securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001}

@@ -1,4 +1,4 @@
-# The storage nodes. Each is drained before its pod ends, and the next one waits until the cluster is healthy.
+# The storage nodes. docs/KUBERNETES.md explains the probes and the hook.
 apiVersion: v1
 kind: Service
 metadata: {name: zkv-node}
@@ -20,13 +20,15 @@ kind: StatefulSet
 metadata: {name: zkv-node}
 spec:
   serviceName: zkv-node
-  replicas: 4
+  # There is no `replicas`, so that `kubectl apply` keeps the number that `kubectl scale` has set. If you have applied
+  # a version of this file that had the field, first follow "Upgrading from zkv 0.1" in docs/KUBERNETES.md.
   podManagementPolicy: Parallel
   selector: {matchLabels: {app: zkv-node}}
   template:
     metadata: {labels: {app: zkv-node}}
     spec:
-      terminationGracePeriodSeconds: 600  # as long as a drain may take
+      terminationGracePeriodSeconds: 600  # 540 s for the hook, and the rest for the node to close its WAL
+      shareProcessNamespace: true  # so that zkv is not PID 1, which misses a SIGTERM while Python starts
       enableServiceLinks: false
       automountServiceAccountToken: false
       securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001}
@@ -48,19 +50,24 @@ spec:
             - {name: ZKV_NODE_ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
           resources:
             requests: {cpu: "1", memory: 2Gi}
-            limits: {memory: 2Gi}  # none of processors: a node that is throttled loses its leases
+            limits: {memory: 2Gi}  # see ZKV_NODE_MEMORY_LIMIT; no CPU limit, because a throttled node loses its leases
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: secret, mountPath: /secret, readOnly: true}
+          startupProbe:  # holds back rollouts and evictions until all shards have their copies again
+            exec: {command: [sh, -c, 'zkv-admin ready --ignore-disks "$ZKV_NODE_NAME"']}
+            initialDelaySeconds: 2  # until then the manager may take the pod's previous process to be up
+            periodSeconds: 2
+            timeoutSeconds: 8
+            failureThreshold: 100000000  # never restart a node because of the state of the cluster
           livenessProbe:
             tcpSocket: {port: 5560}
           readinessProbe:
-            exec: {command: [sh, -c, 'zkv-admin ready "$ZKV_NODE_NAME"']}
-            timeoutSeconds: 8
+            tcpSocket: {port: 5560}
           lifecycle:
             preStop:
-              # If that is refused the node ends all the same, and its data stays on its volume.
-              exec: {command: [sh, -c, 'zkv-admin drain "$ZKV_NODE_NAME"']}
+              # If this fails, the node is stopped anyway, and its data stays on its volume.
+              exec: {command: [sh, -c, 'timeout 540 zkv-admin prepare-stop "$ZKV_NODE_NAME"']}
       volumes:
         - {name: secret, secret: {secretName: zkv, defaultMode: 0440}}
   volumeClaimTemplates:

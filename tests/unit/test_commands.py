@@ -52,6 +52,7 @@ def test_help_teaches(name: str) -> None:
         "map",
         "events",
         "drain",
+        "prepare-stop",
         "join",
         "rebalance",
         "advise",

@@ -32,7 +32,7 @@ from zkv.cli.render import as_json, byte_count, counted, table
 from zkv.cli.secret import secret
 from zkv.core.locations import parse_location
 from zkv.dump.tally import Tally
-from zkv.errors import ManagerUnreachable, SettingError, UsageError
+from zkv.errors import ManagerUnreachable, SettingError, Unavailable, UsageError
 
 if TYPE_CHECKING:
     from zkv.cli.live import Screen
@@ -175,11 +175,13 @@ def status(manager: str | None, timeout: float, json_: bool, watch: bool, interv
 )
 @_common
 @click.argument("name", required=False)
-def ready(manager: str | None, timeout: float, json_: bool, name: str | None) -> None:
+@click.option("--ignore-disks", is_flag=True, help="Succeed if full or failed disks are the cluster's only trouble.")
+def ready(manager: str | None, timeout: float, json_: bool, name: str | None, ignore_disks: bool) -> None:
     """For probes: succeed if the cluster is healthy, and the node NAME is up and stays; else exit status 3."""
     with _link(manager, timeout) as link:
         found = link.status()
-    why = "" if found["health"] == "healthy" else f"the cluster is {found['health']}"
+    only_disks = found["health"] == "degraded" and not found["short_shards"]
+    why = "" if found["health"] == "healthy" or (ignore_disks and only_disks) else f"the cluster is {found['health']}"
     if name and not any((one["name"], one["state"], one["draining"]) == (name, "up", False) for one in found["nodes"]):
         why = f"{name} is not up, or is being drained"
     echo(as_json({"ready": not why, "why": why}) if json_ else f"not ready: {why}" if why else "ready")
@@ -401,8 +403,9 @@ def _print_events(link: AdminLink, after: int, limit: int, json_: bool, *, follo
 @main.command(
     epilog="""\
 Each copy that the node holds is first made elsewhere; then the node leaves, and its process ends. Clients
-notice nothing. Refused if fewer nodes would remain than each shard is to have copies, unless forced: then
-shards keep as many copies as there are nodes.
+notice nothing. Refused if fewer nodes would remain than each shard is to have copies, or if this drain and
+those in progress would fill a node beyond 85 % of its memory limit. With --force, shards keep as many
+copies as there are nodes, and nodes may exceed their limits.
 
 Examples:
 
@@ -412,7 +415,7 @@ Examples:
 """
 )
 @click.argument("name")
-@click.option("--force", is_flag=True, help="Even if too few nodes remain for all copies.")
+@click.option("--force", is_flag=True, help="Even if too few nodes or too little memory remain.")
 @click.option("--wait/--no-wait", default=True, show_default=True, help="Return when the node has left.")
 @_common
 def drain(manager: str | None, timeout: float, json_: bool, name: str, force: bool, wait: bool) -> None:
@@ -452,6 +455,47 @@ def _await_drain(link: AdminLink, name: str, boot: str | None, total: int, *, qu
         for left in draining(link, name, boot):
             show(max(0, total - left), total)
         show(total, total)
+
+
+@main.command(
+    "prepare-stop",
+    epilog="""\
+Begins to drain the node, and returns as soon as each of its shards has all copies but one (and at least
+min_in_sync) on nodes that are not draining. For one node of a healthy cluster that is at once. If several
+nodes stop together, it waits for the copies that have to move first. Stop the node afterwards, or cancel
+the drain with `zkv-admin join`. The node's next start is not drained.
+
+Exit status: 0 if the node can be stopped; 2 if the drain is refused; 3 if it cannot finish, or not in time.
+
+Examples:
+
+  zkv-admin prepare-stop server3 && systemctl restart zkv-node
+""",
+)
+@click.argument("name")
+@click.option(
+    "--max-wait",
+    "max_wait_s",
+    type=click.FloatRange(min=0),
+    default=600.0,
+    show_default=True,
+    metavar="SECONDS",
+    help="How long to wait for copies to move.",
+)
+@_common
+def prepare_stop(manager: str | None, timeout: float, json_: bool, name: str, max_wait_s: float) -> None:
+    """Wait until the node NAME can be stopped, without a full drain."""
+    from zkv.net.waiting import preparing_stop
+
+    deadline_s = time.monotonic() + max_wait_s
+    with _link(manager, timeout) as link:
+        for needing in preparing_stop(link, name):
+            if time.monotonic() >= deadline_s:
+                raise Unavailable(
+                    f"{name} is still needed by {counted(needing, 'shard')} after {max_wait_s:g} s. Its drain goes on: "
+                    f"repeat this command, or cancel the drain with `zkv-admin join {name}`"
+                )
+    announce(as_json({"name": name, "can_stop": True}) if json_ else f"{name} can be stopped")
 
 
 @contextmanager

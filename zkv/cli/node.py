@@ -1,6 +1,11 @@
 """`zkv-node`: runs one storage node until SIGTERM."""
 
+# ruff: noqa: E402
 from __future__ import annotations
+
+from zkv.net.signals import exit_on_signals_as_pid_1
+
+exit_on_signals_as_pid_1()  # before the other imports, which take most of the time until the node handles signals
 
 import os
 from typing import Any

@@ -2,10 +2,31 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import socket
+import threading
+from collections.abc import Callable
 from types import FrameType, TracebackType
-from typing import Self
+from typing import Final, Self, TypeVar
+
+T = TypeVar("T")
+
+_CHECK_S: Final = 0.05
+
+
+def exit_on_signals_as_pid_1() -> None:
+    """Make SIGTERM end this process if it is PID 1, for which the kernel discards signals that have no handler.
+
+    The process exits without cleaning up, so it must enter a `Termination` before it changes anything.
+    """
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    if os.getpid() == 1 and is_main_thread and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+        signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
+
+
+class Terminated(Exception):
+    """Raised to abandon a long step after SIGTERM or SIGINT."""
 
 
 class Termination:
@@ -20,6 +41,34 @@ class Termination:
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         self.asked = True
+
+    def check(self) -> None:
+        """Raise Terminated if a signal has arrived."""
+        if self.asked:
+            raise Terminated
+
+    def call(self, function: Callable[[], T]) -> T:
+        """Return the result of `function`, or raise Terminated as soon as a signal arrives.
+
+        The function runs in a thread that is then abandoned, because a signal does not interrupt a DNS lookup.
+        """
+        results: list[T] = []
+        errors: list[BaseException] = []
+
+        def work() -> None:
+            try:
+                results.append(function())
+            except BaseException as error:  # noqa: BLE001 - raised again in the caller's thread
+                errors.append(error)
+
+        thread = threading.Thread(target=work, name="interruptible", daemon=True)
+        thread.start()
+        while thread.is_alive():
+            self.check()
+            thread.join(_CHECK_S)
+        if errors:
+            raise errors[0]
+        return results[0]
 
     def __enter__(self) -> Self:
         self._former = {number: signal.signal(number, self._on_signal) for number in (signal.SIGTERM, signal.SIGINT)}

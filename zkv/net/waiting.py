@@ -1,6 +1,6 @@
-"""Waits until a drain has ended, or a cluster has settled. Each generator polls the manager and yields what it saw, so
-that the caller can show progress, and decides how long to go on. A poll that the manager misses is repeated, because
-the work goes on while the manager is overloaded or restarts.
+"""Waits until a drain has ended, a node can be stopped, or a cluster has settled. Each generator polls the manager and
+yields what it saw, so that the caller can show progress, and decides how long to go on. A poll that the manager misses
+is repeated, because the work goes on while the manager is overloaded or restarts.
 """
 
 from __future__ import annotations
@@ -9,11 +9,15 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final
 
+from zkv.core.settings import ClusterSettings
+from zkv.core.shardmap import UP, ShardMap
 from zkv.errors import Unavailable
 from zkv.net.admin import AdminLink, AdminRefused, retried
 
 LOOK_S: Final = 0.1
 """Interval of polling."""
+MAP_POLL_S: Final = 0.25
+"""Interval of polling for the whole shard map."""
 
 
 Processes = Callable[[], Iterable[Mapping[str, Any]]]
@@ -83,3 +87,47 @@ def draining(link: AdminLink, name: str, boot: str | None = None) -> Iterator[in
         boot, left = node["boot"], node["primaries"] + node["backups"]
         yield left
         time.sleep(LOOK_S)
+
+
+def shards_needing(shard_map: ShardMap, name: str, settings: ClusterSettings) -> int:
+    """Count the shards for which stopping the node `name` would be worse than the loss of one copy.
+
+    Copies on draining nodes do not count, because those nodes may stop at the same moment.
+    """
+    up = [member for member in shard_map.members.values() if member.state == UP]
+    own = {member.boot for member in up if member.name == name}
+    staying = {member.boot for member in up if not member.draining} - own
+    wanted = max(settings.min_in_sync, settings.replicas - 1)
+    return sum(
+        # With ack=primary, the primary may have acknowledged writes that no backup has yet.
+        len(staying.intersection(shard.replicas)) < wanted or (settings.ack != "all" and shard.primary in own)
+        for shard in shard_map.shards
+        if not own.isdisjoint(shard.replicas)
+    )
+
+
+def preparing_stop(link: AdminLink, name: str) -> Iterator[int]:
+    """Begin to drain a node, and yield the number of shards that still need it until there are none.
+
+    The drain begins before the first check. So of several nodes that stop at once, no two rely on each other's copies.
+
+    Raises AdminRefused if the node cannot be drained, Unavailable if its drain cannot go on, and ManagerUnreachable.
+    A silent manager is not waited for, because it may be stopping as well.
+    """
+    settings = link.settings()
+    if not _is_draining(link.map(), name):
+        link.drain(name)
+    while needing := shards_needing(shard_map := link.map(), name, settings):
+        if not _is_draining(shard_map, name):
+            raise Unavailable(f"the drain of {name} was cancelled, and {needing} shards still need the node")
+        staying = sum(member.state == UP and not member.draining for member in shard_map.members.values())
+        if staying < settings.replicas:
+            raise Unavailable(
+                f"the drain of {name} cannot finish: {staying} nodes remain for {settings.replicas} copies"
+            )
+        yield needing
+        time.sleep(MAP_POLL_S)
+
+
+def _is_draining(shard_map: ShardMap, name: str) -> bool:
+    return any(member.name == name and member.state == UP and member.draining for member in shard_map.members.values())

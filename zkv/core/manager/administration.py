@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from zkv.core.manager.advice import advise
+from zkv.core.manager.capacity import DRAIN_FILL, shortage
 from zkv.core.manager.events import listed
 from zkv.core.manager.losses import remedy, unproven
 from zkv.core.manager.roster import label
@@ -52,6 +53,12 @@ def _drain(manager: Manager, args: Mapping[str, Any]) -> dict[str, Any]:
     if len(left) < wanted and not force:
         raise Refused(
             f"{len(left)} nodes would remain, and each shard is to have {wanted} copies: add a node first, or use force"
+        )
+    if not force and (short := shortage(manager.map, manager.pressure.weighed(left), roster.load, manager.settings)):
+        raise Refused(
+            f"the data would not fit into the {len(left)} remaining nodes: {short.name} would need about "
+            f"{short.needed_bytes} bytes, more than {DRAIN_FILL:.0%} of its memory limit of {short.limit_bytes}: "
+            "add a node first, or use force"
         )
     roster.drain(member.boot, True, force)
     manager.steering.touched(range(len(manager.map.shards)))

@@ -2,12 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
-from typing import Any
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, Final, NamedTuple
 
+from zkv.core.manager.steering import candidates
 from zkv.core.messages import Load
-from zkv.core.placement.initial import natural_order
+from zkv.core.placement.initial import natural_order, shares
+from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, Member, ShardMap
+
+DRAIN_FILL: Final = 0.85
+"""A drain may fill a node to this part of its limit. A node refuses writes at 0.9, and shards differ in size."""
+
+
+class Shortage(NamedTuple):
+    """A node that a drain would fill beyond `DRAIN_FILL`."""
+
+    name: str
+    needed_bytes: int
+    limit_bytes: int
 
 
 def is_over(load: Load) -> bool:
@@ -54,3 +68,38 @@ def _fits_without(
     once = sum(_staying(one) for one in held.values()) / copies
     # One byte more, because of rounding errors.
     return bool(rest) and sum(min(limit, once) for limit in rest) + 1 >= once * min(replicas, len(rest))
+
+
+def shortage(
+    map: ShardMap, remaining: Sequence[Member], load: Mapping[int, Load], settings: ClusterSettings
+) -> Shortage | None:
+    """Return the node that would be fullest if `remaining` held all copies, or None if they have room.
+
+    Invariant: an accepted drain, together with all drains in progress, gives no node more than `DRAIN_FILL` of its
+    limit in data that it cannot evict or leave on its disk. The estimate starts from the size of the whole data set,
+    so it does not depend on how far those drains have come.
+    """
+    limits = [load[one.boot].limit_bytes if one.boot in load else settings.memory_limit_bytes for one in remaining]
+    copies = Counter(boot for shard in map.shards for boot in shard.replicas if boot in load)
+    if not any(limits) or not copies:
+        return None
+    replicas = min(settings.replicas, len(remaining))
+    held = [load[boot] for boot in copies]
+    data_sets = copies.total() / len(map.shards)
+    # A node evicts only from the shards that it leads, which are one in `replicas` of those that it holds.
+    kept = 1 - _evictable(held, settings.eviction) / replicas
+    with_disk = kept * sum(_staying(one) for one in held) / data_sets
+    without_disk = kept * sum(one.bytes + one.away_bytes for one in held) / data_sets
+    found = []
+    for node, limit, share in zip(remaining, limits, shares(candidates(remaining), replicas), strict=True):
+        needed = round(share * (with_disk if node.disk else without_disk))
+        if limit and needed > DRAIN_FILL * limit and share * len(map.shards) > copies[node.boot]:
+            found.append(Shortage(node.name, needed, limit))
+    return max(found, key=lambda one: one.needed_bytes / one.limit_bytes, default=None)
+
+
+def _evictable(held: Collection[Load], eviction: str) -> float:
+    """Return the part of all entries that the eviction policy may remove."""
+    if eviction == "ttl":
+        return min(1.0, sum(one.expiring_keys for one in held) / max(1, sum(one.keys for one in held)))
+    return 1.0 if eviction == "lru" else 0.0

@@ -1,0 +1,39 @@
+# The web page, and /metrics for Prometheus. The page needs the token that the pod prints; /metrics does not.
+apiVersion: v1
+kind: Service
+metadata:
+  name: zkv-web
+  labels: {app: zkv-web}
+spec:
+  selector: {app: zkv-web}
+  ports: [{name: http, port: 8550}]
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: zkv-web}
+spec:
+  replicas: 1  # a page keeps its session in one process
+  selector: {matchLabels: {app: zkv-web}}
+  template:
+    metadata: {labels: {app: zkv-web}}
+    spec:
+      terminationGracePeriodSeconds: 10
+      shareProcessNamespace: true  # so that zkv is not PID 1, which misses a SIGTERM while Python starts
+      enableServiceLinks: false
+      automountServiceAccountToken: false
+      securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001}
+      containers:
+        - name: web
+          image: zkv
+          command: [zkv-web, --host=0.0.0.0, --port=8550]  # on an IPv6 network: "--host=::"
+          envFrom: [{configMapRef: {name: zkv}}]
+          ports: [{name: http, containerPort: 8550}]
+          resources:
+            requests: {cpu: 100m, memory: 256Mi}
+          volumeMounts:
+            - {name: secret, mountPath: /secret, readOnly: true}
+          readinessProbe:
+            httpGet: {path: /metrics, port: 8550}
+            timeoutSeconds: 5
+      volumes:
+        - {name: secret, secret: {secretName: zkv, defaultMode: 0440}}

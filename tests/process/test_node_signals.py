@@ -1,0 +1,81 @@
+"""SIGTERM ends a node at each stage of its start, also as PID 1, and the commands that probes and hooks run."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from tests.process.support import WAIT_S, environment, run
+from zkv.net.admin import AdminLink
+
+pytestmark = pytest.mark.process
+
+AS_PID_1 = ["unshare", "--user", "--map-root-user", "--pid", "--fork", "--kill-child"]
+STAGES = {
+    "imports": """
+sys.addaudithook(lambda event, args: event == "import" and args[0] == "click" and terminate())
+""",
+    "network": """
+import threading, zkv.net.places
+zkv.net.places.place_of = lambda config: (terminate(), threading.Event().wait())
+""",
+    "replay": """
+from zkv.net.log import Log
+def records(log, original=Log.records):
+    for record in original(log):
+        yield record
+        terminate()
+    os._exit(99)
+Log.records = records
+""",
+}
+
+
+def run_terminated_node(stage, *arguments):
+    if sys.platform != "linux" or subprocess.call([*AS_PID_1, "true"]):
+        pytest.skip("no PID namespaces")
+    program = "import os, sys\n"
+    program += f"assert os.getpid() == 1\nterminate = lambda: os.kill(1, {signal.SIGTERM:d})\n"
+    program += f"{STAGES[stage]}\nfrom zkv.cli.node import main\nmain()"
+    command = [*AS_PID_1, sys.executable, "-P", "-c", program, "--manager=tcp://127.0.0.1:1", *arguments]
+    return subprocess.call(command, env=environment(), timeout=WAIT_S)
+
+
+@pytest.mark.parametrize("stage", ["imports", "network"])
+def test_node_as_pid_1_exits_on_sigterm_before_it_listens(stage):
+    assert run_terminated_node(stage, "--name=one") == 0
+
+
+def test_node_as_pid_1_exits_on_sigterm_during_replay_and_keeps_wal(local_cluster, tmp_path):
+    options = {"nodes": 1, "replicas": 1, "shards": 4, "data_dir": tmp_path}
+    with local_cluster(**options) as cluster, cluster.client() as kv:
+        for number in range(10):
+            kv.put(f"key{number}", number)
+    directory = next(tmp_path.rglob("extent")).parent
+    before = {file: file.read_bytes() for file in directory.iterdir()}
+    assert run_terminated_node("replay", "--name=server1", f"--data-dir={directory}") == 0
+    assert {file: file.read_bytes() for file in directory.iterdir()} == before
+    with local_cluster(**options) as cluster, cluster.client() as kv:
+        assert kv.mget([f"key{number}" for number in range(10)]) == list(range(10))
+
+
+@pytest.mark.parametrize(
+    ("health", "short_shards", "status"), [("degraded", 0, 0), ("degraded", 1, 3), ("healing", 0, 3), ("healthy", 0, 0)]
+)
+def test_ready_with_ignore_disks_accepts_only_disk_trouble(monkeypatch, health, short_shards, status):
+    monkeypatch.setattr(AdminLink, "status", lambda _: {"health": health, "short_shards": short_shards})
+    assert run("admin", "ready", "--ignore-disks", "--manager=tcp://127.0.0.1:1").returncode == status
+    assert run("admin", "ready", "--manager=tcp://127.0.0.1:1").returncode == (0 if health == "healthy" else 3)
+
+
+def test_prepare_stop_exit_status_tells_timeout_success_and_refusal(local_cluster):
+    with local_cluster(nodes=2, replicas=1, shards=64) as cluster:
+        common = "--json", f"--manager={cluster.manager}"
+        assert run("admin", "prepare-stop", "server1", "--max-wait=0", *common).returncode == 3
+        done = run("admin", "prepare-stop", "server1", *common)
+        assert (done.returncode, json.loads(done.stdout)) == (0, {"name": "server1", "can_stop": True})
+        assert run("admin", "prepare-stop", "server2", *common).returncode == 2
