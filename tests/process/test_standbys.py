@@ -53,7 +53,7 @@ def test_an_etcd_that_is_wiped_and_most_nodes_lost_with_the_leader(namespaces: A
     with Cluster(shards=16) as cluster, Client(cluster.managers, timeout_s=WAIT_S) as kv:
         kv.put("key", 1)
         with closing(Etcd(cluster._state)) as register:
-            register._call("kv/deleterange", {"key": "AA==", "range_end": "AA=="})
+            register._client.call("kv/deleterange", {"key": "AA==", "range_end": "AA=="})
         eventually(lambda: any("taken over from" in one["text"] for one in cluster.link.events()[0]), "it is learned")
         cluster.settle()
         time.sleep(1)  # standbys have to see the leader write
@@ -77,9 +77,9 @@ def test_a_register_behind_tls_and_a_password(monkeypatch: pytest.MonkeyPatch) -
             assert other.swap(0, {HEAD: b"3"})
             assert one.read() == (version, {HEAD: b"1", "shards/0": b"a"})
 
-            one._call("auth/user/add", {"name": "root", "password": "sesame"})
-            one._call("auth/user/grant", {"user": "root", "role": "root"})
-            one._call("auth/enable", {})
+            one._client.call("auth/user/add", {"name": "root", "password": "sesame"})
+            one._client.call("auth/user/grant", {"user": "root", "role": "root"})
+            one._client.call("auth/enable", {})
             with pytest.raises(Unanswered, match="see ETCDCTL_USER"):
                 one.read()
             monkeypatch.setenv("ETCDCTL_USER", "root:sesame")

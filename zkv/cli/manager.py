@@ -20,15 +20,16 @@ Examples:
       For nodes and clients on other machines, at any address of this one.
   zkv-manager --state etcd://e1:2379,e2:2379,e3:2379/shop --bind tcp://0.0.0.0:5550 --secret cluster.secret
       The same on several machines: one of them leads, and another takes over when it fails. ETCDCTL_USER,
-      ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY mean what they do to etcdctl.
+      ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY mean what they do to etcdctl. Some setups need the
+      extra zkv[etcd]: see docs/ETCD.md.
   zkv-manager --in-memory --nodes 1 --replicas 1 --bind tcp://127.0.0.1:0
       For an experiment, on any free port; the log says which.
 
 Started again with the same --state-dir it goes on with the cluster that it finds there, and with that
 cluster's settings. A local cluster in one command: zkv-launch start --nodes 5 --rep 3
 
-Exit status: 0 after SIGTERM or SIGINT; 2 for wrong settings, a port that is taken, or a state directory
-that another manager holds.
+Exit status: 0 after SIGTERM or SIGINT; 2 for wrong settings, a port that is taken, a state directory
+that another manager holds, or a cluster that managers with another NAME in the same etcd run.
 """
 
 

@@ -103,7 +103,7 @@ class Elected:
         return self.core.manager
 
     def step(self, turn: Turn, ready: Container[int]) -> list[Effect]:
-        """Raises Damaged, or UsageError if the state has an unknown format."""
+        """Raises Damaged, NameConflict, or UsageError if the state has an unknown format."""
         answer = self._errands.take() if self.fd in ready else None
         try:
             if answer is not None and not self._knows_format:

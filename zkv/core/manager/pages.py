@@ -14,7 +14,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from zkv.core import features, wire
 from zkv.core.manager.clock import Anchor
@@ -39,6 +39,23 @@ RING_PAGES: Final = KEPT // PAGE_EVENTS + 1
 
 class Damaged(UsageError):
     """This is not the state of a manager. The members of the cluster still know what it held."""
+
+
+class Identity(NamedTuple):
+    """Which cluster a state belongs to, and the setting that determines how soon a standby takes over."""
+
+    id: int
+    dead_ms: float
+
+
+def identity_of(pages: Pages) -> Identity | None:
+    """Return the cluster of these pages; None if it has not formed, or if its page is missing or damaged."""
+    try:
+        about = wire.unpack(zlib.decompress(pages["cluster"]))
+        dead_ms = ClusterSettings.from_wire(about["settings"]).dead_ms
+        return Identity(wire.number(about["id"]), dead_ms) if about["version"] else None
+    except (*_UNPARSABLE, UsageError):
+        return None
 
 
 class Book:

@@ -2,7 +2,7 @@
 
     sqlite     a file that one manager has for itself; the default
     format4    migrates such a file from an older format
-    etcd       for several managers
+    etcd       for several managers; its parts are etcd_client, etcd_gateway, etcd_grpc and etcd_owner
     relay      that of a launcher, for the managers that it has started on other machines
     errands    a thread that waits for a register, so that the manager need not
 
