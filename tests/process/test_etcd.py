@@ -13,7 +13,7 @@ import pytest
 
 from experiments.shared.engines import missing, start_etcd, until
 from experiments.shared.processes import Children, free_ports
-from tests.process.support import run
+from tests.process.support import WAIT_S, run
 from zkv import Client
 from zkv.core.manager.effects import Persist, Stored
 from zkv.core.manager.election import HEAD
@@ -22,7 +22,7 @@ from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, Member, Shard, ShardMap
 from zkv.local.processes import python_command
 from zkv.net.admin import AdminLink
-from zkv.net.registers import Unanswered, etcd_owner
+from zkv.net.registers import Unanswered, etcd_client, etcd_owner
 from zkv.net.registers.etcd import REQUEST_BYTES, Etcd
 from zkv.net.registers.etcd_client import NeedsGrpc, RequestTooLarge
 from zkv.net.registers.etcd_owner import NameConflict
@@ -44,6 +44,8 @@ sign both serverAuth,clientAuth; sign server serverAuth; sign root clientAuth
 
 @pytest.fixture
 def children(monkeypatch):
+    for name in ("TRY_S", "TRY_MOST_S"):  # a manager retries after a timeout, but most of these tests call once
+        monkeypatch.setattr(etcd_client, name, WAIT_S)
     for name in [name for name in os.environ if name.startswith("ETCDCTL_")]:
         monkeypatch.delenv(name)
     with Children() as children:
@@ -100,23 +102,18 @@ def start_without_gateway(children, host="127.0.0.1"):
     children.start("etcd", ["env", "ETCD_UNSUPPORTED_ARCH=arm64", "etcd", "--config-file=etcd.yaml"])
     url = f"etcd://{host}:{port}/test"
     with closing(Etcd(url)) as register:
-        answered(register.read)
+        until(lambda: answers(register), "etcd answers")
     return url
 
 
-def answered(call, *arguments):
-    """Repeat a call until etcd answers, as a manager does: the first timeout is short for a busy machine."""
-
-    def attempt():
-        with suppress(Unanswered):
-            return [call(*arguments)]
-        return None
-
-    return until(attempt, "etcd answers")[0]
+def answers(register):
+    with suppress(Unanswered):
+        return register.read()
+    return None
 
 
 def check_register(register):
-    version, _ = answered(register.read)
+    version, _ = register.read()
     pages = {HEAD: b"1", "shards/0": bytes(range(256)) * 2, "empty": b""}
     newer = register.swap(version, pages)
     assert newer > version
@@ -258,7 +255,7 @@ def test_manager_with_another_name_exits_and_renaming_all_managers_keeps_the_clu
         return children.start_ready(f"manager{index}{name}", python_command("zkv.cli.manager", *flags))[0]
 
     def healthy_under(leaders):
-        with AdminLink(",".join(leaders), 30.0) as link:
+        with AdminLink(",".join(leaders), WAIT_S) as link:
             until(lambda: link.status()["health"] == "healthy", "the cluster is healthy")
             assert link.status()["leader"] in leaders
 
@@ -270,7 +267,7 @@ def test_manager_with_another_name_exits_and_renaming_all_managers_keeps_the_clu
         kv.put("key", 1)
     standby, wrong = manager(1, "a"), manager(2, "b")
     leader.kill()  # the nodes find the manager with the wrong NAME before the standby has taken over
-    assert wrong.wait(30) == 2
+    assert wrong.wait(WAIT_S) == 2
     healthy_under(endpoints[1:2])
     assert standby.poll() is None
 
@@ -278,7 +275,7 @@ def test_manager_with_another_name_exits_and_renaming_all_managers_keeps_the_clu
     standby.wait()
     renamed = [manager(0, "c"), manager(1, "c")]
     healthy_under(endpoints[:2])
-    assert manager(2, "a").wait(30) == 2
+    assert manager(2, "a").wait(WAIT_S) == 2
     assert [process.poll() for process in renamed] == [None, None]
     with Client(managers) as kv:
         assert kv.incr("key") == 2
@@ -291,20 +288,11 @@ def test_manager_with_another_name_exits_and_renaming_all_managers_keeps_the_clu
 def test_swap_up_to_the_request_limit_fits_and_a_larger_one_changes_nothing(children, connect, gateway):
     register = connect(start_etcd(children, 1, flags=FAST)[0] if gateway else start_without_gateway(children))
     fits = {HEAD: b"1", "members": bytes(REQUEST_BYTES - 1024)}
-    answered(register.swap, 0, fits)
-    version, _ = answered(register.read)
-
-    def is_too_large(pages):
-        try:
-            register.swap(version, {HEAD: b"2", **pages})
-        except RequestTooLarge:
-            return True
-        return False
-
-    assert answered(is_too_large, {"members": bytes(REQUEST_BYTES)})
-    assert answered(is_too_large, {f"shards/{n}": bytes(REQUEST_BYTES // 2) for n in range(4)})
-    assert answered(is_too_large, {f"shards/{n}": b"" for n in range(128)})
-    assert answered(register.read) == (version, fits)
+    version = register.swap(0, fits)
+    for count, size in ((1, REQUEST_BYTES), (4, REQUEST_BYTES // 2), (128, 0)):
+        with pytest.raises(RequestTooLarge):
+            register.swap(version, {HEAD: b"2"} | {f"shards/{n}": bytes(size) for n in range(count)})
+    assert register.read() == (version, fits)
 
 
 @pytest.mark.parametrize(("nodes", "shards"), [(256, 65536), (4096, 32768)])
@@ -312,8 +300,8 @@ def test_largest_documented_map_fits_into_one_transaction_with_a_warning(url, co
     pages = state(nodes=nodes, shards=shards, moving=True)
     pages |= {f"events/{page}": b"" for page in range(RING_PAGES)}
     register = connect(url)
-    answered(register.swap, 0, pages)
-    assert answered(register.read)[1] == pages
+    assert register.swap(0, pages)
+    assert register.read()[1] == pages
     assert [record.levelno for record in caplog.records] == [logging.WARNING]
 
 
