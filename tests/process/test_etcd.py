@@ -4,6 +4,7 @@ import json
 import logging
 import os
 import random
+import signal
 import socket
 import subprocess
 import sys
@@ -266,7 +267,10 @@ def test_manager_with_another_name_exits_and_renaming_all_managers_keeps_the_clu
     with Client(endpoints[0]) as kv:
         kv.put("key", 1)
     standby, wrong = manager(1, "a"), manager(2, "b")
-    leader.kill()  # the nodes find the manager with the wrong NAME before the standby has taken over
+    standby.send_signal(signal.SIGSTOP)  # so that the nodes find the manager with the wrong NAME first
+    leader.kill()
+    until(lambda: "'testa'" in (children.directory / "manager2b.log").read_text(), "it watches the owner")
+    standby.send_signal(signal.SIGCONT)
     assert wrong.wait(WAIT_S) == 2
     healthy_under(endpoints[1:2])
     assert standby.poll() is None

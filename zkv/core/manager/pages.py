@@ -54,7 +54,7 @@ def identity_of(pages: Pages) -> Identity | None:
         about = wire.unpack(zlib.decompress(pages["cluster"]))
         dead_ms = ClusterSettings.from_wire(about["settings"]).dead_ms
         return Identity(wire.number(about["id"]), dead_ms) if about["version"] else None
-    except (*_UNPARSABLE, UsageError):
+    except _UNPARSABLE:
         return None
 
 
