@@ -119,7 +119,8 @@ class EtcdClient:
         name, _, password = user.partition(":")
         credentials = {"name": name, "password": os.environ.get("ETCDCTL_PASSWORD") or password}
         try:
-            return str(transport.call("auth/authenticate", credentials, "", self._try_s).get("token", ""))
+            # etcd checks the password with bcrypt, which is slow by design.
+            return str(transport.call("auth/authenticate", credentials, "", TRY_MOST_S).get("token", ""))
         except Refusal as refusal:
             if "authentication is not enabled" in str(refusal):
                 return ""
