@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 
+from tests.scenario import test_retries
 from zkv.sim.__main__ import run_seed
 from zkv.sim.plants import Patch
 from zkv.sim.unseen import PLANTS
@@ -29,10 +30,9 @@ CATCHES = {
     "loads-of-void-attempts": 16,
     "loads-renew-lifetimes": 5,
     "members-kept-apart-for-changes-of-others": 141,
-    "misses-of-former-reigns-count": 123,
     "rule-01-named-learners-join": 4,
     "rule-01-wait-list-forgotten": 5,
-    "rule-03-stale-epochs-accepted": 4,
+    "rule-03-stale-epochs-accepted": 5,
     "rule-05-commit-on-one-ack": 4,
     "rule-06-entries-of-the-turn-not-stranded": 105,
     "rule-06-refusal-not-counted": 5,
@@ -49,7 +49,7 @@ CATCHES = {
     "rule-11-leases-from-their-arrival": 1,
     "rule-11-leases-never-expire": 1,
     "rule-11-old-questions-forgotten": 63,
-    "rule-12-grants-count-for-all": 7,
+    "rule-12-grants-count-for-all": 5,
     "rule-13-newer-epoch-keeps-lease": 1,
     "rule-13-read-leases-not-waited-for": 5,
     "rule-14-replica-shows-uncommitted": 1,
@@ -61,14 +61,14 @@ CATCHES = {
     "rule-16-longest-tail-not-adopted": 2,
     "rule-18-demotion-says-not-done": 7,
     "rule-19-reigns-over-skipped-epochs": 10,
-    "rule-20-fills-onto-what-is-there": 4,
+    "rule-20-fills-onto-what-is-there": 5,
     "rule-20-remnants-taken-for-newer-values": 1,
     "rule-20-sessions-kept": 4,
     "rule-20-shards-that-left-count-as-sent": 181,
     "rule-20-tails-kept": 23,
     "rule-20-tombstones-dropped-while-filling": 5,
     "rule-21-chunks-overwrite-newer": 12,
-    "rule-22-filled-learners-not-required": 4,
+    "rule-22-filled-learners-not-required": 5,
     "rule-22-filled-only-when-nothing-is-under-way": 4,
     "rule-22-reported-before-it-has-all": 5,
     "rule-22-reported-before-the-commit-point": 28,
@@ -149,12 +149,18 @@ CATCHES = {
 }
 """plant -> a seed that catches it"""
 SEEDS = range(1, 301)
+DIRECTED = {
+    "misses-of-former-reigns-count": (
+        test_retries.test_a_condition_that_failed_before_the_rest_was_done_elsewhere_is_looked_at_afresh
+    )
+}
+"""plant -> the scenario that catches it, where random walks need many hundreds of seeds"""
 
 
 def by_rule() -> Iterator[Any]:
     """All plants for random walks. Those that are not the first of their rule are slow tests."""
     rules: set[str] = set()
-    for name in sorted(PLANTS):
+    for name in sorted(PLANTS.keys() - DIRECTED.keys()):
         rule = name[: len("rule-00")] if name.startswith("rule-") else name.partition("-")[0]
         yield pytest.param(name, marks=[pytest.mark.slow] if rule in rules else [])
         rules.add(rule)
@@ -174,6 +180,17 @@ def pinned(request: pytest.FixtureRequest) -> dict[str, bool]:
 def test_plant_is_caught_by_a_random_walk(pinned: dict[str, bool], name: str) -> None:
     caught = pinned.get(name) or any(run_seed(seed, name).failure is not None for seed in SEEDS)
     assert caught, f"{name} went unnoticed in all seeds"
+
+
+@pytest.mark.parametrize("name", DIRECTED)
+def test_plant_is_caught_by_its_scenario(name: str) -> None:
+    patch = Patch()
+    try:
+        PLANTS[name](patch)
+        with pytest.raises(AssertionError):
+            DIRECTED[name]()
+    finally:
+        patch.undo()
 
 
 @pytest.mark.parametrize("name", PLANTS)
