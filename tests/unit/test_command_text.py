@@ -115,13 +115,13 @@ def test_raw_output_is_escaped_only_on_a_terminal(monkeypatch):
 def test_usage_error_with_control_characters_is_escaped(name, word):
     result = CliRunner().invoke(command(name), [word], color=True)
     assert result.exit_code == 2
-    assert not controls_in(result.output)
+    assert not controls_in(result.stdout + result.stderr)
 
 
 def test_error_about_a_file_with_control_characters_is_escaped(tmp_path):
     result = CliRunner().invoke(command("admin"), ["secret", "add", f"{tmp_path}/\x1b[2J\u202e"], color=True)
     assert result.exit_code == 2
-    assert not controls_in(result.output)
+    assert not controls_in(result.stdout + result.stderr)
 
 
 def test_integers_beyond_the_interpreters_limit_are_printed():
@@ -226,4 +226,4 @@ def test_file_argument_with_a_tilde_is_in_the_home_directory(tmp_path):
 def test_client_with_a_redis_command_points_to_its_own(name, instead):
     result = CliRunner().invoke(command("client"), [name, "k", "1"])
     assert result.exit_code == 2
-    assert instead in result.output
+    assert instead in result.stderr
