@@ -172,7 +172,8 @@ def die_with(parent_pid: int) -> Callable[[], None] | None:
 def start_time_of(pid: int) -> str | None:
     """Return when a process started, as a text that is only compared; None if it has ended or that is not known.
 
-    A pid may be used again for another process, but pid and start time together belong to one process only.
+    A pid may be used again for another process, but pid and start time together belong to one process only. Raises
+    OSError if this process lacks descriptors or memory, because callers take None as proof of the other's end.
     """
     if not has_proc():
         import subprocess
@@ -182,9 +183,13 @@ def start_time_of(pid: int) -> str | None:
             return (
                 subprocess.run(command, env=plain, capture_output=True, text=True, check=False).stdout.strip() or None
             )
+    try:
+        stat = Path(f"/proc/{pid}/stat").read_bytes()
+    except (FileNotFoundError, ProcessLookupError, PermissionError):
+        return None
     # The second field is the name in brackets, and may hold anything; the start time is the 22nd, in clock ticks.
-    fields = (_read_proc(f"{pid}/stat") or "").rpartition(")")[2].split()
-    return fields[19] if fields and fields[0] not in ("Z", "X") else None
+    fields = stat.rpartition(b")")[2].split()
+    return None if fields[0] in (b"Z", b"X") else fields[19].decode()
 
 
 def signal_process(pid: int, start_time: str | None, number: int) -> bool:
