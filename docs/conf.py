@@ -20,6 +20,8 @@ NAVIGATION: Final = {
         "Run it": [
             "docs/OPERATIONS",
             "docs/MACHINES",
+            "docs/ETCD",
+            "docs/KUBERNETES",
             "docs/PLATFORMS",
             "docs/BACKUP",
             "docs/UPGRADING",
