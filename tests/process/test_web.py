@@ -139,9 +139,13 @@ def test_metrics_and_who_may_see_more() -> None:
 
         kv.mput({"large": bytes(2**21)}, return_exceptions=True)
         with kv.watch("key") as events:
-            kv.put("key0", 0)
-            next(events)
-            eventually(lambda: (events.poll(0.1), total("zkv_watch_backlog_events"))[1], "the event is kept")
+
+            def backlog() -> float:
+                kv.put("key0", 0)  # again each time, because a node keeps the events of an idle shard only for seconds
+                next(events)
+                return total("zkv_watch_backlog_events")
+
+            eventually(backlog, "the event is kept")
         kv.mget([f"key{number}" for number in range(100)])
         eventually(lambda: total("zkv_operations_total", op="get") >= 100, "the gets are counted")
         assert 2 <= total("zkv_request_duration_seconds_bucket", op="get", le="+Inf") < 100
