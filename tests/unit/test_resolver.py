@@ -15,6 +15,7 @@ from zkv.net.addresses import Route
 from zkv.net.clock import now_s
 from zkv.net.knocking import look_at
 from zkv.net.links import Links
+from zkv.net.registers.etcd_gateway import Gateway
 
 FRAME = b"zk  hello"
 
@@ -191,3 +192,15 @@ def test_node_refuses_ipv4_wildcard_if_it_would_announce_ipv6(monkeypatch):
     assert places.place_of(NodeConfig(bind="tcp://[::]:5560", **where)).host == "fd00::2"
     with pytest.raises(SettingError):
         places.place_of(NodeConfig(bind="tcp://0.0.0.0:5560", **where))
+
+
+def test_etcd_gateway_reconnects_to_the_last_address_while_dns_is_silent(dns):
+    dns.records["etcd"] = ["127.0.0.1"]
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        connection = Gateway("etcd", server.getsockname()[1], None)._connection
+        connection.timeout = WAIT_S
+        for _ in range(2):
+            connection.connect()
+            assert connection.sock.getpeername() == server.getsockname()
+            connection.close()
+            dns.answering.clear()

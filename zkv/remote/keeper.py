@@ -35,7 +35,7 @@ from zkv.net.atomic import write_atomically
 from zkv.net.datadir import adopt_copy, is_copy
 from zkv.net.found import address_of
 from zkv.net.lifeline import BOOT_ID_ENV, DRAINED, random_id
-from zkv.net.places import OUTSIDE
+from zkv.net.places import OUTSIDE, OUTSIDE_IPV6
 from zkv.net.system import all_pids, is_listened_on, signal_process, start_time_of
 from zkv.net.versions import check_version
 from zkv.remote.pipes import Pipes
@@ -294,14 +294,22 @@ def _is_usable(endpoint: str | None, wanted: str) -> bool:
 def _own_address() -> str:
     """The one by which the engine reaches this machine. Raises OSError."""
     if not (node := os.environ.get("SLURMD_NODENAME")):
-        return os.environ["SSH_CONNECTION"].split()[2] if "SSH_CONNECTION" in os.environ else route_to(OUTSIDE).own
+        return os.environ["SSH_CONNECTION"].split()[2] if "SSH_CONNECTION" in os.environ else _outward_address()
     command = ["scontrol", "show", "node", node]
     shown = subprocess.run(command, env=local_environment(), capture_output=True, text=True, check=False).stdout
     name = found[1] if (found := re.search(r"NodeAddr=(\S+)", shown)) else node
     address = route_to(name).other
     # Debian gives a machine's own name a loopback address.
     is_hidden = ipaddress.ip_address(address).is_loopback and name not in (address, "localhost")
-    return route_to(OUTSIDE).own if is_hidden else address
+    return _outward_address() if is_hidden else address
+
+
+def _outward_address() -> str:
+    """Return this machine's address on its default route, IPv4 if it has one. Raises OSError."""
+    try:
+        return route_to(OUTSIDE).own
+    except OSError:
+        return route_to(OUTSIDE_IPV6).own
 
 
 if __name__ == "__main__":

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 import ssl
 from contextlib import suppress
 from http import HTTPStatus
-from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from http.client import HTTPConnection, HTTPException
 from typing import Any
 
+from zkv.core.settings import join_endpoint
 from zkv.errors import SettingError
+from zkv.net import names, resolver
 
 Message = dict[str, Any]
 """A request or response in the gateway's form: bytes are base64, and a number may be a string."""
@@ -24,11 +27,29 @@ class NoGateway(OSError):
     """The member's gateway cannot serve this client, but gRPC may."""
 
 
+class _Connection(HTTPConnection):
+    """Connects to the last good addresses of a host name, so that an election does not wait for a silent DNS server."""
+
+    def __init__(self, host: str, port: int, tls: ssl.SSLContext | None) -> None:
+        super().__init__(host, port)
+        self._tls = tls
+
+    def connect(self) -> None:
+        if resolver.is_address(self.host):
+            super().connect()
+        else:
+            self.sock = names.open_connection(join_endpoint(self.host, self.port))
+            self.sock.settimeout(self.timeout)
+            self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)
+        if self._tls is not None:
+            self.sock = self._tls.wrap_socket(self.sock, server_hostname=self.host)
+
+
 class Gateway:
     """An HTTP connection to one member."""
 
     def __init__(self, host: str, port: int, tls: ssl.SSLContext | None) -> None:
-        self._connection = HTTPSConnection(host, port, context=tls) if tls else HTTPConnection(host, port)
+        self._connection = _Connection(host, port, tls)
 
     def probe(self, timeout_s: float) -> None:
         """Raise NoGateway if there is none. A large first request would only have its connection reset."""
