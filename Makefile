@@ -60,7 +60,8 @@ lock: $(STAMP) ## Regenerate constraints.txt (newest versions) and constraints-l
 	@$(PY) -m uv pip compile --quiet --upgrade --universal --python-version 3.11 --extra dev --extra docs --no-annotate \
 	    --custom-compile-command 'make lock' --output-file constraints.txt setup.py
 	@$(PY) -m uv pip compile --quiet --upgrade --resolution lowest-direct --python-version 3.11 --extra dev --no-annotate \
-	    --custom-compile-command 'make lock' --output-file constraints-lowest.txt setup.py
+	    --custom-compile-command 'make lock' --output-file constraints-lowest.txt setup.py \
+	    --constraint <(echo 'pyparsing < 3.3  # warns about calls in matplotlib 3.8')
 
 audit: $(STAMP) ## Look for known vulnerabilities in these versions (asks pypi.org)
 	@$(INSTALL) pip-audit

@@ -1,7 +1,7 @@
 """Timers for asyncio that also fire while a test library has frozen the time.
 
-An asyncio loop schedules its timers by `time.monotonic`, which freezegun replaces. A timer that is set under frozen
-time does not fire, not even after the time is released. In that case a thread does the waiting.
+An asyncio loop schedules its timers by `time.monotonic`, which freezegun and time-machine 2 replace. A timer that is
+set under frozen time does not fire, not even after the time is released. In that case a thread does the waiting.
 """
 
 from __future__ import annotations
@@ -12,7 +12,9 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from types import BuiltinFunctionType
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
+
+_MONOTONIC: Final[int] = getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC)  # the first is macOS's
 
 
 class Timer(Protocol):
@@ -25,7 +27,8 @@ class Timer(Protocol):
 def is_time_replaced() -> bool:
     """Return whether the clock of asyncio loops has been replaced."""
     clock: object = time.monotonic
-    return not isinstance(clock, BuiltinFunctionType)
+    # time-machine 2 changes what the built-in function returns, so compare it with the clock that it normally reads.
+    return not isinstance(clock, BuiltinFunctionType) or abs(time.monotonic() - time.clock_gettime(_MONOTONIC)) > 1
 
 
 def call_later(loop: asyncio.AbstractEventLoop, delay_s: float, callback: Callable[[], object]) -> Timer:
