@@ -469,7 +469,7 @@ Exit status: 0 if the node can be stopped; 2 if the drain is refused; 3 if it ca
 
 Examples:
 
-  zkv-admin prepare-stop server3 && systemctl restart zkv-node
+  zkv-admin prepare-stop server3 && systemctl restart zkv-node@server3
 """,
 )
 @click.argument("name")
