@@ -75,7 +75,7 @@ def test_cgroup_without_proc_has_no_limit(tmp_path):
     [(5000, 1000, 400, 600), (50, 1000, 400, 50), (0, 1000, 400, 600), (5000, 1000, 1200, 1), (5000, "max", 9, 5000)],
 )
 def test_free_bytes_in_cgroup_is_lower_of_machine_and_cgroup(tmp_path, monkeypatch, machine, limit, used, free):
-    monkeypatch.setattr(usage, "_machine_free_bytes", lambda: machine)
+    monkeypatch.setattr(usage, "available_bytes", lambda: machine)
     assert usage.free_bytes(cgroup_of(tmp_path, "0::/", V2, {"memory.max": limit, "memory.current": used})) == free
 
 
