@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+import tempfile
 
 import pytest
 
@@ -62,5 +63,6 @@ def test_cluster_fails_over_and_restarts_without_linux_calls_and_proc(tmp_path):
     env = environment()
     env["PYTHONPATH"] = ":".join(filter(None, (str(tmp_path / "site"), env.get("PYTHONPATH"))))
     command = [*WITHOUT_PROC, sys.executable, "-c", PROGRAM, str(tmp_path / "data")]
-    done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=4 * WAIT_S)
+    with tempfile.TemporaryDirectory(dir="/tmp") as short:  # without /proc, the path of a socket must be short
+        done = subprocess.run(command, env=env | {"TMPDIR": short}, capture_output=True, text=True, timeout=4 * WAIT_S)
     assert (done.returncode, done.stderr) == (0, "")
