@@ -20,7 +20,7 @@ def shake(seed: int, often: float, state: Book | None = None) -> Shaken:
 
 
 def test_no_frame_ends_a_core() -> None:
-    tried = shake(1, 0.1).tried
+    tried = shake(1, 0.3).tried
     assert min(tried[kind] for kind in ("NodeProcess", "ManagerProcess", "ClientProcess")) > 50
 
 
