@@ -321,7 +321,7 @@ def test_set_aside_wal_is_restored_only_if_the_node_has_no_newer_data(start, has
         wal.set_aside()
     again = start()
     again.write(3 * has_new_data)
-    assert len(datadir.salvage(stopped(again))) == (not has_new_data)
+    assert len(datadir.recover(stopped(again))) == (not has_new_data)
     assert recalled(host.path) == (again if has_new_data else host).entries()
 
 

@@ -85,7 +85,7 @@ def recover(path: Path, json_: bool) -> None:
         if datadir.is_copy(directory):
             datadir.adopt_copy(directory)
             done.append("adopted the copy; do not start its original again")
-        for action in (*done, *datadir.salvage(directory)):
+        for action in (*done, *datadir.recover(directory)):
             actions.append({"path": str(directory), "action": action})
             if not json_:
                 echo(f"{directory}: {action}")

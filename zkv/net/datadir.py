@@ -154,7 +154,7 @@ def _replayed(wal: Wal) -> Holdings:
     return Holdings(core.map, frozenset(core.memoir.formers), {shard: store.positions[shard] for shard in kept}, keys)
 
 
-def salvage(directory: Path) -> list[str]:
+def recover(directory: Path) -> list[str]:
     """Make a directory open with all that is readable in it. Return a sentence for each thing that was done.
 
     No segment is deleted or changed. A WAL with a problem is marked as incomplete, so that a node reads past its gaps
