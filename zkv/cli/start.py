@@ -185,7 +185,7 @@ launcher that is killed, and the next start takes it up.
 @click.option(
     "--secret", metavar="FILE", envvar=SECRET_ENV, show_envvar=True, help="The same with a secret that you have made."
 )
-@click.option("--fresh", is_flag=True, help="Begin anew, and delete the data of an earlier cluster.")
+@click.option("--fresh", is_flag=True, help="Delete the data of an earlier cluster and start empty.")
 @click.option("--restore", is_flag=True, help="Start from a copy or backup of a run or data directory.")
 @click.option("--web/--no-web", default=None, help="Also start zkv-web: a live page of the cluster, and its metrics.")
 @click.option("--allow-changes", is_flag=True, help="The same, and the page may edit keys.")
@@ -345,7 +345,7 @@ def _note_data_dir(plan: Plan, *, was_chosen: bool) -> list[str]:
 def _elsewhere(
     given: dict[str, Any], kept: str, data_dir: str | None, durability: str | None, *, fresh: bool
 ) -> tuple[Remote, int | None, bool]:
-    """How to run on other machines; on how many, if that is not as before; and whether the cluster begins anew."""
+    """Return the remote settings, the number of machines (None to keep the last), and whether to start empty."""
     from zkv.local.keeping import PLACES_FILE, PLAN_FILE, left_in
     from zkv.remote.engines import engine_of
     from zkv.remote.places import Places
