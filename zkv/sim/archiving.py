@@ -198,7 +198,7 @@ class DumpCampaign(Campaign):
         dump = renamed(self._whole, f"{LOADED}0:")
         if not any(self._ended(self._load(dump)) for _ in range(TRIES)):
             raise Violation(f"into a cluster that works nothing can be loaded, in {TRIES} tries: {self._story()}")
-        held = entries_of(dump)
+        held = dict(sorted(entries_of(dump).items()))  # the order in a dump can depend on PYTHONHASHSEED
         client = ClientProcess(world, "client-restored", subscribed=True)
         world.processes[client.pid] = client
         began_ms = world.clockwork.now_ms
