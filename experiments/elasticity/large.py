@@ -21,9 +21,9 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.record import experiment, record
-from zkv.core import wire
 from zkv.core.manager.steering import LEISURE_BEATS
 from zkv.core.node.entries import stored
+from zkv.core.protocol import wire
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import shards_of
 from zkv.sim.processes import NodeProcess, Process

@@ -20,8 +20,9 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.elasticity.large import LargeWorld, settle
 from experiments.shared.record import experiment, record
-from zkv.core import relays, wire
-from zkv.core.addresses import PUBLISH
+from zkv.core.mapsync import relay_tree
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import PUBLISH
 from zkv.core.settings import ClusterSettings
 
 
@@ -55,10 +56,10 @@ def traffic(nodes: int) -> dict[str, int]:
 @experiment(__doc__)
 @click.option("--nodes", "sizes", multiple=True, type=click.IntRange(50, 1000), default=(50, 100, 200))
 def main(sizes: tuple[int, ...]) -> None:
-    usual = {"FAN": relays.FAN, "SHORT_BYTES": relays.SHORT_BYTES, "URGENT_BYTES": relays.URGENT_BYTES}
+    usual = {"FAN": relay_tree.FAN, "SHORT_BYTES": relay_tree.SHORT_BYTES, "URGENT_BYTES": relay_tree.URGENT_BYTES}
     for nodes in sizes:
         for side, limits in (("without", dict.fromkeys(usual, 2**40)), ("with", usual)):
-            vars(relays).update(limits)
+            vars(relay_tree).update(limits)
             figures = traffic(nodes)
             click.echo(f"{nodes} nodes, {side} relays: {figures}")
             record("relays", nodes=nodes, side=side, **figures)

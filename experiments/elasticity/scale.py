@@ -25,9 +25,9 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.crowd import Crowd
 from experiments.shared.record import experiment, record
-from zkv.core import wire
 from zkv.core.manager.steering import candidates
 from zkv.core.placement.rearrange import rearrange
+from zkv.core.protocol import wire
 
 NODE_SHARDS: Final = 16
 STEADY_MS: Final = 3000.0

@@ -46,7 +46,7 @@ from experiments.shared.filling import key_of, value_of
 from experiments.shared.measuring import median_of, rss_bytes
 from experiments.shared.processes import answer, running
 from zkv.core.node.sizes import ENTRY_BYTES, size_of_all
-from zkv.core.wire import pack_u64
+from zkv.core.protocol.wire import pack_u64
 
 SIZES: Final = (16, 100, 1000)
 SHARDS: Final = 1024

@@ -20,7 +20,8 @@ from typing import Any, Final, NamedTuple
 import zmq
 
 from zkv import Client
-from zkv.core import messages, operations, wire
+from zkv.core import operations
+from zkv.core.protocol import messages, wire
 from zkv.core.settings import is_loopback, split_endpoint
 from zkv.net import sockets
 from zkv.net.clock import now_ms

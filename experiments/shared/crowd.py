@@ -16,13 +16,13 @@ import time
 from collections import Counter, defaultdict
 from typing import Any, Final
 
-from zkv.core import messages, wire
-from zkv.core.addresses import MANAGER
 from zkv.core.manager.effects import Persist, Publish, Send
 from zkv.core.manager.manager import Manager
-from zkv.core.messages import Active, Awake, Filled, Join, Load, MapPull
+from zkv.core.mapsync.relay_tree import is_published
 from zkv.core.node.node import Node
-from zkv.core.relays import is_published
+from zkv.core.protocol import messages, wire
+from zkv.core.protocol.addresses import MANAGER
+from zkv.core.protocol.messages import Active, Awake, Filled, Join, Load, MapPull
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Delta
 

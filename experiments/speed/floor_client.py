@@ -19,8 +19,8 @@ from experiments.speed.floor import GET, PUT, SHARDS, WAIT_MS, pack, unpack, wai
 from zkv.core.client.batches import are_small, cut, picker
 from zkv.core.client.routing import BATCH_BYTES, BATCH_OPS
 from zkv.core.client.sending import SHARED_WINDOW, WINDOW
+from zkv.core.protocol.wire import pack_u16
 from zkv.core.shardmap import shard_of, shards_of
-from zkv.core.wire import pack_u16
 from zkv.net import sockets
 from zkv.net.links import Context, Socket
 

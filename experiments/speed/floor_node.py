@@ -23,7 +23,7 @@ import zmq
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.speed.floor import COPY, GET, PUT, SHARDS, pack, unpack, wait_connected
 from zkv.core.client.batches import picker
-from zkv.core.wire import pack_u16, unpack_u16
+from zkv.core.protocol.wire import pack_u16, unpack_u16
 from zkv.net import sockets
 from zkv.net.links import Context, Socket
 

@@ -18,8 +18,8 @@ from tests.compat.support import WAIT_S, cli, cli_json, copy_of, etcd_call, read
 from zkv import Client
 from zkv.core.manager.election import head_of
 from zkv.core.manager.pages import Book
+from zkv.core.protocol.wire import pack_u64
 from zkv.core.shardmap import DEAD, Shard
-from zkv.core.wire import pack_u64
 from zkv.net.registers.sqlite import Sqlite
 
 pytestmark = pytest.mark.process

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from tests.fuzz.targets import LONGEST, Target
 from tests.sim.mutants import body_start, change_at, places
 from tests.unit.frames import BODIES
-from zkv.core import wire
+from zkv.core.protocol import wire
 
 
 def mutants(target: Target, frames: int, seed: int) -> None:

@@ -15,8 +15,8 @@ from functools import cache
 from typing import Any, Final, NamedTuple
 
 from tests.sim.mutants import Mutants, Shaken, live_through, step
-from zkv.core import messages, wire
-from zkv.core.addresses import ClientRoute, ReaderRoute
+from zkv.core.protocol import messages, wire
+from zkv.core.protocol.addresses import ClientRoute, ReaderRoute
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Delta, ShardMap
 from zkv.sim.processes import Process

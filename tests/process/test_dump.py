@@ -32,7 +32,7 @@ from tests.process.support import (
     succeed,
 )
 from zkv import Client, LocalCluster, Unavailable
-from zkv.core import wire
+from zkv.core.protocol import wire
 from zkv.core.shardmap import shard_of
 from zkv.dump import dumping, loading
 from zkv.dump.dumping import Dumped, dump

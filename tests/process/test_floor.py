@@ -19,8 +19,8 @@ import pytest
 from experiments.speed import floor
 from experiments.speed.floor_client import AsyncFloorClient, EchoClient, FloorClient
 from tests.process.support import WAIT_S, environment
+from zkv.core.protocol.wire import pack_u16
 from zkv.core.shardmap import shard_of
-from zkv.core.wire import pack_u16
 
 pytestmark = pytest.mark.process
 

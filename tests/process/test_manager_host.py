@@ -20,7 +20,7 @@ import zmq
 
 from tests.process.support import WAIT_S, eventually, run, succeed
 from zkv import Client, LocalCluster
-from zkv.core import wire
+from zkv.core.protocol import wire
 from zkv.errors import ManagerUnreachable
 from zkv.net import sockets
 from zkv.net.addresses import stack_id

@@ -11,7 +11,7 @@ import pytest
 from tests.process.support import WAIT_S, command, environment, eventually, run
 from tests.process.test_dump import made
 from zkv import Client, ManagerUnreachable, Unavailable
-from zkv.core import wire
+from zkv.core.protocol import wire
 from zkv.dump import loading
 from zkv.dump.format import Entries, Head, Writer
 from zkv.net import admin

@@ -10,8 +10,8 @@ import zmq
 
 from tests.process.support import WAIT_S
 from zkv import LocalCluster
-from zkv.core import wire
-from zkv.core.messages import Hello, Welcome
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import Hello, Welcome
 from zkv.net import sockets
 from zkv.net.admin import AdminLink
 

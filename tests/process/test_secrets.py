@@ -16,7 +16,7 @@ import pytest
 
 from tests.process.support import WAIT_S, eventually, run, succeed
 from zkv import AccessDenied, AsyncClient, Client, LocalCluster, SettingError
-from zkv.core.messages import Hello, Welcome
+from zkv.core.protocol.messages import Hello, Welcome
 from zkv.core.settings import split_endpoint
 from zkv.net import sockets
 from zkv.net.admin import AdminLink

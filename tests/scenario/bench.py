@@ -36,12 +36,13 @@ from tests.scenario.parts import (
     T,
     split_names,
 )
-from zkv.core import operations, wire
-from zkv.core.addresses import MANAGER, PUBLISH
+from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
 from zkv.core.node.invariants import check_node
 from zkv.core.node.node import Node
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import MANAGER, PUBLISH
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, UP, Delta, Member, Shard, ShardMap, shard_of
 

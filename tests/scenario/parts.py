@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import Any
 
-from zkv.core import wire
-from zkv.core.addresses import Address
 from zkv.core.client.client import ClientCore
 from zkv.core.node.node import Node
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import Address
 from zkv.core.shardmap import shard_of
 
 CLUSTER = 0xC1

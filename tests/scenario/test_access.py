@@ -6,14 +6,15 @@ import pytest
 
 from tests.scenario.bench import Bench, S
 from tests.unit.manager_world import CLUSTER, World, boot_of
-from zkv.core import operations, wire
-from zkv.core.access import CLIENT_TO_MANAGER
-from zkv.core.addresses import Address, ClientRoute
+from zkv.core import operations
 from zkv.core.limits import OFFENCES
-from zkv.core.messages import Accuse, Ack, encode
 from zkv.core.node import replies, requests
 from zkv.core.node.replies import TURN_ANSWERS_BYTES
 from zkv.core.node.surveys import asked_of
+from zkv.core.protocol import wire
+from zkv.core.protocol.access import CLIENT_TO_MANAGER
+from zkv.core.protocol.addresses import Address, ClientRoute
+from zkv.core.protocol.messages import Accuse, Ack, encode
 
 
 def test_rule_38_only_the_backup_itself_acknowledges() -> None:

@@ -14,10 +14,11 @@ import pytest
 
 from tests.scenario.bench import Bench, S
 from tests.scenario.test_at_random import KEYS, Schedule
-from zkv.core import operations, wire
-from zkv.core.messages import Request, read
+from zkv.core import operations
 from zkv.core.node.alone import Alone
 from zkv.core.node.node import Node
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import Request, read
 
 APART = frozenset(("fired", "must_tend", "seen", "arrivals", "timed", "_taken_bytes"))
 """Attributes in which the ways may differ: counters of rare paths, whether the periodic tasks run earlier, notes that

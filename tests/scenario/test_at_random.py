@@ -12,9 +12,10 @@ from typing import Any
 import pytest
 
 from tests.scenario.bench import Bench
-from zkv.core import operations, wire
+from zkv.core import operations
 from zkv.core.node import expiring, watching
 from zkv.core.node.entries import expires_ms_of
+from zkv.core.protocol import wire
 from zkv.core.shardmap import shard_of
 
 KEYS = [f"k{number}" for number in range(200) if shard_of(f"k{number}", 2) == 0][:12]

@@ -5,8 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from tests.scenario.bench import S2, Bench, S, T
-from zkv.core import operations, wire
-from zkv.core.beginnings import COUNTER_LIMIT, COUNTER_WORN
+from zkv.core import operations
+from zkv.core.epochs import COUNTER_LIMIT, COUNTER_WORN
+from zkv.core.protocol import wire
 
 
 def test_a_primary_whose_counter_is_used_up_goes_on_under_a_higher_epoch() -> None:

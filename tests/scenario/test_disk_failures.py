@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.scenario.town import Town
-from zkv.core import operations, wire
+from zkv.core import operations
 from zkv.core.manager.returns import TERM_MS
+from zkv.core.protocol import wire
 
 KEYS = [f"key{number}" for number in range(12)]
 OLD, NEW = dict.fromkeys(KEYS, "old"), dict.fromkeys(KEYS, "new")

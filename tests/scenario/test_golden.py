@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from tests.scenario.bench import S2, T2, Ask, Bench, S, T
-from zkv.core import wire
+from zkv.core.protocol import wire
 
 FILES = sorted((Path(__file__).parent / "golden").glob("*.txt"))
 KEYS = {"S": S, "S2": S2, "T": T, "T2": T2}

@@ -9,8 +9,8 @@ import pytest
 
 from tests.scenario.bench import Bench, S, T
 from tests.scenario.parts import CLUSTER, Frame
-from zkv.core import wire
-from zkv.core.addresses import MANAGER
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import MANAGER
 
 LEASE_MS = 600
 WAIT_MS = 660

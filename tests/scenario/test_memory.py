@@ -7,11 +7,12 @@ from typing import Any
 import pytest
 
 from tests.scenario.bench import S2, S3, Ask, Bench, S, T
-from zkv.core import operations, wire
+from zkv.core import operations
 from zkv.core.node import memory, streams
 from zkv.core.node.memory import ROOM_PART
 from zkv.core.node.sizes import EXPIRY_BYTES
 from zkv.core.node.tombstones import SPENT_MS
+from zkv.core.protocol import wire
 from zkv.core.shardmap import shard_of
 
 LIMIT = 100_000

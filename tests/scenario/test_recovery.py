@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 
 from tests.scenario.town import Town
-from zkv.core import wire
-from zkv.core.addresses import MANAGER
-from zkv.core.beginnings import COUNTER_WORN
+from zkv.core.epochs import COUNTER_WORN
 from zkv.core.manager.effects import Persist, Send, Stored, applied
 from zkv.core.manager.recovery import NEWER_MS, SPOKE_MS, Recovery
 from zkv.core.manager.strangers import CLAIM_MS
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import MANAGER
 from zkv.core.shardmap import DEAD, DOWN, LINE_STEP, UP, Member, Shard, ShardMap
 from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, Process
 

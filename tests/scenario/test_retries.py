@@ -8,8 +8,9 @@ from __future__ import annotations
 import pytest
 
 from tests.scenario.bench import S2, S3, Bench, S, T
-from zkv.core import operations, wire
+from zkv.core import operations
 from zkv.core.node import sessions
+from zkv.core.protocol import wire
 
 # --- rule 24: identity -----------------------------------------------------------------------------------------------
 

@@ -8,8 +8,9 @@ import pytest
 
 from tests.scenario.bench import Bench, S
 from tests.scenario.parts import CLUSTER, Frame
-from zkv.core import operations, wire
+from zkv.core import operations
 from zkv.core.node import checks, parking, walks
+from zkv.core.protocol import wire
 from zkv.core.shardmap import shard_of
 
 KEYS = [f"k{number}" for number in range(120) if shard_of(f"k{number}", 2) == 0][:40]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.scenario.bench import S2, T2, Bench, S, T
-from zkv.core import wire
+from zkv.core.protocol import wire
 
 
 def test_schedule_1_a_refusal_whose_acknowledgement_was_lost() -> None:

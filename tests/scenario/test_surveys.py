@@ -7,8 +7,9 @@ from typing import Any
 import pytest
 
 from tests.scenario.bench import S2, Ask, Bench, S, T
-from zkv.core import operations, wire
+from zkv.core import operations
 from zkv.core.node import parking, surveys
+from zkv.core.protocol import wire
 from zkv.core.shardmap import shard_of
 
 OTHERS = [f"k{number}" for number in range(300)]

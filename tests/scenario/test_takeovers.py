@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.scenario.bench import S2, S3, T2, Bench, S, T
-from zkv.core import wire
 from zkv.core.node.parking import PARKED_MS
+from zkv.core.protocol import wire
 
 
 def bench_with_a_tail(reached: str) -> Bench:

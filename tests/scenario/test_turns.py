@@ -10,9 +10,9 @@ import pytest
 from tests.scenario.bench import Bench, S
 from tests.scenario.town import Town
 from tests.scenario.workload import Workload
-from zkv.core import wire
 from zkv.core.client import routing
 from zkv.core.node import backlog
+from zkv.core.protocol import wire
 from zkv.sim.busy import Outgoing, Processors, ToilingNode
 from zkv.sim.narrow import Narrow
 from zkv.sim.processes import ClientProcess, Process

@@ -8,8 +8,9 @@ from typing import Any
 import pytest
 
 from tests.scenario.bench import S2, S3, T2, Ask, Bench, S, T
-from zkv.core import operations, wire
+from zkv.core import operations
 from zkv.core.node import watching
+from zkv.core.protocol import wire
 
 NAMES = {wire.PUT_EVENT: "put", wire.DELETE_EVENT: "delete", wire.EXPIRE_EVENT: "expire", wire.EVICT_EVENT: "evict"}
 PAST_MS = watching.WAIT_MS + 10

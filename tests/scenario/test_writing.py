@@ -6,10 +6,10 @@ import pytest
 
 from tests.scenario.bench import S2, T2, Ask, Bench, S, T
 from tests.scenario.parts import Frame
-from zkv.core import wire
-from zkv.core.addresses import PUBLISH
-from zkv.core.messages import ActivePart, packed_parts
 from zkv.core.node import contact
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import PUBLISH
+from zkv.core.protocol.messages import ActivePart, packed_parts
 from zkv.core.shardmap import shard_of
 
 # --- rule 2: boot ids ------------------------------------------------------------------------------------------------

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from zkv.core import wire
-from zkv.core.messages import WritesPart
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import WritesPart
 from zkv.sim.history import OK, UNKNOWN, History, Operation, Violation
 from zkv.sim.ledger import Ledger, Picture
 

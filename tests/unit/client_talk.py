@@ -6,10 +6,11 @@ import random
 from itertools import count
 from typing import Any, NamedTuple
 
-from zkv.core import operations, wire
-from zkv.core.addresses import MANAGER, Address
+from zkv.core import operations
 from zkv.core.client.calls import Call, Failure
 from zkv.core.client.client import ClientCore
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import MANAGER, Address
 from zkv.core.shardmap import UP, Member, Shard, ShardMap, shard_of
 
 CLUSTER = 0xC1

@@ -6,7 +6,7 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from zkv.core import wire
+from zkv.core.protocol import wire
 from zkv.core.shardmap import DEAD, UP, VERSION_MOST, Member, Shard, ShardMap
 
 U64 = st.integers(0, 2**64 - 1)

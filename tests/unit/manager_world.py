@@ -9,10 +9,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from zkv.core import wire
 from zkv.core.manager.effects import Effect, Event, Persist, Probe, Publish, Send, Stored, applied
 from zkv.core.manager.manager import Manager
-from zkv.core.messages import Load
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import Load
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import LINE_STEP, STATE_NAMES
 

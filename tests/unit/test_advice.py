@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from zkv.core.manager.advice import advise
-from zkv.core.messages import Load
+from zkv.core.protocol.messages import Load
 from zkv.core.shardmap import UP, Member
 
 GIB = 2**30

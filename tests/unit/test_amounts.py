@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zkv.cli.options import Command, chosen, setting_options
-from zkv.core.amounts import exact_size, parse_size
 from zkv.core.settings import ClusterSettings, NodeConfig
+from zkv.core.units import exact_size, parse_size
 from zkv.errors import SettingError
 
 

@@ -3,10 +3,10 @@ or kind of work holds up the others."""
 
 from __future__ import annotations
 
-from zkv.core import wire
 from zkv.core.node import backlog
 from zkv.core.node.backlog import TURN_MS, Backlog
-from zkv.core.wire import Header
+from zkv.core.protocol import wire
+from zkv.core.protocol.wire import Header
 
 LARGE = bytes(wire.SMALL_BYTES + 1)
 SMALL = b"small"

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from zkv.core import wire
-from zkv.core.beginnings import EPOCH_LIMIT, MINUTE_MS, ORIGIN_MS, first_counter, first_epoch
+from zkv.core.epochs import EPOCH_LIMIT, MINUTE_MS, ORIGIN_MS, first_counter, first_epoch
+from zkv.core.protocol import wire
 
 MOMENT_MS = ORIGIN_MS + 500_000 * MINUTE_MS + 12_345
 

@@ -7,16 +7,17 @@ from typing import Any
 import pytest
 
 from tests.unit.client_talk import CLOCKS, CLUSTER, S2, S3, T2, A, B, C, S, T, Talk, columns, failure_of, map_of
-from zkv.core import operations, wire
-from zkv.core.addresses import MANAGER, Address
+from zkv.core import operations
 from zkv.core.client.batches import Batch, Try
 from zkv.core.client.calls import REFUSED, Call
 from zkv.core.client.links import CLOCK_DRIFT, LATE_LIMIT, Link
 from zkv.core.client.retrying import BACKOFF_MAX_MS
 from zkv.core.client.routing import BATCH_OPS, SMALL_OPS
 from zkv.core.client.sending import HOLD_MS, TRY_MS, WINDOW
-from zkv.core.fragments import Fragments
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import MANAGER, Address
 from zkv.core.shardmap import DEAD, DOWN, Delta, Shard
+from zkv.core.transport.fragments import Fragments
 
 # --- routing and merging ---------------------------------------------------------------------------------------------
 

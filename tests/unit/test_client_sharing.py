@@ -7,14 +7,15 @@ import random
 import pytest
 
 from tests.unit.client_talk import CLUSTER, S2, S3, A, B, C, S, T, Talk, columns, failure_of, map_of
-from zkv.core import operations, wire
-from zkv.core.addresses import MANAGER
+from zkv.core import operations
 from zkv.core.client import calls, retrying, routing
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
 from zkv.core.client.contact import HELLO_MS
 from zkv.core.client.routing import SMALL_OPS
 from zkv.core.client.sending import HOLD_MS, REPLICA_TRY_MS, TRY_MS
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import MANAGER
 from zkv.core.shardmap import DEAD, shard_of
 
 

@@ -18,8 +18,9 @@ from zkv.client.failures import call_of, outcome_of
 from zkv.client.plans import AnyOf, Begin, GiveUp, LearnMap, Many, Pause
 from zkv.client.waits import WaitOperations
 from zkv.client.watching import Watch, WatchOperations
-from zkv.core import operations, wire
+from zkv.core import operations
 from zkv.core.client.calls import Call
+from zkv.core.protocol import wire
 from zkv.errors import ProtocolError, TimedOut, UsageError, WatchLost
 from zkv.values import TYPED
 

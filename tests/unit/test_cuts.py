@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from zkv.core import wire
-from zkv.core.addresses import MANAGER, PUBLISH, Address
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address
 from zkv.errors import UsageError
 from zkv.local.control import Reply
 from zkv.local.loop import Loop

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from zkv.core import wire
-from zkv.core.deltas import RecentDeltas
+from zkv.core.mapsync.delta_cache import RecentDeltas
+from zkv.core.protocol import wire
 from zkv.core.shardmap import Delta, Shard, ShardMap
 
 FIRST = ShardMap(7, 1, {}, tuple(Shard(1, 1, (1, 2)) for _ in range(32)))

@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgpack import ExtType
 
-from zkv.core import wire
+from zkv.core.protocol import wire
 from zkv.dump.format import (
     BLOCK,
     BLOCK_BYTES,

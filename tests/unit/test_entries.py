@@ -11,7 +11,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgpack import ExtType
 
-from zkv.core import wire
 from zkv.core.node.entries import (
     ABSENT,
     PACKED_MOST,
@@ -29,6 +28,7 @@ from zkv.core.node.entries import (
     version_of,
     versions_of,
 )
+from zkv.core.protocol import wire
 
 LONG = PACKED_MOST + 40
 NUMBERS = st.integers(0, 2**64 - 1)

@@ -6,11 +6,11 @@ from itertools import pairwise
 
 import pytest
 
-from zkv.core import wire
-from zkv.core.addresses import MANAGER
-from zkv.core.following import MOST_MS, Follower, News, Pulls
+from zkv.core.mapsync.follower import MOST_MS, Follower, News, Pulls
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import MANAGER
+from zkv.core.protocol.wire import Malformed
 from zkv.core.shardmap import Delta, Member, Shard, ShardMap
-from zkv.core.wire import Malformed
 
 
 def asked_at(pulls: Pulls, source: str, first_ms: int, last_ms: int) -> list[int]:

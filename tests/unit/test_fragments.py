@@ -8,13 +8,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zkv.core import partials, wire
-from zkv.core.addresses import Address
-from zkv.core.fragments import OF_CLIENTS, STALLED_MS, UNCUT_PIECES, UNDOUBTED_BYTES, Fragments
 from zkv.core.limits import PARTIAL_MS, UNREAD_ALL_BYTES, UNREAD_BYTES
-from zkv.core.pacing import PIECE_BYTES, QUEUE_MS, QUICK_LASTS_MS, WINDOW, WINDOW_BYTES
-from zkv.core.partials import PIECES_LIMIT
-from zkv.core.wire import FRAGMENT_BYTES, Malformed
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import Address
+from zkv.core.protocol.wire import FRAGMENT_BYTES, Malformed
+from zkv.core.transport import reassembly
+from zkv.core.transport.fragment_window import PIECE_BYTES, QUEUE_MS, QUICK_LASTS_MS, WINDOW, WINDOW_BYTES
+from zkv.core.transport.fragments import OF_CLIENTS, STALLED_MS, UNCUT_PIECES, UNDOUBTED_BYTES, Fragments
+from zkv.core.transport.reassembly import PIECES_LIMIT
 
 SENDER, RECEIVER = 2**32 + 1, 2**32 + 2
 
@@ -261,7 +262,7 @@ def test_a_connection_has_one_incomplete_frame() -> None:
 
 
 def test_where_there_is_no_room_the_frame_gives_way_that_does_not_grow(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(partials, "PARTIAL_BYTES", 10_000)
+    monkeypatch.setattr(reassembly, "PARTIAL_BYTES", 10_000)
     receiver = Fragments()
     honest = b"honest"
     take(receiver, honest, first_piece(SENDER, count=20))

@@ -7,9 +7,9 @@ import random
 
 import pytest
 
-from zkv.core import wire
-from zkv.core.messages import WritesPart
 from zkv.core.node.history import ROW_BYTES, SEGMENTS, SYSTEM, Event, History
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import WritesPart
 
 SHARDS = 3
 

@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 
 from tests.unit.manager_world import World, boot_of
 from zkv.cli.clusterview import remarks, status_text
-from zkv.core import wire
 from zkv.core.manager.steering import _part
-from zkv.core.messages import Load
 from zkv.core.placement.initial import Candidate, form, shares
 from zkv.core.placement.rearrange import rearrange
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import Load
 from zkv.core.shardmap import UP, Member, Shard, ShardMap
 from zkv.net.whereabouts import host_of, zone_of
 

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 import zmq
 
-from zkv.core import wire
 from zkv.core.limits import SHORT_BYTES
+from zkv.core.protocol import wire
 from zkv.net import intake, sockets
 from zkv.net.connections import Connections
 from zkv.net.intake import Intake

@@ -8,14 +8,15 @@ from typing import Any
 import pytest
 
 from tests.unit.manager_world import CLUSTER, World, boot_of
-from zkv.core import relays, wire
-from zkv.core.addresses import MANAGER
 from zkv.core.manager import manager
 from zkv.core.manager.administration import VERBS
 from zkv.core.manager.effects import Publish, Send
+from zkv.core.mapsync import relay_tree
 from zkv.core.node.node import Node
 from zkv.core.placement import rearrange
 from zkv.core.placement.initial import Candidate, form
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import MANAGER
 from zkv.core.settings import ClusterSettings
 from zkv.sim import world as simulated
 
@@ -83,8 +84,8 @@ def test_an_operators_plan_is_made_in_slices(monkeypatch: pytest.MonkeyPatch) ->
 def tree(monkeypatch: pytest.MonkeyPatch) -> simulated.World:
     """Eight nodes in three levels."""
     monkeypatch.setattr("zkv.core.shardmap.LARGE", 0)
-    monkeypatch.setattr(relays, "FAN", 2)
-    monkeypatch.setattr(relays, "SHORT_BYTES", 0)
+    monkeypatch.setattr(relay_tree, "FAN", 2)
+    monkeypatch.setattr(relay_tree, "SHORT_BYTES", 0)
     world = simulated.World(1, ClusterSettings(nodes=8, replicas=1, shards=18))
     world.run(1500)
     return world

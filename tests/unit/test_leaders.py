@@ -6,10 +6,10 @@ from itertools import permutations
 
 import pytest
 
-from zkv.core import wire
-from zkv.core.leaders import Leaders
 from zkv.core.manager.election import HEAD, Answer, Election, Head
-from zkv.core.messages import Hello, Leader, encode
+from zkv.core.mapsync.leader_discovery import Leaders
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import Hello, Leader, encode
 
 OURS, OTHER = 7, 8
 

@@ -9,8 +9,8 @@ import pytest
 import zmq
 
 from tests.process.support import WAIT_S
-from zkv.core import wire
-from zkv.core.addresses import MANAGER
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import MANAGER
 from zkv.net import links
 from zkv.net.links import Links
 

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from tests.scenario.bench import Bench
-from zkv.core.addresses import MANAGER
 from zkv.core.node.node import Node
-from zkv.core.wire import Malformed
+from zkv.core.protocol.addresses import MANAGER
+from zkv.core.protocol.wire import Malformed
 from zkv.errors import UsageError
 from zkv.net import log
 from zkv.net.cleaning import Cleaner

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from tests.unit.manager_world import CLUSTER, World, boot_of, told
-from zkv.core import wire
 from zkv.core.manager.effects import Persist, Publish, Send
 from zkv.core.manager.roster import DEAD_LIMIT
-from zkv.core.messages import Load
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import Load
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Delta, ShardMap
 

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 
 from tests.unit.frames import BODIES
 from tests.unit.manager_world import CLUSTER, World, boot_of
-from zkv.core import wire
 from zkv.core.manager.effects import Send
-from zkv.core.messages import COUNT_MOST, Load
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import COUNT_MOST, Load
 from zkv.core.shardmap import TAKEN_MOST, ShardMap
 
 KINDS = [kind for name, kind in ((name, kind) for kind, name in wire.KIND_NAMES.items()) if name != "DEAD"]

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.manager_world import World, boot_of, told
-from zkv.core import wire
-from zkv.core.messages import Load
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import Load
 
 
 def test_silence_takes_a_suspicion_a_probe_and_a_wait_list() -> None:

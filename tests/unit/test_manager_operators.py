@@ -9,9 +9,9 @@ from itertools import pairwise
 import pytest
 
 from tests.unit.manager_world import World, boot_of, told
-from zkv.core import wire
 from zkv.core.manager.steering import LEISURE_BEATS
-from zkv.core.messages import Load
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import Load
 
 AT_LEISURE_MS = 100 * LEISURE_BEATS
 """Shards that have all their copies change at most once in this time."""

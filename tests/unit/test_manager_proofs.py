@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from tests.unit.manager_world import World, boot_of
-from zkv.core import wire
 from zkv.core.manager.effects import Probe
+from zkv.core.protocol import wire
 from zkv.core.shardmap import DEAD, UP
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.unit.manager_world import World, boot_of
-from zkv.core import wire
+from zkv.core.protocol import wire
 
 
 def reasons(world: World) -> list[str]:

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from tests.unit.manager_world import World, boot_of
-from zkv.core import wire
 from zkv.core.manager.effects import Effect, Publish
 from zkv.core.manager.rest import REST_AFTER_MS, Rest
-from zkv.core.messages import Load
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import Load
 from zkv.core.settings import ClusterSettings
 
 

@@ -7,8 +7,8 @@ from collections import Counter
 import pytest
 
 from tests.unit.manager_world import World, boot_of, told
-from zkv.core import wire
-from zkv.core.beginnings import COUNTER_WORN
+from zkv.core.epochs import COUNTER_WORN
+from zkv.core.protocol import wire
 
 
 def spread(world: World) -> Counter[str]:

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from tests.scenario.town import Town
-from zkv.core import wire
 from zkv.core.node.timings import SLOWEST, Timings
 from zkv.core.operations import GET, PUT, WATCH
+from zkv.core.protocol import wire
 from zkv.monitor.rates import between, together
 from zkv.monitor.stories import Story
 from zkv.web import pictures

@@ -15,10 +15,11 @@ from hypothesis import strategies as st
 from tests.scenario.bench import S2, Bench, S, T
 from tests.scenario.parts import CLUSTER, LOW, Frame
 from tests.unit.frames import BODIES
-from zkv.core import operations, wire
-from zkv.core.addresses import MANAGER
-from zkv.core.messages import PARTS, AdoptPart, FillPart, WritesPart
+from zkv.core import operations
 from zkv.core.node import node
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import MANAGER
+from zkv.core.protocol.messages import PARTS, AdoptPart, FillPart, WritesPart
 from zkv.core.shardmap import shard_of
 
 KINDS = sorted(wire.KIND_NAMES)

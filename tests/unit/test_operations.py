@@ -7,8 +7,9 @@ from typing import Any
 import pytest
 from msgpack import ExtType
 
-from zkv.core import operations, wire
+from zkv.core import operations
 from zkv.core.operations import BLIND, EVALUATIONS, FOR_EVER, INT_HIGH, INT_LOW, Asked
+from zkv.core.protocol import wire
 
 LIMIT_BYTES = 8
 NOW_MS = 1000

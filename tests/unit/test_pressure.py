@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.unit.manager_world import World, boot_of
-from zkv.core.messages import Load
+from zkv.core.protocol.messages import Load
 
 MIB = 2**20
 

@@ -14,13 +14,14 @@ import pytest
 import xxhash
 
 from zkv import values
-from zkv.core import features, messages, operations, shardmap, wire
-from zkv.core.addresses import MANAGER, PUBLISH
+from zkv.core import features, operations, shardmap
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
 from zkv.core.manager.effects import Publish, Send
 from zkv.core.manager.manager import Manager
 from zkv.core.node.node import Node
+from zkv.core.protocol import messages, wire
+from zkv.core.protocol.addresses import MANAGER, PUBLISH
 from zkv.core.settings import ClusterSettings
 from zkv.values import codes
 

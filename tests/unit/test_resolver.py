@@ -7,7 +7,7 @@ import pytest
 import zmq
 
 from tests.process.support import WAIT_S
-from zkv.core.addresses import MANAGER, PUBLISH
+from zkv.core.protocol.addresses import MANAGER, PUBLISH
 from zkv.core.settings import NodeConfig, split_endpoint
 from zkv.errors import SettingError
 from zkv.net import names, places, resolver, sockets, workers

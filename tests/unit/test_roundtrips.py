@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from zkv.core.roundtrips import ALLOWED, RoundTrip
+from zkv.core.transport.rtt import ALLOWED, RoundTrip
 
 
 def test_answers_that_nothing_holds_up_are_here_by_the_bound() -> None:

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zkv.core import wire
 from zkv.core.node import sessions as module
 from zkv.core.node.sessions import RECORDS_LIMIT, SILENT_MS, Session, SessionPart, Sessions, status_of_unknown
+from zkv.core.protocol import wire
 
 
 def found(sessions: Sessions, client: int, batch: int, index: int) -> int | None:

@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from msgpack import ExtType
 
 from tests.unit.frames import BODIES, BOOTS, MAPS, MEMBERS, SHARDS
-from zkv.core import wire
+from zkv.core.protocol import wire
+from zkv.core.protocol.wire import Malformed
 from zkv.core.shardmap import DEFLATED, Delta, Member, Shard, ShardMap, shard_of, shards_of
-from zkv.core.wire import Malformed
 
 A = Member(2**32 + 1, "a", "tcp://a:1", "", 1.0, 0)
 B = Member(2**32 + 2, "b", "tcp://b:1", "", 1.0, 0)

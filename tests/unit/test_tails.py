@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zkv.core.messages import Row, WritesPart
 from zkv.core.node.tails import ADOPTED, Tails
+from zkv.core.protocol.messages import Row, WritesPart
 
 
 def part(*entries: tuple[int, int], indices: list[int] | None = None, batch: int = 1) -> WritesPart:

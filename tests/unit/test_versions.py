@@ -11,13 +11,14 @@ from tests.unit.manager_world import CLUSTER, World, boot_of
 from zkv import Unsupported, UsageError, __version__
 from zkv.cli.clusterview import status_text
 from zkv.client.failures import error_of
-from zkv.core import features, operations, wire
-from zkv.core.access import PROTOCOLS_COUNTED, Rejections
-from zkv.core.addresses import MANAGER
+from zkv.core import features, operations
 from zkv.core.client.calls import UNREACHABLE, Call
 from zkv.core.manager.effects import Persist, Send
 from zkv.core.manager.pages import Book
 from zkv.core.node.node import Node
+from zkv.core.protocol import wire
+from zkv.core.protocol.access import PROTOCOLS_COUNTED, Rejections
+from zkv.core.protocol.addresses import MANAGER
 
 ALL = sorted(features.SUPPORTED)
 

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zkv.core import wire
 from zkv.core.node import walks
 from zkv.core.node.local import Local
 from zkv.core.node.walks import Budget, Walks
+from zkv.core.protocol import wire
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Shard, ShardMap
 

@@ -12,8 +12,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from tests.unit.frames import BODIES, U64
-from zkv.core import wire
-from zkv.core.wire import Malformed
+from zkv.core.protocol import wire
+from zkv.core.protocol.wire import Malformed
 
 
 @given(st.integers(0, 255), U64, U64, U64, U64, BODIES.filter(lambda body: "nan" not in repr(body)))

@@ -98,7 +98,7 @@ def _visitors(status: Mapping[str, Any]) -> list[str]:
 
 def _other_protocols(status: Mapping[str, Any]) -> list[str]:
     """Return a line for each unsupported protocol in which peers have sent frames."""
-    from zkv.core.access import PROTOCOL_KIND
+    from zkv.core.protocol.access import PROTOCOL_KIND
 
     return [
         f"refused {counted(count, 'frame')} of unsupported {as_text(kind)}: the sender runs another version of zkv"

@@ -25,10 +25,10 @@ import click
 from click.core import ParameterSource
 
 from zkv.cli.output import echo, printing_anything
-from zkv.core.amounts import exact_size, parse_size
 from zkv.core.locations import Location
 from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV, Setting, check_managers, settings_of
 from zkv.core.text import escape_controls
+from zkv.core.units import exact_size, parse_size
 from zkv.errors import (
     AGAIN,
     AccessDenied,
@@ -317,7 +317,7 @@ class Size(click.ParamType):  # type: ignore[type-arg]  # generic only since cli
     name = "size"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        """See `zkv.core.amounts.parse_size`; the same for flags and for the environment."""
+        """See `zkv.core.units.parse_size`; the same for flags and for the environment."""
         if isinstance(value, int):
             return value
         try:

@@ -19,7 +19,7 @@ from zkv.cli.options import ask_first, yes_option
 from zkv.cli.output import echo
 from zkv.cli.render import as_json, as_text, counted
 from zkv.cli.session import REQUEST_LIMIT_S, Session, operation, word
-from zkv.core import wire
+from zkv.core.protocol import wire
 from zkv.errors import UsageError, ZkvError
 
 TYPE_CHECKING = False

@@ -20,10 +20,10 @@ from zkv.cli.keylines import key_text
 from zkv.cli.options import EXIT_CONDITION, EXIT_MISSING, MANAGER_HELP, SECRET_OPTION, Command, location_of
 from zkv.cli.output import echo, echo_raw
 from zkv.cli.render import as_json, as_raw
-from zkv.core.amounts import exact_size
 from zkv.core.locations import Location, checked_namespace
 from zkv.core.settings import VALUE_BYTES_MOST
 from zkv.core.text import decode_text
+from zkv.core.units import exact_size
 from zkv.errors import SettingError, TooLarge, ZkvError
 
 TYPE_CHECKING = False

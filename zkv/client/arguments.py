@@ -9,9 +9,10 @@ from contextlib import suppress
 from typing import Any, Final
 
 from zkv.client.results import Key
-from zkv.core import operations, wire
+from zkv.core import operations
 from zkv.core.durations import Duration, seconds
 from zkv.core.namespaces import MARKER, is_reserved
+from zkv.core.protocol import wire
 from zkv.core.settings import KEY_BYTES_MOST
 from zkv.errors import UsageError
 from zkv.values import check_keys

@@ -21,7 +21,7 @@ from functools import cached_property, partial
 from types import CodeType
 from typing import Any, Final
 
-from zkv.core import wire
+from zkv.core.protocol import wire
 from zkv.errors import UsageError
 from zkv.values import TYPED
 

@@ -10,8 +10,9 @@ from zkv.client.namespaces import visible
 from zkv.client.operations import call_error
 from zkv.client.plans import Many
 from zkv.client.results import Key
-from zkv.core import messages, operations, wire
+from zkv.core import operations
 from zkv.core.client.calls import Call
+from zkv.core.protocol import messages, wire
 from zkv.core.shardmap import ShardMap
 from zkv.errors import ProtocolError
 

@@ -8,9 +8,9 @@ from typing import Any
 
 from zkv.client.failures import error_of, refusal_of
 from zkv.client.plans import Many
-from zkv.core import wire
 from zkv.core.client.calls import Answer, Call
 from zkv.core.durations import Duration, seconds
+from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.errors import UsageError, ZkvError
 

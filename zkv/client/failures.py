@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from zkv.client.plans import LearnMap, Many, One
-from zkv.core import operations, wire
-from zkv.core.amounts import exact_size
+from zkv.core import operations
 from zkv.core.client.calls import (
     ABSENT,
     DENIED,
@@ -21,7 +20,9 @@ from zkv.core.client.calls import (
     Call,
     Failure,
 )
+from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
+from zkv.core.units import exact_size
 from zkv.errors import (
     AccessDenied,
     ManagerUnreachable,

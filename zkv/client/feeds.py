@@ -16,8 +16,8 @@ from zkv.client.operations import call_error
 from zkv.client.plans import LearnMap, Pause, Step
 from zkv.client.scanning import Walk
 from zkv.client.watching import WatchOperations
-from zkv.core import wire
 from zkv.core.client.calls import Call
+from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.errors import WatchLost
 from zkv.net.clock import now_s

@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from zkv.client.feeds import Changes
-from zkv.core import wire
+from zkv.core.protocol import wire
 
 PART: Final = 64
 PRIORITY_MOST: Final = 100

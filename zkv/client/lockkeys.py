@@ -12,8 +12,9 @@ from typing import Any, Final
 from zkv.client.failures import check_status
 from zkv.client.plans import One
 from zkv.client.results import Entry
-from zkv.core import operations, wire
+from zkv.core import operations
 from zkv.core.client.calls import Answer
+from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.values import TYPED
 

@@ -14,8 +14,9 @@ from typing import Any, Final, NamedTuple
 
 from zkv.client.exchanges import exchange
 from zkv.client.plans import Step
-from zkv.core import operations, wire
+from zkv.core import operations
 from zkv.core.client.calls import Answer
+from zkv.core.protocol import wire
 from zkv.errors import ZkvError
 
 STAMP_PREFIX: Final = "zkv:held:"

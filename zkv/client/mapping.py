@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from zkv.client.plans import Blocking
 from zkv.client.scanning import Walk
-from zkv.core import wire
+from zkv.core.protocol import wire
 from zkv.errors import UsageError
 
 if TYPE_CHECKING:

@@ -12,9 +12,9 @@ from typing import Any
 
 from zkv.client.plans import Many, One
 from zkv.client.results import Key
-from zkv.core import wire
 from zkv.core.client.calls import Answer, Call
 from zkv.core.namespaces import hidden_from, prefix_of, split
+from zkv.core.protocol import wire
 from zkv.core.settings import KEY_BYTES_MOST
 from zkv.core.shardmap import ShardMap
 from zkv.values import check_keys

@@ -17,9 +17,10 @@ from zkv.client.failures import check_status, error_of, refusal_of
 from zkv.client.namespaces import stored_key
 from zkv.client.plans import LearnMap, Many, One, Operation, Step, operation
 from zkv.client.results import DeleteResult, Entry, Key, PutResult
-from zkv.core import operations, wire
+from zkv.core import operations
 from zkv.core.client.calls import Answer, Call
 from zkv.core.durations import Duration
+from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap, shard_of
 from zkv.errors import UsageError, WrongType, ZkvError
 from zkv.values import Encoding, plain

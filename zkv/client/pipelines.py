@@ -14,9 +14,10 @@ from zkv.client.arguments import ack_level
 from zkv.client.failures import error_of
 from zkv.client.operations import KeyOperations
 from zkv.client.plans import Handle, Many, One, Queueing, run_with
-from zkv.core import operations, wire
+from zkv.core import operations
 from zkv.core.client.calls import Answer, Call
 from zkv.core.durations import Duration
+from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.errors import UsageError, ZkvError
 

@@ -13,8 +13,8 @@ from functools import wraps
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, cast, overload
 
-from zkv.core import wire
 from zkv.core.durations import Duration
+from zkv.core.protocol import wire
 from zkv.errors import UsageError, ZkvError
 
 if TYPE_CHECKING:

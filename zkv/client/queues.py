@@ -24,8 +24,9 @@ from zkv.client.jobs import INLINE_BYTES, PRIORITY_MOST, Names, State, Table, st
 from zkv.client.locks import PARTING_S
 from zkv.client.plans import Awaiting, Blocking, Pause, Step, operation, run_with
 from zkv.client.waits import patience
-from zkv.core import operations, wire
+from zkv.core import operations
 from zkv.core.durations import Duration, seconds
+from zkv.core.protocol import wire
 from zkv.errors import LockLost, OutOfMemory, TimedOut, Unavailable, UsageError, ZkvError
 from zkv.net.clock import now_ms, now_s
 from zkv.net.system import wall_us

@@ -18,10 +18,11 @@ from zkv.client.namespaces import visible
 from zkv.client.operations import call_error
 from zkv.client.plans import LearnMap, Many, Step, operation
 from zkv.client.results import Entry, Key
-from zkv.core import messages, operations, wire
+from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.durations import Duration
 from zkv.core.namespaces import MARKER, MARKER_BYTES, hidden_from
+from zkv.core.protocol import messages, wire
 from zkv.core.shardmap import ShardMap
 from zkv.errors import ProtocolError, Unavailable
 from zkv.values import Encoding

@@ -11,9 +11,10 @@ from zkv.client.namespaces import stored_key
 from zkv.client.operations import call_error
 from zkv.client.plans import LearnMap, Many, Pause, Step, operation
 from zkv.client.results import Key
-from zkv.core import operations, wire
+from zkv.core import operations
 from zkv.core.client.calls import TIMED_OUT, Call
 from zkv.core.durations import Duration, seconds
+from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap, shards_of
 from zkv.errors import TimedOut, UsageError
 from zkv.net.clock import now_ms

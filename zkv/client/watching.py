@@ -25,9 +25,9 @@ from zkv.client.failures import error_of
 from zkv.client.namespaces import stored_key
 from zkv.client.plans import AnyOf, Awaiting, Begin, Blocking, GiveUp, LearnMap, Pause, Step, operation, run_with
 from zkv.client.results import Key
-from zkv.core import wire
 from zkv.core.client.calls import REFUSED, Call
 from zkv.core.durations import Duration, seconds
+from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.errors import ClosedError, ManagerUnreachable, TimedOut, Unavailable, UsageError, WatchLost
 from zkv.net.clock import now_ms

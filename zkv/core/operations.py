@@ -17,7 +17,8 @@ from collections.abc import Callable
 from math import isfinite
 from typing import Any, Final, NamedTuple
 
-from zkv.core import features, wire
+from zkv.core import features
+from zkv.core.protocol import wire
 
 INT_LOW: Final = -(2**63)
 INT_HIGH: Final = 2**64 - 1

@@ -22,8 +22,8 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from zkv.core import limits
-from zkv.core.amounts import exact_size
 from zkv.core.locations import parse_location
+from zkv.core.units import exact_size
 from zkv.errors import SettingError
 
 __all__ = [

@@ -22,8 +22,8 @@ from typing import Any, Final, NamedTuple
 import xxhash
 from msgpack import ExtType
 
-from zkv.core import wire
-from zkv.core.wire import Malformed, pack_u64, unpack_u64
+from zkv.core.protocol import wire
+from zkv.core.protocol.wire import Malformed, pack_u64, unpack_u64
 
 UP: Final = 0
 DOWN: Final = 1

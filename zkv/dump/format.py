@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import xxhash
 from msgpack import ExtType, Timestamp
 
-from zkv.core import wire
+from zkv.core.protocol import wire
 from zkv.core.settings import VALUE_BYTES_MOST
 from zkv.errors import UsageError
 from zkv.values import check_keys

@@ -17,8 +17,9 @@ from msgpack import ExtType
 
 from zkv.client.failures import error_of, refusal_of
 from zkv.client.plans import Many
-from zkv.core import operations, wire
+from zkv.core import operations
 from zkv.core.durations import Duration
+from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.dump.format import Source
 from zkv.dump.puts import BATCH_KEYS, Batch, Batches, Contents, CountedTime, Show, gone, ignore, put_of, verify

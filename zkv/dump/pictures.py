@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
-from zkv.core import wire
+from zkv.core.protocol import wire
 from zkv.dump.format import Entries, Head, Sink, Writer
 from zkv.errors import ProtocolError, Unavailable
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
-from zkv.core import wire
+from zkv.core.protocol import wire
 from zkv.dump.format import End, Entries, Foot, Head, Reader, Source
 
 BATCH_KEYS: Final = 4096

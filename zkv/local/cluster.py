@@ -17,8 +17,8 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, overload
 
 from zkv.client.showing import bar, of_status, table
-from zkv.core.amounts import as_bytes
 from zkv.core.durations import Duration, seconds
+from zkv.core.units import as_bytes
 from zkv.errors import SettingError, TimedOut, UsageError, ZkvError
 from zkv.local.background import Background, start_in_background
 from zkv.local.control import call

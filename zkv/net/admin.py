@@ -17,11 +17,11 @@ from typing import Any, Final, Self, TypeVar
 
 import zmq
 
-from zkv.core import wire
-from zkv.core.addresses import MANAGER, Address
 from zkv.core.client.presence import Denial
 from zkv.core.features import UNANNOUNCED_VERSION
-from zkv.core.messages import (
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import MANAGER, Address
+from zkv.core.protocol.messages import (
     KIND_OF,
     Admin,
     AdminReply,

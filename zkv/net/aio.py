@@ -14,8 +14,8 @@ from typing import Any, Final
 
 import zmq
 
-from zkv.core.addresses import Address
 from zkv.core.client.calls import Call
+from zkv.core.protocol.addresses import Address
 from zkv.errors import ClosedError, Unavailable, UsageError, ZkvError
 from zkv.net import timers
 from zkv.net.client import CALLS_LIMIT, MANY_UNDER_WAY

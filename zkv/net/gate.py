@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 import zmq
 
-from zkv.core.access import Rejections
+from zkv.core.protocol.access import Rejections
 from zkv.core.settings import ManagerConfig, NodeConfig, is_loopback, split_endpoint
 from zkv.errors import SettingError
 from zkv.net import sockets

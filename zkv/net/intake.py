@@ -15,10 +15,10 @@ from typing import Final, TypeVar
 
 import zmq
 
-from zkv.core.access import NOISE
-from zkv.core.addresses import Address, ClientRoute, ReaderRoute
 from zkv.core.limits import AHEAD_FRAMES, SHARE_FRAMES, SHORT_BYTES, TURN_BYTES, TURN_FRAMES
-from zkv.core.wire import FRAGMENT, FRAGMENT_ACK, may_be_frame
+from zkv.core.protocol.access import NOISE
+from zkv.core.protocol.addresses import Address, ClientRoute, ReaderRoute
+from zkv.core.protocol.wire import FRAGMENT, FRAGMENT_ACK, may_be_frame
 from zkv.net.connections import Connections, end_connection
 from zkv.net.poller import has_frames
 from zkv.net.secret import CLIENT, MEMBER, READER

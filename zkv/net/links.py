@@ -5,7 +5,7 @@ member and one for the manager. Frames for a link that is still connecting wait 
 ZeroMQ refuses them (IMMEDIATE is set). So a first request is sent as soon as the connection is established. Frames name
 the boot id of their receiver, so a later start of the node refuses them.
 
-A core knows of one manager only. Where there are several, *scouts* ask them who leads (`zkv.core.leaders`): links with
+A core knows of one manager only. Where there are several, *scouts* ask them who leads (`zkv.core.mapsync.leader_discovery`): links with
 negative addresses, of which the right one becomes the link to the manager.
 
 A link to a host name connects to one literal address, its *target* (`zkv.net.names`). It has none until a lookup
@@ -22,11 +22,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import zmq
 
-from zkv.core import wire
-from zkv.core.addresses import MANAGER, PUBLISH, Address
 from zkv.core.client.presence import Denial
-from zkv.core.leaders import Leaders
 from zkv.core.limits import TURN_BYTES, TURN_FRAMES
+from zkv.core.mapsync.leader_discovery import Leaders
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address
 from zkv.core.settings import join_endpoint, managers_in, split_endpoint
 from zkv.errors import SettingError
 from zkv.net import names, resolver, sockets

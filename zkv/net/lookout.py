@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
-from zkv.core.addresses import MANAGER
+from zkv.core.protocol.addresses import MANAGER
 from zkv.net.knocking import Finding, knock
 from zkv.net.links import Links
 

@@ -16,8 +16,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from zkv.core import wire
-from zkv.core.addresses import MANAGER, PUBLISH, Address
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address
 from zkv.net import cuts
 from zkv.net.cuts import Cuts
 from zkv.net.poller import Poller

@@ -21,9 +21,9 @@ from typing import Any, Final, TypeVar
 
 import zmq
 
-from zkv.core.addresses import MANAGER, Address
 from zkv.core.client.calls import HELPLESS, Call
 from zkv.core.client.client import ClientCore
+from zkv.core.protocol.addresses import MANAGER, Address
 from zkv.core.shardmap import DEAD, ShardMap
 from zkv.errors import Unavailable, UsageError
 from zkv.net import sockets

@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Final
 
 import zmq
 
-from zkv.core.fragments import UNCUT_PIECES
 from zkv.core.limits import (
     ANSWERS,
     HANDSHAKE_BYTES,
@@ -29,8 +28,9 @@ from zkv.core.limits import (
     SUBSCRIPTION_BYTES,
     SUBSCRIPTIONS,
 )
+from zkv.core.protocol.wire import FRAGMENT_BYTES
 from zkv.core.settings import join_endpoint, split_endpoint
-from zkv.core.wire import FRAGMENT_BYTES
+from zkv.core.transport.fragments import UNCUT_PIECES
 from zkv.errors import SettingError
 from zkv.net.descriptors import check_spare
 from zkv.net.resolver import is_address

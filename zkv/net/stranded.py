@@ -13,8 +13,8 @@ from typing import Final
 
 import zmq
 
-from zkv.core import wire
-from zkv.core.messages import Refused, encode
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import Refused, encode
 from zkv.core.settings import ManagerConfig
 from zkv.net import sockets
 from zkv.net.clock import now_s

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from zkv.core.messages import Load
+from zkv.core.protocol.messages import Load
 from zkv.net.cgroup import Cgroup
 from zkv.net.system import available_bytes, rss_bytes
 

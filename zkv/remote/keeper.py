@@ -25,7 +25,7 @@ from typing import Any, Final
 import msgpack
 
 from zkv import __version__
-from zkv.core.wire import PROTOCOL
+from zkv.core.protocol.wire import PROTOCOL
 from zkv.errors import SettingError, ZkvError
 from zkv.local.journal import last_line
 from zkv.local.loop import Loop

@@ -8,8 +8,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from zkv.core import operations, wire
-from zkv.core.messages import Reply, Request, read
+from zkv.core import operations
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import Reply, Request, read
 from zkv.core.shardmap import shards_of
 from zkv.sim.history import Violation
 

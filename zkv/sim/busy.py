@@ -10,9 +10,9 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import Any, Final
 
-from zkv.core import wire
-from zkv.core.addresses import Address
 from zkv.core.node.node import Node
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import Address
 from zkv.sim.network import Clockwork, Network, Pid
 from zkv.sim.processes import NodeProcess, Process
 

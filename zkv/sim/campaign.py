@@ -11,8 +11,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
-from zkv.core import operations, wire
+from zkv.core import operations
 from zkv.core.manager.recovery import DESERTED_MS
+from zkv.core.protocol import wire
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, shard_of
 from zkv.sim import scenes

@@ -14,9 +14,10 @@ import random
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from zkv.core import operations, wire
+from zkv.core import operations
 from zkv.core.client.calls import Call
-from zkv.core.messages import Hello, Welcome, encode, read
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import Hello, Welcome, encode, read
 from zkv.dump.format import BadDump, End, Entries, Foot, Head, Reader, Writer
 from zkv.dump.pictures import Pictures
 from zkv.dump.puts import Batch, Batches, CountedTime, put_of, verify

@@ -8,16 +8,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from zkv.core import wire
-from zkv.core.addresses import MANAGER
 from zkv.core.client.links import CLOCK_DRIFT
-from zkv.core.messages import Ack, Filled, ReadReturn, read
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import MANAGER
+from zkv.core.protocol.messages import Ack, Filled, ReadReturn, read
 from zkv.sim.history import OFF_MS, Violation
 from zkv.sim.processes import ClientProcess, ManagerProcess, NodeProcess
 from zkv.sim.witness import Witness
 
 if TYPE_CHECKING:
-    from zkv.core.messages import WritesPart
+    from zkv.core.protocol.messages import WritesPart
     from zkv.sim.world import World
 
 LEASES: Final = frozenset((wire.GRANT, wire.READ_GRANT))

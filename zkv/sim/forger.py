@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from zkv.core.addresses import ClientRoute
-from zkv.core.messages import Accuse, Dead, Lease, encode
 from zkv.core.node.node import Node
+from zkv.core.protocol.addresses import ClientRoute
+from zkv.core.protocol.messages import Accuse, Dead, Lease, encode
 from zkv.core.shardmap import ShardMap
 
 ROUTE: Final = ClientRoute(b"forger")

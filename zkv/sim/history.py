@@ -36,7 +36,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from zkv.core import operations, wire
+from zkv.core import operations
+from zkv.core.protocol import wire
 
 STORY_BEFORE = 12
 STORY_AFTER = 6

@@ -13,8 +13,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from zkv.core import wire
-from zkv.core.messages import WritesPart
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import WritesPart
 from zkv.sim.history import MANAGER, OK, History, Violation
 
 

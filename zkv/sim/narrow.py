@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict, deque
 from typing import Any
 
-from zkv.core import wire
+from zkv.core.protocol import wire
 from zkv.sim.network import Network
 
 ANSWERS = frozenset(

@@ -12,7 +12,7 @@ from inspect import getsource
 from textwrap import dedent
 from typing import Any, Final
 
-from zkv.core import operations, wire
+from zkv.core import operations
 from zkv.core.client import verdicts
 from zkv.core.client.batches import Batch
 from zkv.core.client.links import Link
@@ -51,6 +51,7 @@ from zkv.core.node.takeover import Takeover, Takeovers
 from zkv.core.node.tombstones import Tombstones
 from zkv.core.node.walks import Walk
 from zkv.core.node.watching import Poll, Watching
+from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.dump import puts
 from zkv.dump.pictures import Pictures

@@ -12,17 +12,18 @@ from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final
 
-from zkv.core import operations, wire
-from zkv.core.addresses import MANAGER, PUBLISH
-from zkv.core.beginnings import MINUTE_MS, ORIGIN_MS
+from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
 from zkv.core.client.links import Link
+from zkv.core.epochs import MINUTE_MS, ORIGIN_MS
 from zkv.core.manager.effects import Effect, Persist, Probe, Publish, Send
 from zkv.core.node.disk import FAILED, REWRITING
 from zkv.core.node.entries import Place, StoredEntry, expires_ms_of, place_of, stored, version_of
 from zkv.core.node.node import Node
 from zkv.core.node.notes import entries_in
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import MANAGER, PUBLISH
 from zkv.sim import forger
 from zkv.sim.history import Violation
 from zkv.sim.witness import Witness

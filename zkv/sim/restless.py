@@ -12,13 +12,14 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
-from zkv.core import fragments, relays, shardmap
-from zkv.core.beginnings import COUNTER_LIMIT
+from zkv.core import shardmap
 from zkv.core.client import choosing, retrying, routing, sending
+from zkv.core.epochs import COUNTER_LIMIT
 from zkv.core.manager import rest, steering
 from zkv.core.manager.manager import Manager
 from zkv.core.manager.reconfigure import wait_list
 from zkv.core.manager.roster import Verdict
+from zkv.core.mapsync import relay_tree
 from zkv.core.node import (
     backlog,
     contact,
@@ -36,6 +37,7 @@ from zkv.core.node import (
 )
 from zkv.core.placement import rearrange
 from zkv.core.shardmap import UP, Delta, Shard
+from zkv.core.transport import fragments
 from zkv.sim import processes
 
 WORN_LEFT: Final = 100
@@ -157,9 +159,9 @@ def taken_for_large(seed: int) -> Iterator[None]:
     chosen = [
         (shardmap, "LARGE", 0),
         (rearrange, "SLICE_WORK", 50),
-        (relays, "FAN", 1 + seed % 2),
-        (relays, "SHORT_BYTES", 120 * (seed % 3 == 0)),
-        (relays, "URGENT_BYTES", 1000 * (seed % 5 > 1)),
+        (relay_tree, "FAN", 1 + seed % 2),
+        (relay_tree, "SHORT_BYTES", 120 * (seed % 3 == 0)),
+        (relay_tree, "URGENT_BYTES", 1000 * (seed % 5 > 1)),
     ]
     with _changed(chosen if seed % 7 == 3 else []):
         yield

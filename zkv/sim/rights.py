@@ -13,8 +13,8 @@ from collections.abc import Iterable
 from copy import deepcopy
 from typing import TYPE_CHECKING, Final
 
-from zkv.core import wire
-from zkv.core.messages import ReadGrant, read
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import ReadGrant, read
 from zkv.sim.history import Violation
 
 if TYPE_CHECKING:

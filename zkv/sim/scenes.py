@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
-from zkv.core import operations, wire
+from zkv.core import operations
 from zkv.core.client import sending
 from zkv.core.node import fills, streams
+from zkv.core.protocol import wire
 from zkv.core.shardmap import DOWN
 from zkv.sim.processes import MANAGER_PID
 

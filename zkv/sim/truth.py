@@ -18,16 +18,16 @@ from collections import defaultdict
 from collections.abc import Iterable, Set
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from zkv.core import wire
 from zkv.core.node.entries import ABSENT, is_tombstone, opened, version_of
 from zkv.core.node.history import SYSTEM
 from zkv.core.node.tails import ADOPTED
+from zkv.core.protocol import wire
 from zkv.core.shardmap import Shard, shard_of
 from zkv.sim.history import Violation
 
 if TYPE_CHECKING:
-    from zkv.core.messages import WritesPart
     from zkv.core.node.node import Node
+    from zkv.core.protocol.messages import WritesPart
     from zkv.sim.processes import NodeProcess
 
 

@@ -9,16 +9,15 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from zkv.core import wire
 from zkv.core.client.alone import Alone as ClientAlone
 from zkv.core.client.batches import Batch
 from zkv.core.client.ending import Ending
 from zkv.core.client.sending import Sending
-from zkv.core.following import Follower, News
 from zkv.core.manager import reconfigure, steering
 from zkv.core.manager.clock import ClusterClock
 from zkv.core.manager.manager import Manager
 from zkv.core.manager.roster import Roster
+from zkv.core.mapsync.follower import Follower, News
 from zkv.core.node.expiry import Expiry
 from zkv.core.node.history import History
 from zkv.core.node.local import Local
@@ -29,6 +28,7 @@ from zkv.core.node.sessions import Record
 from zkv.core.node.surveys import Survey, Surveys
 from zkv.core.node.takeover import Takeovers
 from zkv.core.node.walks import Walk
+from zkv.core.protocol import wire
 from zkv.core.shardmap import Delta
 from zkv.sim.plants import PLANTS, Patch, Plant
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from zkv.core import operations, wire
+from zkv.core import operations
 from zkv.core.client.calls import Call
+from zkv.core.protocol import wire
 from zkv.sim.history import OK, Operation, Scan, Told, Violation, Watched
 from zkv.sim.processes import ClientProcess
 from zkv.sim.world import World

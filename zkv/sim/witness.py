@@ -9,18 +9,18 @@ import random
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from zkv.core import wire
-from zkv.core.addresses import Address
 from zkv.core.client.batches import Batch, Try
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
 from zkv.core.client.links import Link
 from zkv.core.client.routing import Routing
 from zkv.core.client.sending import Sending
-from zkv.core.messages import Ack, ReadGrant, Request, WritesPart, read, read_parts
 from zkv.core.node.alone import Alone
 from zkv.core.node.history import History
 from zkv.core.node.node import Node
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import Address
+from zkv.core.protocol.messages import Ack, ReadGrant, Request, WritesPart, read, read_parts
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import ShardMap
 from zkv.sim.history import Violation

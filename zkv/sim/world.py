@@ -12,15 +12,16 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final
 
-from zkv.core import operations, wire
-from zkv.core.addresses import MANAGER, PUBLISH
+from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
 from zkv.core.manager.effects import Persist, Stored, applied
-from zkv.core.messages import Admin, Dead, WritesPart, encode
 from zkv.core.node.history import SYSTEM
 from zkv.core.node.invariants import check_node
 from zkv.core.node.node import Node
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import MANAGER, PUBLISH
+from zkv.core.protocol.messages import Admin, Dead, WritesPart, encode
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, Shard, ShardMap, shard_of
 from zkv.sim.answers import Answers

@@ -22,8 +22,8 @@ from zkv.cli.render import byte_count
 from zkv.client import Client
 from zkv.client.results import Key
 from zkv.client.scanning import Walk
-from zkv.core import wire
 from zkv.core.namespaces import MARKER, MARKER_BYTES, split
+from zkv.core.protocol import wire
 from zkv.core.shardmap import shard_of
 from zkv.errors import UsageError, ZkvError
 from zkv.monitor.observer import Observer

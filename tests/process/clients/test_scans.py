@@ -11,7 +11,7 @@ from tests.process.clients.faces import Awaited, Face
 from tests.process.support import WAIT_S
 from zkv import Client, Entry, LocalCluster, Map, TooLarge, UsageError
 from zkv.client.scanning import ShardPage
-from zkv.core import wire
+from zkv.core.protocol import wire
 
 pytestmark = pytest.mark.process
 

@@ -18,7 +18,7 @@ from typing import Any, Final
 from zkv.bench.campaign.processes import PATIENCE_S, Worker
 from zkv.bench.campaign.records import group_of, shown, text_of
 from zkv.client import Client
-from zkv.core import wire
+from zkv.core.protocol import wire
 from zkv.dump.dumping import dump
 from zkv.dump.format import Entries, Reader
 from zkv.dump.loading import ClusterTime, load, verify

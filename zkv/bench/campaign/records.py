@@ -25,8 +25,9 @@ from typing import Any, Final, NamedTuple, TypeVar
 import msgpack
 
 from zkv.client import AsyncClient, Client
-from zkv.core import operations, wire
+from zkv.core import operations
 from zkv.core.client.calls import Call
+from zkv.core.protocol import wire
 from zkv.net.aio import AsyncConnection
 from zkv.net.client import Connection
 from zkv.net.sharing import Retired, User, connected

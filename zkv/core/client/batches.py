@@ -16,8 +16,8 @@ from typing import Any, Final, NamedTuple
 
 from msgpack import ExtType
 
-from zkv.core import wire
 from zkv.core.client.calls import Answer, Call, Failure
+from zkv.core.protocol import wire
 
 _DEADLINE_MS: Final = attrgetter("deadline_ms")
 

@@ -11,7 +11,7 @@ from itertools import chain
 from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from zkv.core import wire
+from zkv.core.protocol import wire
 
 if TYPE_CHECKING:
     from zkv.core.client.batches import Batch

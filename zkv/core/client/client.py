@@ -13,8 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Final
 
-from zkv.core import features, operations, wire
-from zkv.core.addresses import MANAGER, Address
+from zkv.core import features, operations
 from zkv.core.client import verdicts
 from zkv.core.client.alone import Alone
 from zkv.core.client.batches import Batch, Try
@@ -37,10 +36,12 @@ from zkv.core.client.presence import Denial, Presence
 from zkv.core.client.retrying import BACKOFF_MAX_MS
 from zkv.core.client.routing import Routing
 from zkv.core.client.sending import Sending
-from zkv.core.fragments import Fragments
-from zkv.core.messages import HelloAck, Refused, Reply, Welcome, read
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import MANAGER, Address
+from zkv.core.protocol.messages import HelloAck, Refused, Reply, Welcome, read
+from zkv.core.protocol.wire import Malformed
 from zkv.core.shardmap import UP, ShardMap, shard_of
-from zkv.core.wire import Malformed
+from zkv.core.transport.fragments import Fragments
 
 FINAL: Final = {
     wire.EXPIRED: "the session expired on the server",

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-from zkv.core import wire
-from zkv.core.addresses import MANAGER, Address
 from zkv.core.client.calls import Call
 from zkv.core.client.feature_gate import FeatureGate
 from zkv.core.client.links import Link
-from zkv.core.messages import KIND_OF, packed
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import MANAGER, Address
+from zkv.core.protocol.messages import KIND_OF, packed
 from zkv.core.shardmap import ShardMap
 
 
@@ -35,7 +35,7 @@ class Common:
         self.out: list[tuple[Address, bytes]] = []
 
     def send(self, to: Address, message: tuple[Any, ...]) -> None:
-        """Queue one message (`zkv.core.messages`)."""
+        """Queue one message (`zkv.core.protocol.messages`)."""
         self.send_packed(to, KIND_OF[type(message)], packed(message))
 
     def send_packed(self, to: Address, kind: int, body: bytes) -> None:

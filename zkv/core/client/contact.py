@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from typing import Final, TypeGuard
 
-from zkv.core.addresses import MANAGER, PUBLISH, Address
 from zkv.core.client.common import Common
 from zkv.core.client.links import Link
 from zkv.core.client.presence import REPLACED, Presence
-from zkv.core.following import Follower
-from zkv.core.messages import Accuse, Hello, MapPull
+from zkv.core.mapsync.follower import Follower
+from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address
+from zkv.core.protocol.messages import Accuse, Hello, MapPull
 from zkv.core.shardmap import UP
 
 HELLO_MS: Final = 100.0

@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import Final
 
 from zkv.core.client.batches import Kind, Loose, Try
-from zkv.core.roundtrips import RoundTrip
+from zkv.core.transport.rtt import RoundTrip
 
 CLOCK_DRIFT: Final = 0.1
 """By how much the rates of two clocks may differ. A new estimate of a node's clock replaces an older one if it is worse

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
-from zkv.core.addresses import MANAGER
+from zkv.core.protocol.addresses import MANAGER
 
 KNOCK_MS: Final = 10.0
 """How long an answer may take before the host knocks on the peer."""

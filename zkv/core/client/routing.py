@@ -12,13 +12,14 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final
 
-from zkv.core import operations, wire
+from zkv.core import operations
 from zkv.core.client.batches import Batch, Kind, Loose, Try, are_small, cut, picker
 from zkv.core.client.calls import Call
 from zkv.core.client.choosing import Chooser
 from zkv.core.client.common import Common
 from zkv.core.client.links import Link
 from zkv.core.client.verdicts import state_of
+from zkv.core.protocol import wire
 from zkv.core.shardmap import UP, shard_of, shards_of
 
 BATCH_OPS: Final = 1024

@@ -15,8 +15,7 @@ import random
 from collections.abc import Sequence
 from typing import Final
 
-from zkv.core import operations, wire
-from zkv.core.addresses import MANAGER
+from zkv.core import operations
 from zkv.core.client.batches import Batch, Kind, Try, picker
 from zkv.core.client.common import Common
 from zkv.core.client.contact import HELLO_MS, Contact
@@ -24,9 +23,11 @@ from zkv.core.client.links import Link
 from zkv.core.client.retrying import RetryBudget, pause_ms
 from zkv.core.client.routing import Routing
 from zkv.core.client.verdicts import state_of
-from zkv.core.fragments import Fragments
-from zkv.core.messages import Request, packed
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import MANAGER
+from zkv.core.protocol.messages import Request, packed
 from zkv.core.shardmap import DEAD, UP
+from zkv.core.transport.fragments import Fragments
 
 WINDOW: Final = 8
 """Most tries under way to one node; further batches wait here."""

@@ -16,10 +16,10 @@ from zkv.core.manager.losses import remedy, unproven
 from zkv.core.manager.roster import label
 from zkv.core.manager.status import holdings
 from zkv.core.manager.steering import candidates
-from zkv.core.messages import Load
 from zkv.core.placement.rearrange import Bound, in_slices
+from zkv.core.protocol.messages import Load
+from zkv.core.protocol.wire import Malformed
 from zkv.core.shardmap import DEAD, UP, Member, is_large
-from zkv.core.wire import Malformed
 
 if TYPE_CHECKING:
     from zkv.core.manager.manager import Manager

@@ -10,8 +10,8 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from zkv.core.messages import Load
 from zkv.core.placement.initial import natural_order
+from zkv.core.protocol.messages import Load
 from zkv.core.shardmap import Member
 
 BUSY_PERMILLE: Final = 750

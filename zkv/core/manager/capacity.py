@@ -7,8 +7,8 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from zkv.core.manager.steering import candidates
-from zkv.core.messages import Load
 from zkv.core.placement.initial import natural_order, shares
+from zkv.core.protocol.messages import Load
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, Member, ShardMap
 

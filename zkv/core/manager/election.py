@@ -17,10 +17,10 @@ from collections.abc import Sequence
 from math import inf
 from typing import Final, NamedTuple
 
-from zkv.core import wire
-from zkv.core.leaders import MANAGERS_MOST
 from zkv.core.manager.pages import Damaged, Pages
-from zkv.core.records import Flag, Number, Texts, form_of
+from zkv.core.mapsync.leader_discovery import MANAGERS_MOST
+from zkv.core.protocol import wire
+from zkv.core.protocol.codegen import Flag, Number, Texts, form_of
 
 HEAD: Final = "head"
 PULSES: Final = 4

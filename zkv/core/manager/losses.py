@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 
-from zkv.core.beginnings import first_epoch
+from zkv.core.epochs import first_epoch
 from zkv.core.manager.events import EventLog, listed
 from zkv.core.manager.reconfigure import is_proven_lost, reset_entry
 from zkv.core.settings import ClusterSettings

@@ -23,12 +23,8 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
-from zkv.core import features, messages, wire
-from zkv.core.access import CLIENT_TO_MANAGER, PROTOCOL_KIND, Rejections, check_client, code_of, protocol_refusal
-from zkv.core.addresses import ClientRoute
-from zkv.core.beginnings import COUNTER_WORN, first_epoch
-from zkv.core.deltas import RecentDeltas
-from zkv.core.fragments import Fragments
+from zkv.core import features
+from zkv.core.epochs import COUNTER_WORN, first_epoch
 from zkv.core.manager.administration import VERBS, Preview, Refused
 from zkv.core.manager.clock import ClusterClock
 from zkv.core.manager.disks import Disks
@@ -49,7 +45,19 @@ from zkv.core.manager.status import Reports, status
 from zkv.core.manager.steering import Steering, World
 from zkv.core.manager.strangers import CLAIM_MS, Strangers
 from zkv.core.manager.versions import Release, Versions
-from zkv.core.messages import (
+from zkv.core.mapsync.delta_cache import RecentDeltas
+from zkv.core.mapsync.relay_tree import is_published
+from zkv.core.protocol import messages, wire
+from zkv.core.protocol.access import (
+    CLIENT_TO_MANAGER,
+    PROTOCOL_KIND,
+    Rejections,
+    check_client,
+    code_of,
+    protocol_refusal,
+)
+from zkv.core.protocol.addresses import ClientRoute
+from zkv.core.protocol.messages import (
     Accuse,
     Active,
     ActiveAck,
@@ -68,11 +76,11 @@ from zkv.core.messages import (
     Welcome,
     read,
 )
-from zkv.core.rations import Rations
-from zkv.core.relays import is_published
+from zkv.core.protocol.wire import Header, Malformed
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, LINE_STEP, TAKEN_MOST, Delta, Member, Shard, ShardMap, is_large
-from zkv.core.wire import Header, Malformed
+from zkv.core.transport.fragments import Fragments
+from zkv.core.transport.token_bucket import Rations
 
 _FIRST_CONTACT: Final = frozenset(
     (wire.JOIN, wire.HELLO, wire.MAP_PULL, wire.STATUS_PULL, wire.DEAD, wire.ADMIN, wire.LEADER_PULL)

@@ -17,18 +17,18 @@ from math import inf
 from typing import Final
 
 from zkv import __version__
-from zkv.core import wire
-from zkv.core.access import Rejections, protocol_refusal
-from zkv.core.addresses import ClientRoute
-from zkv.core.leaders import ASK_MS
 from zkv.core.manager.effects import Effect, Persist, Publish, Send
 from zkv.core.manager.election import Answer, Election, Read, Swap
 from zkv.core.manager.manager import Manager
 from zkv.core.manager.pages import Book
-from zkv.core.messages import Leader, Version, encode
-from zkv.core.rations import Rations
+from zkv.core.mapsync.leader_discovery import ASK_MS
+from zkv.core.protocol import wire
+from zkv.core.protocol.access import Rejections, protocol_refusal
+from zkv.core.protocol.addresses import ClientRoute
+from zkv.core.protocol.messages import Leader, Version, encode
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, ShardMap
+from zkv.core.transport.token_bucket import Rations
 
 TAKEOVER_FACTOR: Final = 1.25
 """A silent leader is replaced after this many times `dead_ms`."""

@@ -31,8 +31,8 @@ from typing import Final
 from zkv.core.manager.capacity import is_over
 from zkv.core.manager.effects import Event
 from zkv.core.manager.events import EventLog
-from zkv.core.messages import Load
 from zkv.core.placement.initial import Candidate, natural_order, shares
+from zkv.core.protocol.messages import Load
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Member, ShardMap
 

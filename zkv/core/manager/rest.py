@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from zkv.core import wire
+from zkv.core.protocol import wire
 from zkv.core.settings import ClusterSettings
 
 REST_AFTER_MS: Final = 2000.0

@@ -17,9 +17,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from typing import Final, NamedTuple
 
-from zkv.core import wire
 from zkv.core.manager.reconfigure import next_entry
-from zkv.core.messages import Join
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import Join
 from zkv.core.shardmap import DEAD, UP, Member, Shard, ShardMap
 
 TERM_MS: Final = 5000.0

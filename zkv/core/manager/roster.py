@@ -20,7 +20,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
-from zkv.core import wire
 from zkv.core.manager.accusations import Accusations
 from zkv.core.manager.complaints import Complaints
 from zkv.core.manager.detector import Detector
@@ -29,8 +28,9 @@ from zkv.core.manager.events import EventLog
 from zkv.core.manager.reach import ADVICE, CLIENTS, PEERS, Reach, apart
 from zkv.core.manager.reconfigure import leaves_a_primary, neighbours, referenced
 from zkv.core.manager.relapses import Relapses
-from zkv.core.messages import Join, Load, Relay
-from zkv.core.relays import Tree
+from zkv.core.mapsync.relay_tree import Tree
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import Join, Load, Relay
 from zkv.core.settings import BOOT_ID_HIGH, BOOT_ID_LOW, ClusterSettings, NodeConfig, is_loopback
 from zkv.core.shardmap import DEAD, DOWN, UP, Member, ShardMap
 from zkv.errors import SettingError

@@ -9,8 +9,8 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from zkv.core.messages import Load
 from zkv.core.placement.initial import natural_order
+from zkv.core.protocol.messages import Load
 from zkv.core.shardmap import UP, Member, ShardMap
 
 

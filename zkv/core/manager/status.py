@@ -10,7 +10,7 @@ from zkv.core.manager.capacity import memory
 from zkv.core.manager.disks import NOT_DURABLE
 from zkv.core.manager.health import Survey
 from zkv.core.manager.stakes import stakes
-from zkv.core.messages import Load
+from zkv.core.protocol.messages import Load
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, STATE_NAMES, UP, Member, ShardMap
 

@@ -11,9 +11,9 @@ from typing import Any, Final
 
 from zkv.core.manager.effects import Send
 from zkv.core.manager.events import EventLog
-from zkv.core.messages import Join, MapPull, encode
+from zkv.core.protocol.messages import Join, MapPull, encode
+from zkv.core.protocol.wire import Header
 from zkv.core.settings import ClusterSettings
-from zkv.core.wire import Header
 
 ASK_MS: Final = 100.0
 """Interval at which nodes are asked for a map that is newer than ours."""

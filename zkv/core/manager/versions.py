@@ -11,9 +11,10 @@ from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 from zkv import __version__
-from zkv.core import features, wire
+from zkv.core import features
 from zkv.core.manager.events import EventLog
 from zkv.core.manager.roster import Refusal
+from zkv.core.protocol import wire
 from zkv.core.shardmap import DEAD, Member
 
 

@@ -12,9 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from zkv.core import messages, operations, wire
-from zkv.core.addresses import Address, ClientRoute, ReaderRoute
-from zkv.core.messages import Ack, WritesPart, read
+from zkv.core import operations
 from zkv.core.node.backup import Backup
 from zkv.core.node.checks import TTL_LIMIT_MS
 from zkv.core.node.contact import Contact
@@ -27,6 +25,9 @@ from zkv.core.node.primary import REPLIES_LIMIT, Primary
 from zkv.core.node.replies import Reply, showing
 from zkv.core.node.sessions import status_of_unknown
 from zkv.core.operations import Asked
+from zkv.core.protocol import messages, wire
+from zkv.core.protocol.addresses import Address, ClientRoute, ReaderRoute
+from zkv.core.protocol.messages import Ack, WritesPart, read
 from zkv.core.shardmap import shard_of
 
 

@@ -17,9 +17,9 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
-from zkv.core import wire
-from zkv.core.addresses import Address
 from zkv.core.limits import WAITING_FRAMES
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import Address
 
 TURN_MS: Final = 5.0
 """A turn that has taken this long begins no more work. The end of the turn costs about a thirtieth of it."""

@@ -10,9 +10,12 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 
-from zkv.core import wire
-from zkv.core.addresses import Address
-from zkv.core.messages import (
+from zkv.core.node.history import Event
+from zkv.core.node.local import Local
+from zkv.core.node.streams import InStream
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import Address
+from zkv.core.protocol.messages import (
     Ack,
     ActivePart,
     AdoptPart,
@@ -31,10 +34,7 @@ from zkv.core.messages import (
     plain_ack,
     read_parts,
 )
-from zkv.core.node.history import Event
-from zkv.core.node.local import Local
-from zkv.core.node.streams import InStream
-from zkv.core.wire import Malformed
+from zkv.core.protocol.wire import Malformed
 
 
 class Backup:

@@ -12,9 +12,9 @@ from msgpack import ExtType
 
 from zkv.core import operations
 from zkv.core.node.history import SYSTEM
+from zkv.core.protocol.wire import Malformed
 from zkv.core.settings import KEY_BYTES_MOST, ClusterSettings
 from zkv.core.shardmap import shard_of
-from zkv.core.wire import Malformed
 
 OPS_LIMIT: Final = 16_384
 """Maximum operations in a request."""

@@ -14,10 +14,11 @@ from collections.abc import Iterable
 from typing import Final
 
 from zkv import __version__
-from zkv.core import features, wire
-from zkv.core.addresses import MANAGER, PUBLISH
-from zkv.core.messages import Accuse, Announcement, Awake, Join, Load, Welcome
+from zkv.core import features
 from zkv.core.node.local import Local
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import MANAGER, PUBLISH
+from zkv.core.protocol.messages import Accuse, Announcement, Awake, Join, Load, Welcome
 from zkv.core.shardmap import DEAD, UP
 
 FORMER_LIMIT: Final = 64

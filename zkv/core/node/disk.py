@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from zkv.core.addresses import MANAGER, PUBLISH, Address
 from zkv.core.node.contact import Contact
 from zkv.core.node.entries import columns_of
 from zkv.core.node.local import Local
 from zkv.core.node.notes import AT_ONCE, AT_ONCE_BYTES, Entries
+from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address
 
 FULL: Final = "full"
 FAILED: Final = "failed"

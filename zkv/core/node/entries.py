@@ -22,8 +22,8 @@ from typing import Any, Final, NamedTuple
 
 from msgpack import ExtType
 
-from zkv.core import wire
 from zkv.core.node.sizes import BYTES_HEAD, NUMBER_BYTES, size_of
+from zkv.core.protocol import wire
 
 PACKED_MOST: Final = 256
 """Bytes of the longest value that is packed, as MessagePack."""

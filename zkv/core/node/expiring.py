@@ -19,11 +19,11 @@ from collections.abc import Iterable
 from math import inf
 from typing import Final
 
-from zkv.core import wire
 from zkv.core.node.entries import ABSENT, expires_ms_of
 from zkv.core.node.expiry import Key
 from zkv.core.node.local import Local
 from zkv.core.node.primary import Primary
+from zkv.core.protocol import wire
 
 RECLAIMED_AT_ONCE: Final = 512
 """Entries deleted in one turn: about a millisecond of work."""

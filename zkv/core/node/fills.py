@@ -29,8 +29,6 @@ from collections.abc import Set as AbstractSet
 from itertools import islice
 from typing import Any, Final
 
-from zkv.core.addresses import MANAGER
-from zkv.core.messages import Filled, FillPart, HistoryPart, Offer, Remembered, Session, SessionsPart, packed_parts
 from zkv.core.node.entries import StoredEntry, away_bytes, columns_of, size_of_stored
 from zkv.core.node.groups import Group
 from zkv.core.node.history import Event
@@ -38,6 +36,17 @@ from zkv.core.node.local import Local
 from zkv.core.node.primary import Primary
 from zkv.core.node.remnants import abridged
 from zkv.core.node.sizes import size_of
+from zkv.core.protocol.addresses import MANAGER
+from zkv.core.protocol.messages import (
+    Filled,
+    FillPart,
+    HistoryPart,
+    Offer,
+    Remembered,
+    Session,
+    SessionsPart,
+    packed_parts,
+)
 
 CHUNK_BYTES: Final = 64 * 1024
 """Keys and values of a chunk, unless one entry alone is longer."""

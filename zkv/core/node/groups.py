@@ -11,8 +11,8 @@ from collections import deque
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from zkv.core.messages import Part
     from zkv.core.node.replies import Reply
+    from zkv.core.protocol.messages import Part
 
 
 class Group:

@@ -18,9 +18,9 @@ from itertools import compress, islice
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from zkv.core import wire
-from zkv.core.messages import WritesPart
 from zkv.core.node.sizes import size_of
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import WritesPart
 
 SEGMENTS: Final = 8
 FORGOTTEN_AT_ONCE: Final = 2048

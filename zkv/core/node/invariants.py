@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from zkv.core import wire
+from zkv.core.protocol import wire
 
 if TYPE_CHECKING:
     from zkv.core.node.node import Node

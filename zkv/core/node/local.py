@@ -12,21 +12,6 @@ from collections.abc import Iterable
 from collections.abc import Set as AbstractSet
 from typing import Any
 
-from zkv.core import wire
-from zkv.core.access import Rejections
-from zkv.core.addresses import PUBLISH, Address
-from zkv.core.messages import (
-    KIND_OF,
-    AdoptPart,
-    AnswersPart,
-    FillPart,
-    Lacking,
-    Load,
-    Row,
-    SessionsPart,
-    WritesPart,
-    packed,
-)
 from zkv.core.node.clock import Clock
 from zkv.core.node.history import SYSTEM, History
 from zkv.core.node.leases import Given, Leases
@@ -40,6 +25,21 @@ from zkv.core.node.streams import InStream, OutStream
 from zkv.core.node.tails import ADOPTED, Tails
 from zkv.core.node.timings import Timings
 from zkv.core.node.tombstones import Tombstones
+from zkv.core.protocol import wire
+from zkv.core.protocol.access import Rejections
+from zkv.core.protocol.addresses import PUBLISH, Address
+from zkv.core.protocol.messages import (
+    KIND_OF,
+    AdoptPart,
+    AnswersPart,
+    FillPart,
+    Lacking,
+    Load,
+    Row,
+    SessionsPart,
+    WritesPart,
+    packed,
+)
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import ShardMap
 

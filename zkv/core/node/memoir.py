@@ -14,8 +14,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby, islice
 from typing import Final
 
-from zkv.core.messages import AdoptPart, AnswersPart, FillPart, Join, Remembered, SessionsPart, WritesPart
-from zkv.core.messages import Session as SessionRow
 from zkv.core.node.entries import ABSENT, PACKED_MOST, expires_ms_of, version_of
 from zkv.core.node.local import Local
 from zkv.core.node.notes import (
@@ -33,6 +31,8 @@ from zkv.core.node.notes import (
     read_joined,
     read_notes,
 )
+from zkv.core.protocol.messages import AdoptPart, AnswersPart, FillPart, Join, Remembered, SessionsPart, WritesPart
+from zkv.core.protocol.messages import Session as SessionRow
 from zkv.core.shardmap import Delta, Shard, ShardMap
 
 Record = tuple[int, int, bytes]

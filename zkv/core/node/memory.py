@@ -23,7 +23,6 @@ from itertools import islice
 from math import inf
 from typing import Any, Final
 
-from zkv.core import wire
 from zkv.core.node.entries import ABSENT, AWAY, AWAY_BYTES, Entry, is_large, is_tombstone, size_of_stored, stored
 from zkv.core.node.expiry import Key
 from zkv.core.node.keyfilter import KeyFilter
@@ -33,6 +32,7 @@ from zkv.core.node.primary import Primary
 from zkv.core.node.sizes import ENTRY_BYTES, EXPIRY_BYTES, size_of
 from zkv.core.node.tombstones import SPENT_MS
 from zkv.core.operations import Outcome
+from zkv.core.protocol import wire
 
 ROOM_PART: Final = 0.9
 """Part of the limit that a primary's own writes may use up."""

@@ -12,10 +12,10 @@ from itertools import chain, groupby, repeat
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
-from zkv.core import wire
-from zkv.core.messages import FORMS, PARTS, AdoptPart, FillPart, Part, WritesPart
-from zkv.core.records import Items, Number, Numbers, U16s, U64s, form_of
-from zkv.core.wire import Malformed
+from zkv.core.protocol import wire
+from zkv.core.protocol.codegen import Items, Number, Numbers, U16s, U64s, form_of
+from zkv.core.protocol.messages import FORMS, PARTS, AdoptPart, FillPart, Part, WritesPart
+from zkv.core.protocol.wire import Malformed
 
 
 class Began(NamedTuple):

@@ -18,8 +18,6 @@ from typing import Final
 
 import xxhash
 
-from zkv.core import wire
-from zkv.core.messages import WritesPart
 from zkv.core.node.backlog import Backlog, Waiting
 from zkv.core.node.entries import (
     ABSENT,
@@ -38,6 +36,8 @@ from zkv.core.node.notes import Note, written_in
 from zkv.core.node.replies import ANSWER_BYTES
 from zkv.core.node.sizes import size_of
 from zkv.core.node.store import Store
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import WritesPart
 
 SPILL_PART: Final = 0.85
 """Values leave beyond this part of the memory limit."""

@@ -12,11 +12,11 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from zkv.core import wire
-from zkv.core.addresses import Address
 from zkv.core.node.backlog import Backlog
 from zkv.core.node.local import Local
 from zkv.core.node.primary import Primary
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import Address
 
 SCAN_MS: Final = 8.0
 """Interval between scans while clients have other requests."""

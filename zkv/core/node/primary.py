@@ -12,13 +12,13 @@ from collections.abc import Iterable, Sequence
 from operator import attrgetter, itemgetter, or_
 from typing import Any, Final
 
-from zkv.core import wire
-from zkv.core.beginnings import COUNTER_LIMIT, first_counter
-from zkv.core.messages import ActivePart, AnswersPart, DropPart, WritesPart, packed_parts
+from zkv.core.epochs import COUNTER_LIMIT, first_counter
 from zkv.core.node.groups import Group
 from zkv.core.node.history import SYSTEM
 from zkv.core.node.local import Local
 from zkv.core.node.replies import Reply
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import ActivePart, AnswersPart, DropPart, WritesPart, packed_parts
 
 REPLIES_LIMIT: Final = 16_384
 """Replies that may wait for commits before further requests are turned away."""

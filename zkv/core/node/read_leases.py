@@ -17,13 +17,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, Final
 
-from zkv.core import wire
-from zkv.core.addresses import Address
-from zkv.core.messages import ReadGrant, ReadLease, ReadRecall, ReadReturn
 from zkv.core.node.entries import ABSENT, expires_ms_of, place_of, version_of
 from zkv.core.node.local import Local
 from zkv.core.node.primary import Primary
 from zkv.core.node.replies import Reply
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import Address
+from zkv.core.protocol.messages import ReadGrant, ReadLease, ReadRecall, ReadReturn
 
 WANTED_MS: Final = 2000.0
 """How long after the last read at this backup its leases are renewed."""

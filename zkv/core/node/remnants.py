@@ -16,10 +16,10 @@ from typing import Any, Final
 
 import xxhash
 
-from zkv.core import wire
-from zkv.core.messages import FillPart, Offer
 from zkv.core.node.entries import StoredEntry, is_large
 from zkv.core.node.sizes import size_of
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import FillPart, Offer
 from zkv.core.shardmap import Shard
 
 KEPT_MS: Final = 120_000.0

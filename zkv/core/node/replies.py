@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final
 
-from zkv.core import messages, wire
-from zkv.core.messages import packed
 from zkv.core.node.entries import ABSENT, StoredEntry, halves, packed_values, size_of_all_stored, size_of_stored
+from zkv.core.protocol import messages, wire
+from zkv.core.protocol.messages import packed
 
 ANSWER_BYTES: Final = 8 * 1024 * 1024
 """Maximum bytes of an answer to gets, unless a single value is larger: a longer one would delay leases."""

@@ -14,11 +14,8 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
-from zkv.core import messages, operations, wire
-from zkv.core.access import ONLY_READS
-from zkv.core.addresses import Address, ReaderRoute
+from zkv.core import operations
 from zkv.core.limits import NEW_SESSIONS
-from zkv.core.messages import AnswersPart, Page, Told, WritesPart, read
 from zkv.core.node.backlog import Waiting
 from zkv.core.node.checks import TTL_LIMIT_MS, Request, check_request, too_large
 from zkv.core.node.entries import (
@@ -47,8 +44,12 @@ from zkv.core.node.timings import TICKET_BYTES
 from zkv.core.node.walks import Budget, Walks
 from zkv.core.node.watching import Watching
 from zkv.core.operations import Asked, Outcome
-from zkv.core.rations import Rations
-from zkv.core.wire import Malformed
+from zkv.core.protocol import messages, wire
+from zkv.core.protocol.access import ONLY_READS
+from zkv.core.protocol.addresses import Address, ReaderRoute
+from zkv.core.protocol.messages import AnswersPart, Page, Told, WritesPart, read
+from zkv.core.protocol.wire import Malformed
+from zkv.core.transport.token_bucket import Rations
 
 _NEWEST: Final = 2**64
 """Above all versions."""

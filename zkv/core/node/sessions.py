@@ -18,9 +18,9 @@ from collections.abc import Container, Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from typing import Any, Final, NamedTuple
 
-from zkv.core import wire
-from zkv.core.messages import AnswersPart, Told
 from zkv.core.node.sizes import size_of
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import AnswersPart, Told
 
 RECORDS_LIMIT: Final = 4096
 """Batches that one client may have outstanding."""

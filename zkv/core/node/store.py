@@ -15,7 +15,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import repeat
 from typing import Any, Final
 
-from zkv.core.messages import Row
 from zkv.core.node.entries import (
     ABSENT,
     Entry,
@@ -32,6 +31,7 @@ from zkv.core.node.entries import (
 )
 from zkv.core.node.expiry import Expiry
 from zkv.core.node.sizes import ENTRY_BYTES, EXPIRY_BYTES, size_of, size_of_all
+from zkv.core.protocol.messages import Row
 
 MEMORY_MORE_BYTES: Final = {str: 151, bytes: 134}
 """By how much an entry takes more in memory than in a file, by the type of its key."""

@@ -15,7 +15,7 @@ from itertools import islice
 from typing import Final
 
 from zkv.core.node.window import Window
-from zkv.core.roundtrips import RoundTrip
+from zkv.core.transport.rtt import RoundTrip
 
 WINDOW_BATCHES: Final = 4096
 WINDOW_BYTES: Final = 64 * 1024 * 1024

@@ -15,8 +15,6 @@ from collections.abc import Sequence
 from itertools import chain
 from typing import Any, Final
 
-from zkv.core import wire
-from zkv.core.messages import Page
 from zkv.core.namespaces import hidden_from
 from zkv.core.node.checks import Request
 from zkv.core.node.entries import StoredEntry, is_there, place_of, size_of_all_stored, size_of_stored
@@ -27,7 +25,9 @@ from zkv.core.node.primary import REPLIES_LIMIT, Primary
 from zkv.core.node.replies import Reply
 from zkv.core.node.sizes import size_of, size_of_all
 from zkv.core.node.walks import REPLY_BYTES, Walks, page_of
-from zkv.core.wire import Malformed
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import Page
+from zkv.core.protocol.wire import Malformed
 
 LITTLE: Final = 1024
 """A survey of at most this many keys waits for no other request: it is no more work than a batch of gets."""

@@ -12,8 +12,8 @@ from collections import deque
 from collections.abc import Callable, Collection, Container, Iterable
 from typing import Final
 
-from zkv.core.messages import Row, WritesPart
-from zkv.core.wire import COUNTER_MASK
+from zkv.core.protocol.messages import Row, WritesPart
+from zkv.core.protocol.wire import COUNTER_MASK
 
 ADOPTED: Final = 0
 

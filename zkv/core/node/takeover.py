@@ -23,14 +23,25 @@ from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Any, Final
 
-from zkv.core.addresses import MANAGER
-from zkv.core.beginnings import COUNTER_WORN
-from zkv.core.messages import Active, ActivePart, AdoptPart, Fence, Lacking, Renew, Row, Tail, TailPull, packed_parts
+from zkv.core.epochs import COUNTER_WORN
 from zkv.core.node.local import Local
 from zkv.core.node.primary import Primary
 from zkv.core.node.read_leases import ReadLeases
+from zkv.core.protocol.addresses import MANAGER
+from zkv.core.protocol.messages import (
+    Active,
+    ActivePart,
+    AdoptPart,
+    Fence,
+    Lacking,
+    Renew,
+    Row,
+    Tail,
+    TailPull,
+    packed_parts,
+)
+from zkv.core.protocol.wire import COUNTER_BITS, Malformed
 from zkv.core.shardmap import DEAD, Shard
-from zkv.core.wire import COUNTER_BITS, Malformed
 
 ASK_MS: Final = 50.0
 """Interval at which unanswered questions are repeated, plus a round trip."""

@@ -12,7 +12,8 @@ from collections import Counter, defaultdict
 from heapq import heappush, heappushpop
 from typing import Any, Final
 
-from zkv.core import operations, wire
+from zkv.core import operations
+from zkv.core.protocol import wire
 
 BOUNDS_MS: Final = (0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000)
 """A histogram has a count up to each of these, one beyond them, and last the sum of all times."""

@@ -14,9 +14,9 @@ from collections import defaultdict, deque
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from zkv.core import wire
-from zkv.core.messages import DropPart, WritesPart
 from zkv.core.node.entries import is_tombstone, version_of
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import DropPart, WritesPart
 
 if TYPE_CHECKING:
     from zkv.core.node.groups import Group

@@ -22,12 +22,12 @@ from typing import Any, Final
 
 import xxhash
 
-from zkv.core import wire
-from zkv.core.messages import Page
 from zkv.core.namespaces import hidden_from
 from zkv.core.node.entries import StoredEntry, columns_of, is_there
 from zkv.core.node.local import Local
 from zkv.core.node.sizes import size_of_all
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import Page
 
 PAGE_KEYS: Final = 512
 PAGE_BYTES: Final = 256 * 1024

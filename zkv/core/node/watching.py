@@ -16,14 +16,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-from zkv.core import wire
-from zkv.core.messages import News
 from zkv.core.namespaces import hidden_from
 from zkv.core.node.history import Event
 from zkv.core.node.local import Local
 from zkv.core.node.primary import Primary
 from zkv.core.node.replies import Reply
 from zkv.core.node.sizes import size_of
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import News
 
 WAIT_MS: Final = 300.0
 """How long a request waits for an event: less than the time after which a client tries again."""

@@ -16,9 +16,9 @@ from typing import Final
 from zkv.core.manager.effects import Event, Persist, Stored
 from zkv.core.manager.events import KEPT
 from zkv.core.manager.pages import Book, Damaged
+from zkv.core.protocol.wire import UNPARSABLE, unpack_u64
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Member, Shard, ShardMap
-from zkv.core.wire import UNPARSABLE, unpack_u64
 from zkv.errors import UsageError
 
 FORMAT: Final = "4"

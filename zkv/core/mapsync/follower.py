@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple
 
-from zkv.core import wire
-from zkv.core.addresses import MANAGER, Address
-from zkv.core.deltas import RecentDeltas
+from zkv.core.mapsync.delta_cache import RecentDeltas
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import MANAGER, Address
+from zkv.core.protocol.wire import Header
 from zkv.core.shardmap import Delta, ShardMap
-from zkv.core.wire import Header
 
 MOST_MS: Final = 640.0
 """The longest pause: questions may be lost."""

@@ -14,9 +14,9 @@ from functools import partial
 from operator import itemgetter
 from typing import Annotated, Any, Final, NamedTuple, TypeVar
 
-from zkv.core import wire
 from zkv.core.operations import GET
-from zkv.core.records import (
+from zkv.core.protocol import wire
+from zkv.core.protocol.codegen import (
     Codec,
     Counts,
     Flag,
@@ -41,7 +41,7 @@ from zkv.core.records import (
     number_to,
     open_ended,
 )
-from zkv.core.wire import Malformed
+from zkv.core.protocol.wire import Malformed
 
 M = TypeVar("M", bound=tuple[Any, ...])
 Record = type[tuple[Any, ...]]

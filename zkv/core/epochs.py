@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from zkv.core.wire import COUNTER_MASK
+from zkv.core.protocol.wire import COUNTER_MASK
 
 ORIGIN_MS: Final = 1_767_225_600_000
 """The beginning of 2026, UTC. A clock that shows less was never set, and counts as this."""

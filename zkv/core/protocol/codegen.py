@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from typing import Annotated, Any, Final, NamedTuple, get_args, get_type_hints
 
-from zkv.core import wire
-from zkv.core.wire import Malformed
+from zkv.core.protocol import wire
+from zkv.core.protocol.wire import Malformed
 
 
 class Codec(NamedTuple):

@@ -12,12 +12,12 @@ from collections.abc import Container
 from typing import Final
 
 from zkv import __version__
-from zkv.core import wire
-from zkv.core.addresses import Address
 from zkv.core.limits import OFFENCES
-from zkv.core.messages import Refused, packed
-from zkv.core.rations import Rations
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import Address
+from zkv.core.protocol.messages import Refused, packed
 from zkv.core.shardmap import ShardMap
+from zkv.core.transport.token_bucket import Rations
 
 CLIENT_TO_MANAGER: Final = frozenset((wire.HELLO, wire.MAP_PULL, wire.ACCUSE, wire.LEADER_PULL))
 CLIENT_TO_NODE: Final = frozenset((wire.HELLO, wire.MAP_PULL, wire.REQUEST, wire.FRAGMENT, wire.FRAGMENT_ACK))

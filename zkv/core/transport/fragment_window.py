@@ -13,8 +13,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from zkv.core.addresses import Address
-from zkv.core.wire import FRAGMENT_BYTES
+from zkv.core.protocol.addresses import Address
+from zkv.core.protocol.wire import FRAGMENT_BYTES
 
 WINDOW: Final = 4
 """The window at first, and its minimum, in pieces."""

@@ -14,11 +14,11 @@ from collections.abc import Callable, Iterable, Mapping
 from math import inf
 from typing import Final
 
-from zkv.core.addresses import MANAGER, Address
-from zkv.core.following import Follower, News
-from zkv.core.messages import Relay
+from zkv.core.mapsync.follower import Follower, News
+from zkv.core.protocol.addresses import MANAGER, Address
+from zkv.core.protocol.messages import Relay
+from zkv.core.protocol.wire import Header
 from zkv.core.shardmap import UP, Delta, Member, ShardMap, is_large
-from zkv.core.wire import Header
 
 FAN: Final = 16
 """So many nodes ask the manager, and each relay."""

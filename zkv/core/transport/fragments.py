@@ -15,14 +15,14 @@ import struct
 from collections import deque
 from typing import Final
 
-from zkv.core import wire
-from zkv.core.addresses import Address
 from zkv.core.limits import ANSWERS_BYTES, QUEUE_BYTES, SHORT_BYTES, UNREAD_ALL_BYTES, UNREAD_BYTES
-from zkv.core.messages import Fragment, FragmentAck, encode, read
-from zkv.core.pacing import PIECE_BYTES, Pace, Paths
-from zkv.core.partials import Partials
-from zkv.core.unread import Unread
-from zkv.core.wire import FRAGMENT_BYTES, HEADER
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import Address
+from zkv.core.protocol.messages import Fragment, FragmentAck, encode, read
+from zkv.core.protocol.wire import FRAGMENT_BYTES, HEADER
+from zkv.core.transport.fragment_window import PIECE_BYTES, Pace, Paths
+from zkv.core.transport.reassembly import Partials
+from zkv.core.transport.slow_readers import Unread
 
 UNDOUBTED_BYTES: Final = 2 * PIECE_BYTES
 """Frames up to this length are sent whole on any link."""

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from math import inf
 from typing import Final
 
-from zkv.core import wire
-from zkv.core.messages import Leader, LeaderPull, encode, read
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import Leader, LeaderPull, encode, read
 
 SILENT_MS: Final = 600.0
 """Longer than a cluster at rest goes without a beacon."""

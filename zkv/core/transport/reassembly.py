@@ -10,12 +10,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from zkv.core import wire
-from zkv.core.access import ONLY_DATA, Forbidden
-from zkv.core.addresses import Address, ClientRoute
 from zkv.core.limits import PARTIAL_BYTES, PARTIAL_MS, REQUEST_BYTES, TRANSFER_BYTES
-from zkv.core.messages import Fragment, FragmentAck
-from zkv.core.wire import FRAGMENT_BYTES, Malformed
+from zkv.core.protocol import wire
+from zkv.core.protocol.access import ONLY_DATA, Forbidden
+from zkv.core.protocol.addresses import Address, ClientRoute
+from zkv.core.protocol.messages import Fragment, FragmentAck
+from zkv.core.protocol.wire import FRAGMENT_BYTES, Malformed
 
 PIECES_LIMIT: Final = TRANSFER_BYTES // FRAGMENT_BYTES
 

@@ -1,0 +1,1 @@
+"""The wire protocol: frame headers, message types, and which role may send each message."""

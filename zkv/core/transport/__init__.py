@@ -1,0 +1,1 @@
+"""Flow control for frames: fragmentation, reassembly, round-trip estimates and rate limits."""
