@@ -4,7 +4,7 @@ Both ways find the same expired keys, in one process and in virtual time, while 
 TTLs: half of the writes expire, the other half are overwritten before.
 
 \b
-wheel   what a node does (`zkv/core/node/expiry.py`): a timing wheel, to which each write moves its key, and which is
+wheel   what a node does (`zkv/core/node/storage/timing_wheel.py`): a timing wheel, to which each write moves its key, and which is
         asked every 30 ms for what has expired, at most 512 keys at a time;
 scan    once a second a look at every key, in the quickest form that Python has: one comprehension over a dict of
         expiries. The writes cost it nothing, and that the dict is kept is not counted.
@@ -34,8 +34,8 @@ from experiments.memory.expiry import Flow
 from experiments.shared.filling import key_of
 from experiments.shared.measuring import median_of
 from experiments.shared.record import experiment, record
-from zkv.core.node.expiring import INTERVAL_MS, RECLAIMED_AT_ONCE
-from zkv.core.node.expiry import Expiry, Key
+from zkv.core.node.storage.expiration import INTERVAL_MS, RECLAIMED_AT_ONCE
+from zkv.core.node.storage.timing_wheel import Expiry, Key
 
 KEYS: Final = (10_000, 100_000, 1_000_000)
 WRITES_PER_S: Final = (1_000, 10_000, 100_000)

@@ -1,7 +1,7 @@
 """Compares ways of keeping a node's entries in memory: how much a key takes in each, and what a get and a put cost.
 
 Values are as they arrive in messages: bytes, str, a number or an ExtType. A node keeps small ones *encoded*, and large
-ones in a tuple (`zkv/core/node/entries.py`).
+ones in a tuple (`zkv/core/node/storage/entries.py`).
 
 \b
 tuple    (version, value, expiry).
@@ -45,7 +45,7 @@ import msgpack
 from experiments.shared.filling import key_of, value_of
 from experiments.shared.measuring import median_of, rss_bytes
 from experiments.shared.processes import answer, running
-from zkv.core.node.sizes import ENTRY_BYTES, size_of_all
+from zkv.core.node.storage.sizes import ENTRY_BYTES, size_of_all
 from zkv.core.protocol.wire import pack_u64
 
 SIZES: Final = (16, 100, 1000)

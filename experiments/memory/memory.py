@@ -49,8 +49,8 @@ from experiments.shared.processes import Children, free_ports
 from experiments.shared.record import experiment, record
 from zkv import Client, LocalCluster
 from zkv.cli.live import progress
-from zkv.core.node.entries import size_of_stored, stored
-from zkv.core.node.sizes import ENTRY_BYTES, size_of
+from zkv.core.node.storage.entries import size_of_stored, stored
+from zkv.core.node.storage.sizes import ENTRY_BYTES, size_of
 from zkv.local.ports import HOST
 from zkv.local.processes import python_command
 from zkv.net.admin import AdminLink

@@ -1,6 +1,6 @@
 """What does it cost a node to remember what it has done, so that no retry is done twice?
 
-The table that every replica keeps (`zkv.core.node.sessions`), filled as clients fill it, and the memory that Python
+The table that every replica keeps (`zkv.core.node.serving.sessions`), filled as clients fill it, and the memory that Python
 says it takes: a client that makes single writes; one that makes increments, whose results are remembered too; one whose
 batches hold a thousand operations; one that swaps large values, where a bound gives up the oldest results. The columns
 of a batch belong to the table here; in a node the tails and the replication share them while they need them.
@@ -23,7 +23,7 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.record import experiment, record
-from zkv.core.node.sessions import RECORDS_LIMIT, RESULTS_BYTES, SESSIONS_LIMIT, Sessions
+from zkv.core.node.serving.sessions import RECORDS_LIMIT, RESULTS_BYTES, SESSIONS_LIMIT, Sessions
 
 Fill = Callable[[Sessions], None]
 

@@ -1,4 +1,4 @@
-"""The account of a node's memory (`zkv.core.node.sizes`) against what its process takes."""
+"""The account of a node's memory (`zkv.core.node.storage.sizes`) against what its process takes."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ import pytest
 
 from tests.process.support import eventually
 from zkv import LocalCluster
-from zkv.core.node.entries import size_of_stored, stored
-from zkv.core.node.sizes import ENTRY_BYTES, EXPIRY_BYTES, size_of
+from zkv.core.node.storage.entries import size_of_stored, stored
+from zkv.core.node.storage.sizes import ENTRY_BYTES, EXPIRY_BYTES, size_of
 
 pytestmark = [
     pytest.mark.process,

@@ -8,9 +8,9 @@ from tests.scenario.bench import Bench, S
 from tests.unit.manager_world import CLUSTER, World, boot_of
 from zkv.core import operations
 from zkv.core.limits import OFFENCES
-from zkv.core.node import replies, requests
-from zkv.core.node.replies import TURN_ANSWERS_BYTES
-from zkv.core.node.surveys import asked_of
+from zkv.core.node.serving import executor, replies
+from zkv.core.node.serving.multi_shard_scan import asked_of
+from zkv.core.node.serving.replies import TURN_ANSWERS_BYTES
 from zkv.core.protocol import wire
 from zkv.core.protocol.access import CLIENT_TO_MANAGER
 from zkv.core.protocol.addresses import Address, ClientRoute
@@ -58,7 +58,7 @@ LARGE = bytes(2**20)
 
 @pytest.mark.parametrize("op", [operations.GET, operations.GET_STALE, operations.APPEND, operations.TOUCH])
 def test_a_short_request_makes_few_copies_of_a_long_value(op: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (replies, requests):
+    for module in (replies, executor):
         monkeypatch.setattr(module, "ANSWER_BYTES", 8000)
     bench = Bench(s="P", t="P")
     bench.put("P", S, bytes(1000))

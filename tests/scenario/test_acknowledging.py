@@ -6,7 +6,7 @@ import pytest
 
 from tests.scenario.bench import S2, Bench, S
 from tests.scenario.parts import Fault
-from zkv.core.node.parking import PARKED_MS
+from zkv.core.node.serving.deferred import PARKED_MS
 
 
 def test_rule_27_an_early_acknowledgement_waits_for_nobody_and_its_readers_do() -> None:

@@ -15,7 +15,7 @@ import pytest
 from tests.scenario.bench import Bench, S
 from tests.scenario.test_at_random import KEYS, Schedule
 from zkv.core import operations
-from zkv.core.node.alone import Alone
+from zkv.core.node.fast_path import Alone
 from zkv.core.node.node import Node
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Request, read

@@ -13,8 +13,9 @@ import pytest
 
 from tests.scenario.bench import Bench
 from zkv.core import operations
-from zkv.core.node import expiring, watching
-from zkv.core.node.entries import expires_ms_of
+from zkv.core.node.serving import watch as watching
+from zkv.core.node.storage import expiration
+from zkv.core.node.storage.entries import expires_ms_of
 from zkv.core.protocol import wire
 from zkv.core.shardmap import shard_of
 
@@ -162,7 +163,7 @@ class Schedule:
 
 @pytest.mark.parametrize("seed", range(25))
 def test_who_watched_from_the_beginning_knows_what_is_there(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(expiring, "RECLAIMED_AT_ONCE", 1 + seed % 3 * 100)
+    monkeypatch.setattr(expiration, "RECLAIMED_AT_ONCE", 1 + seed % 3 * 100)
     schedule = Schedule(seed)
     schedule.run(120)
     schedule.check()

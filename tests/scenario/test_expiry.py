@@ -8,7 +8,8 @@ import pytest
 
 from tests.scenario.bench import S2, S3, T2, Bench, S, T
 from zkv.core import operations
-from zkv.core.node import expiring, streams
+from zkv.core.node.replication import streams
+from zkv.core.node.storage import expiration
 from zkv.core.shardmap import shard_of
 
 
@@ -127,7 +128,7 @@ def test_operations_of_one_request_see_the_expiries_that_those_before_them_set()
 
 
 def test_rule_28_where_more_is_due_than_a_turn_deletes_what_is_met_goes_first(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(expiring, "RECLAIMED_AT_ONCE", 1)
+    monkeypatch.setattr(expiration, "RECLAIMED_AT_ONCE", 1)
     bench = Bench(s="PB", t="PB")
     keys = [f"k{number}" for number in range(40)]
     bench.put("P", keys, ["v"] * 40, ttls=[100] * 40)
@@ -240,7 +241,7 @@ def test_rule_28_what_was_due_at_a_backup_is_reclaimed_by_the_new_primary() -> N
 
 def test_rule_28_the_first_read_after_an_activation_meets_nothing_expired(monkeypatch: pytest.MonkeyPatch) -> None:
     """The read is executed in the turn of the activation, before the new primary has deleted what has expired."""
-    monkeypatch.setattr(expiring, "RECLAIMED_AT_ONCE", 1)
+    monkeypatch.setattr(expiration, "RECLAIMED_AT_ONCE", 1)
     bench = Bench(s="PBC", t="CPB")
     bench.put("P", [S, S2, S3], ["v"] * 3, ttls=[100] * 3)
     bench.crash("P")

@@ -7,14 +7,14 @@ from typing import Any
 import pytest
 
 from tests.scenario.bench import S2, S3, Bench, S, T
-from zkv.core.node import fills
+from zkv.core.node.replication import backfill
 
 
 @pytest.fixture(autouse=True)
 def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     """One entry a chunk, one chunk under way: so that something can happen in the middle."""
-    monkeypatch.setattr(fills, "CHUNK_ENTRIES", 1)
-    monkeypatch.setattr(fills, "WINDOW_CHUNKS", 1)
+    monkeypatch.setattr(backfill, "CHUNK_ENTRIES", 1)
+    monkeypatch.setattr(backfill, "WINDOW_CHUNKS", 1)
 
 
 def filled(bench: Bench, shard: str = "s", *, learners: str = "L") -> bool:
@@ -341,8 +341,8 @@ def bench_with_much(**settings: Any) -> Bench:
 
 @pytest.fixture
 def usual_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fills, "CHUNK_ENTRIES", 512)
-    monkeypatch.setattr(fills, "WINDOW_CHUNKS", 4)
+    monkeypatch.setattr(backfill, "CHUNK_ENTRIES", 512)
+    monkeypatch.setattr(backfill, "WINDOW_CHUNKS", 4)
 
 
 @pytest.mark.usefixtures("usual_chunks")

@@ -16,7 +16,7 @@ import pytest
 
 from tests.scenario.bench import Ask, Bench
 from tests.scenario.parts import SHARDS
-from zkv.core.node import read_leases
+from zkv.core.node.replication import read_leases
 from zkv.core.shardmap import Shard, shard_of
 from zkv.sim.history import NOT_DONE, OK, UNKNOWN, History, Operation
 

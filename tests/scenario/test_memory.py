@@ -8,10 +8,11 @@ import pytest
 
 from tests.scenario.bench import S2, S3, Ask, Bench, S, T
 from zkv.core import operations
-from zkv.core.node import memory, streams
-from zkv.core.node.memory import ROOM_PART
-from zkv.core.node.sizes import EXPIRY_BYTES
-from zkv.core.node.tombstones import SPENT_MS
+from zkv.core.node.replication import streams
+from zkv.core.node.storage import memory_limit
+from zkv.core.node.storage.memory_limit import ROOM_PART
+from zkv.core.node.storage.sizes import EXPIRY_BYTES
+from zkv.core.node.storage.tombstones import SPENT_MS
 from zkv.core.protocol import wire
 from zkv.core.shardmap import shard_of
 
@@ -344,7 +345,7 @@ def test_what_nobody_holds_is_not_noted_for_ever() -> None:
     for number in range(200):
         bench.get("P", [f"missing {number} {place}" for place in range(50)])
     noted = bench.node("P").memory
-    assert len(noted._recent) + len(noted._former) <= 2 * max(memory.NAMES_AT_LEAST, 2 * local.store.count()) + 50
+    assert len(noted._recent) + len(noted._former) <= 2 * max(memory_limit.NAMES_AT_LEAST, 2 * local.store.count()) + 50
 
 
 def test_only_the_shards_that_a_node_serves_are_evicted() -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from tests.scenario.bench import S2, S3, Bench, S, T
 from zkv.core import operations
-from zkv.core.node import requests, sessions, walks
+from zkv.core.node.serving import executor, scan, sessions
 
 
 def held(bench: Bench, pid: str, key: str) -> object:
@@ -128,7 +128,7 @@ def test_a_retry_is_told_what_was_read_before_a_write_that_was_done(*, dies: boo
 
 
 def test_an_answer_that_was_too_long_to_be_remembered_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(requests, "OVERTAKEN_BYTES", 1000)
+    monkeypatch.setattr(executor, "OVERTAKEN_BYTES", 1000)
     bench = Bench(s="PB", t="PB")
     bench.put("P", S, "x" * 1000)
     first = bench.mixed("P", bytes((operations.GET, operations.PUT, operations.GET)), [S] * 3, [None, "new", None])
@@ -179,7 +179,7 @@ def test_rule_27_an_early_answer_waits_for_no_more_than_it_tells() -> None:
 
 
 def test_rule_8_a_page_of_keys_waits_for_the_commit_of_what_it_shows(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(walks, "PAGE_KEYS", 1)
+    monkeypatch.setattr(scan, "PAGE_KEYS", 1)
     bench = Bench(s="PB", t="PB")
     bench.put("P", [S, S2], ["one", "two"])
     slow = bench.hold("P", "B", "BATCH")

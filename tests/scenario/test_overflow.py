@@ -6,9 +6,9 @@ import pytest
 
 from tests.scenario.bench import S2, S3, Ask, Bench, S, T
 from zkv.core import operations
-from zkv.core.node.entries import Place
 from zkv.core.node.node import Node
-from zkv.core.node.notes import entries_in
+from zkv.core.node.storage.entries import Place
+from zkv.core.node.storage.wal_records import entries_in
 from zkv.core.protocol import wire
 
 LONG = "x" * 1000

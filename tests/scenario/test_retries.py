@@ -9,7 +9,7 @@ import pytest
 
 from tests.scenario.bench import S2, S3, Bench, S, T
 from zkv.core import operations
-from zkv.core.node import sessions
+from zkv.core.node.serving import sessions
 from zkv.core.protocol import wire
 
 # --- rule 24: identity -----------------------------------------------------------------------------------------------

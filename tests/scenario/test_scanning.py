@@ -9,7 +9,7 @@ import pytest
 from tests.scenario.bench import Bench, S
 from tests.scenario.parts import CLUSTER, Frame
 from zkv.core import operations
-from zkv.core.node import checks, parking, walks
+from zkv.core.node.serving import deferred, scan, validation
 from zkv.core.protocol import wire
 from zkv.core.shardmap import shard_of
 
@@ -18,7 +18,7 @@ KEYS = [f"k{number}" for number in range(120) if shard_of(f"k{number}", 2) == 0]
 
 @pytest.fixture(autouse=True)
 def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(walks, "PAGE_KEYS", 3)
+    monkeypatch.setattr(scan, "PAGE_KEYS", 3)
 
 
 def page(bench: Bench, at: str, cursor: int, **how: Any) -> tuple[list[Any], int | None]:
@@ -144,7 +144,7 @@ def test_several_shards_at_once_and_each_by_itself_where_one_is_not_here() -> No
 def test_a_scan_that_makes_no_sense_is_refused(
     keys: list[Any], values: list[Any] | None, operands: list[int] | None, shards: list[int]
 ) -> None:
-    assert checks.PAGES_LIMIT == 64
+    assert validation.PAGES_LIMIT == 64
     bench = Bench(s="PB", t="BP")
     assert bench.op(operations.SCAN, "P", keys, values, operands=operands, shards=shards).status == "REFUSED"
     assert bench.put("P", S, "v").status == "OK"
@@ -182,11 +182,11 @@ def test_a_scan_gives_way_to_the_requests_of_others() -> None:
     assert first.status == "OK"
     assert [ask.status for ask in asks] == ["UNANSWERED"] * 2
     bench.get("P", KEYS[0], client="y")
-    bench.advance(parking.SCAN_MS - 1)
+    bench.advance(deferred.SCAN_MS - 1)
     assert [ask.status for ask in asks] == ["UNANSWERED"] * 2, "others have their turn first"
     bench.advance(2)
     assert [ask.status for ask in asks] == ["OK", "UNANSWERED"], "in the order in which they came, one at a time"
-    bench.advance(parking.SCAN_MS + 1)
+    bench.advance(deferred.SCAN_MS + 1)
     assert {ask.status for ask in asks} == {"OK"}
     assert bench.node("P").local.fired["scans paced"] == 2
 
@@ -199,7 +199,7 @@ def test_a_scan_does_not_wait_for_its_own_client() -> None:
     bench.put("P", KEYS[0], "w", client="y")
     bench.put("P", KEYS[0], "x")
     assert bench.scan("P").status == "UNANSWERED"
-    bench.advance(parking.BUSY_MS)
+    bench.advance(deferred.BUSY_MS)
     assert [bench.scan("P", walk=walk).status for walk in (1, 2, 3)] == ["OK"] * 3, "the other one is gone"
 
 
@@ -207,8 +207,8 @@ def test_a_scan_that_waits_too_long_is_late() -> None:
     bench = Bench(s="PBC", t="CPB")
     bench.put("P", KEYS, ["v"] * len(KEYS), client="y")
     bench.scan("P")
-    ask = bench.scan("P", timeout_ms=parking.SCAN_MS / 2)
-    bench.advance(parking.SCAN_MS + 1)
+    ask = bench.scan("P", timeout_ms=deferred.SCAN_MS / 2)
+    bench.advance(deferred.SCAN_MS + 1)
     assert ask.status == "LATE"
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.scenario.bench import S2, Ask, Bench, S, T
 from zkv.core import operations
-from zkv.core.node import parking, surveys
+from zkv.core.node.serving import deferred, multi_shard_scan
 from zkv.core.protocol import wire
 from zkv.core.shardmap import shard_of
 
@@ -64,7 +64,7 @@ def test_rule_19_nothing_is_told_by_a_map_from_before_its_reign() -> None:
     assert left(survey(bench, "P")) == []
 
 
-@pytest.mark.parametrize("mode", sorted(surveys.MODES))
+@pytest.mark.parametrize("mode", sorted(multi_shard_scan.MODES))
 def test_rule_08_a_survey_waits_for_the_commit_of_what_it_shows(mode: int) -> None:
     bench = Bench(s="PB", t="PC")
     bench.put("P", [S, S2], ["v", "w"])
@@ -104,8 +104,8 @@ def test_a_survey_of_shards_that_are_taken_over_waits_for_that() -> None:
 
 
 def test_a_shard_that_holds_much_is_left_to_walks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(surveys, "LITTLE", 20)
-    monkeypatch.setattr("zkv.core.node.walks.SORTED_AT_ONCE", 100)
+    monkeypatch.setattr(multi_shard_scan, "LITTLE", 20)
+    monkeypatch.setattr("zkv.core.node.serving.scan.SORTED_AT_ONCE", 100)
     bench = Bench(s="PB", t="PB")
     of_s = [key for key in OTHERS if shard_of(key, 2) == 0]
     assert len(of_s) > 100
@@ -121,7 +121,7 @@ def test_a_reply_is_not_longer_than_it_may_be(
     monkeypatch: pytest.MonkeyPatch, limit: int, told: set[str], lacking: list[int]
 ) -> None:
     """If a shard does not fit into the reply, others that fit are still in it."""
-    monkeypatch.setattr(surveys, "REPLY_BYTES", limit)
+    monkeypatch.setattr(multi_shard_scan, "REPLY_BYTES", limit)
     bench = Bench(s="PB", t="PB")
     bench.put("P", [S, S2, T], ["v" * 1000, "w" * 1000, "x" * 1000])
     ask = survey(bench, "P", mode=wire.SCAN_ENTRIES)
@@ -134,10 +134,10 @@ def test_a_little_survey_gives_way_to_nobody_and_a_larger_one_does(monkeypatch: 
     bench = Bench(s="PB", t="PB")
     bench.put("P", OTHERS[:20], ["v"] * 20, client="y")
     assert [survey(bench, "P").status for _ in range(3)] == ["OK"] * 3
-    monkeypatch.setattr(surveys, "LITTLE", 10)
+    monkeypatch.setattr(multi_shard_scan, "LITTLE", 10)
     asks = [survey(bench, "P") for _ in range(2)]
     assert [ask.status for ask in asks] == ["OK", "UNANSWERED"]
-    bench.advance(parking.SCAN_MS + 1)
+    bench.advance(deferred.SCAN_MS + 1)
     assert len(asks[1].value[0]) == 20
 
 

@@ -11,7 +11,7 @@ from tests.scenario.bench import Bench, S
 from tests.scenario.town import Town
 from tests.scenario.workload import Workload
 from zkv.core.client import routing
-from zkv.core.node import backlog
+from zkv.core.node.serving import fair_queue
 from zkv.core.protocol import wire
 from zkv.sim.busy import Outgoing, Processors, ToilingNode
 from zkv.sim.narrow import Narrow
@@ -90,8 +90,8 @@ def test_rule_25_what_there_is_no_room_for_is_refused_for_certain() -> None:
     assert requests.held
     copy = requests.held[0]
     with pytest.MonkeyPatch.context() as full:
-        full.setattr(backlog, "TURN_MS", float("-inf"))
-        full.setattr(backlog, "WAITING_BYTES", 0)
+        full.setattr(fair_queue, "TURN_MS", float("-inf"))
+        full.setattr(fair_queue, "WAITING_BYTES", 0)
         bench.heal(requests)
     assert refused.status == "BUSY"
     bench.replay(copy)

@@ -9,11 +9,11 @@ import pytest
 
 from tests.scenario.bench import S2, S3, T2, Ask, Bench, S, T
 from zkv.core import operations
-from zkv.core.node import watching
+from zkv.core.node.serving import watch
 from zkv.core.protocol import wire
 
 NAMES = {wire.PUT_EVENT: "put", wire.DELETE_EVENT: "delete", wire.EXPIRE_EVENT: "expire", wire.EVICT_EVENT: "evict"}
-PAST_MS = watching.WAIT_MS + 10
+PAST_MS = watch.WAIT_MS + 10
 
 
 def events(ask: Ask, place: int = 0) -> list[tuple[str, str, Any]]:
@@ -120,7 +120,7 @@ def test_a_question_about_several_shards_is_answered_as_soon_as_one_has_somethin
 
 
 def test_many_events_come_in_several_answers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watching, "REPLY_EVENTS", 3)
+    monkeypatch.setattr(watch, "REPLY_EVENTS", 3)
     bench = Bench(s="PB", t="BP")
     watcher = Watcher(bench, "P")
     for number in range(10):
@@ -128,7 +128,7 @@ def test_many_events_come_in_several_answers(monkeypatch: pytest.MonkeyPatch) ->
     answers = [len(watcher.take(watcher.ask("P"))) for _ in range(4)]
     assert answers == [3, 3, 3, 1]
     assert [value for _, _, value in watcher.told] == list(range(10))
-    monkeypatch.setattr(watching, "REPLY_BYTES", 1000)
+    monkeypatch.setattr(watch, "REPLY_BYTES", 1000)
     for _ in range(3):
         bench.put("P", S, "x" * 800)
     assert [len(watcher.take(watcher.ask("P"))) for _ in range(2)] == [2, 1]
@@ -417,7 +417,7 @@ def test_a_shard_that_was_reset_says_that_the_past_is_gone(fresh: bool) -> None:
 
 
 def test_questions_that_wait_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watching, "POLLS_LIMIT", 2)
+    monkeypatch.setattr(watch, "POLLS_LIMIT", 2)
     bench = Bench(s="PB", t="BP")
     watcher = Watcher(bench, "P")
     asks = [watcher.ask("P") for _ in range(3)]
@@ -441,7 +441,7 @@ def test_shards_that_nobody_watches_cost_nothing() -> None:
         Watcher(bench, "P", shard).read("P")
     tracks = bench.node("P").local.history.tracks
     assert set(tracks) == {0, 1}
-    bench.advance(watching.IDLE_MS + 1000)
+    bench.advance(watch.IDLE_MS + 1000)
     assert set(tracks) == set()
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.scenario.bench import S2, T2, Ask, Bench, S, T
 from tests.scenario.parts import Frame
-from zkv.core.node import contact
+from zkv.core.node import manager_link
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import PUBLISH
 from zkv.core.protocol.messages import ActivePart, packed_parts
@@ -281,7 +281,7 @@ def test_rule_07_a_batch_that_comes_twice_is_applied_once() -> None:
 def test_rule_07_streams_go_on_after_a_visit_to_another_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     """N holds nothing when another cluster's manager has the port for a moment. B remembers how far N's stream had
     come, and would take new batches with old numbers for known ones, and acknowledge them."""
-    monkeypatch.setattr(contact, "LOYAL_MS", 0.0)
+    monkeypatch.setattr(manager_link, "LOYAL_MS", 0.0)
     bench = Bench(s="NB", t="NB", others="P")
     for value in range(3):
         assert bench.put("N", S, value).status == "OK"

@@ -3,8 +3,8 @@ or kind of work holds up the others."""
 
 from __future__ import annotations
 
-from zkv.core.node import backlog
-from zkv.core.node.backlog import TURN_MS, Backlog
+from zkv.core.node.serving import fair_queue
+from zkv.core.node.serving.fair_queue import TURN_MS, Backlog
 from zkv.core.protocol import wire
 from zkv.core.protocol.wire import Header
 
@@ -68,10 +68,10 @@ def test_small_requests_and_batches_get_as_much_time_as_large_ones() -> None:
 
 def test_what_waits_is_bounded_for_each_and_for_all(monkeypatch: object) -> None:
     waiting = Backlog()
-    half = bytes(backlog.SENDER_BYTES // 2 + 1)
+    half = bytes(fair_queue.SENDER_BYTES // 2 + 1)
     assert waiting.keep(b"", header(1), half)
     assert not waiting.keep(b"", header(2), half), "another name on the same connection"
-    others = range(2, 2 + backlog.WAITING_BYTES // len(half))
+    others = range(2, 2 + fair_queue.WAITING_BYTES // len(half))
     assert [waiting.keep(b"%d" % sender, header(sender), half) for sender in others].count(False) == 2
     assert waiting.keep(b"peer", header(99, wire.BATCH), half), "clients leave room for replication"
 

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zkv.core.manager.clock import ClusterClock
-from zkv.core.node.clock import ASK_MS, SOON_MS, STRAY_MS, Clock
+from zkv.core.node.cluster_clock import ASK_MS, SOON_MS, STRAY_MS, Clock
 from zkv.core.settings import ClusterSettings
 
 DRIFT = 0.1

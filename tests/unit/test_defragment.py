@@ -9,9 +9,9 @@ from types import SimpleNamespace
 import pytest
 from msgpack import ExtType
 
-from zkv.core.node.keyfilter import BYTES_PER_ENTRY, EXACT_KEYS, KeyFilter
-from zkv.core.node.store import MOVED_KEYS, Store
-from zkv.core.node.tombstones import Tombstones
+from zkv.core.node.storage.key_filter import BYTES_PER_ENTRY, EXACT_KEYS, KeyFilter
+from zkv.core.node.storage.store import MOVED_KEYS, Store
+from zkv.core.node.storage.tombstones import Tombstones
 from zkv.net import resident
 from zkv.net.resident import MIB, Reclaimer
 

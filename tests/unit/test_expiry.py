@@ -9,8 +9,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from zkv.core.node import expiry
-from zkv.core.node.expiry import Expiry, Key
+from zkv.core.node.storage import timing_wheel
+from zkv.core.node.storage.timing_wheel import Expiry, Key
 
 NOW_MS = 1_700_000_000_000
 MOST = 10**9
@@ -136,7 +136,7 @@ def test_it_holds_what_it_was_given(steps: list[tuple[str, int, str, int]], begu
 
 @pytest.mark.parametrize("seed", range(8))
 def test_many_entries_over_all_spans_go_when_they_are_due(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(expiry, "MOVED_AT_ONCE", 16)
+    monkeypatch.setattr(timing_wheel, "MOVED_AT_ONCE", 16)
     rng = random.Random(seed)
     world = Modelled()
     now_ms = NOW_MS
@@ -169,7 +169,7 @@ def test_what_is_due_is_handed_out_oldest_first() -> None:
 def test_one_turn_does_a_bounded_amount_of_work_whatever_has_piled_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """After a pause everything that expired meanwhile is due at once."""
     looked: list[Key] = []
-    monkeypatch.setattr(expiry, "MOVED_AT_ONCE", 100)
+    monkeypatch.setattr(timing_wheel, "MOVED_AT_ONCE", 100)
     until = {f"k{number}": NOW_MS + 300_000 + number for number in range(20_000)}
 
     def expiry_of(_: int, key: Key) -> int:
@@ -184,7 +184,7 @@ def test_one_turn_does_a_bounded_amount_of_work_whatever_has_piled_up(monkeypatc
     for _ in range(20_000):
         looked.clear()
         taken += len(wheel.take(NOW_MS + 10**6, 50))
-        assert len(looked) <= 100 * expiry.LEVELS
+        assert len(looked) <= 100 * timing_wheel.LEVELS
         if not wheel.is_over(NOW_MS + 10**6):
             break
     assert taken == 20_000

@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from zkv.core.node.history import ROW_BYTES, SEGMENTS, SYSTEM, Event, History
+from zkv.core.node.serving.watch_history import ROW_BYTES, SEGMENTS, SYSTEM, Event, History
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WritesPart
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zkv.core.node.leases import ASKED_LIMIT, LATER_LIMIT, Given, Leases
+from zkv.core.node.replication.leases import ASKED_LIMIT, LATER_LIMIT, Given, Leases
 
 NEVER = float("-inf")
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.scenario.town import Town
-from zkv.core.node.timings import SLOWEST, Timings
+from zkv.core.node.latency_stats import SLOWEST, Timings
 from zkv.core.operations import GET, PUT, WATCH
 from zkv.core.protocol import wire
 from zkv.monitor.rates import between, together

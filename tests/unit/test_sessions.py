@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zkv.core.node import sessions as module
-from zkv.core.node.sessions import RECORDS_LIMIT, SILENT_MS, Session, SessionPart, Sessions, status_of_unknown
+from zkv.core.node.serving import sessions as module
+from zkv.core.node.serving.sessions import RECORDS_LIMIT, SILENT_MS, Session, SessionPart, Sessions, status_of_unknown
 from zkv.core.protocol import wire
 
 

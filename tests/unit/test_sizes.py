@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgpack import ExtType
 
-from zkv.core.node.entries import TUPLE_BYTES, size_of_stored, stored
-from zkv.core.node.sizes import EXT_HEAD, NUMBER_BYTES, size_of, size_of_all
+from zkv.core.node.storage.entries import TUPLE_BYTES, size_of_stored, stored
+from zkv.core.node.storage.sizes import EXT_HEAD, NUMBER_BYTES, size_of, size_of_all
 
 NEWER = 0 if sys.version_info < (3, 12) else 16
 """By how many bytes the sizes of Python 3.11, which are counted, differ from this version's."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zkv.core.node.tails import ADOPTED, Tails
+from zkv.core.node.replication.tails import ADOPTED, Tails
 from zkv.core.protocol.messages import Row, WritesPart
 
 

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zkv.core.node import walks
-from zkv.core.node.local import Local
-from zkv.core.node.walks import Budget, Walks
+from zkv.core.node.serving import scan as walks
+from zkv.core.node.serving.scan import Budget, Walks
+from zkv.core.node.state import Local
 from zkv.core.protocol import wire
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Shard, ShardMap

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from zkv.core.node.window import DELAY_MS, FIRST_BYTES, LEAST_BYTES, MOST_BYTES, Window
+from zkv.core.node.replication.flow_control import DELAY_MS, FIRST_BYTES, LEAST_BYTES, MOST_BYTES, Window
 
 PIECE = 32 * 1024
 

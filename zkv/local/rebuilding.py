@@ -68,7 +68,7 @@ def _settings(data_dir: Path, nodes: list[Path]) -> dict[str, Any]:
 
 def _starts(node: Path) -> Iterable[tuple[int, dict[str, Any]]]:
     """Yield the cluster and the settings of each start in a WAL, from the newest segment to the oldest."""
-    from zkv.core.node.notes import Began, read_notes
+    from zkv.core.node.storage.wal_records import Began, read_notes
 
     for number, file in reversed(segment_files(node).items()):
         for _, _, body in read_segment(number, file):

@@ -1,11 +1,11 @@
-"""What a node has done between two of its reports (`zkv.core.node.timings`)."""
+"""What a node has done between two of its reports (`zkv.core.node.latency_stats`)."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from zkv.core.node.timings import BOUNDS_MS, histogram
+from zkv.core.node.latency_stats import BOUNDS_MS, histogram
 
 
 class Rate(NamedTuple):

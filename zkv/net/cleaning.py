@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from zkv.core.node.node import Node
-from zkv.core.node.notes import entries_in
+from zkv.core.node.storage.wal_records import entries_in
 from zkv.net import log as files
 from zkv.net.log import Log
 from zkv.net.segments import Damaged

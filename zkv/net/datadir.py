@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from zkv.core.node.entries import is_tombstone
 from zkv.core.node.node import Node
+from zkv.core.node.storage.entries import is_tombstone
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.errors import UsageError

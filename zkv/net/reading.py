@@ -1,4 +1,4 @@
-"""Reads values from a node's log that are not in memory any more, while the node goes on (`zkv.core.node.overflow`).
+"""Reads values from a node's log that are not in memory any more, while the node goes on (`zkv.core.node.storage.overflow`).
 
 What the system still has in its page cache is read at once. For the rest there are a few threads, so that a node never
 waits for its disk.
@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Final
 
-from zkv.core.node.entries import Place
+from zkv.core.node.storage.entries import Place
 from zkv.net.system import nonblocking_pipe, read_cached
 
 THREADS: Final = 4

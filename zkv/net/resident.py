@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from zkv.core.node.local import Local
+from zkv.core.node.state import Local
 from zkv.net.allocator import Pools, disable_huge_pages, trim_heap
 from zkv.net.cgroup import Cgroup
 from zkv.net.clock import now_ms

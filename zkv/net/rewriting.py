@@ -11,8 +11,8 @@ import time
 from collections.abc import Iterator
 from typing import Final
 
-from zkv.core.node.disk import FAILED, FULL, REWRITING
 from zkv.core.node.node import Node
+from zkv.core.node.storage.disk_health import FAILED, FULL, REWRITING
 from zkv.errors import UsageError
 from zkv.net import log as files
 from zkv.net.cleaning import STEP_S, Cleaner

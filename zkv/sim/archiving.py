@@ -21,7 +21,7 @@ from dataclasses import replace
 from typing import Final
 
 from zkv.core import operations
-from zkv.core.node import walks
+from zkv.core.node.serving import scan
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import shard_of
 from zkv.sim.campaign import Campaign
@@ -43,12 +43,12 @@ QUIET_MS: Final = 8000.0
 @contextmanager
 def forgetful(rng: random.Random) -> Iterator[None]:
     """Run with nodes that may forget idle walks early."""
-    former = walks.IDLE_MS
-    walks.IDLE_MS = rng.choice((100.0, 400.0, 10_000.0))  # type: ignore[misc]
+    former = scan.IDLE_MS
+    scan.IDLE_MS = rng.choice((100.0, 400.0, 10_000.0))  # type: ignore[misc]
     try:
         yield
     finally:
-        walks.IDLE_MS = former  # type: ignore[misc]
+        scan.IDLE_MS = former  # type: ignore[misc]
 
 
 class DumpCampaign(Campaign):

@@ -26,31 +26,33 @@ from zkv.core.manager.office import Office
 from zkv.core.manager.returns import Returns
 from zkv.core.manager.roster import Roster
 from zkv.core.manager.strangers import Strangers
-from zkv.core.node import node, remnants, walks
-from zkv.core.node.alone import Alone
-from zkv.core.node.backup import Backup
-from zkv.core.node.clock import Clock
-from zkv.core.node.entries import is_there
-from zkv.core.node.expiring import Expiring
-from zkv.core.node.expiry import Expiry
-from zkv.core.node.fills import Fill, Fills
-from zkv.core.node.groups import Group
-from zkv.core.node.history import History, Track
-from zkv.core.node.leases import Given, Leases
-from zkv.core.node.local import Local
+from zkv.core.node import node
+from zkv.core.node.cluster_clock import Clock
+from zkv.core.node.fast_path import Alone
 from zkv.core.node.node import Node
-from zkv.core.node.primary import Primary
-from zkv.core.node.read_leases import ReadLeases
-from zkv.core.node.replies import Reply
-from zkv.core.node.requests import Requests
-from zkv.core.node.sessions import Session, Sessions
-from zkv.core.node.store import Store
-from zkv.core.node.streams import InStream
-from zkv.core.node.tails import Tails
-from zkv.core.node.takeover import Takeover, Takeovers
-from zkv.core.node.tombstones import Tombstones
-from zkv.core.node.walks import Walk
-from zkv.core.node.watching import Poll, Watching
+from zkv.core.node.replication import backfill_reuse
+from zkv.core.node.replication.backfill import Fill, Fills
+from zkv.core.node.replication.backup import Backup
+from zkv.core.node.replication.groups import Group
+from zkv.core.node.replication.leases import Given, Leases
+from zkv.core.node.replication.primary import Primary
+from zkv.core.node.replication.read_leases import ReadLeases
+from zkv.core.node.replication.streams import InStream
+from zkv.core.node.replication.tails import Tails
+from zkv.core.node.replication.takeover import Takeover, Takeovers
+from zkv.core.node.serving import scan
+from zkv.core.node.serving.executor import Requests
+from zkv.core.node.serving.replies import Reply
+from zkv.core.node.serving.scan import Walk
+from zkv.core.node.serving.sessions import Session, Sessions
+from zkv.core.node.serving.watch import Poll, Watching
+from zkv.core.node.serving.watch_history import History, Track
+from zkv.core.node.state import Local
+from zkv.core.node.storage.entries import is_there
+from zkv.core.node.storage.expiration import Expiring
+from zkv.core.node.storage.store import Store
+from zkv.core.node.storage.timing_wheel import Expiry
+from zkv.core.node.storage.tombstones import Tombstones
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.dump import puts
@@ -562,7 +564,7 @@ def scans_by_place(patch: Patch) -> None:
         if self.mode == wire.SCAN_FROZEN:
             return former(self, table, cursor, cluster_ms, *most)
         keys = [key for key, entry in table.items() if is_there(entry, cluster_ms)]
-        last = cursor + walks.PAGE_KEYS
+        last = cursor + scan.PAGE_KEYS
         return (
             keys[cursor:last],
             [table[key] for key in keys[cursor:last]],
@@ -874,7 +876,7 @@ def loads_of_void_attempts(patch: Patch) -> None:
 @of_disks
 def rule_20_remnants_taken_for_newer_values(patch: Patch) -> None:
     """A value from an earlier start stands in for any other of its length."""
-    patch.set(remnants, "digest", lambda version, value: len(value))
+    patch.set(backfill_reuse, "digest", lambda version, value: len(value))
 
 
 @of_disks

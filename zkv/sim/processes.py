@@ -18,10 +18,10 @@ from zkv.core.client.client import ClientCore
 from zkv.core.client.links import Link
 from zkv.core.epochs import MINUTE_MS, ORIGIN_MS
 from zkv.core.manager.effects import Effect, Persist, Probe, Publish, Send
-from zkv.core.node.disk import FAILED, REWRITING
-from zkv.core.node.entries import Place, StoredEntry, expires_ms_of, place_of, stored, version_of
 from zkv.core.node.node import Node
-from zkv.core.node.notes import entries_in
+from zkv.core.node.storage.disk_health import FAILED, REWRITING
+from zkv.core.node.storage.entries import Place, StoredEntry, expires_ms_of, place_of, stored, version_of
+from zkv.core.node.storage.wal_records import entries_in
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH
 from zkv.sim import forger
@@ -29,7 +29,7 @@ from zkv.sim.history import Violation
 from zkv.sim.witness import Witness
 
 if TYPE_CHECKING:
-    from zkv.core.node.takeover import Takeover
+    from zkv.core.node.replication.takeover import Takeover
     from zkv.sim.world import World
 
 MANAGER_PID: Final = "manager"

@@ -20,21 +20,10 @@ from zkv.core.manager.manager import Manager
 from zkv.core.manager.reconfigure import wait_list
 from zkv.core.manager.roster import Verdict
 from zkv.core.mapsync import relay_tree
-from zkv.core.node import (
-    backlog,
-    contact,
-    expiring,
-    fills,
-    memory,
-    node,
-    primary,
-    read_leases,
-    sessions,
-    streams,
-    surveys,
-    walks,
-    watching,
-)
+from zkv.core.node import manager_link, node
+from zkv.core.node.replication import backfill, primary, read_leases, streams
+from zkv.core.node.serving import fair_queue, multi_shard_scan, scan, sessions, watch
+from zkv.core.node.storage import expiration, memory_limit
 from zkv.core.placement import rearrange
 from zkv.core.shardmap import UP, Delta, Shard
 from zkv.core.transport import fragments
@@ -133,20 +122,20 @@ def limits(rng: random.Random) -> Iterator[None]:
         (sending, "SHARED_WINDOW", rng.choice((1, 1, 8))),
         (choosing, "HEDGE_SHARE", rng.choice((0.05, 1.0))),
         (retrying, "RETRY_BURST", rng.choice((2.0, 100.0, 100.0))),
-        (walks, "PAGE_KEYS", rng.choice((1, 2, 512))),
-        (walks, "SORTED_AT_ONCE", rng.choice((4, 10, 2048))),
-        (walks, "WALKS_LIMIT", rng.choice((1, 256))),
-        (surveys, "LITTLE", rng.choice((2, 5, 1024))),
-        (expiring, "RECLAIMED_AT_ONCE", rng.choice((1, 512))),
-        (memory, "EVICTED_AT_ONCE", rng.choice((8, 4096))),
-        (watching, "REPLY_EVENTS", rng.choice((100, 4096))),
+        (scan, "PAGE_KEYS", rng.choice((1, 2, 512))),
+        (scan, "SORTED_AT_ONCE", rng.choice((4, 10, 2048))),
+        (scan, "WALKS_LIMIT", rng.choice((1, 256))),
+        (multi_shard_scan, "LITTLE", rng.choice((2, 5, 1024))),
+        (expiration, "RECLAIMED_AT_ONCE", rng.choice((1, 512))),
+        (memory_limit, "EVICTED_AT_ONCE", rng.choice((8, 4096))),
+        (watch, "REPLY_EVENTS", rng.choice((100, 4096))),
         (sessions, "RESULTS_BYTES", rng.choice((100, 2**20, 2**20))),
         (node, "STASH_LIMIT", rng.choice((2, 1024))),
-        (fills, "CHUNK_ENTRIES", rng.choice((1, 2, 512))),
-        (fills, "WINDOW_CHUNKS", rng.choice((1, 4))),
+        (backfill, "CHUNK_ENTRIES", rng.choice((1, 2, 512))),
+        (backfill, "WINDOW_CHUNKS", rng.choice((1, 4))),
         (steering, "LEISURE_BEATS", rng.choice((1, 3))),
         (rest, "REST_AFTER_MS", rng.choice((50.0, 50.0, 2000.0))),
-        (contact, "WANTED_MS", rng.choice((0.0, 50.0, 5000.0))),
+        (manager_link, "WANTED_MS", rng.choice((0.0, 50.0, 5000.0))),
         (read_leases, "EARLY_MS", aside.choice((0.0, 0.0, 1000.0))),
     ]
     with _changed(chosen):
@@ -184,25 +173,25 @@ def is_crowded(seed: int) -> bool:
     return seed % 12 in (10, 11)
 
 
-ROOM_BYTES: Final = backlog.SENDER_BYTES
+ROOM_BYTES: Final = fair_queue.SENDER_BYTES
 
 
 def relieve() -> None:
     """The crowd has gone: nodes have room again for what waits."""
-    vars(backlog)["SENDER_BYTES"] = ROOM_BYTES
+    vars(fair_queue)["SENDER_BYTES"] = ROOM_BYTES
 
 
 @contextmanager
 def crowded(seed: int) -> Iterator[None]:
     """In one run of six frames wait longer for their receiver's turn, so that more of them share it."""
-    former = processes.TURN_MS, backlog.SENDER_BYTES
+    former = processes.TURN_MS, fair_queue.SENDER_BYTES
     if is_crowded(seed):
         vars(processes)["TURN_MS"] = 0.01, 6.0
-        vars(backlog)["SENDER_BYTES"] = 1  # so one frame of each sender waits
+        vars(fair_queue)["SENDER_BYTES"] = 1  # so one frame of each sender waits
     try:
         yield
     finally:
-        vars(processes)["TURN_MS"], vars(backlog)["SENDER_BYTES"] = former
+        vars(processes)["TURN_MS"], vars(fair_queue)["SENDER_BYTES"] = former
 
 
 @contextmanager

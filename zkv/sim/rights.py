@@ -18,8 +18,8 @@ from zkv.core.protocol.messages import ReadGrant, read
 from zkv.sim.history import Violation
 
 if TYPE_CHECKING:
-    from zkv.core.node.groups import Group
-    from zkv.core.node.takeover import Takeover
+    from zkv.core.node.replication.groups import Group
+    from zkv.core.node.replication.takeover import Takeover
     from zkv.core.shardmap import Shard
     from zkv.sim.processes import NodeProcess
 

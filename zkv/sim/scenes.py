@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from zkv.core import operations
 from zkv.core.client import sending
-from zkv.core.node import fills, streams
+from zkv.core.node.replication import backfill, streams
 from zkv.core.protocol import wire
 from zkv.core.shardmap import DOWN
 from zkv.sim.processes import MANAGER_PID
@@ -51,7 +51,7 @@ def _a_long_past(campaign: Campaign) -> None:
     """Nodes leave their sets and come back, which takes long, as it goes entry by entry. Meanwhile one shard is given
     up, and begins anew, while the fill goes on for the others."""
     world, rng = campaign.world, campaign.rng
-    vars(fills).update(CHUNK_ENTRIES=1, WINDOW_CHUNKS=4)
+    vars(backfill).update(CHUNK_ENTRIES=1, WINDOW_CHUNKS=4)
     world.network.latency_ms = 2.0, 5.0
     world.make_restless(0.0, 0.0, 0.03)
     campaign.pause_ms = 5.0

@@ -18,9 +18,9 @@ from collections import defaultdict
 from collections.abc import Iterable, Set
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from zkv.core.node.entries import ABSENT, is_tombstone, opened, version_of
-from zkv.core.node.history import SYSTEM
-from zkv.core.node.tails import ADOPTED
+from zkv.core.node.replication.tails import ADOPTED
+from zkv.core.node.serving.watch_history import SYSTEM
+from zkv.core.node.storage.entries import ABSENT, is_tombstone, opened, version_of
 from zkv.core.protocol import wire
 from zkv.core.shardmap import Shard, shard_of
 from zkv.sim.history import Violation

@@ -18,16 +18,16 @@ from zkv.core.manager.clock import ClusterClock
 from zkv.core.manager.manager import Manager
 from zkv.core.manager.roster import Roster
 from zkv.core.mapsync.follower import Follower, News
-from zkv.core.node.expiry import Expiry
-from zkv.core.node.history import History
-from zkv.core.node.local import Local
-from zkv.core.node.primary import Primary
-from zkv.core.node.read_leases import ReadLeases
-from zkv.core.node.requests import Requests
-from zkv.core.node.sessions import Record
-from zkv.core.node.surveys import Survey, Surveys
-from zkv.core.node.takeover import Takeovers
-from zkv.core.node.walks import Walk
+from zkv.core.node.replication.primary import Primary
+from zkv.core.node.replication.read_leases import ReadLeases
+from zkv.core.node.replication.takeover import Takeovers
+from zkv.core.node.serving.executor import Requests
+from zkv.core.node.serving.multi_shard_scan import Survey, Surveys
+from zkv.core.node.serving.scan import Walk
+from zkv.core.node.serving.sessions import Record
+from zkv.core.node.serving.watch_history import History
+from zkv.core.node.state import Local
+from zkv.core.node.storage.timing_wheel import Expiry
 from zkv.core.protocol import wire
 from zkv.core.shardmap import Delta
 from zkv.sim.plants import PLANTS, Patch, Plant

@@ -15,9 +15,9 @@ from zkv.core.client.client import ClientCore
 from zkv.core.client.links import Link
 from zkv.core.client.routing import Routing
 from zkv.core.client.sending import Sending
-from zkv.core.node.alone import Alone
-from zkv.core.node.history import History
+from zkv.core.node.fast_path import Alone
 from zkv.core.node.node import Node
+from zkv.core.node.serving.watch_history import History
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address
 from zkv.core.protocol.messages import Ack, ReadGrant, Request, WritesPart, read, read_parts

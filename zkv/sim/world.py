@@ -16,9 +16,9 @@ from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
 from zkv.core.manager.effects import Persist, Stored, applied
-from zkv.core.node.history import SYSTEM
 from zkv.core.node.invariants import check_node
 from zkv.core.node.node import Node
+from zkv.core.node.serving.watch_history import SYSTEM
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH
 from zkv.core.protocol.messages import Admin, Dead, WritesPart, encode

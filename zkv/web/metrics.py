@@ -11,7 +11,7 @@ from prometheus_client.registry import Collector
 
 from zkv.core.manager.disks import TROUBLES
 from zkv.core.manager.events import KINDS
-from zkv.core.node.timings import BOUNDS_MS, REFUSALS
+from zkv.core.node.latency_stats import BOUNDS_MS, REFUSALS
 from zkv.monitor.observer import View
 
 HEALTHS: Final = ("healthy", "healing", "degraded", "unavailable", "forming")

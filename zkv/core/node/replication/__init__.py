@@ -1,0 +1,1 @@
+"""Replication between nodes: primaries, backups, leases, takeover and backfill."""

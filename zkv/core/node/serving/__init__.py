@@ -1,0 +1,1 @@
+"""Client requests at a node: validation, deduplication, execution, replies, scans and watches."""

@@ -1,0 +1,1 @@
+"""A node's data: entries, expiry, the memory limit, and WAL records."""

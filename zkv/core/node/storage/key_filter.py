@@ -1,0 +1,58 @@
+"""Remembers which keys were used, for LRU eviction, in a few bytes per stored entry.
+
+A set would keep every key object alive, which takes as much memory as a small entry does. So only the newest keys are
+kept in a set. The others are marked in a byte array at the position of their hash (a Bloom filter with one hash
+function). A false positive spares a cold entry for one round of eviction; there are no false negatives.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from zkv.core.node.storage.timing_wheel import Key
+from zkv.core.shardmap import shard_of, shards_of
+
+EXACT_KEYS: Final = 4096
+"""Up to this many keys the filter is exact."""
+BYTES_PER_ENTRY: Final = 8
+
+
+class KeyFilter:
+    """An approximate set of keys."""
+
+    __slots__ = ("_marked", "_marks", "_newest")
+
+    def __init__(self) -> None:
+        self._newest: set[Key] = set()
+        self._marks = bytearray()
+        self._marked = 0
+
+    def __len__(self) -> int:
+        """Return the approximate number of keys."""
+        return self._marked + len(self._newest)
+
+    def __contains__(self, key: Key) -> bool:
+        marks = self._marks
+        # The hash of the shard map, unlike builtin hash(), is the same in every process, which keeps runs repeatable.
+        return key in self._newest or (bool(marks) and marks[shard_of(key, len(marks))] == 1)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether a quarter of the keys that were never added would be false positives."""
+        return 4 * self._marked > len(self._marks)
+
+    def update(self, keys: Iterable[Key], entries: int) -> None:
+        """Add keys. `entries`: how many entries the node stores, which determines the size of the filter."""
+        self._newest.update(keys)
+        if len(self._newest) <= EXACT_KEYS:
+            return
+        if not self._marks:
+            self._marks = bytearray(BYTES_PER_ENTRY * max(entries, EXACT_KEYS) + 1)
+        marks, size, marked = self._marks, len(self._marks), self._marked
+        for place in shards_of(list(self._newest), size):
+            if not marks[place]:
+                marks[place] = 1
+                marked += 1
+        self._marked = marked
+        self._newest = set()

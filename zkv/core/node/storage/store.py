@@ -1,0 +1,263 @@
+"""Stores a node's entries, one table for each shard (key -> version, value and expiry), and each shard's positions.
+
+A value is stored as it arrives (bytes, str, a number, an ExtType) and never inspected. `None` marks a tombstone: a
+delete keeps its version until every in-sync member has passed it (SAFETY 10). The expiry is the cluster time in
+milliseconds from which on the primary deletes the entry (SAFETY 28), 0 for never. `entries` defines the stored form.
+
+`positions[shard]` is the version of the newest entry applied, `committed[shard]` the version up to which this replica
+knows the history to be committed (SAFETY 17): always committed <= position. `bytes` is the memory of all entries as
+`sizes` computes it, exact after every change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import repeat
+from typing import Any, Final
+
+from zkv.core.node.storage.entries import (
+    ABSENT,
+    Entry,
+    StoredEntry,
+    away_bytes,
+    copied,
+    expires_ms_of,
+    opened,
+    size_of_all_stored,
+    size_of_stored,
+    stored,
+    stored_all,
+    version_of,
+)
+from zkv.core.node.storage.sizes import ENTRY_BYTES, EXPIRY_BYTES, size_of, size_of_all
+from zkv.core.node.storage.timing_wheel import Expiry
+from zkv.core.protocol.messages import Row
+
+MEMORY_MORE_BYTES: Final = {str: 151, bytes: 134}
+"""By how much an entry takes more in memory than in a file, by the type of its key."""
+MOVED_BYTES: Final = 64 * 1024
+"""Approximate size of the entries that one step of `defragment` moves."""
+MOVED_KEYS: Final = 256
+
+
+class Store:
+    """All shards of one node. A shard without data is an empty dict: 64 bytes."""
+
+    __slots__ = ("away_bytes", "bytes", "committed", "expiry", "positions", "tables")
+
+    def __init__(self, shards: int) -> None:
+        self.tables: list[dict[str | bytes, StoredEntry]] = [{} for _ in range(shards)]
+        self.positions: dict[int, int] = dict.fromkeys(range(shards), 0)
+        self.committed: dict[int, int] = dict.fromkeys(range(shards), 0)
+        self.bytes = 0
+        self.away_bytes = 0
+        """Length of the values that are not in memory (`overflow`)."""
+        self.expiry = Expiry(self._expiry_of)
+
+    def _expiry_of(self, shard: int, key: str | bytes) -> int:
+        return expires_ms_of(self.tables[shard].get(key, ABSENT))
+
+    # --- outcomes --------------------------------------------------------------------------------------------------
+
+    def apply(
+        self,
+        shards: Sequence[int],
+        keys: Sequence[Any],
+        versions: Sequence[int],
+        values: Sequence[Any],
+        expiries: Sequence[int] | None = None,
+    ) -> int:
+        """Apply columns of outcomes, in counter order, that continue each shard's history. Return the entries'
+        bytes."""
+        if len(keys) == 1:
+            return self._apply_one(shards[0], keys[0], versions[0], values[0], expiries[0] if expiries else 0)
+        self.positions.update(zip(shards, versions, strict=True))
+        return self.replace(shards, keys, versions, values, expiries)
+
+    def replace(
+        self,
+        shards: Sequence[int],
+        keys: Sequence[Any],
+        versions: Sequence[int],
+        values: Sequence[Any],
+        expiries: Sequence[int] | None,
+    ) -> int:
+        """The same, but positions stay."""
+        tables = map(self.tables.__getitem__, shards)
+        fresh: list[Any] = []
+        former: list[StoredEntry] = []
+        entries = stored_all(versions, values, expiries)
+        if expiries is None and not self.expiry.count:
+            for table, key, entry in zip(tables, keys, entries, strict=True):
+                known = table.get(key)
+                table[key] = entry
+                if known is None:
+                    fresh.append(key)
+                else:
+                    former.append(known)
+        else:
+            until = repeat(0) if expiries is None else expiries
+            for table, shard, key, entry, expires_ms in zip(tables, shards, keys, entries, until, strict=False):
+                known = table.get(key)
+                table[key] = entry
+                if known is None:
+                    fresh.append(key)
+                else:
+                    former.append(known)
+                    self._forget_expiry(shard, key, expires_ms_of(known))
+                if expires_ms:
+                    self.expiry.add(shard, key, expires_ms)
+                    self.bytes += EXPIRY_BYTES
+        if self.away_bytes:
+            self.away_bytes -= sum(map(away_bytes, former))
+        size = size_of_all_stored(entries)
+        self.bytes += size - size_of_all_stored(former) + size_of_all(fresh) + ENTRY_BYTES * len(fresh)
+        return size
+
+    def _apply_one(self, shard: int, key: Any, version: int, value: Any, expires_ms: int) -> int:
+        entry, table = stored(version, value, expires_ms), self.tables[shard]
+        known, table[key] = table.get(key), entry
+        self.positions[shard] = version
+        size = size_of_stored(entry)
+        if known is None:
+            self.bytes += size + size_of(key) + ENTRY_BYTES
+        else:
+            self.bytes += size - size_of_stored(known)
+            if self.away_bytes:
+                self.away_bytes -= away_bytes(known)
+            if self.expiry.count:
+                self._forget_expiry(shard, key, expires_ms_of(known))
+        if expires_ms:
+            self.expiry.add(shard, key, expires_ms)
+            self.bytes += EXPIRY_BYTES
+        return size
+
+    def _forget_expiry(self, shard: int, key: str | bytes, expires_ms: int) -> None:
+        if expires_ms:
+            self.expiry.remove(shard, key, expires_ms)
+            self.bytes -= EXPIRY_BYTES
+
+    def _set(self, shard: int, key: str | bytes, entry: StoredEntry) -> None:
+        """Replace one entry."""
+        table = self.tables[shard]
+        self._account(shard, key, table.get(key), -1)
+        table[key] = entry
+        self._account(shard, key, entry, 1)
+
+    def size_of_entry(self, key: str | bytes, entry: StoredEntry) -> int:
+        """Memory of an entry with its key, in bytes."""
+        size = ENTRY_BYTES + size_of(key) + size_of_stored(entry)
+        return size + EXPIRY_BYTES if expires_ms_of(entry) else size
+
+    def _account(self, shard: int, key: str | bytes, entry: StoredEntry | None, sign: int) -> None:
+        """Add an entry to `bytes` and to the timing wheel (`sign` 1), or remove it from them (-1)."""
+        if entry is None:
+            return
+        self.bytes += sign * self.size_of_entry(key, entry)
+        if self.away_bytes:
+            self.away_bytes += sign * away_bytes(entry)
+        if expires_ms := expires_ms_of(entry):
+            (self.expiry.add if sign > 0 else self.expiry.remove)(shard, key, expires_ms)
+
+    def exchange(self, shard: int, key: str | bytes, entry: StoredEntry) -> None:
+        """Store an entry in another form: its value leaves memory, or comes back."""
+        table = self.tables[shard]
+        known, table[key] = table[key], entry
+        self.bytes += size_of_stored(entry) - size_of_stored(known)
+        self.away_bytes += away_bytes(entry) - away_bytes(known)
+
+    def adopt(self, shard: int, rows: Iterable[Row]) -> list[Row]:
+        """Apply rows of a re-sent tail above this shard's position; returns those that were new (SAFETY 16)."""
+        fresh = []
+        for row in rows:
+            if row.version > self.positions[shard]:
+                self._set(shard, row.key, stored(row.version, row.value, row.expires_ms))
+                self.positions[shard] = row.version
+                fresh.append(row)
+        return fresh
+
+    def drop_tombstone(self, shard: int, key: str | bytes, version: int) -> None:
+        """Forget a tombstone, unless the key has been written since."""
+        table = self.tables[shard]
+        grave = stored(version, None, 0)
+        if table.get(key) == grave:
+            del table[key]
+            self.bytes -= self.size_of_entry(key, grave)
+
+    def fill(
+        self, shard: int, keys: Sequence[Any], versions: Sequence[int], values: Sequence[Any], expiries: Sequence[int]
+    ) -> list[int]:
+        """Take a chunk of a copy that is being made, but keep newer entries (SAFETY 21). Return the places taken."""
+        table = self.tables[shard]
+        entries = stored_all(versions, values, expiries)
+        taken = []
+        for place, (key, version, entry) in enumerate(zip(keys, versions, entries, strict=True)):
+            if version_of(table.get(key, ABSENT)) < version:
+                self._set(shard, key, entry)
+                taken.append(place)
+        return taken
+
+    def clear(self, shard: int) -> None:
+        """Clear a shard that this node no longer holds, or will be filled with."""
+        table = self.tables[shard]
+        self.bytes -= ENTRY_BYTES * len(table) + size_of_all(list(table)) + size_of_all_stored(list(table.values()))
+        if self.away_bytes:
+            self.away_bytes -= sum(map(away_bytes, table.values()))
+        if self.expiry.count:
+            for key, entry in table.items():
+                self._forget_expiry(shard, key, expires_ms_of(entry))
+        self.tables[shard] = {}
+        self.positions[shard] = 0
+        self.committed[shard] = 0
+
+    def defragment(self) -> Iterator[int]:
+        """Move all keys and entries to newly allocated memory, and shrink the tables. Yields the bytes moved after each
+        short step. The store may be changed between steps.
+
+        The allocators fill partly used pages first, so the copies lie close together and other pages become free.
+        Invariant: no step changes the contents, the account or the expiries.
+        """
+        for shard in range(len(self.tables)):
+            keys = list(self.tables[shard])
+            keys.reverse()
+            while keys:
+                yield self._move(shard, keys)
+            # A dict keeps its size when keys are deleted. Its copy is as small as the keys allow.
+            self.tables[shard] = dict(self.tables[shard].items())
+            yield 0
+        for _ in self.expiry.shrink():
+            yield 0
+
+    def _move(self, shard: int, keys: list[str | bytes]) -> int:
+        """Take some keys from the end of `keys` and move their entries. Return the entries' bytes."""
+        table, size = self.tables[shard], 0
+        # The originals stay alive until the end, or each copy would take the place that the previous one has left.
+        originals = []
+        for _ in range(min(len(keys), MOVED_KEYS)):
+            key = keys.pop()
+            entry = table.pop(key, None)
+            if entry is None:
+                continue
+            originals.append((key, entry))
+            key = copied(key)
+            table[key] = copied(entry)
+            if self.expiry.count and (expires_ms := expires_ms_of(entry)):
+                self.expiry.remove(shard, key, expires_ms)  # the timing wheel refers to the key as well
+                self.expiry.add(shard, key, expires_ms)
+            size += size_of_stored(entry)
+            if size >= MOVED_BYTES:
+                break
+        return size
+
+    def opened(self, shard: int) -> dict[str | bytes, Entry]:
+        """All entries of a shard as (version, value, expiry)."""
+        return {key: opened(entry) for key, entry in self.tables[shard].items()}
+
+    def written_bytes(self) -> int:
+        """About what the entries take when they are written down."""
+        more = sum(len(table) * MEMORY_MORE_BYTES[type(next(reversed(table)))] for table in self.tables if table)
+        return max(0, self.bytes - more - (EXPIRY_BYTES - 8) * self.expiry.count) + self.away_bytes
+
+    def count(self) -> int:
+        """Entries held, tombstones included."""
+        return sum(map(len, self.tables))
