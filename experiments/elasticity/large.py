@@ -21,7 +21,7 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.record import experiment, record
-from zkv.core.manager.steering import LEISURE_BEATS
+from zkv.core.manager.shards.scheduler import LEISURE_BEATS
 from zkv.core.node.storage.entries import stored
 from zkv.core.protocol import wire
 from zkv.core.settings import ClusterSettings

@@ -25,7 +25,7 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.crowd import Crowd
 from experiments.shared.record import experiment, record
-from zkv.core.manager.steering import candidates
+from zkv.core.manager.shards.scheduler import candidates
 from zkv.core.placement.rearrange import rearrange
 from zkv.core.protocol import wire
 

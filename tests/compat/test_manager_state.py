@@ -16,8 +16,8 @@ from experiments.shared.processes import Children
 from tests.compat import contents
 from tests.compat.support import WAIT_S, cli, cli_json, copy_of, etcd_call, read_json, server, versions_with
 from zkv import Client
-from zkv.core.manager.election import head_of
-from zkv.core.manager.pages import Book
+from zkv.core.manager.state.election import head_of
+from zkv.core.manager.state.pages import Book
 from zkv.core.protocol.wire import pack_u64
 from zkv.core.shardmap import DEAD, Shard
 from zkv.net.registers.sqlite import Sqlite

@@ -17,8 +17,8 @@ from experiments.shared.processes import Children, free_ports
 from tests.process.support import WAIT_S, run
 from zkv import Client
 from zkv.core.manager.effects import Persist, Stored
-from zkv.core.manager.election import HEAD
-from zkv.core.manager.pages import RING_PAGES, Book
+from zkv.core.manager.state.election import HEAD
+from zkv.core.manager.state.pages import RING_PAGES, Book
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, Member, Shard, ShardMap
 from zkv.local.processes import python_command

@@ -17,7 +17,7 @@ from experiments.shared.load import loaded
 from experiments.shared.processes import Children
 from tests.process.support import WAIT_S, eventually, run
 from zkv import Client, __version__
-from zkv.core.manager.election import HEAD
+from zkv.core.manager.state.election import HEAD
 from zkv.net.registers import Unanswered
 from zkv.net.registers.etcd import Etcd
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.scenario.town import Town
 from zkv.core import operations
-from zkv.core.manager.returns import TERM_MS
+from zkv.core.manager.shards.disk_rejoin import TERM_MS
 from zkv.core.protocol import wire
 
 KEYS = [f"key{number}" for number in range(12)]

@@ -9,8 +9,8 @@ import pytest
 from tests.scenario.town import Town
 from zkv.core.epochs import COUNTER_WORN
 from zkv.core.manager.effects import Persist, Send, Stored, applied
-from zkv.core.manager.recovery import NEWER_MS, SPOKE_MS, Recovery
-from zkv.core.manager.strangers import CLAIM_MS
+from zkv.core.manager.membership.foreign_nodes import CLAIM_MS
+from zkv.core.manager.state.map_recovery import NEWER_MS, SPOKE_MS, Recovery
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.shardmap import DEAD, DOWN, LINE_STEP, UP, Member, Shard, ShardMap

@@ -24,7 +24,7 @@ from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
 from zkv.core.manager.manager import Manager
-from zkv.core.manager.pages import Book
+from zkv.core.manager.state.pages import Book
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.sim.processes import ClientProcess, Process

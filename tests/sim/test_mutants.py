@@ -7,7 +7,7 @@ import time
 import pytest
 
 from tests.sim.mutants import Shaken, live_through
-from zkv.core.manager.pages import Book
+from zkv.core.manager.state.pages import Book
 
 LONG_S = 120.0
 

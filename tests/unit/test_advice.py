@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from zkv.core.manager.advice import advise
+from zkv.core.manager.admin.scaling_advice import advise
 from zkv.core.protocol.messages import Load
 from zkv.core.shardmap import UP, Member
 

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zkv.core.manager.clock import ClusterClock
+from zkv.core.manager.cluster_clock import ClusterClock
 from zkv.core.node.cluster_clock import ASK_MS, SOON_MS, STRAY_MS, Clock
 from zkv.core.settings import ClusterSettings
 

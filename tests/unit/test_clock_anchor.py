@@ -3,9 +3,9 @@
 import pytest
 
 from tests.unit.manager_world import World
-from zkv.core.manager.clock import ClusterClock
+from zkv.core.manager.cluster_clock import ClusterClock
 from zkv.core.manager.effects import Persist
-from zkv.core.manager.pages import Book
+from zkv.core.manager.state.pages import Book
 from zkv.core.settings import ClusterSettings
 
 WALL_MS = 1_800_000_000_000

@@ -6,7 +6,7 @@ import pytest
 
 from tests.unit.manager_world import World
 from tests.unit.test_pressure import MIB, Weighed
-from zkv.core.manager.capacity import DRAIN_FILL, Shortage, shortage
+from zkv.core.manager.admin.capacity import DRAIN_FILL, Shortage, shortage
 from zkv.core.protocol.messages import Load
 
 

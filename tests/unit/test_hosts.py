@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from tests.unit.manager_world import World, boot_of
 from zkv.cli.clusterview import remarks, status_text
-from zkv.core.manager.steering import _part
+from zkv.core.manager.shards.scheduler import _part
 from zkv.core.placement.initial import Candidate, form, shares
 from zkv.core.placement.rearrange import rearrange
 from zkv.core.protocol import wire

@@ -9,7 +9,7 @@ import pytest
 
 from tests.unit.manager_world import CLUSTER, World, boot_of
 from zkv.core.manager import manager
-from zkv.core.manager.administration import VERBS
+from zkv.core.manager.admin.commands import VERBS
 from zkv.core.manager.effects import Publish, Send
 from zkv.core.mapsync import relay_tree
 from zkv.core.node.node import Node
@@ -33,7 +33,7 @@ def test_repairs_are_planned_before_the_balance() -> None:
 
 def test_a_death_in_the_middle_of_a_plan(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rearrange, "SLICE_WORK", 50)
-    monkeypatch.setattr("zkv.core.manager.steering.is_large", lambda *_: True)
+    monkeypatch.setattr("zkv.core.manager.shards.scheduler.is_large", lambda *_: True)
     world = World("ABCD", working=True, shards=64)
     world.join("F")
     world.run(200)
@@ -73,7 +73,7 @@ def test_an_operators_plan_is_made_in_slices(monkeypatch: pytest.MonkeyPatch) ->
     world = World("ABCD", shards=64)
     world.join("F")
     whole = VERBS["plan"](world.manager, {})
-    monkeypatch.setattr("zkv.core.manager.administration.is_large", lambda *_: True)
+    monkeypatch.setattr("zkv.core.manager.admin.commands.is_large", lambda *_: True)
     answers = [VERBS["plan"](world.manager, {}) for _ in range(100)]
     assert whole["copies"]
     assert answers[0] == {"planning": True}

@@ -6,7 +6,7 @@ from itertools import permutations
 
 import pytest
 
-from zkv.core.manager.election import HEAD, Answer, Election, Head
+from zkv.core.manager.state.election import HEAD, Answer, Election, Head
 from zkv.core.mapsync.leader_discovery import Leaders
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Hello, Leader, encode

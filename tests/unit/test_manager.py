@@ -8,7 +8,7 @@ import pytest
 
 from tests.unit.manager_world import CLUSTER, World, boot_of, told
 from zkv.core.manager.effects import Persist, Publish, Send
-from zkv.core.manager.roster import DEAD_LIMIT
+from zkv.core.manager.membership.roster import DEAD_LIMIT
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Load
 from zkv.core.settings import ClusterSettings

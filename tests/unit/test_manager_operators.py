@@ -9,7 +9,7 @@ from itertools import pairwise
 import pytest
 
 from tests.unit.manager_world import World, boot_of, told
-from zkv.core.manager.steering import LEISURE_BEATS
+from zkv.core.manager.shards.scheduler import LEISURE_BEATS
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Load
 

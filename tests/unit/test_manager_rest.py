@@ -9,7 +9,7 @@ import pytest
 
 from tests.unit.manager_world import World, boot_of
 from zkv.core.manager.effects import Effect, Publish
-from zkv.core.manager.rest import REST_AFTER_MS, Rest
+from zkv.core.manager.idle_mode import REST_AFTER_MS, Rest
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Load
 from zkv.core.settings import ClusterSettings

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from zkv.core.manager.capacity import memory
+from zkv.core.manager.admin.capacity import memory
 from zkv.core.protocol.messages import Load
 from zkv.core.shardmap import DOWN, UP, Member, Shard, ShardMap
 

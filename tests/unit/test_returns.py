@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.unit.manager_world import World, boot_of
-from zkv.core.manager import returns
+from zkv.core.manager.shards import disk_rejoin
 from zkv.core.protocol import wire
 from zkv.core.shardmap import DEAD, UP
 
@@ -91,7 +91,7 @@ def test_a_node_that_stops_reading_is_not_waited_for() -> None:
         came_back(world, f"{name}'", [name])
     world.ask(wire.DEAD, "A'", [boot_of("C")], cluster=0)
     world.ask(wire.JOIN, "C'", {"name": "C", "endpoint": "tcp://C:2", "reading": 0.5}, cluster=0)
-    world.run(returns.TERM_MS + returns.SILENT_MS + 1000)
+    world.run(disk_rejoin.TERM_MS + disk_rejoin.SILENT_MS + 1000)
     assert sets(world) == ["A'B'", "A'B'"]
 
 
@@ -105,7 +105,7 @@ def test_the_first_to_come_back_wait_for_the_others() -> None:
         world.run(100)
         waited_ms += 100
         assert waited_ms < 30_000
-    assert returns.TERM_MS <= waited_ms <= returns.TERM_MS + 1000
+    assert disk_rejoin.TERM_MS <= waited_ms <= disk_rejoin.TERM_MS + 1000
 
 
 def test_who_was_dropped_before_the_stop_does_not_come_back_with_old_data() -> None:
@@ -178,7 +178,7 @@ def test_nobody_vouches_for_a_lone_disk_if_the_state_was_lost(back: str, is_doub
     world.proof("B")
     for name in back:
         came_back(world, f"{name}'", [name])
-    world.run(2 * returns.TERM_MS)
+    world.run(2 * disk_rejoin.TERM_MS)
     assert all("A'" in one for one in sets(world))
     assert ("the data of B" in world.manager.status().get("doubt", "")) == is_doubted
 

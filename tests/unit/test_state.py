@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from zkv.core.manager import pages
 from zkv.core.manager.effects import Event, Persist, Stored
-from zkv.core.manager.events import KEPT
-from zkv.core.manager.pages import Book
+from zkv.core.manager.event_log import KEPT
+from zkv.core.manager.state import pages
+from zkv.core.manager.state.pages import Book
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, UP, Delta, Member, Shard, ShardMap
 from zkv.errors import SettingError, UsageError, ZkvError

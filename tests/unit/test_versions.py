@@ -14,7 +14,7 @@ from zkv.client.failures import error_of
 from zkv.core import features, operations
 from zkv.core.client.calls import UNREACHABLE, Call
 from zkv.core.manager.effects import Persist, Send
-from zkv.core.manager.pages import Book
+from zkv.core.manager.state.pages import Book
 from zkv.core.node.node import Node
 from zkv.core.protocol import wire
 from zkv.core.protocol.access import PROTOCOLS_COUNTED, Rejections

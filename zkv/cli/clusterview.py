@@ -85,7 +85,7 @@ def _remarks(status: Mapping[str, Any]) -> list[str]:
 
 def _visitors(status: Mapping[str, Any]) -> list[str]:
     """Nodes of other clusters that wait at this endpoint for their own manager, a line for each cluster."""
-    from zkv.core.manager.events import listed
+    from zkv.core.manager.event_log import listed
 
     names: dict[str, list[str]] = {}
     for one in status["visitors"]:
@@ -108,7 +108,7 @@ def _other_protocols(status: Mapping[str, Any]) -> list[str]:
 
 
 def _disk_troubles(status: Mapping[str, Any]) -> list[str]:
-    from zkv.core.manager.disks import describe
+    from zkv.core.manager.membership.disk_reports import describe
 
     troubled = [node for node in status["nodes"] if node.get("disk_trouble")]
     return [describe(node["name"], node["disk_trouble"]) for node in troubled[:REASONS_SHOWN]]
@@ -117,7 +117,7 @@ def _disk_troubles(status: Mapping[str, Any]) -> list[str]:
 def _versions(status: Mapping[str, Any]) -> list[str]:
     """Return the version of each process unless all run the manager's, and the features that wait for an upgrade."""
     from zkv.core.features import UNANNOUNCED_VERSION
-    from zkv.core.manager.events import listed
+    from zkv.core.manager.event_log import listed
 
     names: dict[str, list[str]] = {status.get("version", UNANNOUNCED_VERSION): ["manager"]}
     for standby in status.get("standbys", ()):
@@ -137,7 +137,7 @@ def _versions(status: Mapping[str, Any]) -> list[str]:
 
 def _way_back(status: Mapping[str, Any]) -> list[str]:
     """What can be done about lost shards; no lines while the manager still finds out who has them."""
-    from zkv.core.manager.losses import hope
+    from zkv.core.manager.shards.lost_shards import hope
 
     if status["awaited"]:
         return [hope(one["name"] for one in status["awaited"])]
@@ -331,7 +331,7 @@ def lost_shards(map: ShardMap) -> list[int]:
 def silent_members(map: ShardMap, words: Sequence[str]) -> list[Member]:
     """The members that an operator declares dead by these names or boot ids. If a live node has taken over a name, its
     earlier holders are meant. Raises UsageError."""
-    from zkv.core.manager.events import listed
+    from zkv.core.manager.event_log import listed
     from zkv.core.shardmap import DEAD, UP
 
     found: dict[int, Member] = {}

@@ -1,7 +1,7 @@
 """Names the messages, operations and formats that were added after the first release of protocol 9.
 
 Every node announces the features that it supports. The manager enables a feature once all members support it
-(`zkv.core.manager.versions`), and no process uses a feature before that. Processes of different releases can therefore
+(`zkv.core.manager.membership.feature_negotiation`), and no process uses a feature before that. Processes of different releases can therefore
 share a cluster during an upgrade.
 
 To add a feature, give it a name here and guard its use: a node checks `Contact.features`, and an operation names its

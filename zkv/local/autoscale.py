@@ -1,7 +1,7 @@
 """Adds and drains nodes as the manager advises: `zkv-launch start --autoscale MIN:MAX`.
 
 To keep nodes from being added and drained in turn, the manager advises nothing between its thresholds
-(`zkv.core.manager.advice`). In addition, advice is followed only after it has lasted for some time, and each change is
+(`zkv.core.manager.admin.scaling_advice`). In addition, advice is followed only after it has lasted for some time, and each change is
 followed by a pause, until the cluster has settled and its load figures are valid again.
 """
 

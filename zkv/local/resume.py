@@ -144,7 +144,7 @@ def _export_placement(data_dir: Path) -> str | None:
 
     This is for data whose `plan.json` is lost, or is from release 0.1, which did not record --shard-map.
     """
-    from zkv.core.manager.pages import Book, Damaged
+    from zkv.core.manager.state.pages import Book, Damaged
     from zkv.net.registers.sqlite import FILE_NAME, Sqlite
 
     if (data_dir / MANAGER / FILE_NAME).exists():

@@ -22,7 +22,7 @@ import zmq
 from zkv.core.limits import HEARTBEAT_BYTES, MANAGER_FRAMES
 from zkv.core.manager.effects import Effect, Event, Probe, Publish, Send
 from zkv.core.manager.manager import Manager
-from zkv.core.manager.pages import Book
+from zkv.core.manager.state.pages import Book
 from zkv.core.settings import WILDCARDS, ManagerConfig, join_endpoint, split_endpoint
 from zkv.errors import SettingError
 from zkv.net import sockets

@@ -10,10 +10,10 @@ from collections.abc import Callable, Container, Sequence
 from typing import Final, NamedTuple
 
 from zkv.core.manager.effects import Effect
-from zkv.core.manager.election import Read
 from zkv.core.manager.manager import Manager
-from zkv.core.manager.office import Office
-from zkv.core.manager.pages import Book, Damaged, Pages
+from zkv.core.manager.state.election import Read
+from zkv.core.manager.state.leadership import Office
+from zkv.core.manager.state.pages import Book, Damaged, Pages
 from zkv.core.settings import ClusterSettings
 from zkv.errors import ZkvError
 from zkv.net.lifeline import random_id

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from zkv.core.manager.effects import Stored
-from zkv.core.manager.pages import Book
+from zkv.core.manager.state.pages import Book
 from zkv.core.placement.initial import natural_order
 from zkv.errors import UsageError, ZkvError
 from zkv.net.datadir import Holdings, Inspection, has_segments, holdings, inspect

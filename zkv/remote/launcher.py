@@ -16,7 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from zkv.core.manager.election import Answer, Read, Swap
+from zkv.core.manager.state.election import Answer, Read, Swap
 from zkv.core.placement.initial import natural_order
 from zkv.core.settings import join_endpoint, split_endpoint
 from zkv.core.shardmap import ShardMap

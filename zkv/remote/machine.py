@@ -11,7 +11,7 @@ import threading
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from zkv.core.manager.election import Read, Swap
+from zkv.core.manager.state.election import Read, Swap
 from zkv.local.journal import last_line
 from zkv.local.loop import Loop
 from zkv.local.processes import Process

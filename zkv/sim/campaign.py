@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from zkv.core import operations
-from zkv.core.manager.recovery import DESERTED_MS
+from zkv.core.manager.state.map_recovery import DESERTED_MS
 from zkv.core.protocol import wire
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, shard_of

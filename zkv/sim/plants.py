@@ -17,15 +17,15 @@ from zkv.core.client import verdicts
 from zkv.core.client.batches import Batch
 from zkv.core.client.links import Link
 from zkv.core.client.routing import Routing
-from zkv.core.manager import losses, reconfigure
-from zkv.core.manager.clock import ClusterClock
+from zkv.core.manager.cluster_clock import ClusterClock
 from zkv.core.manager.effects import Persist, Publish
-from zkv.core.manager.election import Election
 from zkv.core.manager.manager import Manager
-from zkv.core.manager.office import Office
-from zkv.core.manager.returns import Returns
-from zkv.core.manager.roster import Roster
-from zkv.core.manager.strangers import Strangers
+from zkv.core.manager.membership.foreign_nodes import Strangers
+from zkv.core.manager.membership.roster import Roster
+from zkv.core.manager.shards import lost_shards, reconfigure
+from zkv.core.manager.shards.disk_rejoin import Returns
+from zkv.core.manager.state.election import Election
+from zkv.core.manager.state.leadership import Office
 from zkv.core.node import node
 from zkv.core.node.cluster_clock import Clock
 from zkv.core.node.fast_path import Alone
@@ -728,7 +728,7 @@ def rule_33_former_life_kept(patch: Patch) -> None:
 @plant
 def rule_33_reset_on_silence(patch: Patch) -> None:
     """Lost shards are created anew although a node that has the data is only silent."""
-    patch.set(losses, "is_proven_lost", lambda *rest: True)
+    patch.set(lost_shards, "is_proven_lost", lambda *rest: True)
 
 
 @plant

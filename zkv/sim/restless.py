@@ -15,10 +15,11 @@ from typing import Any, Final
 from zkv.core import shardmap
 from zkv.core.client import choosing, retrying, routing, sending
 from zkv.core.epochs import COUNTER_LIMIT
-from zkv.core.manager import rest, steering
+from zkv.core.manager import idle_mode as rest
 from zkv.core.manager.manager import Manager
-from zkv.core.manager.reconfigure import wait_list
-from zkv.core.manager.roster import Verdict
+from zkv.core.manager.membership.roster import Verdict
+from zkv.core.manager.shards import scheduler
+from zkv.core.manager.shards.reconfigure import wait_list
 from zkv.core.mapsync import relay_tree
 from zkv.core.node import manager_link, node
 from zkv.core.node.replication import backfill, primary, read_leases, streams
@@ -133,7 +134,7 @@ def limits(rng: random.Random) -> Iterator[None]:
         (node, "STASH_LIMIT", rng.choice((2, 1024))),
         (backfill, "CHUNK_ENTRIES", rng.choice((1, 2, 512))),
         (backfill, "WINDOW_CHUNKS", rng.choice((1, 4))),
-        (steering, "LEISURE_BEATS", rng.choice((1, 3))),
+        (scheduler, "LEISURE_BEATS", rng.choice((1, 3))),
         (rest, "REST_AFTER_MS", rng.choice((50.0, 50.0, 2000.0))),
         (manager_link, "WANTED_MS", rng.choice((0.0, 50.0, 5000.0))),
         (read_leases, "EARLY_MS", aside.choice((0.0, 0.0, 1000.0))),

@@ -16,10 +16,10 @@ from functools import partial
 from typing import Any, Final
 
 from zkv.core.manager.effects import Effect, Persist, Probe, Publish, Send, Stored
-from zkv.core.manager.election import HEAD, Answer, Read, Swap, head_of
 from zkv.core.manager.manager import Manager
-from zkv.core.manager.office import Office
-from zkv.core.manager.pages import Book
+from zkv.core.manager.state.election import HEAD, Answer, Read, Swap, head_of
+from zkv.core.manager.state.leadership import Office
+from zkv.core.manager.state.pages import Book
 from zkv.core.mapsync.leader_discovery import Leaders
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH

@@ -13,10 +13,10 @@ from zkv.core.client.alone import Alone as ClientAlone
 from zkv.core.client.batches import Batch
 from zkv.core.client.ending import Ending
 from zkv.core.client.sending import Sending
-from zkv.core.manager import reconfigure, steering
-from zkv.core.manager.clock import ClusterClock
+from zkv.core.manager.cluster_clock import ClusterClock
 from zkv.core.manager.manager import Manager
-from zkv.core.manager.roster import Roster
+from zkv.core.manager.membership.roster import Roster
+from zkv.core.manager.shards import reconfigure, scheduler
 from zkv.core.mapsync.follower import Follower, News
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.replication.read_leases import ReadLeases
@@ -181,7 +181,7 @@ def moves_wait_for_nobody(patch: Patch) -> None:
     on reading under its read lease, although the primary stays.)
     """
     patch.edit(
-        steering, "next_entry", "active == shard.epoch)", "active == shard.epoch) if withheld is not None else ()"
+        scheduler, "next_entry", "active == shard.epoch)", "active == shard.epoch) if withheld is not None else ()"
     )
 
 

@@ -9,8 +9,8 @@ from typing import Any, Final
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from zkv.core.manager.disks import TROUBLES
-from zkv.core.manager.events import KINDS
+from zkv.core.manager.event_log import KINDS
+from zkv.core.manager.membership.disk_reports import TROUBLES
 from zkv.core.node.latency_stats import BOUNDS_MS, REFUSALS
 from zkv.monitor.observer import View
 

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
-from zkv.core.manager.clock import Anchor
+from zkv.core.manager.cluster_clock import Anchor
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Delta, ShardMap
 

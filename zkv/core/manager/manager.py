@@ -25,26 +25,26 @@ from typing import Any, Final
 
 from zkv.core import features
 from zkv.core.epochs import COUNTER_WORN, first_epoch
-from zkv.core.manager.administration import VERBS, Preview, Refused
-from zkv.core.manager.clock import ClusterClock
-from zkv.core.manager.disks import Disks
+from zkv.core.manager.admin.commands import VERBS, Preview, Refused
+from zkv.core.manager.admin.durations import Progress
+from zkv.core.manager.admin.health import Moved, Survey, mender, survey
+from zkv.core.manager.admin.status import Reports, status
+from zkv.core.manager.cluster_clock import ClusterClock
 from zkv.core.manager.effects import Effect, Persist, Publish, Send, Stored, resets_in
-from zkv.core.manager.events import EventLog, listed
-from zkv.core.manager.health import Moved, Survey, mender, survey
-from zkv.core.manager.losses import Losses
-from zkv.core.manager.moves import Guests, Kind
-from zkv.core.manager.placements import Placement
-from zkv.core.manager.pressure import Pressure
-from zkv.core.manager.progress import Progress
-from zkv.core.manager.reconfigure import formation, reconfigure, referenced, renewed, subset_violation
-from zkv.core.manager.recovery import Recovery
-from zkv.core.manager.rest import CHORES_MS, PEACEFUL, Rest
-from zkv.core.manager.returns import Returns
-from zkv.core.manager.roster import Refusal, Roster, Verdict
-from zkv.core.manager.status import Reports, status
-from zkv.core.manager.steering import Steering, World
-from zkv.core.manager.strangers import CLAIM_MS, Strangers
-from zkv.core.manager.versions import Release, Versions
+from zkv.core.manager.event_log import EventLog, listed
+from zkv.core.manager.idle_mode import CHORES_MS, PEACEFUL, Rest
+from zkv.core.manager.membership.disk_reports import Disks
+from zkv.core.manager.membership.feature_negotiation import Release, Versions
+from zkv.core.manager.membership.foreign_nodes import CLAIM_MS, Strangers
+from zkv.core.manager.membership.roster import Refusal, Roster, Verdict
+from zkv.core.manager.shards.disk_rejoin import Returns
+from zkv.core.manager.shards.lost_shards import Losses
+from zkv.core.manager.shards.memory_pressure import Pressure
+from zkv.core.manager.shards.moves import Guests, Kind
+from zkv.core.manager.shards.placement_source import Placement
+from zkv.core.manager.shards.reconfigure import formation, reconfigure, referenced, renewed, subset_violation
+from zkv.core.manager.shards.scheduler import Steering, World
+from zkv.core.manager.state.map_recovery import Recovery
 from zkv.core.mapsync.delta_cache import RecentDeltas
 from zkv.core.mapsync.relay_tree import is_published
 from zkv.core.protocol import messages, wire

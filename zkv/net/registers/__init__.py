@@ -6,15 +6,15 @@
     relay      that of a launcher, for the managers that it has started on other machines
     errands    a thread that waits for a register, so that the manager need not
 
-The value is made of pages (`zkv.core.manager.pages`), so that a swap carries only what has changed.
+The value is made of pages (`zkv.core.manager.state.pages`), so that a swap carries only what has changed.
 """
 
 from __future__ import annotations
 
 from typing import Protocol
 
-from zkv.core.manager.election import Answer, Read, Swap
-from zkv.core.manager.pages import Pages
+from zkv.core.manager.state.election import Answer, Read, Swap
+from zkv.core.manager.state.pages import Pages
 from zkv.errors import SettingError, ZkvError
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 from concurrent.futures import Future, ThreadPoolExecutor
 
-from zkv.core.manager.election import Answer, Read, Swap
+from zkv.core.manager.state.election import Answer, Read, Swap
 from zkv.net.registers import Register, carry_out
 
 

@@ -8,8 +8,8 @@ from base64 import b64decode
 from contextlib import suppress
 from typing import Final
 
-from zkv.core.manager.election import HEAD
-from zkv.core.manager.pages import Identity, Pages, identity_of
+from zkv.core.manager.state.election import HEAD
+from zkv.core.manager.state.pages import Identity, Pages, identity_of
 from zkv.core.settings import split_endpoint
 from zkv.errors import SettingError
 from zkv.net.registers import Unanswered

@@ -13,9 +13,9 @@ import logging
 from base64 import b64decode
 from typing import Final, NamedTuple
 
-from zkv.core.manager.election import HEAD
-from zkv.core.manager.office import TAKEOVER_FACTOR
-from zkv.core.manager.pages import Identity, identity_of
+from zkv.core.manager.state.election import HEAD
+from zkv.core.manager.state.leadership import TAKEOVER_FACTOR
+from zkv.core.manager.state.pages import Identity, identity_of
 from zkv.errors import SettingError
 from zkv.net.clock import now_s
 from zkv.net.registers import Unanswered

@@ -14,8 +14,8 @@ import sqlite3
 from typing import Final
 
 from zkv.core.manager.effects import Event, Persist, Stored
-from zkv.core.manager.events import KEPT
-from zkv.core.manager.pages import Book, Damaged
+from zkv.core.manager.event_log import KEPT
+from zkv.core.manager.state.pages import Book, Damaged
 from zkv.core.protocol.wire import UNPARSABLE, unpack_u64
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Member, Shard, ShardMap

@@ -11,8 +11,8 @@ from typing import Any, Final
 
 import msgpack
 
-from zkv.core.manager.election import Answer
-from zkv.core.manager.pages import Pages
+from zkv.core.manager.state.election import Answer
+from zkv.core.manager.state.pages import Pages
 from zkv.net.found import address_of
 from zkv.net.registers import Unanswered
 

@@ -13,8 +13,8 @@ from itertools import count
 from pathlib import Path
 from typing import Final
 
-from zkv.core.manager.election import HEAD
-from zkv.core.manager.pages import FORMAT, Book, Damaged, Pages
+from zkv.core.manager.state.election import HEAD
+from zkv.core.manager.state.pages import FORMAT, Book, Damaged, Pages
 from zkv.errors import SettingError, UsageError
 from zkv.net.filelock import LocksUnsupported, check_record_locks
 from zkv.net.registers import Unanswered, format4

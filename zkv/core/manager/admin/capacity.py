@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from zkv.core.manager.steering import candidates
+from zkv.core.manager.shards.scheduler import candidates
 from zkv.core.placement.initial import natural_order, shares
 from zkv.core.protocol.messages import Load
 from zkv.core.settings import ClusterSettings

@@ -10,8 +10,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 
 from zkv.core.epochs import first_epoch
-from zkv.core.manager.events import EventLog, listed
-from zkv.core.manager.reconfigure import is_proven_lost, reset_entry
+from zkv.core.manager.event_log import EventLog, listed
+from zkv.core.manager.shards.reconfigure import is_proven_lost, reset_entry
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, UP, Member, Shard, ShardMap
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection
 from collections.abc import Set as AbstractSet
 from typing import Final, NamedTuple
 
-from zkv.core.manager.relapses import Relapses
+from zkv.core.manager.membership.flap_damping import Relapses
 from zkv.core.settings import ClusterSettings
 
 SHUNNED_MS: Final = 5000.0

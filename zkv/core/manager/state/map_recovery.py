@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from zkv.core.manager.events import listed
+from zkv.core.manager.event_log import listed
 from zkv.core.shardmap import DEAD, DOWN, UP, Member, ShardMap
 
 DESERTED_MS = 10_000.0

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Any
 
-from zkv.core.manager.events import EventLog
+from zkv.core.manager.event_log import EventLog
 from zkv.core.placement.layout import Layout, LayoutError, parse
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Member, Shard

@@ -16,8 +16,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from typing import Final, NamedTuple
 
-from zkv.core.manager.moves import Guests, Kind, Step, next_step
-from zkv.core.manager.reconfigure import next_entry
+from zkv.core.manager.shards.moves import Guests, Kind, Step, next_step
+from zkv.core.manager.shards.reconfigure import next_entry
 from zkv.core.placement.initial import Candidate, natural_order
 from zkv.core.placement.layout import Layout
 from zkv.core.placement.rearrange import Arrangement, Bound, in_slices

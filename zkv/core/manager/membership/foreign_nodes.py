@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from zkv.core.manager.effects import Send
-from zkv.core.manager.events import EventLog
+from zkv.core.manager.event_log import EventLog
 from zkv.core.protocol.messages import Join, MapPull, encode
 from zkv.core.protocol.wire import Header
 from zkv.core.settings import ClusterSettings

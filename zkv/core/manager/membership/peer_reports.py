@@ -21,7 +21,7 @@ from collections.abc import Collection, Mapping
 from collections.abc import Set as AbstractSet
 from typing import NamedTuple
 
-from zkv.core.manager.relapses import Relapses
+from zkv.core.manager.membership.flap_damping import Relapses
 from zkv.core.settings import ClusterSettings
 
 PARDON_MS = 3000.0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from zkv.core.manager.events import EventLog
+from zkv.core.manager.event_log import EventLog
 from zkv.core.shardmap import Delta, ShardMap
 
 

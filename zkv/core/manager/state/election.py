@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from math import inf
 from typing import Final, NamedTuple
 
-from zkv.core.manager.pages import Damaged, Pages
+from zkv.core.manager.state.pages import Damaged, Pages
 from zkv.core.mapsync.leader_discovery import MANAGERS_MOST
 from zkv.core.protocol import wire
 from zkv.core.protocol.codegen import Flag, Number, Texts, form_of

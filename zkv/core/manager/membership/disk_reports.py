@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from zkv.core.manager.events import EventLog
+from zkv.core.manager.event_log import EventLog
 from zkv.core.shardmap import UP, Member
 
 TROUBLES: Final = {

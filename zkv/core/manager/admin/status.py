@@ -6,10 +6,10 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from zkv.core.manager.capacity import memory
-from zkv.core.manager.disks import NOT_DURABLE
-from zkv.core.manager.health import Survey
-from zkv.core.manager.stakes import stakes
+from zkv.core.manager.admin.capacity import memory
+from zkv.core.manager.admin.failure_impact import stakes
+from zkv.core.manager.admin.health import Survey
+from zkv.core.manager.membership.disk_reports import NOT_DURABLE
 from zkv.core.protocol.messages import Load
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, STATE_NAMES, UP, Member, ShardMap

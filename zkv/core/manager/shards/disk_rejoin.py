@@ -17,7 +17,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from typing import Final, NamedTuple
 
-from zkv.core.manager.reconfigure import next_entry
+from zkv.core.manager.shards.reconfigure import next_entry
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Join
 from zkv.core.shardmap import DEAD, UP, Member, Shard, ShardMap

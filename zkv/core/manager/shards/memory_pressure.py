@@ -28,9 +28,9 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from zkv.core.manager.capacity import is_over
+from zkv.core.manager.admin.capacity import is_over
 from zkv.core.manager.effects import Event
-from zkv.core.manager.events import EventLog
+from zkv.core.manager.event_log import EventLog
 from zkv.core.placement.initial import Candidate, natural_order, shares
 from zkv.core.protocol.messages import Load
 from zkv.core.settings import ClusterSettings

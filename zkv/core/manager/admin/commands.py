@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from zkv.core.manager.advice import advise
-from zkv.core.manager.capacity import DRAIN_FILL, shortage
-from zkv.core.manager.events import listed
-from zkv.core.manager.losses import remedy, unproven
-from zkv.core.manager.roster import label
-from zkv.core.manager.status import holdings
-from zkv.core.manager.steering import candidates
+from zkv.core.manager.admin.capacity import DRAIN_FILL, shortage
+from zkv.core.manager.admin.scaling_advice import advise
+from zkv.core.manager.admin.status import holdings
+from zkv.core.manager.event_log import listed
+from zkv.core.manager.membership.roster import label
+from zkv.core.manager.shards.lost_shards import remedy, unproven
+from zkv.core.manager.shards.scheduler import candidates
 from zkv.core.placement.rearrange import Bound, in_slices
 from zkv.core.protocol.messages import Load
 from zkv.core.protocol.wire import Malformed

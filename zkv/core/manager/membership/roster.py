@@ -20,14 +20,14 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
-from zkv.core.manager.accusations import Accusations
-from zkv.core.manager.complaints import Complaints
-from zkv.core.manager.detector import Detector
 from zkv.core.manager.effects import Probe
-from zkv.core.manager.events import EventLog
-from zkv.core.manager.reach import ADVICE, CLIENTS, PEERS, Reach, apart
-from zkv.core.manager.reconfigure import leaves_a_primary, neighbours, referenced
-from zkv.core.manager.relapses import Relapses
+from zkv.core.manager.event_log import EventLog
+from zkv.core.manager.membership.client_reports import Complaints
+from zkv.core.manager.membership.failure_detector import Detector
+from zkv.core.manager.membership.flap_damping import Relapses
+from zkv.core.manager.membership.peer_reports import Accusations
+from zkv.core.manager.membership.unreachable import ADVICE, CLIENTS, PEERS, Reach, apart
+from zkv.core.manager.shards.reconfigure import leaves_a_primary, neighbours, referenced
 from zkv.core.mapsync.relay_tree import Tree
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Join, Load, Relay

@@ -18,9 +18,9 @@ from typing import Final
 
 from zkv import __version__
 from zkv.core.manager.effects import Effect, Persist, Publish, Send
-from zkv.core.manager.election import Answer, Election, Read, Swap
 from zkv.core.manager.manager import Manager
-from zkv.core.manager.pages import Book
+from zkv.core.manager.state.election import Answer, Election, Read, Swap
+from zkv.core.manager.state.pages import Book
 from zkv.core.mapsync.leader_discovery import ASK_MS
 from zkv.core.protocol import wire
 from zkv.core.protocol.access import Rejections, protocol_refusal

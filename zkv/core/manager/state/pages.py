@@ -17,10 +17,10 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from zkv.core import features
-from zkv.core.manager.clock import Anchor
+from zkv.core.manager.cluster_clock import Anchor
 from zkv.core.manager.effects import Effect, Event, Persist, Stored, applied
-from zkv.core.manager.events import KEPT
-from zkv.core.manager.reconfigure import subset_violation
+from zkv.core.manager.event_log import KEPT
+from zkv.core.manager.shards.reconfigure import subset_violation
 from zkv.core.protocol import wire
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Delta, ShardMap

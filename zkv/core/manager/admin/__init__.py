@@ -1,0 +1,1 @@
+"""Operator commands, and the status that the manager reports."""

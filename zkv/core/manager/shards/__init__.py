@@ -1,0 +1,1 @@
+"""The manager's decisions about the replicas of each shard."""
