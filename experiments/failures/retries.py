@@ -2,7 +2,7 @@
 
 This is a model of queues in simulated time, not a cluster: on one machine real nodes and the clients that overload them
 would take each other's processor, and that would be measured. Only what decides about retries is zkv's own code
-(zkv/core/client/retrying.py) with zkv's own timeouts.
+(zkv/core/client/retry_policy.py) with zkv's own timeouts.
 
 Three nodes can answer any request, each 500 a second, and get 80 % of that. From second 10 on, one of them stands still
 for 3 s. A request that is not answered in time is sent to the next node; the former one still works on it. Clients do
@@ -33,7 +33,7 @@ sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repositor
 from experiments.shared.measuring import percentile
 from experiments.shared.record import experiment, record
 from experiments.shared.wording import newest, number
-from zkv.core.client.retrying import RetryBudget, pause_ms
+from zkv.core.client.retry_policy import RetryBudget, pause_ms
 from zkv.core.client.sending import TRY_MAX_MS, TRY_MS
 
 NODES: Final = 3

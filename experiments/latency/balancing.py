@@ -39,11 +39,11 @@ from experiments.shared.record import experiment, record
 from experiments.shared.wording import newest, number
 from zkv import AsyncClient, Client
 from zkv.bench.clients import exact_loop
-from zkv.core.client.choosing import Chooser
 from zkv.core.client.client import ClientCore
-from zkv.core.client.common import Common
 from zkv.core.client.links import Link
+from zkv.core.client.replica_selection import Chooser
 from zkv.core.client.routing import Routing
+from zkv.core.client.state import Common
 from zkv.net.admin import AdminLink
 
 KEYS: Final = 2000

@@ -7,11 +7,11 @@ from collections import Counter
 
 import pytest
 
-from zkv.core.client import choosing, retrying
+from zkv.core.client import replica_selection, retry_policy
 from zkv.core.client.batches import Batch, Try
-from zkv.core.client.choosing import PROBE_EVERY, Chooser
 from zkv.core.client.links import Link
-from zkv.core.client.retrying import BACKOFF_MAX_MS, RETRY_BURST, RetryBudget, pause_ms
+from zkv.core.client.replica_selection import PROBE_EVERY, Chooser
+from zkv.core.client.retry_policy import BACKOFF_MAX_MS, RETRY_BURST, RetryBudget, pause_ms
 
 A, B, C = 1, 2, 3
 
@@ -90,13 +90,13 @@ def test_hedges_are_a_small_part_of_all_reads() -> None:
     for _ in range(10_000):
         chooser.asked(1)
         hedges += chooser.may_hedge(1)
-    assert hedges <= 10_000 * choosing.HEDGE_SHARE + 1
+    assert hedges <= 10_000 * replica_selection.HEDGE_SHARE + 1
 
 
 def test_hedges_are_not_saved_up_for_ever() -> None:
     chooser = Chooser(random.Random(1), sticky=None)
     chooser.asked(10**6)
-    assert sum(chooser.may_hedge(1) for _ in range(1000)) == choosing.HEDGE_BURST
+    assert sum(chooser.may_hedge(1) for _ in range(1000)) == replica_selection.HEDGE_BURST
 
 
 def test_late_is_relative_to_the_usual() -> None:
@@ -113,7 +113,7 @@ def test_retries_are_a_part_of_first_tries_beyond_a_few() -> None:
     for _ in range(10_000):
         budget.first_try()
         retries += budget.take(0.0)
-    assert retries <= RETRY_BURST + 10_000 * retrying.RETRY_SHARE
+    assert retries <= RETRY_BURST + 10_000 * retry_policy.RETRY_SHARE
 
 
 def test_a_spent_budget_refills_with_time() -> None:

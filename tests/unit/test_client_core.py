@@ -11,7 +11,7 @@ from zkv.core import operations
 from zkv.core.client.batches import Batch, Try
 from zkv.core.client.calls import REFUSED, Call
 from zkv.core.client.links import CLOCK_DRIFT, LATE_LIMIT, Link
-from zkv.core.client.retrying import BACKOFF_MAX_MS
+from zkv.core.client.retry_policy import BACKOFF_MAX_MS
 from zkv.core.client.routing import BATCH_OPS, SMALL_OPS
 from zkv.core.client.sending import HOLD_MS, TRY_MS, WINDOW
 from zkv.core.protocol import wire

@@ -8,8 +8,8 @@ from tests.unit.client_talk import A, B, C, S, T, Talk, failure_of, map_of
 from zkv.core import operations
 from zkv.core.client import calls, routing
 from zkv.core.client.calls import Call
-from zkv.core.client.contact import HELLO_MS, PULL_MS
-from zkv.core.client.retrying import BACKOFF_MAX_MS
+from zkv.core.client.liveness import HELLO_MS, PULL_MS
+from zkv.core.client.retry_policy import BACKOFF_MAX_MS
 from zkv.core.client.sending import TRY_MS
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER

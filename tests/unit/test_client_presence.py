@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.unit.client_talk import CLUSTER, A, B, C, S, T, Talk, failure_of, map_of
 from zkv.core import operations
 from zkv.core.client.calls import ABSENT, GONE
-from zkv.core.client.presence import KNOCK_MS, REPLACED_MS
+from zkv.core.client.pending_peers import KNOCK_MS, REPLACED_MS
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.shardmap import DEAD

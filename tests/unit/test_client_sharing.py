@@ -8,10 +8,10 @@ import pytest
 
 from tests.unit.client_talk import CLUSTER, S2, S3, A, B, C, S, T, Talk, columns, failure_of, map_of
 from zkv.core import operations
-from zkv.core.client import calls, retrying, routing
+from zkv.core.client import calls, retry_policy, routing
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
-from zkv.core.client.contact import HELLO_MS
+from zkv.core.client.liveness import HELLO_MS
 from zkv.core.client.routing import SMALL_OPS
 from zkv.core.client.sending import HOLD_MS, REPLICA_TRY_MS, TRY_MS
 from zkv.core.protocol import wire
@@ -144,7 +144,7 @@ def test_a_shared_batch_that_is_refused_in_part_is_settled_in_part() -> None:
     talk.reply(talk.request(), [7, 0], [wire.OK, wire.NOT_READY])
     assert one.done
     assert not other.done
-    talk.wait(retrying.BACKOFF_MAX_MS)
+    talk.wait(retry_policy.BACKOFF_MAX_MS)
     again = talk.request()
     assert (again.keys, again.indices, again.attempt) == ([S2], [1], 2)
     talk.reply(again, [8])
@@ -284,7 +284,7 @@ def test_a_call_whose_time_has_passed_is_not_sent() -> None:
 
 
 def test_retries_wait_when_their_budget_is_spent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retrying, "RETRY_BURST", 2.0)
+    monkeypatch.setattr(retry_policy, "RETRY_BURST", 2.0)
     talk = Talk()
     talk.put(S)
     tries = 0
@@ -293,7 +293,7 @@ def test_retries_wait_when_their_budget_is_spent(monkeypatch: pytest.MonkeyPatch
             tries += 1
             talk.reply(request, [0], [wire.BUSY])
         talk.wait(1)
-    assert 3 <= tries <= 1 + 2 + 200 * retrying.RETRIES_PER_S / 1000 + 1
+    assert 3 <= tries <= 1 + 2 + 200 * retry_policy.RETRIES_PER_S / 1000 + 1
 
 
 # --- replicas --------------------------------------------------------------------------------------------------------
@@ -305,7 +305,7 @@ def test_reads_go_to_any_replica_and_to_the_primary_when_that_cannot_say() -> No
     request = talk.request()
     talk.reply(request, [0], [wire.MOVED], [None])
     if request.to == A:
-        talk.wait(retrying.BACKOFF_MAX_MS)
+        talk.wait(retry_policy.BACKOFF_MAX_MS)
     again = talk.request()
     assert (again.to, again.op) == (A, operations.GET)
     talk.reply(again, [4], values=["v"])
@@ -383,7 +383,7 @@ def test_a_read_that_waits_for_a_silent_replica_goes_elsewhere() -> None:
 
 def test_being_sent_to_the_primary_is_no_retry() -> None:
     talk = readers()
-    for _ in range(int(4 * retrying.RETRY_BURST)):
+    for _ in range(int(4 * retry_policy.RETRY_BURST)):
         call = talk.call(operations.GET_ANY, [S])
         request = talk.request()
         if request.op == operations.GET_ANY:
@@ -398,7 +398,7 @@ def test_what_was_never_sent_pays_for_no_retry(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(routing, "BATCH_OPS", 1)
     talk = Talk()
     talk.deaf.add(A)
-    many = int(2 * retrying.RETRY_BURST)
+    many = int(2 * retry_policy.RETRY_BURST)
     call = talk.call(operations.GET, [S] * max(many, SMALL_OPS + 1))
     talk.tell(map_of((B, C), (B, C), version=2))
     for _ in range(call.count):

@@ -17,7 +17,7 @@ from typing import Any, Final, Self, TypeVar
 
 import zmq
 
-from zkv.core.client.presence import Denial
+from zkv.core.client.pending_peers import Denial
 from zkv.core.features import UNANNOUNCED_VERSION
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, Address

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import zmq
 
-from zkv.core.client.presence import Denial
+from zkv.core.client.pending_peers import Denial
 from zkv.core.settings import managers_in, split_endpoint
 from zkv.errors import NOBODY
 from zkv.net import names, resolver, sockets

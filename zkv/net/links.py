@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import zmq
 
-from zkv.core.client.presence import Denial
+from zkv.core.client.pending_peers import Denial
 from zkv.core.limits import TURN_BYTES, TURN_FRAMES
 from zkv.core.mapsync.leader_discovery import Leaders
 from zkv.core.protocol import wire

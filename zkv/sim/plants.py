@@ -13,7 +13,7 @@ from textwrap import dedent
 from typing import Any, Final
 
 from zkv.core import operations
-from zkv.core.client import verdicts
+from zkv.core.client import failure_outcome
 from zkv.core.client.batches import Batch
 from zkv.core.client.links import Link
 from zkv.core.client.routing import Routing
@@ -461,7 +461,7 @@ def rule_25_turned_away_and_done_later(patch: Patch) -> None:
 @plant
 def rule_25_timeouts_reported_as_not_done(patch: Patch) -> None:
     """A client reports a write as not done when there was only no answer."""
-    patch.set(verdicts, "in_doubt", lambda batch, under_way: frozenset())
+    patch.set(failure_outcome, "in_doubt", lambda batch, under_way: frozenset())
 
 
 @plant

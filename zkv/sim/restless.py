@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 from zkv.core import shardmap
-from zkv.core.client import choosing, retrying, routing, sending
+from zkv.core.client import replica_selection, retry_policy, routing, sending
 from zkv.core.epochs import COUNTER_LIMIT
 from zkv.core.manager import idle_mode as rest
 from zkv.core.manager.manager import Manager
@@ -121,8 +121,8 @@ def limits(rng: random.Random) -> Iterator[None]:
         (routing, "SMALL_OPS", rng.choice((0, 64, 64))),
         (sending, "TRY_MS", rng.choice((sending.TRY_MS, sending.TRY_MS, 20.0))),
         (sending, "SHARED_WINDOW", rng.choice((1, 1, 8))),
-        (choosing, "HEDGE_SHARE", rng.choice((0.05, 1.0))),
-        (retrying, "RETRY_BURST", rng.choice((2.0, 100.0, 100.0))),
+        (replica_selection, "HEDGE_SHARE", rng.choice((0.05, 1.0))),
+        (retry_policy, "RETRY_BURST", rng.choice((2.0, 100.0, 100.0))),
         (scan, "PAGE_KEYS", rng.choice((1, 2, 512))),
         (scan, "SORTED_AT_ONCE", rng.choice((4, 10, 2048))),
         (scan, "WALKS_LIMIT", rng.choice((1, 256))),

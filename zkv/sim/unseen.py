@@ -9,10 +9,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from zkv.core.client.alone import Alone as ClientAlone
 from zkv.core.client.batches import Batch
-from zkv.core.client.ending import Ending
+from zkv.core.client.fast_path import Alone as ClientAlone
 from zkv.core.client.sending import Sending
+from zkv.core.client.unanswered import Ending
 from zkv.core.manager.cluster_clock import ClusterClock
 from zkv.core.manager.manager import Manager
 from zkv.core.manager.membership.roster import Roster

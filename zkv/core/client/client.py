@@ -14,8 +14,7 @@ from functools import partial
 from typing import Any, Final
 
 from zkv.core import features, operations
-from zkv.core.client import verdicts
-from zkv.core.client.alone import Alone
+from zkv.core.client import failure_outcome
 from zkv.core.client.batches import Batch, Try
 from zkv.core.client.calls import (
     ABSENT,
@@ -29,13 +28,14 @@ from zkv.core.client.calls import (
     Call,
     Failure,
 )
-from zkv.core.client.common import Common
-from zkv.core.client.contact import ACCUSE_AFTER_MS, CONTACT_MAX_MS, PULL_MS, Contact
-from zkv.core.client.ending import Ending
-from zkv.core.client.presence import Denial, Presence
-from zkv.core.client.retrying import BACKOFF_MAX_MS
+from zkv.core.client.fast_path import Alone
+from zkv.core.client.liveness import ACCUSE_AFTER_MS, CONTACT_MAX_MS, PULL_MS, Contact
+from zkv.core.client.pending_peers import Denial, Presence
+from zkv.core.client.retry_policy import BACKOFF_MAX_MS
 from zkv.core.client.routing import Routing
 from zkv.core.client.sending import Sending
+from zkv.core.client.state import Common
+from zkv.core.client.unanswered import Ending
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, Address
 from zkv.core.protocol.messages import HelloAck, Refused, Reply, Welcome, read
@@ -222,11 +222,11 @@ class ClientCore:
                 text = f"it has not confirmed in time that the cluster has the feature {feature!r}"
                 return Failure(UNREACHABLE, text, unknown=False)
             greeted = self.contact.greeted_ms is not None
-            return verdicts.unrouted(call, greeted=greeted, mapped=bool(self.map.version))
+            return failure_outcome.unrouted(call, greeted=greeted, mapped=bool(self.map.version))
         link = self.common.links.get(self.routing.primaries[shard])
         silent = link is not None and link.pinged_ms is not None and self._paused_ms < ACCUSE_AFTER_MS
         absence = self.presence.absent.get(self.map.shards[shard].primary)
-        return verdicts.expired(call, shard, batch, self.map, unknown=unknown, silent=silent, absence=absence)
+        return failure_outcome.expired(call, shard, batch, self.map, unknown=unknown, silent=silent, absence=absence)
 
     # --- a turn ----------------------------------------------------------------------------------------------------
 
@@ -468,7 +468,7 @@ class ClientCore:
         if not new.shards or (old.shards and len(new.shards) != len(old.shards)):
             raise Malformed("a map with another number of shards than the cluster has")
         self.common.map = new
-        self.ending.hopeless = verdicts.hopeless_shards(new)
+        self.ending.hopeless = failure_outcome.hopeless_shards(new)
         self.routing.follow_map()
         self.sending.follow_map()
         if self.presence.owing:

@@ -15,10 +15,10 @@ from typing import Final
 from zkv.core import operations
 from zkv.core.client.batches import Batch, Kind, Loose, Try, are_small, cut, picker
 from zkv.core.client.calls import Call
-from zkv.core.client.choosing import Chooser
-from zkv.core.client.common import Common
+from zkv.core.client.failure_outcome import state_of
 from zkv.core.client.links import Link
-from zkv.core.client.verdicts import state_of
+from zkv.core.client.replica_selection import Chooser
+from zkv.core.client.state import Common
 from zkv.core.protocol import wire
 from zkv.core.shardmap import UP, shard_of, shards_of
 

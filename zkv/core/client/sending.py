@@ -17,12 +17,12 @@ from typing import Final
 
 from zkv.core import operations
 from zkv.core.client.batches import Batch, Kind, Try, picker
-from zkv.core.client.common import Common
-from zkv.core.client.contact import HELLO_MS, Contact
+from zkv.core.client.failure_outcome import state_of
 from zkv.core.client.links import Link
-from zkv.core.client.retrying import RetryBudget, pause_ms
+from zkv.core.client.liveness import HELLO_MS, Contact
+from zkv.core.client.retry_policy import RetryBudget, pause_ms
 from zkv.core.client.routing import Routing
-from zkv.core.client.verdicts import state_of
+from zkv.core.client.state import Common
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import Request, packed

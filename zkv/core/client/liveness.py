@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import Final, TypeGuard
 
-from zkv.core.client.common import Common
 from zkv.core.client.links import Link
-from zkv.core.client.presence import REPLACED, Presence
+from zkv.core.client.pending_peers import REPLACED, Presence
+from zkv.core.client.state import Common
 from zkv.core.mapsync.follower import Follower
 from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address
 from zkv.core.protocol.messages import Accuse, Hello, MapPull

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Sequence
 
-from zkv.core.client import verdicts
+from zkv.core.client import failure_outcome
 from zkv.core.client.batches import Batch, Loose
 from zkv.core.client.calls import REFUSED, UNAVAILABLE, Call, Failure
-from zkv.core.client.common import Common
 from zkv.core.client.routing import Routing
+from zkv.core.client.state import Common
 from zkv.core.shardmap import shard_of
 
 Why = Callable[[int, Batch | None, bool], Failure]
@@ -57,7 +57,7 @@ class Ending:
 
         for batch in list(call.batches):
             indices = batch.open_of(call)
-            doubt, of = verdicts.in_doubt(batch, under_way), batch.shards
+            doubt, of = failure_outcome.in_doubt(batch, under_way), batch.shards
             self._end(batch, indices, [failure(of[index], batch, index in doubt) for index in indices])
         if call.open:  # the rest is queued for the next request, which leaves out ended calls
             shards = len(self.common.map.shards)
@@ -70,7 +70,7 @@ class Ending:
 
     def refuse(self, batch: Batch, indices: Sequence[int], text: str, kind: str = REFUSED) -> None:
         """End operations that a node has refused for ever. (Another try of them may have been done all the same.)"""
-        doubt = verdicts.in_doubt(batch, self._under_way((batch,)))
+        doubt = failure_outcome.in_doubt(batch, self._under_way((batch,)))
         self._end(batch, indices, [self._failure(kind, text, batch, index, index in doubt) for index in indices])
 
     def forget(self, kind: str, text: str, batch: Batch, index: int, *, unknown: bool) -> None:
@@ -78,7 +78,7 @@ class Ending:
         batch.fail((index,), (self._failure(kind, text, batch, index, unknown),), self.common.finished)
 
     def _failure(self, kind: str, text: str, batch: Batch, index: int, unknown: bool) -> Failure:
-        return verdicts.located(kind, text, batch.shards[index], batch, self.common.map, unknown=unknown)
+        return failure_outcome.located(kind, text, batch.shards[index], batch, self.common.map, unknown=unknown)
 
     # --- shards that waiting will not bring back -------------------------------------------------------------------
 
@@ -100,7 +100,7 @@ class Ending:
         under_way = self._under_way(batches)
         for batch in batches:
             lost = [index for index in batch.open() if batch.shards[index] in hopeless]
-            doubt, of = verdicts.in_doubt(batch, under_way), batch.shards
+            doubt, of = failure_outcome.in_doubt(batch, under_way), batch.shards
             self._end(
                 batch, lost, [self._failure(UNAVAILABLE, hopeless[of[at]], batch, at, at in doubt) for at in lost]
             )
@@ -122,7 +122,9 @@ class Ending:
             if why is None:
                 kept.add(call, place, shard)
                 continue
-            call.failures[place] = verdicts.located(UNAVAILABLE, why, shard, None, self.common.map, unknown=False)
+            call.failures[place] = failure_outcome.located(
+                UNAVAILABLE, why, shard, None, self.common.map, unknown=False
+            )
             call.open -= 1
             if not call.open:
                 self.common.finished.append(call)

@@ -15,10 +15,10 @@ from msgpack import ExtType
 from zkv.core import operations
 from zkv.core.client.batches import Batch, Try
 from zkv.core.client.calls import Answer, Call
-from zkv.core.client.common import Common
 from zkv.core.client.links import Link
 from zkv.core.client.routing import Routing
 from zkv.core.client.sending import TRY_MS, Sending
+from zkv.core.client.state import Common
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import answer_to_one, request_of_one
 from zkv.core.shardmap import shard_of
