@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     )
     from zkv.local import LocalCluster
     from zkv.local.plan import LaunchError
-    from zkv.net.admin import AdminRefused
+    from zkv.runtime.client.admin_link import AdminRefused
 
 __version__ = "0.2.0"
 
@@ -80,7 +80,7 @@ _HOMES = {
     ),
     "LocalCluster": "zkv.local",
     "LaunchError": "zkv.local.plan",
-    "AdminRefused": "zkv.net.admin",
+    "AdminRefused": "zkv.runtime.client.admin_link",
 }
 
 

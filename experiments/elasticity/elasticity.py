@@ -28,7 +28,7 @@ from experiments.shared.load import loaded
 from experiments.shared.measuring import percentile
 from experiments.shared.record import experiment, record
 from zkv import LocalCluster
-from zkv.net.admin import AdminLink
+from zkv.runtime.client.admin_link import AdminLink
 
 QUIET_S = 4.0
 

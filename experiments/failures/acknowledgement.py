@@ -36,7 +36,7 @@ from experiments.shared.record import experiment, record
 from zkv import Client, LocalCluster, ZkvError
 from zkv.cli.live import progress
 from zkv.core.shardmap import shard_of
-from zkv.net.admin import AdminLink
+from zkv.runtime.client.admin_link import AdminLink
 
 NODES: Final = 3
 ACKS: Final = ("all", "primary")

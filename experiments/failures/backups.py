@@ -33,7 +33,7 @@ from experiments.shared.record import experiment, record
 from zkv import Client, LocalCluster
 from zkv.cli.datadir import verify
 from zkv.cli.live import progress
-from zkv.net.segments import read_extent, segment_files
+from zkv.runtime.wal.segments import read_extent, segment_files
 
 NODES: Final = 3
 WRITERS: Final = 2

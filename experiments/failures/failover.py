@@ -46,7 +46,7 @@ from experiments.shared.record import experiment, record
 from zkv import Client, LocalCluster, ZkvError
 from zkv.cli.live import progress
 from zkv.core.shardmap import shard_of
-from zkv.net.admin import AdminLink
+from zkv.runtime.client.admin_link import AdminLink
 
 BEFORE_S: Final = 0.7
 """How long the load runs before the fault."""

@@ -32,7 +32,7 @@ from experiments.shared.load import loaded
 from experiments.shared.record import experiment, record
 from zkv.local.control import call
 from zkv.local.rundir import RunDir
-from zkv.net.admin import AdminLink
+from zkv.runtime.client.admin_link import AdminLink
 
 HOSTS: Final = ("alpha", "beta", "gamma", "delta", "epsilon")
 DAEMONS: Final = {"slurm": "slurmd", "ssh": "sshd"}

@@ -29,10 +29,10 @@ from zkv import Client
 from zkv.core.settings import BOOT_ID_HIGH, BOOT_ID_LOW
 from zkv.errors import TimedOut
 from zkv.local.processes import python_command
-from zkv.net import sockets
-from zkv.net.admin import AdminLink
-from zkv.net.lifeline import BOOT_ID_ENV
-from zkv.net.waiting import draining, settling
+from zkv.runtime.client.admin_link import AdminLink
+from zkv.runtime.client.admin_waits import draining, settling
+from zkv.runtime.parent_process import BOOT_ID_ENV
+from zkv.runtime.transport import sockets
 
 RUN: Final = Path("/run/netns")
 """Where `ip netns` keeps the names."""

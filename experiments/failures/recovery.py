@@ -30,7 +30,7 @@ from experiments.shared.load import loaded
 from experiments.shared.measuring import percentile
 from experiments.shared.record import experiment, record
 from zkv import LocalCluster
-from zkv.net.admin import AdminLink
+from zkv.runtime.client.admin_link import AdminLink
 
 QUIET_S = 5.0
 """How long the load runs before the fault, and after the healing."""

@@ -27,7 +27,7 @@ from experiments.shared.healing import wait_healthy
 from experiments.shared.load import loaded
 from experiments.shared.record import experiment, record
 from zkv import LocalCluster
-from zkv.net.admin import AdminLink
+from zkv.runtime.client.admin_link import AdminLink
 
 
 def trial(victims: list[str], keys: int) -> dict[str, Any]:

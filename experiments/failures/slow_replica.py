@@ -34,7 +34,7 @@ from experiments.shared.record import experiment, record
 from zkv import Client
 from zkv.local.ports import HOST
 from zkv.local.processes import python_command
-from zkv.net.admin import AdminLink
+from zkv.runtime.client.admin_link import AdminLink
 
 NODES: Final = 3
 WAYS: Final[dict[str, dict[str, Any]]] = {

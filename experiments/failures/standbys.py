@@ -35,7 +35,7 @@ from experiments.shared.processes import Children, Closing
 from experiments.shared.record import experiment, record
 from zkv.cli.live import progress
 from zkv.local.processes import python_command
-from zkv.net.admin import AdminLink
+from zkv.runtime.client.admin_link import AdminLink
 
 MANAGERS: Final = ("manager1", "manager2", "manager3")
 FAULTS: Final = ("killed", "stopped", "cut off", "cut off from nodes")

@@ -40,7 +40,7 @@ from experiments.shared.measuring import percentile
 from experiments.shared.record import experiment, record
 from zkv import LocalCluster
 from zkv.core.shardmap import ShardMap
-from zkv.net.admin import AdminLink
+from zkv.runtime.client.admin_link import AdminLink
 
 NODES: Final = 12
 REPLICAS: Final = 2

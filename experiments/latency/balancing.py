@@ -44,7 +44,7 @@ from zkv.core.client.links import Link
 from zkv.core.client.replica_selection import Chooser
 from zkv.core.client.routing import Routing
 from zkv.core.client.state import Common
-from zkv.net.admin import AdminLink
+from zkv.runtime.client.admin_link import AdminLink
 
 KEYS: Final = 2000
 VALUE_BYTES: Final = 100

@@ -39,8 +39,8 @@ from experiments.shared.measuring import percentile, summary
 from experiments.shared.record import experiment, record
 from zkv import AsyncClient, Client, LocalCluster, ZkvError
 from zkv.core.settings import split_endpoint
-from zkv.net.aio import AsyncConnection
-from zkv.net.sharing import connected
+from zkv.runtime.client.async_connection import AsyncConnection
+from zkv.runtime.client.shared_connections import connected
 
 SMALL_PER_S: Final = 10.0
 P99_MS: Final = 100.0

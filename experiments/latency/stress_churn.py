@@ -20,7 +20,7 @@ from typing import Final, Self
 from zkv import ZkvError
 from zkv.core.placement.layout import Layout, parse
 from zkv.errors import UsageError
-from zkv.net.admin import AdminLink
+from zkv.runtime.client.admin_link import AdminLink
 
 REST_S: Final = 1.0
 """Between two edits, once the cluster has followed the one before."""

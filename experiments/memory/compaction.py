@@ -29,12 +29,12 @@ from experiments.shared.processes import Children, free_ports
 from experiments.shared.record import experiment, record
 from zkv import Client, LocalCluster
 from zkv.core.settings import NodeConfig
-from zkv.net import collecting
-from zkv.net.cleaning import Cleaner
-from zkv.net.clock import now_ms
-from zkv.net.log import SEGMENT_BYTES
-from zkv.net.node import NodeHost
-from zkv.net.places import find_place
+from zkv.runtime.clock import now_ms
+from zkv.runtime.node import gc_tuning
+from zkv.runtime.node.bind_address import find_place
+from zkv.runtime.node.server import NodeHost
+from zkv.runtime.wal.compaction import Cleaner
+from zkv.runtime.wal.writer import SEGMENT_BYTES
 
 KEY_BYTES: Final = 16
 LOADS: Final = ((500_000, 100, 1000), (3000, 100_000, 10))
@@ -99,7 +99,7 @@ def cleaning(keys: int, size: int, batch: int, seconds: float) -> dict[str, Any]
         try:
             while any(one.is_alive() for one in running):
                 host.turn(host.core.next_wake_ms - now_ms())
-                collecting.rest()
+                gc_tuning.rest()
                 if now_ms() >= look_ms:
                     look_ms = now_ms() + 10
                     with suppress(FileNotFoundError):
@@ -136,7 +136,7 @@ def start(keys: int, batch: int) -> dict[str, Any]:
 @click.option("--keys", default=1_000_000, show_default=True, help="starts: how many.")
 @click.option("--batch", default=1000, show_default=True, help="starts: keys in a call.")
 def main(part: str, seconds: float, keys: int, batch: int) -> None:
-    collecting.begin()
+    gc_tuning.begin()
     for figures in [start(keys, batch)] if part == "starts" else (cleaning(*load, seconds) for load in LOADS):
         click.echo("\n".join(f"{name.replace('_', ' ')}: {figure}" for name, figure in figures.items()) + "\n")
         record("compaction", part=part, **figures)

@@ -41,7 +41,7 @@ from experiments.shared.processes import working
 from experiments.shared.record import experiment, record
 from zkv import Client, LocalCluster
 from zkv.cli.live import progress
-from zkv.net.admin import AdminLink
+from zkv.runtime.client.admin_link import AdminLink
 
 NODES: Final = 3
 VALUE_BYTES: Final = 100

@@ -53,7 +53,7 @@ from zkv.core.node.storage.entries import size_of_stored, stored
 from zkv.core.node.storage.sizes import ENTRY_BYTES, size_of
 from zkv.local.ports import HOST
 from zkv.local.processes import python_command
-from zkv.net.admin import AdminLink
+from zkv.runtime.client.admin_link import AdminLink
 
 SIZES: Final = (16, 100, 1000)
 POINTS: Final = 10

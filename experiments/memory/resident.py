@@ -23,7 +23,7 @@ from experiments.shared.record import experiment, record
 from zkv import LocalCluster
 from zkv.core.settings import ClusterSettings
 from zkv.errors import OutOfMemory
-from zkv.net.resident import MIB, overhead_bytes
+from zkv.runtime.node.resident_memory import MIB, overhead_bytes
 
 BATCH_BYTES = 500_000
 ENTRY_BYTES = 200

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from zkv.cli.node import main as node_command
-from zkv.net import collecting, node
+from zkv.runtime.node import gc_tuning, server
 
 
 class Watch:
@@ -28,7 +28,7 @@ class Watch:
     def __init__(self) -> None:
         # Arrays, not lists of tuples, which would make work for the collector that is measured.
         self.generations, self.ms, self.cpu_ms, self.keys = array("b"), array("d"), array("d"), array("q")
-        self.hosts: list[node.NodeHost] = []
+        self.hosts: list[server.NodeHost] = []
         self._began_s = self._began_cpu_s = 0.0
 
     def note(self, phase: str, info: dict[str, int]) -> None:
@@ -58,14 +58,14 @@ def main(arguments: list[str]) -> None:
     arguments.remove("--pauses")
     if "--default-collector" in arguments:
         arguments.remove("--default-collector")
-        collecting.begin = collecting.rest = lambda: None
+        gc_tuning.begin = gc_tuning.rest = lambda: None
 
-    class Host(node.NodeHost):
+    class Host(server.NodeHost):
         def __init__(self, *given: Any) -> None:
             super().__init__(*given)
             watch.hosts.append(self)
 
-    node.NodeHost = Host  # type: ignore[assignment, misc]
+    server.NodeHost = Host  # type: ignore[assignment, misc]
     gc.callbacks.append(watch.note)
     try:
         node_command(arguments)

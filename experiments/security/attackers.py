@@ -23,11 +23,11 @@ from zkv import Client
 from zkv.core import operations
 from zkv.core.protocol import messages, wire
 from zkv.core.settings import is_loopback, split_endpoint
-from zkv.net import sockets
-from zkv.net.clock import now_ms
-from zkv.net.descriptors import raise_limit
-from zkv.net.links import Socket
-from zkv.net.secret import CLIENT, READER, Keys, Secret, read_secrets
+from zkv.runtime.clock import now_ms
+from zkv.runtime.descriptors import raise_limit
+from zkv.runtime.transport import sockets
+from zkv.runtime.transport.links import Socket
+from zkv.runtime.transport.secret import CLIENT, READER, Keys, Secret, read_secrets
 
 LET_IN: Final = "let in"
 SOMEBODY: Final = 2**40

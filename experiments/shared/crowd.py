@@ -4,7 +4,7 @@ Stand-ins send real frames: they join, send heartbeats, and report activations a
 data, accuse nobody and never ask twice. Those without a relay pull what is not published; what relays pass on is not
 counted. One real core of a node, with a log, is given each change of the map.
 
-As in `zkv.net.manager`, the manager steps as soon as something has arrived. A step takes as much virtual time as it
+As in `zkv.runtime.manager.server`, the manager steps as soon as something has arrived. A step takes as much virtual time as it
 took processor time, so a slow manager finds more frames at its next step. Sockets and the disk cost nothing.
 """
 

@@ -21,8 +21,8 @@ from typing import Any, Final
 from experiments.failures import namespaces
 from experiments.shared.processes import Children, Closing, free_ports
 from zkv.local.processes import child_environment
-from zkv.net.registers import Unanswered
-from zkv.net.registers.etcd import Etcd
+from zkv.runtime.manager.stores import Unanswered
+from zkv.runtime.manager.stores.etcd import Etcd
 
 PACKAGES: Final = {"etcd": "etcd-server", "sshd": "openssh-server", "slurmd": "slurm-wlm munge"}
 LOGIN: Final = "login"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import Any, Final
 
-from zkv.net.admin import AdminLink
+from zkv.runtime.client.admin_link import AdminLink
 
 LOOK_S: Final = 0.1
 """Interval of polling the manager. It is not shorter because the manager shares the machine with what is measured."""

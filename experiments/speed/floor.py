@@ -24,7 +24,7 @@ import msgpack
 import zmq
 
 from experiments.shared.processes import Children, Closing
-from zkv.net.links import Socket
+from zkv.runtime.transport.links import Socket
 
 SHARDS: Final = 1024
 GET: Final = 1

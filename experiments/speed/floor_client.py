@@ -21,8 +21,8 @@ from zkv.core.client.routing import BATCH_BYTES, BATCH_OPS
 from zkv.core.client.sending import SHARED_WINDOW, WINDOW
 from zkv.core.protocol.wire import pack_u16
 from zkv.core.shardmap import shard_of, shards_of
-from zkv.net import sockets
-from zkv.net.links import Context, Socket
+from zkv.runtime.transport import sockets
+from zkv.runtime.transport.links import Context, Socket
 
 MIXED: Final = bytes((PUT, GET))
 """The kinds of a put and a get, which a pipeline repeats."""

@@ -8,8 +8,8 @@ import os
 import click
 import zmq
 
-from zkv.net import sockets
-from zkv.net.links import Context
+from zkv.runtime.transport import sockets
+from zkv.runtime.transport.links import Context
 
 
 @click.command(help=__doc__)

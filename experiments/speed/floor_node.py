@@ -24,8 +24,8 @@ sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repositor
 from experiments.speed.floor import COPY, GET, PUT, SHARDS, pack, unpack, wait_connected
 from zkv.core.client.batches import picker
 from zkv.core.protocol.wire import pack_u16, unpack_u16
-from zkv.net import sockets
-from zkv.net.links import Context, Socket
+from zkv.runtime.transport import sockets
+from zkv.runtime.transport.links import Context, Socket
 
 POLL_MS: Final = 1000
 Reply = tuple[bytes, bytes]

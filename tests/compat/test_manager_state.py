@@ -20,7 +20,7 @@ from zkv.core.manager.state.election import head_of
 from zkv.core.manager.state.pages import Book
 from zkv.core.protocol.wire import pack_u64
 from zkv.core.shardmap import DEAD, Shard
-from zkv.net.registers.sqlite import Sqlite
+from zkv.runtime.manager.stores.sqlite import Sqlite
 
 pytestmark = pytest.mark.process
 needs_etcd = pytest.mark.skipif(bool(missing("etcd")), reason=str(missing("etcd")))
@@ -169,7 +169,7 @@ def test_format_4_with_a_missing_shard_is_set_aside_with_its_tables(format4):
 
 KILLED_AT_STATEMENT = """
 import os, signal, sqlite3, sys
-from zkv.net.registers.sqlite import Sqlite
+from zkv.runtime.manager.stores.sqlite import Sqlite
 
 def connect(*arguments, real=sqlite3.connect, **options):
     db = real(*arguments, **options)

@@ -9,7 +9,7 @@ import pytest
 from tests.compat.releases import extract, is_available
 from zkv import LocalCluster
 from zkv.local.keeping import left_in
-from zkv.net.secret import Secret, write_secrets
+from zkv.runtime.transport.secret import Secret, write_secrets
 
 pytestmark = [
     pytest.mark.process,

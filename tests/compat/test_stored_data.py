@@ -13,8 +13,8 @@ from tests.compat.support import FIXTURES, WAIT_S, cli, cli_json, copy_of, read_
 from zkv import Client, LocalCluster, SettingError, TimedOut
 from zkv.codecs import PickleCodec
 from zkv.local.plan import Remote
-from zkv.net.secret import read_secrets
 from zkv.remote.places import Places
+from zkv.runtime.transport.secret import read_secrets
 
 pytestmark = pytest.mark.process
 

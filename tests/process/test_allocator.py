@@ -18,7 +18,7 @@ pytestmark = [
 
 PROGRAM = """
 import json, sys
-from zkv.net.allocator import Pools, disable_huge_pages, trim_heap
+from zkv.runtime.node.allocator import Pools, disable_huge_pages, trim_heap
 
 def mib():
     return [int(pages) // 256 for pages in open("/proc/self/statm").read().split()[:2]]

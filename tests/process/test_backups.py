@@ -12,8 +12,8 @@ from click.testing import CliRunner
 from tests.process.support import eventually, succeed
 from zkv import LocalCluster
 from zkv.cli.datadir import recover, verify
-from zkv.net import datadir
-from zkv.net.segments import read_extent
+from zkv.runtime.wal import node_directory
+from zkv.runtime.wal.segments import read_extent
 
 DATA = {f"key{number}": number for number in range(200)}
 
@@ -69,7 +69,7 @@ def test_recovered_node_with_a_gap_loses_to_a_complete_node_that_is_behind(copy)
     assert command(recover, copy)[0] == 0
     with LocalCluster(data_dir=copy) as cluster, cluster.client() as kv:
         assert kv.mget(list(DATA)) == list(DATA.values())
-        eventually(lambda: not datadir.inspect(copy / "server2").is_incomplete, "the node is complete again")
+        eventually(lambda: not node_directory.inspect(copy / "server2").is_incomplete, "the node is complete again")
 
 
 def test_verify_lists_shards_without_a_complete_copy(copy) -> None:
@@ -99,7 +99,7 @@ def test_deleted_directory_is_rewritten_with_values_that_were_on_disk_only(tmp_p
             shutil.rmtree(node)
             kv.put("later", 1)
             assert kv.get("key0") == values["key0"]
-        eventually(lambda: datadir.has_segments(node) and not (node / "incomplete").exists(), "it is rewritten")
+        eventually(lambda: node_directory.has_segments(node) and not (node / "incomplete").exists(), "it is rewritten")
     with LocalCluster(data_dir=tmp_path) as cluster, cluster.client(timeout_s=20) as kv:
         assert kv.mget([*values, "later"]) == [*values.values(), 1]
 

@@ -1,4 +1,4 @@
-"""Single child processes: `zkv.local.processes`, which starts them, and `zkv.net.lifeline`, which they use."""
+"""Single child processes: `zkv.local.processes`, which starts them, and `zkv.runtime.parent_process`, which they use."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 from tests.process.support import WAIT_S, environment, gone, is_up, sleeper
 from zkv.local.loop import Loop
 from zkv.local.processes import Child, child_environment
-from zkv.net.system import signal_process, start_time_of
+from zkv.runtime.system import signal_process, start_time_of
 
 pytestmark = [
     pytest.mark.process,
@@ -112,7 +112,7 @@ def test_a_process_is_more_than_its_pid() -> None:
     assert not signal_process(process.pid, start_time, signal.SIGKILL)
 
 
-LIFELINE = "from zkv.net.lifeline import parent_is_gone; print(parent_is_gone())"
+LIFELINE = "from zkv.runtime.parent_process import parent_is_gone; print(parent_is_gone())"
 
 
 @pytest.mark.parametrize(

@@ -38,7 +38,7 @@ from zkv.dump import dumping, loading
 from zkv.dump.dumping import Dumped, dump
 from zkv.dump.format import Entries, Head, Reader, Writer
 from zkv.dump.loading import ClusterTime, load, verify
-from zkv.net.admin import AdminLink
+from zkv.runtime.client.admin_link import AdminLink
 from zkv.values import TYPED
 
 pytestmark = [

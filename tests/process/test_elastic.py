@@ -20,7 +20,7 @@ from zkv import LocalCluster
 from zkv.core.shardmap import UP
 from zkv.errors import ShardUnavailable, UsageError
 from zkv.local.plan import Autoscale, LaunchError
-from zkv.net.admin import AdminLink, AdminRefused
+from zkv.runtime.client.admin_link import AdminLink, AdminRefused
 
 pytestmark = [
     pytest.mark.process,

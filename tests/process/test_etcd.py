@@ -22,11 +22,11 @@ from zkv.core.manager.state.pages import RING_PAGES, Book
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, Member, Shard, ShardMap
 from zkv.local.processes import python_command
-from zkv.net.admin import AdminLink
-from zkv.net.registers import Unanswered, etcd_client, etcd_owner
-from zkv.net.registers.etcd import REQUEST_BYTES, Etcd
-from zkv.net.registers.etcd_client import NeedsGrpc, RequestTooLarge
-from zkv.net.registers.etcd_owner import NameConflict
+from zkv.runtime.client.admin_link import AdminLink
+from zkv.runtime.manager.stores import Unanswered, etcd_client, etcd_owner
+from zkv.runtime.manager.stores.etcd import REQUEST_BYTES, Etcd
+from zkv.runtime.manager.stores.etcd_client import NeedsGrpc, RequestTooLarge
+from zkv.runtime.manager.stores.etcd_owner import NameConflict
 
 pytestmark = [pytest.mark.process, pytest.mark.skipif(bool(missing("etcd")), reason=str(missing("etcd")))]
 

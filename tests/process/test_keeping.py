@@ -20,8 +20,8 @@ from zkv import Client, LocalCluster, ShardUnavailable, ZkvError
 from zkv.errors import SettingError
 from zkv.local.keeping import kept, left_in
 from zkv.local.plan import LaunchError, Plan
-from zkv.net.log import Log
-from zkv.net.segments import Damaged
+from zkv.runtime.wal.segments import Damaged
+from zkv.runtime.wal.writer import Log
 
 
 def write_on(manager: str, first: str, acknowledged: dict[str, int], until: threading.Event) -> None:

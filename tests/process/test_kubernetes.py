@@ -31,7 +31,7 @@ from experiments.shared.processes import Children
 from tests.process.pages import ROOT
 from tests.process.support import WAIT_S, environment, succeed
 from zkv import Client
-from zkv.net.admin import AdminLink
+from zkv.runtime.client.admin_link import AdminLink
 
 FOLDER: Final = ROOT / "launch" / "kubernetes"
 KUSTOMIZATION: Final = yaml.safe_load((FOLDER / "kustomization.yaml").read_text())

@@ -31,8 +31,8 @@ from tests.process.support import (
     succeed,
 )
 from zkv import Client
-from zkv.net.admin import AdminLink
-from zkv.net.system import start_time_of
+from zkv.runtime.client.admin_link import AdminLink
+from zkv.runtime.system import start_time_of
 
 pytestmark = [
     pytest.mark.process,

@@ -22,9 +22,9 @@ from tests.process.support import WAIT_S, eventually, run, succeed
 from zkv import Client, LocalCluster
 from zkv.core.protocol import wire
 from zkv.errors import ManagerUnreachable
-from zkv.net import sockets
-from zkv.net.addresses import stack_id
-from zkv.net.admin import AdminLink
+from zkv.runtime.client.admin_link import AdminLink
+from zkv.runtime.transport import sockets
+from zkv.runtime.transport.addresses import stack_id
 
 pytestmark = pytest.mark.process
 

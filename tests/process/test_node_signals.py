@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from tests.process.support import WAIT_S, environment, run
-from zkv.net.admin import AdminLink
+from zkv.runtime.client.admin_link import AdminLink
 
 pytestmark = pytest.mark.process
 
@@ -20,11 +20,11 @@ STAGES = {
 sys.addaudithook(lambda event, args: event == "import" and args[0] == "click" and terminate())
 """,
     "network": """
-import threading, zkv.net.places
-zkv.net.places.place_of = lambda config: (terminate(), threading.Event().wait())
+import threading, zkv.runtime.node.bind_address
+zkv.runtime.node.bind_address.place_of = lambda config: (terminate(), threading.Event().wait())
 """,
     "replay": """
-from zkv.net.log import Log
+from zkv.runtime.wal.writer import Log
 def records(log, original=Log.records):
     for record in original(log):
         yield record

@@ -14,10 +14,10 @@ from zkv import Client, ManagerUnreachable, Unavailable
 from zkv.core.protocol import wire
 from zkv.dump import loading
 from zkv.dump.format import Entries, Head, Writer
-from zkv.net import admin
-from zkv.net.admin import AdminLink, AdminRefused
-from zkv.net.links import Links
-from zkv.net.waiting import draining, settling
+from zkv.runtime.client import admin_link
+from zkv.runtime.client.admin_link import AdminLink, AdminRefused
+from zkv.runtime.client.admin_waits import draining, settling
+from zkv.runtime.transport.links import Links
 
 pytestmark = pytest.mark.process
 
@@ -176,7 +176,7 @@ def test_drain_with_lost_reply_succeeds(local_cluster, lose_reply):
 
 
 def test_drain_without_any_reply_reports_unknown_outcome(local_cluster, lose_reply, monkeypatch):
-    monkeypatch.setattr(admin, "SILENCE_S", 0.0)
+    monkeypatch.setattr(admin_link, "SILENCE_S", 0.0)
     cluster = local_cluster(nodes=2, replicas=1, shards=4)
     lose_reply("drain", 1000)
     status, [line], _ = ask(cluster, "admin", "drain", "server2", "--timeout", "1")

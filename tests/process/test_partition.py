@@ -13,7 +13,7 @@ from tests.process.support import WAIT_S, eventually
 from zkv import LocalCluster
 from zkv.errors import TimedOut, UsageError
 from zkv.local.plan import LaunchError
-from zkv.net.admin import AdminLink
+from zkv.runtime.client.admin_link import AdminLink
 
 pytestmark = [
     pytest.mark.process,

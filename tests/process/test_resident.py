@@ -5,7 +5,7 @@ import platform
 import pytest
 
 from experiments.memory.resident import WORKLOADS, run
-from zkv.net.resident import MIB, OVERHEAD_PART
+from zkv.runtime.node.resident_memory import MIB, OVERHEAD_PART
 
 pytestmark = [
     pytest.mark.process,

@@ -12,8 +12,8 @@ from tests.process.support import WAIT_S
 from zkv import LocalCluster
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Hello, Welcome
-from zkv.net import sockets
-from zkv.net.admin import AdminLink
+from zkv.runtime.client.admin_link import AdminLink
+from zkv.runtime.transport import sockets
 
 pytestmark = pytest.mark.process
 

@@ -14,7 +14,7 @@ from zkv.errors import SettingError
 from zkv.local.control import call
 from zkv.local.datacheck import node_directories
 from zkv.local.rundir import RunDir
-from zkv.net.datadir import has_segments
+from zkv.runtime.wal.node_directory import has_segments
 
 pytestmark = pytest.mark.process
 DATA = {f"key{number}": number for number in range(50)}

@@ -18,10 +18,10 @@ from tests.process.support import WAIT_S, eventually, run, succeed
 from zkv import AccessDenied, AsyncClient, Client, LocalCluster, SettingError
 from zkv.core.protocol.messages import Hello, Welcome
 from zkv.core.settings import split_endpoint
-from zkv.net import sockets
-from zkv.net.admin import AdminLink
-from zkv.net.knocking import FULL, look_at
-from zkv.net.secret import CLIENT, MEMBER, Keyring, read_secrets
+from zkv.runtime.client.admin_link import AdminLink
+from zkv.runtime.transport import sockets
+from zkv.runtime.transport.diagnose import FULL, look_at
+from zkv.runtime.transport.secret import CLIENT, MEMBER, Keyring, read_secrets
 
 pytestmark = pytest.mark.process
 

@@ -18,8 +18,8 @@ from experiments.shared.processes import Children
 from tests.process.support import WAIT_S, eventually, run
 from zkv import Client, __version__
 from zkv.core.manager.state.election import HEAD
-from zkv.net.registers import Unanswered
-from zkv.net.registers.etcd import Etcd
+from zkv.runtime.manager.stores import Unanswered
+from zkv.runtime.manager.stores.etcd import Etcd
 
 pytestmark = [pytest.mark.process, pytest.mark.skipif(bool(missing("etcd")), reason=str(missing("etcd")))]
 

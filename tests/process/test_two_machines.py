@@ -14,7 +14,7 @@ from tests.process.support import WAIT_S, eventually, succeed
 from zkv import Client
 from zkv.cli.admin import main as admin
 from zkv.local.processes import python_command
-from zkv.net.admin import AdminLink
+from zkv.runtime.client.admin_link import AdminLink
 
 pytestmark = pytest.mark.process
 

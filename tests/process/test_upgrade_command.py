@@ -8,7 +8,7 @@ import pytest
 from tests.process.support import WAIT_S, run, succeed
 from zkv.local.rundir import RunDir
 from zkv.local.upgrade import RollingUpgrade
-from zkv.net.admin import AdminLink
+from zkv.runtime.client.admin_link import AdminLink
 
 pytestmark = pytest.mark.process
 

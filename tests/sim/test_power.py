@@ -13,7 +13,7 @@ import pytest
 
 from tests.scenario.town import Town
 from zkv.core import operations
-from zkv.net.log import SYNC_S
+from zkv.runtime.wal.writer import SYNC_S
 from zkv.sim.processes import Drive
 
 KEYS = [f"key{number}" for number in range(12)]

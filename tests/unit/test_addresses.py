@@ -14,11 +14,11 @@ import sys
 import pytest
 
 from zkv.core.settings import NodeConfig
-from zkv.net import probes
-from zkv.net.addresses import is_local, route_to, stack_id
-from zkv.net.places import Place, place_of
-from zkv.net.probes import Probes
-from zkv.net.system import is_listened_on
+from zkv.runtime.node.bind_address import Place, place_of
+from zkv.runtime.system import is_listened_on
+from zkv.runtime.transport import probes
+from zkv.runtime.transport.addresses import is_local, route_to, stack_id
+from zkv.runtime.transport.probes import Probes
 
 
 def listener() -> socket.socket:
@@ -60,7 +60,7 @@ def test_rule_32_a_firewall_that_refuses_is_no_proof() -> None:
 
 
 def test_one_stack_has_one_identity_and_a_namespace_another() -> None:
-    code = "from zkv.net.addresses import stack_id; print(stack_id())"
+    code = "from zkv.runtime.transport.addresses import stack_id; print(stack_id())"
     assert stack_id() == stack_id() > 0
     done = subprocess.run(["unshare", "-rn", sys.executable, "-c", code], capture_output=True, text=True, check=False)
     if done.returncode:
@@ -71,7 +71,7 @@ def test_one_stack_has_one_identity_and_a_namespace_another() -> None:
 def test_another_machine_is_not_taken_for_this_one() -> None:
     """With `net.ipv4.ip_nonlocal_bind` (usual where keepalived or HAProxy runs) every address can be bound. So that an
     address can be bound must not make it count as local."""
-    code = 'from zkv.net.addresses import is_local; print(is_local("203.0.113.7"), is_local("127.0.0.1"))'
+    code = 'from zkv.runtime.transport.addresses import is_local; print(is_local("203.0.113.7"), is_local("127.0.0.1"))'
     shell = f"echo 1 > /proc/sys/net/ipv4/ip_nonlocal_bind && exec {sys.executable} -c '{code}'"
     done = subprocess.run(["unshare", "-rn", "sh", "-c", shell], capture_output=True, text=True, check=False)
     if done.returncode:

@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from zkv.net import usage
-from zkv.net.cgroup import Cgroup
-from zkv.net.resident import MIB, WARN_MS, CgroupWarning, largest_limit_bytes, overhead_bytes
+from zkv.runtime.node import load_meter
+from zkv.runtime.node.cgroup import Cgroup
+from zkv.runtime.node.resident_memory import MIB, WARN_MS, CgroupWarning, largest_limit_bytes, overhead_bytes
 
 V1, V2 = "cgroup cgroup rw,cpu,memory", "cgroup2 cgroup2 rw"
 
@@ -75,8 +75,8 @@ def test_cgroup_without_proc_has_no_limit(tmp_path):
     [(5000, 1000, 400, 600), (50, 1000, 400, 50), (0, 1000, 400, 600), (5000, 1000, 1200, 1), (5000, "max", 9, 5000)],
 )
 def test_free_bytes_in_cgroup_is_lower_of_machine_and_cgroup(tmp_path, monkeypatch, machine, limit, used, free):
-    monkeypatch.setattr(usage, "available_bytes", lambda: machine)
-    assert usage.free_bytes(cgroup_of(tmp_path, "0::/", V2, {"memory.max": limit, "memory.current": used})) == free
+    monkeypatch.setattr(load_meter, "available_bytes", lambda: machine)
+    assert load_meter.free_bytes(cgroup_of(tmp_path, "0::/", V2, {"memory.max": limit, "memory.current": used})) == free
 
 
 @pytest.mark.parametrize(

@@ -22,9 +22,9 @@ from zkv.cli.session import value_of, version_option
 from zkv.core.settings import VALUE_BYTES_MOST, ClusterSettings, ManagerConfig, NodeConfig
 from zkv.errors import SettingError, TooLarge, UsageError
 from zkv.local.plan import nodes_of_shard_map
-from zkv.net.layoutfile import LayoutFile
-from zkv.net.secret import Secret, read_secrets, write_secrets
 from zkv.remote.hosts import Host, read_hosts
+from zkv.runtime.manager.placement_file import LayoutFile
+from zkv.runtime.transport.secret import Secret, read_secrets, write_secrets
 
 CONTROLS = "\0\a\t\r\x1b\x7f\x85\x9b\u061c\u200f\u2028\u2029\u202e\u2066"
 SAVED_AS = pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])

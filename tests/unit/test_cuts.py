@@ -18,9 +18,9 @@ from zkv.local.control import Reply
 from zkv.local.loop import Loop
 from zkv.local.partitions import CUTS_LIMIT, Partitions
 from zkv.local.rundir import RunDir
-from zkv.net.cuts import CLIENTS, CUTS_FD_ENV, CUTS_FILE_ENV, Cut, Cuts
-from zkv.net.partition import ROUTES_LIMIT, Partition
-from zkv.net.poller import Poller
+from zkv.runtime.node.partition_filter import ROUTES_LIMIT, Partition
+from zkv.runtime.partition_file import CLIENTS, CUTS_FD_ENV, CUTS_FILE_ENV, Cut, Cuts
+from zkv.runtime.transport.poller import Poller
 
 BOOTS = {11: "server1", 12: "server2", 13: "server3"}
 EVERYBODY = [*BOOTS.values(), "manager", CLIENTS]

@@ -16,10 +16,10 @@ from tests.scenario.bench import Bench
 from zkv.cli.datadir import recover, verify
 from zkv.core.node.node import Node
 from zkv.errors import UsageError, ZkvError
-from zkv.net import cleaning, datadir, log, rewriting
-from zkv.net.log import Log
-from zkv.net.rewriting import Maintenance
-from zkv.net.segments import read_extent, segment_files
+from zkv.runtime.wal import compaction, maintenance, node_directory, writer
+from zkv.runtime.wal.maintenance import Maintenance
+from zkv.runtime.wal.segments import read_extent, segment_files
+from zkv.runtime.wal.writer import Log
 
 
 class Host:
@@ -53,9 +53,9 @@ class Host:
 
 @pytest.fixture
 def start(tmp_path, monkeypatch):
-    monkeypatch.setattr(log, "SEGMENT_BYTES", 4000)
-    monkeypatch.setattr(log, "SYNC_S", 0.01)
-    monkeypatch.setattr(log, "PROBE_S", 0.01)
+    monkeypatch.setattr(writer, "SEGMENT_BYTES", 4000)
+    monkeypatch.setattr(writer, "SYNC_S", 0.01)
+    monkeypatch.setattr(writer, "PROBE_S", 0.01)
     hosts = []
 
     def started(name="node", **options):
@@ -81,7 +81,7 @@ def killed(host):
 def unpack(backup, path, keeps_inode):
     shutil.copytree(backup, path, dirs_exist_ok=True)
     if not keeps_inode:
-        datadir.adopt_copy(path)
+        node_directory.adopt_copy(path)
 
 
 def contents(path):
@@ -129,18 +129,18 @@ def suffixes(path):
 
 def test_empty_directory_starts_in_format_3(start) -> None:
     host = start()
-    assert (datadir.inspect(host.path).format, suffixes(host.path)) == (3, {".wal"})
+    assert (node_directory.inspect(host.path).format, suffixes(host.path)) == (3, {".wal"})
 
 
 def test_format_2_is_written_until_upgrade_format_is_called(start, tmp_path) -> None:
     format_2(tmp_path / "node")
     host = start()
     host.write(60)
-    assert (datadir.inspect(host.path).format, suffixes(host.path)) == (2, {".log"})
+    assert (node_directory.inspect(host.path).format, suffixes(host.path)) == (2, {".log"})
     assert not any(b"\xc1\x01" + bytes(7) in file.read_bytes() for file in host.path.glob("*.log"))
     host.log.upgrade_format()
     host.write(60)
-    assert (datadir.inspect(host.path).format, suffixes(host.path), host.turn()) == (3, {".wal"}, "")
+    assert (node_directory.inspect(host.path).format, suffixes(host.path), host.turn()) == (3, {".wal"}, "")
     assert recalled(stopped(host)) == host.entries()
 
 
@@ -159,7 +159,7 @@ def test_interrupted_migration_is_finished_by_the_next_start(start, tmp_path, re
 def test_newer_format_is_refused_by_name(start) -> None:
     path = stopped(start())
     (path / "format").write_text("zkv node log 4\n")
-    assert "zkv node log 4" in datadir.inspect(path).problem
+    assert "zkv node log 4" in node_directory.inspect(path).problem
     with pytest.raises(UsageError, match="zkv node log 4"):
         Log(path)
     assert command(recover, path)[0] == 2
@@ -200,7 +200,7 @@ def test_earlier_backup_unpacked_over_later_wal_sets_later_segments_aside(start,
     backup = shutil.copytree((killed if is_hot else stopped)(host), tmp_path / "backup")
     if is_hot:  # the segment went on after the backup
         with (host.path / "00000001.wal").open("ab") as file:
-            file.write(log.framed(b"later"))
+            file.write(writer.framed(b"later"))
     later = start()
     later.write(3)
     stale = {"00000002.wal": contents(stopped(later))["00000002.wal"]}
@@ -239,13 +239,13 @@ def test_copy_listed_before_compaction_has_all_earlier_writes(start, tmp_path, e
         host.write(10, keys=5)
     killed(host)
     copy_files(host.path, copy, [*names, "format", "lock", *["extent"] * (extent == "newer")])
-    assert (datadir.inspect(copy).problem, datadir.is_copy(copy)) == ("", True)
+    assert (node_directory.inspect(copy).problem, node_directory.is_copy(copy)) == ("", True)
     assert command(recover, copy)[0] == 0
-    assert not datadir.is_copy(copy)
+    assert not node_directory.is_copy(copy)
     for table, earlier in zip(recalled(copy), before, strict=True):
         assert table.keys() == earlier.keys()
         assert all(table[key][7::-1] >= entry[7::-1] for key, entry in earlier.items())  # versions
-    assert datadir.inspect(copy).problem == ""
+    assert node_directory.inspect(copy).problem == ""
 
 
 def test_copy_with_torn_last_record_and_newer_extent_opens(start, tmp_path) -> None:
@@ -256,7 +256,7 @@ def test_copy_with_torn_last_record_and_newer_extent_opens(start, tmp_path) -> N
     copy = shutil.copytree(killed(host), tmp_path / "copy")
     last = max(copy.glob("*.wal"))
     os.truncate(last, last.stat().st_size - 5)
-    found = datadir.inspect(copy)
+    found = node_directory.inspect(copy)
     assert (found.problem, found.ends_early) == ("", True)
     assert recalled(copy) == before
 
@@ -269,14 +269,14 @@ def test_copy_into_a_copy_of_an_earlier_wal_uses_the_later_wal(start, tmp_path) 
     later.write(3)
     shutil.copytree(stopped(later), copy, dirs_exist_ok=True)
     assert recalled(copy) == later.entries()
-    assert datadir.inspect(copy).set_aside == (copy / "damaged1",)
+    assert node_directory.inspect(copy).set_aside == (copy / "damaged1",)
 
 
 def test_retired_segments_are_deleted_when_space_is_short(start, monkeypatch) -> None:
     host = start()
     host.write(200, keys=5)
     assert (host.path / "00000001.wal").exists()
-    monkeypatch.setattr(host.log, "free_bytes", lambda: log.SPARE_BYTES)
+    monkeypatch.setattr(host.log, "free_bytes", lambda: writer.SPARE_BYTES)
     eventually(lambda: not (host.path / "00000001.wal").exists(), "it is deleted")
 
 
@@ -293,7 +293,7 @@ HARMS = {
 @pytest.mark.parametrize("is_copy", [False, True])
 @pytest.mark.parametrize("harm", HARMS)
 def test_gap_is_reported_and_recover_keeps_all_readable_entries(start, tmp_path, monkeypatch, harm, is_copy) -> None:
-    monkeypatch.setattr(cleaning, "CROWDED", 100.0)  # every segment stays needed
+    monkeypatch.setattr(compaction, "CROWDED", 100.0)  # every segment stays needed
     host = start()
     host.write(130)
     path = shutil.copytree(stopped(host), tmp_path / "copy") if is_copy else stopped(host)
@@ -321,14 +321,14 @@ def test_set_aside_wal_is_restored_only_if_the_node_has_no_newer_data(start, has
         wal.set_aside()
     again = start()
     again.write(3 * has_new_data)
-    assert len(datadir.recover(stopped(again))) == (not has_new_data)
+    assert len(node_directory.recover(stopped(again))) == (not has_new_data)
     assert recalled(host.path) == (again if has_new_data else host).entries()
 
 
 def test_directory_of_a_running_node_is_neither_adopted_nor_recovered(start) -> None:
     host = start()
     with pytest.raises(UsageError):
-        datadir.adopt_copy(host.path)
+        node_directory.adopt_copy(host.path)
     assert command(recover, host.path)[0] == 2
 
 
@@ -357,10 +357,10 @@ def test_idle_node_notices_lost_files_and_rewrites_its_wal(start, loss) -> None:
         LOSSES[loss](host.path)
     eventually(lambda: host.turn() == "failed", "it is noticed")
     if loss == "moved":
-        assert datadir.inspect(host.path.with_name("moved")).is_incomplete
+        assert node_directory.inspect(host.path.with_name("moved")).is_incomplete
     host.bench.delete("P", ["key3"])
     eventually(lambda: host.write(1) or not host.turn(), "it is rewritten")
-    found = datadir.inspect(stopped(host))
+    found = node_directory.inspect(stopped(host))
     assert (found.problem, found.is_incomplete, found.is_copy) == ("", False, False)
     assert recalled(host.path) == host.entries()
 
@@ -376,17 +376,17 @@ def failing(code):
     ("call", "code"), [("write", errno.EIO), ("write", errno.EROFS), ("write", errno.ENOSPC), ("fdatasync", errno.EIO)]
 )
 def test_io_error_marks_the_wal_until_it_is_rewritten(start, monkeypatch, call, code) -> None:
-    monkeypatch.setattr(rewriting, "RETRY_MOST_MS", 1000.0)
+    monkeypatch.setattr(maintenance, "RETRY_MOST_MS", 1000.0)
     host = start()
     host.write(30)
     with monkeypatch.context() as patch:
         patch.setattr(os, call, failing(code))
         eventually(lambda: host.turn() == "failed", "it is noticed while idle")
         host.write(30)
-        assert datadir.inspect(host.path).is_incomplete
+        assert node_directory.inspect(host.path).is_incomplete
         assert host.log.kept <= 30
     eventually(lambda: not host.turn(), "it is rewritten")
-    assert not datadir.inspect(stopped(host)).is_incomplete
+    assert not node_directory.inspect(stopped(host)).is_incomplete
     assert recalled(host.path) == host.entries()
 
 
@@ -395,7 +395,7 @@ def test_stop_during_a_rewrite_leaves_the_old_entries_marked_incomplete(start) -
     host.write(70)
     host.log.fail("an error")
     eventually(lambda: host.turn() == "failed" and host.maintenance.is_busy, "the rewrite has begun")
-    assert datadir.inspect(stopped(host)).is_incomplete
+    assert node_directory.inspect(stopped(host)).is_incomplete
     assert recalled(host.path) == host.entries()
 
 

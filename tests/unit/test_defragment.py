@@ -12,8 +12,8 @@ from msgpack import ExtType
 from zkv.core.node.storage.key_filter import BYTES_PER_ENTRY, EXACT_KEYS, KeyFilter
 from zkv.core.node.storage.store import MOVED_KEYS, Store
 from zkv.core.node.storage.tombstones import Tombstones
-from zkv.net import resident
-from zkv.net.resident import MIB, Reclaimer
+from zkv.runtime.node import resident_memory
+from zkv.runtime.node.resident_memory import MIB, Reclaimer
 
 VALUES = (None, 7, 1.5, b"small", "small", b"x" * 999, "é" * 999, ExtType(3, b"y" * 999), b"z" * 70_000)
 
@@ -130,9 +130,9 @@ def node(monkeypatch):
         reclaimer.step(state.local, state.ms)
         return state.passes
 
-    monkeypatch.setattr(resident, "trim_heap", trim_heap)
-    monkeypatch.setattr(resident, "disable_huge_pages", lambda: None)
-    monkeypatch.setattr(resident, "Pools", lambda: SimpleNamespace(release=lambda _: ()))
+    monkeypatch.setattr(resident_memory, "trim_heap", trim_heap)
+    monkeypatch.setattr(resident_memory, "disable_huge_pages", lambda: None)
+    monkeypatch.setattr(resident_memory, "Pools", lambda: SimpleNamespace(release=lambda _: ()))
     store = SimpleNamespace(defragment=defragment, positions={0: 0})
     state.local = SimpleNamespace(store=store, used_bytes=0, limit_bytes=0, settings=SimpleNamespace(history_bytes=0))
     reclaimer = Reclaimer(lambda: state.rss, lambda: state.ms)
@@ -158,4 +158,4 @@ def test_reclaimer_with_waste_that_stays_retries_only_after_growth_or_changes(no
     assert node.step() == 2
     node.local.store.positions[0] += 1
     assert node.step() == 2
-    assert node.step(after_ms=resident.RETRY_MS) == 3
+    assert node.step(after_ms=resident_memory.RETRY_MS) == 3

@@ -17,11 +17,11 @@ from zkv.core.shardmap import Shard, ShardMap
 from zkv.errors import SettingError
 from zkv.local.loop import Loop
 from zkv.local.plan import Remote
-from zkv.net.resident import MIB, overhead_bytes
 from zkv.remote import slurm
 from zkv.remote.engines import Allocation, Slurm, Ssh
 from zkv.remote.keeper import _is_usable
 from zkv.remote.launcher import SILENCE, ManyMachines
+from zkv.runtime.node.resident_memory import MIB, overhead_bytes
 
 BUSY = "echo 'slurm_load_jobs error: Socket timed out on send/recv operation' >&2; exit 1"
 

@@ -14,10 +14,10 @@ from zkv.errors import SettingError, UsageError
 from zkv.local.keeping import kept
 from zkv.local.plan import LaunchError, Plan
 from zkv.local.rundir import RunDir
-from zkv.net.datadir import adopt_copy, check_unused
-from zkv.net.filelock import LocksUnsupported, open_locked
-from zkv.net.log import Log
-from zkv.net.registers.sqlite import Sqlite
+from zkv.runtime.files.lock import LocksUnsupported, open_locked
+from zkv.runtime.manager.stores.sqlite import Sqlite
+from zkv.runtime.wal.node_directory import adopt_copy, check_unused
+from zkv.runtime.wal.writer import Log
 
 PLACES = {
     "node": Log,

@@ -5,7 +5,7 @@ import pytest
 from zkv.core.locations import Location
 from zkv.core.settings import DEFAULT_MANAGER, NodeConfig
 from zkv.errors import SettingError
-from zkv.net.found import find_location, find_manager, find_secret
+from zkv.runtime.client.discovery import find_location, find_manager, find_secret
 
 FORMS = ["zkv://db:7000", "tcp://db:7000", "db:7000", "zkv://db:7000/shop?timeout_s=2"]
 

@@ -18,7 +18,7 @@ from zkv.core.placement.rearrange import rearrange
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Load
 from zkv.core.shardmap import UP, Member, Shard, ShardMap
-from zkv.net.whereabouts import host_of, zone_of
+from zkv.runtime.node.host_and_zone import host_of, zone_of
 
 Sets = list[tuple[int, ...]]
 ANYWHERE = st.lists(st.lists(st.integers(1, 13), max_size=5, unique=True).map(tuple), min_size=1, max_size=30)

@@ -10,9 +10,9 @@ import zmq
 
 from zkv.core.limits import SHORT_BYTES
 from zkv.core.protocol import wire
-from zkv.net import intake, sockets
-from zkv.net.connections import Connections
-from zkv.net.intake import Intake
+from zkv.runtime.transport import receive, sockets
+from zkv.runtime.transport.connection_limits import Connections
+from zkv.runtime.transport.receive import Intake
 
 WAIT_MS = 30_000
 
@@ -54,7 +54,7 @@ def frame_of(size: int, kind: int = wire.REQUEST) -> bytes:
 
 
 def test_what_a_turn_leaves_stays_in_the_socket(ends: tuple[Socket, Socket], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(intake, "TURN_BYTES", 250_000)
+    monkeypatch.setattr(receive, "TURN_BYTES", 250_000)
     router, dealer = ends
     sent = [frame_of(100_000 + number) for number in range(10)]
     for frame in sent:

@@ -20,12 +20,12 @@ from zkv.local.nodes import Nodes
 from zkv.local.plan import Autoscale, LaunchError, Plan, Remote, Traits
 from zkv.local.resume import Options, resume
 from zkv.local.rundir import RunDir
-from zkv.net.cuts import Cuts
-from zkv.net.found import find_manager
-from zkv.net.origin import is_copied, origin_of
-from zkv.net.system import start_time_of
 from zkv.remote.keeper import _running_in
 from zkv.remote.places import Places
+from zkv.runtime.client.discovery import find_manager
+from zkv.runtime.files.origin import is_copied, origin_of
+from zkv.runtime.partition_file import Cuts
+from zkv.runtime.system import start_time_of
 
 ENCODINGS = pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 

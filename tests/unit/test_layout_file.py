@@ -8,7 +8,7 @@ import pytest
 
 from zkv.core.settings import ClusterSettings
 from zkv.errors import SettingError
-from zkv.net.layoutfile import LOOK_MS, LayoutFile
+from zkv.runtime.manager.placement_file import LOOK_MS, LayoutFile
 
 FIRST = '{"nodes": ["a", "b"], "shards": {"0-6": ["a", "b"], "7": ["b"]}}'
 

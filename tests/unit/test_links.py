@@ -11,8 +11,8 @@ import zmq
 from tests.process.support import WAIT_S
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
-from zkv.net import links
-from zkv.net.links import Links
+from zkv.runtime.transport import links
+from zkv.runtime.transport.links import Links
 
 
 def test_only_the_newest_of_questions_that_repeat_waits() -> None:

@@ -14,10 +14,10 @@ from zkv.core.node.node import Node
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.wire import Malformed
 from zkv.errors import UsageError
-from zkv.net import log
-from zkv.net.cleaning import Cleaner
-from zkv.net.log import Log
-from zkv.net.segments import Damaged
+from zkv.runtime.wal import writer
+from zkv.runtime.wal.compaction import Cleaner
+from zkv.runtime.wal.segments import Damaged
+from zkv.runtime.wal.writer import Log
 
 
 def written(path: Path, *notes: bytes, killed: bool = False) -> Log:
@@ -78,7 +78,7 @@ def test_what_follows_on_a_torn_record_is_gone_if_nothing_was_synced(tmp_path: P
 
 def test_segments_behind_a_torn_record_are_gone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The last summary is gone with them, so the one before counts."""
-    monkeypatch.setattr(log, "SEGMENT_BYTES", 300)
+    monkeypatch.setattr(writer, "SEGMENT_BYTES", 300)
     written(tmp_path, b"one", b"two" * 100, b"three", killed=True)
     first, *_, last = sorted(tmp_path.glob("*.wal"))
     one = Log(tmp_path)
@@ -154,7 +154,7 @@ def test_a_segment_that_was_hardly_begun_does_no_harm(tmp_path: Path) -> None:
 
 
 def test_a_new_segment_is_synced_with_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log, "SEGMENT_BYTES", 1)
+    monkeypatch.setattr(writer, "SEGMENT_BYTES", 1)
     one = Log(tmp_path, durability="disk")
     one.begin(b"summary")
     synced = []
@@ -196,7 +196,7 @@ def test_after_a_start_of_the_machine_the_last_moments_may_be_missing(
         one.begin(b"summary")
         one.close()
         with monkeypatch.context() as patch:
-            patch.setattr(log, "_machine_start", lambda: "later")
+            patch.setattr(writer, "_machine_start", lambda: "later")
             Log(path).close()  # a start that ends while it reads
             one = Log(path)
             assert one.whole == whole
@@ -239,9 +239,9 @@ def test_append_on_full_disk_sets_failure_and_keeps_earlier_records(tmp_path, mo
 
 def test_a_log_stays_short_and_keeps_everything(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Keys are overwritten again and again, deleted, and read back at the end."""
-    monkeypatch.setattr(log, "SEGMENT_BYTES", 20_000)
-    monkeypatch.setattr(log, "SYNC_S", 0.01)
-    monkeypatch.setattr(log, "RETIRED_S", 0.0)
+    monkeypatch.setattr(writer, "SEGMENT_BYTES", 20_000)
+    monkeypatch.setattr(writer, "SYNC_S", 0.01)
+    monkeypatch.setattr(writer, "RETIRED_S", 0.0)
     bench = Bench(s="P", t="P")
     node = bench.node("P")
     node.local.notes = []
@@ -269,7 +269,7 @@ def test_a_log_stays_short_and_keeps_everything(tmp_path: Path, monkeypatch: pyt
 
 
 def test_a_damaged_segment_is_not_cleaned_away(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log, "SEGMENT_BYTES", 1000)
+    monkeypatch.setattr(writer, "SEGMENT_BYTES", 1000)
     bench = Bench(s="P", t="P")
     node = bench.node("P")
     node.local.notes = []

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 import pytest
 import zmq
 
-from zkv.net.poller import READABLE, WRITABLE, Poller
+from zkv.runtime.transport.poller import READABLE, WRITABLE, Poller
 
 Socket = zmq.Socket[bytes]
 LONG_MS = 20_000.0

@@ -10,12 +10,14 @@ from tests.process.support import WAIT_S
 from zkv.core.protocol.addresses import MANAGER, PUBLISH
 from zkv.core.settings import NodeConfig, split_endpoint
 from zkv.errors import SettingError
-from zkv.net import names, places, resolver, sockets, workers
-from zkv.net.addresses import Route
-from zkv.net.clock import now_s
-from zkv.net.knocking import look_at
-from zkv.net.links import Links
-from zkv.net.registers.etcd_gateway import Gateway
+from zkv.runtime import workers
+from zkv.runtime.clock import now_s
+from zkv.runtime.manager.stores.etcd_gateway import Gateway
+from zkv.runtime.node import bind_address
+from zkv.runtime.transport import address_selection, resolver, sockets
+from zkv.runtime.transport.addresses import Route
+from zkv.runtime.transport.diagnose import look_at
+from zkv.runtime.transport.links import Links
 
 FRAME = b"zk  hello"
 
@@ -45,7 +47,7 @@ def dns(monkeypatch):
     monkeypatch.setattr(resolver, "_entries", {})
     monkeypatch.setattr(resolver, "_lookups", workers.Workers())
     monkeypatch.setattr(resolver, "REFRESH_MS", 0)
-    monkeypatch.setattr(names, "_reached", {})
+    monkeypatch.setattr(address_selection, "_reached", {})
     yield server
     server.answering.set()
 
@@ -95,7 +97,7 @@ def test_failed_lookup_keeps_last_good_addresses(dns):
 def test_probe_with_unfinished_lookup_reports_no_certain_absence(dns):
     dns.answering.clear()
     assert look_at("tcp://a.test:1,b.test:1", None).why is None
-    assert names.unresolved(["tcp://a.test:1"]) is not None
+    assert address_selection.unresolved(["tcp://a.test:1"]) is not None
 
 
 def test_workers_run_every_job_once_in_bounded_threads():
@@ -150,7 +152,7 @@ def test_link_uses_second_address_if_first_refuses(dns, context):
 
 
 def test_new_link_prefers_fresh_address_to_cached_one(dns, context, monkeypatch):
-    monkeypatch.setattr(names, "LOOKUP_S", WAIT_S)
+    monkeypatch.setattr(address_selection, "LOOKUP_S", WAIT_S)
     old, port = listen(context, "127.0.0.2")
     new, _ = listen(context, "127.0.0.3", port)
     dns.records["a.test"] = ["127.0.0.2"]
@@ -187,11 +189,11 @@ def test_link_and_side_port_follow_changed_address(dns, context, old_stays):
 
 
 def test_node_refuses_ipv4_wildcard_if_it_would_announce_ipv6(monkeypatch):
-    monkeypatch.setattr(places, "route_to", lambda *_: Route("fd00::2", "fd00::1"))
+    monkeypatch.setattr(bind_address, "route_to", lambda *_: Route("fd00::2", "fd00::1"))
     where = {"name": "a", "manager": "tcp://[fd00::1]:5550"}
-    assert places.place_of(NodeConfig(bind="tcp://[::]:5560", **where)).host == "fd00::2"
+    assert bind_address.place_of(NodeConfig(bind="tcp://[::]:5560", **where)).host == "fd00::2"
     with pytest.raises(SettingError):
-        places.place_of(NodeConfig(bind="tcp://0.0.0.0:5560", **where))
+        bind_address.place_of(NodeConfig(bind="tcp://0.0.0.0:5560", **where))
 
 
 def test_etcd_gateway_reconnects_to_the_last_address_while_dns_is_silent(dns):

@@ -17,7 +17,7 @@ from zkv.core.manager.state.pages import Book
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, UP, Delta, Member, Shard, ShardMap
 from zkv.errors import SettingError, UsageError, ZkvError
-from zkv.net.registers.sqlite import FILE_NAME, Sqlite
+from zkv.runtime.manager.stores.sqlite import FILE_NAME, Sqlite
 
 SETTINGS = ClusterSettings(nodes=2, replicas=2, shards=2, lease_ms=500)
 A, B, C = (Member(2**62 + n, name, f"tcp://h:{n}", "", 1.5, UP) for n, name in enumerate("ABC"))
@@ -112,7 +112,7 @@ def test_nothing_comes_before_the_cluster() -> None:
 
 def test_one_manager_at_a_time(tmp_path: Path) -> None:
     state = Sqlite(tmp_path)
-    other = f"from zkv.net.registers.sqlite import Sqlite; Sqlite({str(tmp_path)!r})"
+    other = f"from zkv.runtime.manager.stores.sqlite import Sqlite; Sqlite({str(tmp_path)!r})"
     done = subprocess.run([sys.executable, "-c", other], capture_output=True, text=True, check=False)
     assert "is in use by another manager" in done.stderr
     with pytest.raises(SettingError, match="is in use by another manager"):

@@ -1,4 +1,4 @@
-"""The fallbacks of `zkv.net.system`, and that no other module needs Linux."""
+"""The fallbacks of `zkv.runtime.system`, and that no other module needs Linux."""
 
 import errno
 import fcntl
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import zkv
-from zkv.net import system
+from zkv.runtime import system
 
 F_FULLFSYNC = 51
 LINUX_ONLY = re.compile(

@@ -8,12 +8,12 @@ import pytest
 
 from tests.unit.manager_world import World
 from zkv.errors import Unavailable
-from zkv.net import waiting
+from zkv.runtime.client import admin_waits
 
 
 @pytest.fixture(autouse=True)
 def no_pause(monkeypatch):
-    monkeypatch.setattr(waiting, "MAP_POLL_S", 0)
+    monkeypatch.setattr(admin_waits, "MAP_POLL_S", 0)
 
 
 def preparing(world, name):
@@ -21,7 +21,7 @@ def preparing(world, name):
         assert isinstance(world.admin("drain", name=name), dict)
 
     link = SimpleNamespace(settings=lambda: world.settings, map=lambda: world.manager.map, drain=drain)
-    return waiting.preparing_stop(link, name)
+    return admin_waits.preparing_stop(link, name)
 
 
 def test_preparing_stop_of_one_node_returns_at_once():

@@ -36,7 +36,7 @@ from zkv.errors import ManagerUnreachable, SettingError, Unavailable, UsageError
 
 if TYPE_CHECKING:
     from zkv.cli.live import Screen
-    from zkv.net.admin import AdminLink
+    from zkv.runtime.client.admin_link import AdminLink
 
 EPILOG = """\
 Examples:
@@ -110,7 +110,7 @@ def _patient(command: Any) -> Any:
 
 def _link(manager: str | None, timeout_s: float) -> AdminLink:
     manager = manager_of(manager)
-    from zkv.net.admin import AdminLink  # after the check, which needs no ZeroMQ
+    from zkv.runtime.client.admin_link import AdminLink  # after the check, which needs no ZeroMQ
 
     return AdminLink(manager, timeout_s=timeout_s, absent_s=ABSENT_S)
 
@@ -446,7 +446,7 @@ def drain(manager: str | None, timeout: float, json_: bool, name: str, force: bo
 
 def _await_drain(link: AdminLink, name: str, boot: str | None, total: int, *, quiet: bool) -> None:
     from zkv.cli.live import progress
-    from zkv.net.waiting import draining
+    from zkv.runtime.client.admin_waits import draining
 
     if quiet:
         deque(draining(link, name, boot), maxlen=0)
@@ -485,7 +485,7 @@ Examples:
 @_common
 def prepare_stop(manager: str | None, timeout: float, json_: bool, name: str, max_wait_s: float) -> None:
     """Wait until the node NAME can be stopped, without a full drain."""
-    from zkv.net.waiting import preparing_stop
+    from zkv.runtime.client.admin_waits import preparing_stop
 
     deadline_s = time.monotonic() + max_wait_s
     with _link(manager, timeout) as link:

@@ -69,23 +69,23 @@ or PATH holds no zkv data.
 @_json_option
 def recover(path: Path, json_: bool) -> None:
     """Make a copied or damaged data directory start with all that is readable."""
-    from zkv.net import datadir
-    from zkv.net.segments import read_format
-    from zkv.net.verifying import node_directories
+    from zkv.runtime.wal import node_directory
+    from zkv.runtime.wal.segments import read_format
+    from zkv.runtime.wal.verify import node_directories
 
     if not path.is_dir():
         raise UsageError(f"{path} is not a directory: a dump is restored with `zkv-admin load`")
     directories = node_directories(path)
     for directory in directories:  # refuse before anything is changed
         read_format(directory)
-        datadir.check_unused(directory)
+        node_directory.check_unused(directory)
     actions = []
     for directory in directories:
         done = []
-        if datadir.is_copy(directory):
-            datadir.adopt_copy(directory)
+        if node_directory.is_copy(directory):
+            node_directory.adopt_copy(directory)
             done.append("adopted the copy; do not start its original again")
-        for action in (*done, *datadir.recover(directory)):
+        for action in (*done, *node_directory.recover(directory)):
             actions.append({"path": str(directory), "action": action})
             if not json_:
                 echo(f"{directory}: {action}")
@@ -130,7 +130,7 @@ def _is_archive(path: Path) -> bool:
 
 
 def _check_directory(path: Path) -> dict[str, Any]:
-    from zkv.net.verifying import check_node, coverage, node_directories
+    from zkv.runtime.wal.verify import check_node, coverage, node_directories
 
     directories = node_directories(path)
     reports = [check_node(directory) for directory in directories]

@@ -21,9 +21,9 @@ from zkv.local.rundir import RunDir
 from zkv.monitor.canary import Canary
 from zkv.monitor.caution import check_room, one_at_a_time
 from zkv.monitor.stories import duration
-from zkv.net.admin import AdminLink, retried
-from zkv.net.clock import now_ms
-from zkv.net.found import usual_run_dir
+from zkv.runtime.client.admin_link import AdminLink, retried
+from zkv.runtime.client.discovery import usual_run_dir
+from zkv.runtime.clock import now_ms
 
 QUIET_S: Final = 1.0
 NOTICED_S: Final = 60.0

@@ -24,7 +24,7 @@ from zkv.cli.render import as_json, byte_count, counted
 from zkv.cli.session import word
 from zkv.dump.tally import Tally
 from zkv.errors import Unavailable, UsageError
-from zkv.net.clock import now_ms
+from zkv.runtime.clock import now_ms
 
 if TYPE_CHECKING:
     from zkv.core.settings import ClusterSettings
@@ -225,7 +225,7 @@ def _known_time(manager: str, timeout_s: float, contents: Contents) -> int:
 
 
 def _settings(manager: str, timeout_s: float) -> ClusterSettings:
-    from zkv.net.admin import AdminLink
+    from zkv.runtime.client.admin_link import AdminLink
 
     with AdminLink(manager, timeout_s=min(timeout_s, MANAGER_S)) as link:
         return link.settings()
@@ -287,7 +287,7 @@ def _text(file: str, contents: Contents, done: Loaded, dry_run: bool, seconds: f
 
 
 def _cluster_ms(manager: str, timeout_s: float) -> int:
-    from zkv.net.admin import AdminLink
+    from zkv.runtime.client.admin_link import AdminLink
 
     with AdminLink(manager, timeout_s=min(timeout_s, MANAGER_S)) as link:
         return link.cluster_ms()

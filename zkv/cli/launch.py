@@ -169,8 +169,8 @@ def _await_rest(run_dir: Path | None, names: list[str], *, quiet: bool) -> str:
 
     from zkv.cli.clusterview import shares
     from zkv.cli.live import progress
-    from zkv.net.admin import AdminLink
-    from zkv.net.waiting import settling
+    from zkv.runtime.client.admin_link import AdminLink
+    from zkv.runtime.client.admin_waits import settling
 
     def launched() -> Any:
         return ask_launcher(run_dir, do="status", timeout_s=_START_S)["status"]

@@ -13,7 +13,7 @@ from zkv.cli.options import Failure, UserPath
 from zkv.core.settings import SECRET_ENV
 from zkv.local.plan import MANAGER, LaunchError
 from zkv.local.rundir import RunDir
-from zkv.net.found import usual_run_dir
+from zkv.runtime.client.discovery import usual_run_dir
 
 
 def run_dir_option(command: Callable[..., Any]) -> Callable[..., Any]:

@@ -18,7 +18,7 @@ from zkv.cli.options import Failure
 from zkv.cli.output import echo
 from zkv.client.options import TIMEOUT_LIMIT_S
 from zkv.errors import LockLost, ZkvError
-from zkv.net.clock import now_ms
+from zkv.runtime.clock import now_ms
 
 if TYPE_CHECKING:
     from zkv.client import Client

@@ -55,8 +55,8 @@ def check_options(given: Mapping[str, Any]) -> None:
 
 def remote_of(given: Mapping[str, Any], data_dir: str | None, durability: str | None, former: Remote | None) -> Remote:
     """`durability`: if it was given. `former`: that of the cluster whose data this start has. Raises SettingError."""
-    from zkv.net.registers.etcd import Etcd
     from zkv.remote.places import HOME
+    from zkv.runtime.manager.stores.etcd import Etcd
 
     on, state = given["on"], given["state"] or (former.state if former else "")
     if is_ssh := on.startswith("ssh:"):
@@ -94,7 +94,7 @@ def remote_of(given: Mapping[str, Any], data_dir: str | None, durability: str | 
 
 def memory_of(mem: str | None, history_bytes: int) -> dict[str, int]:
     """Return the memory limit that follows from Slurm's --mem, as a setting. Raises SettingError if none fits."""
-    from zkv.net.resident import MIB, largest_limit_bytes, overhead_bytes
+    from zkv.runtime.node.resident_memory import MIB, largest_limit_bytes, overhead_bytes
 
     found = re.fullmatch(r"(\d+)([KMGT]?)B?", (mem or "").upper())
     if found is None:

@@ -45,7 +45,7 @@ def main(**options: Any) -> None:
     cluster = ClusterSettings(**chosen(ClusterSettings, options))
     config = ManagerConfig(**chosen(ManagerConfig, options), cluster=cluster)
 
-    from zkv.net.manager import run  # after the checks: `--help` and usage errors need no ZeroMQ
+    from zkv.runtime.manager.server import run  # after the checks: `--help` and usage errors need no ZeroMQ
 
     start_logging()
     run(config)

@@ -3,7 +3,7 @@
 # ruff: noqa: E402
 from __future__ import annotations
 
-from zkv.net.signals import exit_on_signals_as_pid_1
+from zkv.runtime.signals import exit_on_signals_as_pid_1
 
 exit_on_signals_as_pid_1()  # before the other imports, which take most of the time until the node handles signals
 
@@ -55,7 +55,7 @@ def main(**options: Any) -> None:
         options["secret"] = os.path.expanduser(location.secret)
     config = NodeConfig(**chosen(NodeConfig, options))
 
-    from zkv.net.node import run  # after the checks: `--help` and usage errors need no ZeroMQ
+    from zkv.runtime.node.server import run  # after the checks: `--help` and usage errors need no ZeroMQ
 
     start_logging()
     run(config)

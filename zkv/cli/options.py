@@ -206,7 +206,7 @@ def location_of(named: str | None) -> Location:
 
     Raises SettingError, ManagerUnreachable.
     """
-    from zkv.net.found import find_location
+    from zkv.runtime.client.discovery import find_location
 
     is_flag = bool(named) and named != os.environ.get("ZKV_MANAGER")
     location = find_location(named if is_flag else None)

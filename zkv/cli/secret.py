@@ -13,7 +13,7 @@ from zkv.cli.partial import announce
 from zkv.errors import UsageError
 
 if TYPE_CHECKING:
-    from zkv.net.secret import Secret
+    from zkv.runtime.transport.secret import Secret
 
 EPILOG: Final = """\
 Examples:
@@ -38,7 +38,7 @@ def secret() -> None:
 @click.argument("file", type=UserPath(readable=False))
 def new(file: str) -> None:
     """Make the secret of a cluster: whoever has FILE can do everything."""
-    from zkv.net.secret import Secret, write_secrets
+    from zkv.runtime.transport.secret import Secret, write_secrets
 
     write_secrets(file, [Secret.new()], replace=False)
     announce(f"{file} is the secret of a cluster: start its manager and its nodes with --secret {file}")
@@ -50,8 +50,8 @@ def new(file: str) -> None:
 @click.option("--secret", **SECRET_OPTION)
 def client(file: str, read_only: bool) -> None:
     """Write into FILE what clients need of the cluster's secret. An earlier FILE of the same kind is replaced."""
-    from zkv.net.found import find_secret
-    from zkv.net.secret import CLIENT, MEMBER, READER, read_secrets, write_secrets
+    from zkv.runtime.client.discovery import find_secret
+    from zkv.runtime.transport.secret import CLIENT, MEMBER, READER, read_secrets, write_secrets
 
     source = find_secret("") or find_secret(manager_of(None))
     if not source:
@@ -68,7 +68,7 @@ def client(file: str, read_only: bool) -> None:
 @click.argument("file", type=UserPath(readable=False))
 def add(file: str) -> None:
     """Exchange, step 1: put a second secret into the cluster's FILE."""
-    from zkv.net.secret import Secret, read_secrets, write_secrets
+    from zkv.runtime.transport.secret import Secret, read_secrets, write_secrets
 
     had = read_secrets(file, of_member=True)
     if len(had) > 1:
@@ -84,7 +84,7 @@ def add(file: str) -> None:
 @click.option("--back", is_flag=True, help="Listen with the old one again, for a client that was forgotten.")
 def switch(file: str, back: bool) -> None:
     """Exchange, step 2: listen with the new secret."""
-    from zkv.net.secret import write_secrets
+    from zkv.runtime.transport.secret import write_secrets
 
     write_secrets(file, sorted(_both(file), reverse=not back), replace=True)
     announce(f"{file} lets in only those who have the {'OLD' if back else 'new'} secret. Copy it to all machines.")
@@ -95,7 +95,7 @@ def switch(file: str, back: bool) -> None:
 @click.argument("file", type=UserPath(readable=False))
 def retire(file: str) -> None:
     """Exchange, step 3: forget the old secret."""
-    from zkv.net.secret import write_secrets
+    from zkv.runtime.transport.secret import write_secrets
 
     used, other = _both(file)
     if used.number < other.number:
@@ -105,7 +105,7 @@ def retire(file: str) -> None:
 
 
 def _both(file: str) -> tuple[Secret, ...]:
-    from zkv.net.secret import read_secrets
+    from zkv.runtime.transport.secret import read_secrets
 
     had = read_secrets(file, of_member=True)
     if len(had) < 2:
@@ -114,7 +114,7 @@ def _both(file: str) -> tuple[Secret, ...]:
 
 
 def _say_next(file: str, step: str) -> None:
-    from zkv.net.secret import MEMBER, Keyring
+    from zkv.runtime.transport.secret import MEMBER, Keyring
 
     awaited = f"all have the secrets {Keyring(file, MEMBER).fingerprint():08x}"
     echo(f'When `zkv-admin status` says "{awaited}": zkv-admin secret {step} {file}')

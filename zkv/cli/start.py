@@ -22,7 +22,7 @@ from zkv.errors import SettingError
 from zkv.local.plan import Autoscale, LaunchError, Plan, Remote, web_flags
 from zkv.local.resume import DEFAULT_PORT, Options, resume
 from zkv.local.rundir import RunDir, shown
-from zkv.net.atomic import write_atomically
+from zkv.runtime.files.atomic import write_atomically
 
 _LAST_START: Final = "last-start.json"
 

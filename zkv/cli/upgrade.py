@@ -42,7 +42,7 @@ Examples:
 def upgrade(force: bool, timeout_s: float, json_: bool, run_dir: Path | None) -> None:
     """Restart the processes one at a time with the installed version of zkv, while the cluster keeps serving."""
     from zkv.local.upgrade import RollingUpgrade
-    from zkv.net.admin import AdminLink
+    from zkv.runtime.client.admin_link import AdminLink
 
     manager = ask_launcher(run_dir, do="status")["status"]["manager"]["endpoint"]
     with AdminLink(manager, timeout_s=30.0, secret=secret_of(run_dir)) as link:

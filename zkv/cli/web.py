@@ -15,8 +15,8 @@ from zkv.cli.options import CONTEXT, MANAGER_HELP, SECRET_OPTION, Command, locat
 from zkv.cli.output import echo
 from zkv.core.settings import WILDCARDS, is_loopback, join_endpoint
 from zkv.errors import SettingError
-from zkv.net.found import find_secret, is_launched, usual_run_dir
-from zkv.net.resolver import wait_for_addresses
+from zkv.runtime.client.discovery import find_secret, is_launched, usual_run_dir
+from zkv.runtime.transport.resolver import wait_for_addresses
 from zkv.web import PORT, check_installed
 
 EPILOG = """\
@@ -82,7 +82,7 @@ def main(
 
     from zkv.client import Client
     from zkv.monitor.observer import Observer
-    from zkv.net.admin import AdminLink
+    from zkv.runtime.client.admin_link import AdminLink
     from zkv.web.faults import Saboteur
     from zkv.web.keys import undecoding
     from zkv.web.server import serve

@@ -18,7 +18,7 @@
     awaiting        `AsyncClient`: runs plans in an asyncio loop
     mapping         `Map`: a dict on a prefix of the keys
 
-The protocol is in `zkv.core.client`, the sockets are in `zkv.net`.
+The protocol is in `zkv.core.client`, the sockets are in `zkv.runtime`.
 """
 
 from __future__ import annotations

@@ -29,10 +29,10 @@ from zkv.core.durations import Duration, seconds
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.errors import ClosedError, Unavailable
-from zkv.net import timers
-from zkv.net.aio import AsyncConnection
-from zkv.net.clock import now_ms
-from zkv.net.sharing import Retired, enter
+from zkv.runtime import timers
+from zkv.runtime.client.async_connection import AsyncConnection
+from zkv.runtime.client.shared_connections import Retired, enter
+from zkv.runtime.clock import now_ms
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine

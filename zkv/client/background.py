@@ -51,7 +51,7 @@ def _in_thread(client: Any, every_s: float, plan: Callable[[], Any], over: threa
 
 
 async def _in_task(client: Any, every_s: float, plan: Callable[[], Any]) -> None:
-    from zkv.net.timers import sleep
+    from zkv.runtime.timers import sleep
 
     pause_s: float | None = every_s
     while pause_s is not None:

@@ -20,7 +20,7 @@ from zkv.core.client.calls import Call
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.errors import WatchLost
-from zkv.net.clock import now_s
+from zkv.runtime.clock import now_s
 
 FULL_BYTES: Final = 60_000
 """A shorter answer for a shard has left nothing out."""

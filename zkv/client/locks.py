@@ -47,7 +47,7 @@ from zkv.client.results import Entry
 from zkv.client.waits import LOOK_S, patience
 from zkv.core.durations import Duration, seconds
 from zkv.errors import LockLost, TimedOut, Unavailable, UsageError, ZkvError
-from zkv.net.clock import now_s
+from zkv.runtime.clock import now_s
 
 if TYPE_CHECKING:
     from asyncio import Task

@@ -18,7 +18,7 @@ from zkv.client.showing import brief, table
 from zkv.client.waits import patience
 from zkv.core.durations import Duration, seconds
 from zkv.errors import ClosedError, TimedOut, UsageError, ZkvError
-from zkv.net.clock import now_s
+from zkv.runtime.clock import now_s
 
 LOOK_S: Final = 0.05
 """How soon it notices that somebody waits."""

@@ -23,10 +23,10 @@ from zkv.core.operations import INCR_WITH_TTL, label_of
 from zkv.core.settings import DEFAULT_MANAGER, ClusterSettings, managers_in, split_endpoint
 from zkv.core.shardmap import STATE_NAMES
 from zkv.errors import SettingError, UsageError, ZkvError
-from zkv.net.clock import now_ms
-from zkv.net.found import find_manager, find_secret
-from zkv.net.secret import CLIENT, READER, checked_secret, read_secrets
-from zkv.net.sharing import ClientHost, User
+from zkv.runtime.client.discovery import find_manager, find_secret
+from zkv.runtime.client.shared_connections import ClientHost, User
+from zkv.runtime.clock import now_ms
+from zkv.runtime.transport.secret import CLIENT, READER, checked_secret, read_secrets
 from zkv.values import RAW, TYPED, Encoding, Typed, encoding_of
 
 if TYPE_CHECKING:

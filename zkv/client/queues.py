@@ -28,8 +28,8 @@ from zkv.core import operations
 from zkv.core.durations import Duration, seconds
 from zkv.core.protocol import wire
 from zkv.errors import LockLost, OutOfMemory, TimedOut, Unavailable, UsageError, ZkvError
-from zkv.net.clock import now_ms, now_s
-from zkv.net.system import wall_us
+from zkv.runtime.clock import now_ms, now_s
+from zkv.runtime.system import wall_us
 from zkv.values import check_keys
 
 CLOCK_KEY: Final = "zkv:clock"
@@ -537,7 +537,7 @@ async def _timeout(limit_s: float) -> AsyncIterator[None]:
     """Like `asyncio.timeout`, but it also fires while a test has frozen the clock of the loop."""
     import asyncio
 
-    from zkv.net.timers import call_later
+    from zkv.runtime.timers import call_later
 
     async with asyncio.timeout(None) as scope:
         timer = call_later(asyncio.get_running_loop(), limit_s, lambda: scope.reschedule(-math.inf))

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from html import escape
 from typing import Any, Final
 
-from zkv.net.clock import now_ms
+from zkv.runtime.clock import now_ms
 
 ROWS: Final = 20
 DRAW_S: Final = 0.3

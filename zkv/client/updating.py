@@ -17,7 +17,7 @@ from zkv.core.client.calls import Answer, Call
 from zkv.core.durations import Duration
 from zkv.core.shardmap import ShardMap
 from zkv.errors import TimedOut, Unsupported, UsageError
-from zkv.net.clock import now_ms
+from zkv.runtime.clock import now_ms
 from zkv.values import Encoding
 from zkv.values.codes import short
 

@@ -17,7 +17,7 @@ from zkv.core.durations import Duration, seconds
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap, shards_of
 from zkv.errors import TimedOut, UsageError
-from zkv.net.clock import now_ms
+from zkv.runtime.clock import now_ms
 
 LOOK_S: Final = 0.005
 """Pause between two checks, where polling is needed."""

@@ -30,7 +30,7 @@ from zkv.core.durations import Duration, seconds
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.errors import ClosedError, ManagerUnreachable, TimedOut, Unavailable, UsageError, WatchLost
-from zkv.net.clock import now_ms
+from zkv.runtime.clock import now_ms
 
 POLL_S: Final = 2.0
 """Timeout of one request."""

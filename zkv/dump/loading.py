@@ -25,7 +25,7 @@ from zkv.dump.format import Source
 from zkv.dump.puts import BATCH_KEYS, Batch, Batches, Contents, CountedTime, Show, gone, ignore, put_of, verify
 from zkv.dump.tally import Counts, Tally, main_error
 from zkv.errors import ProtocolError, TooLarge, ZkvError
-from zkv.net import clock
+from zkv.runtime import clock
 from zkv.values.codes import short
 
 if TYPE_CHECKING:

@@ -19,9 +19,9 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from zkv.errors import UsageError
-from zkv.net.atomic import sync_path
-from zkv.net.filelock import LocksUnsupported, open_locked
-from zkv.net.system import sync_file
+from zkv.runtime.files.atomic import sync_path
+from zkv.runtime.files.lock import LocksUnsupported, open_locked
+from zkv.runtime.system import sync_file
 
 SUFFIX: Final = ".partial"
 _ENDING: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)

@@ -14,7 +14,7 @@ from typing import Any, Final
 from zkv.client import AsyncClient, Client
 from zkv.errors import TimedOut, TooLarge, Unsupported, WrongType
 from zkv.integrations.clients import is_counter
-from zkv.net.clock import now_ms
+from zkv.runtime.clock import now_ms
 
 BACKOFF_S: Final = 0.01
 """Longest pause after a compare-and-swap that lost against another writer."""

@@ -29,7 +29,7 @@ from zkv.client.queues import Job, WorkQueue, wait_for_any
 from zkv.core.durations import seconds
 from zkv.errors import ClosedError, TimedOut, Unavailable, ZkvError
 from zkv.integrations.clients import client_at
-from zkv.net.clock import now_ms
+from zkv.runtime.clock import now_ms
 
 QUEUES: Final = "kombu:queue:"
 EXCHANGES: Final = "kombu:exchange:"

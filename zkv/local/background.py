@@ -23,7 +23,7 @@ from typing import Any
 from zkv.local.plan import LaunchError, Plan
 from zkv.local.processes import child_environment, python_command
 from zkv.local.rundir import RunDir
-from zkv.net.lifeline import PARENT_PID_ENV
+from zkv.runtime.parent_process import PARENT_PID_ENV
 
 __all__ = ["Background", "main", "start_in_background"]
 

@@ -26,12 +26,12 @@ from zkv.local.keeping import as_before, left_in, security_of
 from zkv.local.plan import MANAGER, Autoscale, LaunchError, Plan, web_flags
 from zkv.local.resume import Options, resume
 from zkv.local.rundir import RunDir
-from zkv.net.clock import now_ms
-from zkv.net.cuts import Cut
+from zkv.runtime.clock import now_ms
+from zkv.runtime.partition_file import Cut
 
 if TYPE_CHECKING:
     from zkv.client import Client
-    from zkv.net.admin import AdminLink
+    from zkv.runtime.client.admin_link import AdminLink
 
 __all__ = ["LocalCluster"]
 
@@ -299,7 +299,7 @@ class LocalCluster:
         Raises AdminRefused (a UsageError) with the reason; with `wait` Unavailable if it dies before it is empty,
         TimedOut, ManagerUnreachable.
         """
-        from zkv.net.waiting import LOOK_S, draining
+        from zkv.runtime.client.admin_waits import LOOK_S, draining
 
         timeout_s = seconds(timeout_s)
         deadline = now_ms() / 1000 + timeout_s
@@ -387,14 +387,14 @@ class LocalCluster:
             return table(str(error), (), (), self.dashboard if self._end.alive else None)
 
     def _admin(self, timeout_s: float = 10.0) -> AdminLink:
-        from zkv.net.admin import AdminLink
+        from zkv.runtime.client.admin_link import AdminLink
 
         if not self._end.alive:
             raise LaunchError("this cluster has been closed")
         return AdminLink(self.manager, timeout_s=timeout_s, secret=self.secret)  # 10 s: the manager may restart
 
     def _wait(self, timeout_s: float, *, healthy: bool) -> dict[str, Any]:
-        from zkv.net.waiting import settling
+        from zkv.runtime.client.admin_waits import settling
 
         deadline = now_ms() / 1000 + timeout_s
         status: dict[str, Any] = {}
@@ -409,7 +409,7 @@ class LocalCluster:
         return status
 
     def _processes(self) -> list[dict[str, Any]]:
-        """The nodes' processes, in the form that `zkv.net.waiting` needs."""
+        """The nodes' processes, in the form that `zkv.runtime.client.admin_waits` needs."""
         answer = self._call(do="status")
         return [{**node, "heard": answer["heard"][node["name"]]} for node in answer["status"]["nodes"]]
 

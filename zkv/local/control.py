@@ -16,7 +16,7 @@ from typing import Any
 from zkv.local.loop import Loop
 from zkv.local.plan import LaunchError, NoAnswer, NotRunning
 from zkv.local.rundir import RunDir
-from zkv.net.found import address_of
+from zkv.runtime.client.discovery import address_of
 
 __all__ = ["ControlServer", "Reply", "call"]
 

@@ -12,7 +12,7 @@ from typing import Final
 from zkv.core.placement.initial import natural_order
 from zkv.errors import ZkvError
 from zkv.local.plan import MANAGER, LaunchError, Plan
-from zkv.net import datadir
+from zkv.runtime.wal import node_directory
 
 _NODE_NAME: Final = re.compile(r"server[0-9]+")
 _EMPTY_WAL_BYTES: Final = 16 * 2**20
@@ -29,7 +29,7 @@ def node_directories(data_dir: Path) -> list[Path]:
 
 def has_node_data(data_dir: Path) -> bool:
     """Return whether any node directory holds a WAL segment."""
-    return any(map(datadir.has_segments, node_directories(data_dir)))
+    return any(map(node_directory.has_segments, node_directories(data_dir)))
 
 
 def recovery_advice(data_dir: object) -> str:
@@ -45,8 +45,8 @@ def check_data(plan: Plan, data_dir: Path, *, had_cluster: bool) -> None:
     `had_cluster`: whether other files than the WALs show that a cluster has stored data here.
     """
     nodes = node_directories(data_dir)
-    stored = [node for node in nodes if datadir.has_segments(node)]
-    copies = [] if plan.restore else [node for node in stored if datadir.is_copy(node)]
+    stored = [node for node in nodes if node_directory.has_segments(node)]
+    copies = [] if plan.restore else [node for node in stored if node_directory.is_copy(node)]
     problems = []
     for node in (one for one in stored if one not in copies):
         if not (problem := _problem(node)):
@@ -59,7 +59,7 @@ def check_data(plan: Plan, data_dir: Path, *, had_cluster: bool) -> None:
         )
     elif problems:
         why = f"no node can use its data in {data_dir} ({problems[0]}): {recovery_advice(data_dir)}"
-    elif any(map(datadir.has_segments, (aside for node in nodes for aside in node.glob("damaged*")))):
+    elif any(map(node_directory.has_segments, (aside for node in nodes for aside in node.glob("damaged*")))):
         why = f"all data in {data_dir} was set aside as damaged: {recovery_advice(data_dir)}"
     elif had_cluster:
         why = (
@@ -80,10 +80,10 @@ def check_data(plan: Plan, data_dir: Path, *, had_cluster: bool) -> None:
 
 def _problem(node: Path) -> str:
     """Return why a node could not use its directory, or ""."""
-    found = datadir.inspect(node)
+    found = node_directory.inspect(node)
     if found.set_aside and not found.problem and found.bytes <= _EMPTY_WAL_BYTES:
         with suppress(ZkvError, OSError):  # the node reports that itself
-            if not any(datadir.holdings(node).positions.values()):
+            if not any(node_directory.holdings(node).positions.values()):
                 return f"its WAL was set aside in {found.set_aside[-1]}"
     return found.problem
 
@@ -93,11 +93,11 @@ def _data_nearby(data_dir: Path) -> Path | None:
     is_part = data_dir.name in ("data", MANAGER) or _NODE_NAME.fullmatch(data_dir.name)
     if is_part and has_node_data(data_dir.parent):
         return data_dir.parent
-    if datadir.has_segments(data_dir):
+    if node_directory.has_segments(data_dir):
         return data_dir
     for child in islice(data_dir.iterdir(), _ENTRIES_LIMIT):
         with suppress(OSError):
             for candidate in (child, child / "data"):
-                if has_node_data(candidate) or datadir.has_segments(candidate):
+                if has_node_data(candidate) or node_directory.has_segments(candidate):
                     return candidate
     return None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from zkv.net.filelock import open_locked
+from zkv.runtime.files.lock import open_locked
 
 
 class DirectoryLock:

@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from zkv.net.atomic import write_atomically
+from zkv.runtime.files.atomic import write_atomically
 
 _PROBE_BYTES: Final = 256 * 1024
 _FLUSH_TIMEOUT_S: Final = 10.0

@@ -27,9 +27,9 @@ from zkv.local.dirlock import DirectoryLock
 from zkv.local.disk import Content
 from zkv.local.plan import MANAGER, Autoscale, LaunchError, Plan, Traits
 from zkv.local.rebuilding import is_migrated, is_stray, rebuilt, traits_of
-from zkv.net.datadir import adopt_copy, has_segments, is_copy
-from zkv.net.origin import is_copied, origin_of
-from zkv.net.versions import check_version
+from zkv.runtime.files.format_version import check_version
+from zkv.runtime.files.origin import is_copied, origin_of
+from zkv.runtime.wal.node_directory import adopt_copy, has_segments, is_copy
 
 PLAN_VERSION: Final = 2
 """Version 1 has no "version", "options", "origin", "run_dir" or "formed"."""
@@ -125,7 +125,7 @@ def as_before(left: Mapping[str, Any] | None, settings: Mapping[str, Any], **giv
     if given.get("secret") and given.get("secure") is False:
         raise SettingError("a secret was named for a cluster that should be open: leave out one of the two")
     if given.get("secret"):
-        from zkv.net.secret import checked_secret
+        from zkv.runtime.transport.secret import checked_secret
 
         fields |= {"secure": True, "secret": checked_secret(given["secret"], of_member=True)}
     elif not fields.get("secure"):

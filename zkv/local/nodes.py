@@ -18,7 +18,7 @@ from zkv.local.backoff import Backoff
 from zkv.local.control import Reply
 from zkv.local.plan import LaunchError, Plan, Traits, node_names
 from zkv.local.processes import Process
-from zkv.net.datadir import has_segments
+from zkv.runtime.wal.node_directory import has_segments
 
 __all__ = ["NODES_LIMIT", "Nodes"]
 

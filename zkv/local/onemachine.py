@@ -22,7 +22,7 @@ from zkv.local.plan import MANAGER, LaunchError, Plan, Traits
 from zkv.local.ports import reserve
 from zkv.local.processes import Child, Process, python_command
 from zkv.local.supervisor import Supervisor
-from zkv.net.lifeline import BOOT_ID_ENV, random_id
+from zkv.runtime.parent_process import BOOT_ID_ENV, random_id
 
 # A manager that ends sooner than this after its start is restarted with growing delays, any other one at once.
 _STEADY_S: Final = 5.0

@@ -1,7 +1,7 @@
 """The launcher's side of simulated partitions: tells the nodes which cuts there are, and waits until they apply them.
 
 The launcher writes all cuts to a file, and one byte to its socket to each node. The node then reads the file, and
-confirms (`zkv.net.partition`). Nothing has to be repeated: a node that is started later reads the file at its start,
+confirms (`zkv.runtime.node.partition_filter`). Nothing has to be repeated: a node that is started later reads the file at its start,
 and one that is stopped reads it when it goes on.
 """
 
@@ -15,7 +15,7 @@ from typing import Final
 from zkv.local.control import Reply
 from zkv.local.loop import Loop
 from zkv.local.rundir import RunDir
-from zkv.net.cuts import CUTS_FD_ENV, CUTS_FILE_ENV, Cut, Cuts
+from zkv.runtime.partition_file import CUTS_FD_ENV, CUTS_FILE_ENV, Cut, Cuts
 
 __all__ = ["CUTS_LIMIT", "Partitions"]
 

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 from zkv.core.placement.layout import LayoutError, parse
 from zkv.core.settings import ClusterSettings, NodeConfig, settings_of
 from zkv.errors import SettingError, ZkvError
-from zkv.net.layoutfile import read_layout
+from zkv.runtime.manager.placement_file import read_layout
 from zkv.web import check_installed
 
 __all__ = [

@@ -3,7 +3,7 @@
 Three things keep a child from being left behind, or mistaken for another process:
 
 - On Linux the kernel sends it SIGKILL when the launcher ends, for whatever reason, and SIGKILL ends a stopped process
-  too. Elsewhere the child checks now and then whether its launcher has ended (`zkv.net.lifeline`).
+  too. Elsewhere the child checks now and then whether its launcher has ended (`zkv.runtime.parent_process`).
 - It has a process group of its own, so Ctrl-C reaches only the launcher, which then stops its children in order.
 - Only its launcher reaps it, so its pid cannot be reused while the launcher may still signal it. Other processes read
   the pid and the start time from `cluster.json`, and `signal_process` compares both. That file may be a copy, or older
@@ -24,9 +24,9 @@ from typing import Any
 
 import zkv
 from zkv.local.loop import Loop
-from zkv.net import system
-from zkv.net.lifeline import PARENT_PID_ENV
-from zkv.net.system import die_with, start_time_of
+from zkv.runtime import system
+from zkv.runtime.parent_process import PARENT_PID_ENV
+from zkv.runtime.system import die_with, start_time_of
 
 __all__ = ["Child", "Process", "child_environment", "python_command", "works_in"]
 

@@ -10,8 +10,8 @@ from typing import Any
 from zkv.core.settings import ClusterSettings
 from zkv.errors import ZkvError
 from zkv.local.plan import MANAGER, Traits
-from zkv.net.nodeoptions import read_options
-from zkv.net.segments import SUFFIXES, all_segment_files, read_segment, segment_files
+from zkv.runtime.wal.node_options import read_options
+from zkv.runtime.wal.segments import SUFFIXES, all_segment_files, read_segment, segment_files
 
 
 def is_migrated(node: Path) -> bool:
@@ -54,7 +54,7 @@ def rebuilt(data_dir: Path, nodes: list[Path]) -> dict[str, Any]:
 
 
 def _settings(data_dir: Path, nodes: list[Path]) -> dict[str, Any]:
-    from zkv.net.verifying import stored_state
+    from zkv.runtime.wal.verify import stored_state
 
     if (stored := stored_state(data_dir / MANAGER)) is not None and stored.map.version:
         return dict(stored.settings.to_wire())

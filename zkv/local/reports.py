@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from zkv.errors import ManagerUnreachable, ZkvError
 
 if TYPE_CHECKING:
-    from zkv.net.admin import AdminLink
+    from zkv.runtime.client.admin_link import AdminLink
 
 __all__ = ["ManagerTalk"]
 
@@ -83,7 +83,9 @@ class ManagerTalk:
         self._thread.join(2 * _TRY_TIMEOUT_S)
 
     def _run(self) -> None:
-        from zkv.net.admin import AdminLink  # in the thread, as loading ZeroMQ takes as long as starting a node
+        from zkv.runtime.client.admin_link import (
+            AdminLink,  # in the thread, as loading ZeroMQ takes as long as starting a node
+        )
 
         link: AdminLink | None = None
         linked = 0

@@ -11,7 +11,7 @@ from zkv.core.settings import NodeConfig
 from zkv.errors import SettingError, UsageError
 from zkv.local.control import Reply
 from zkv.local.plan import MANAGER, LaunchError
-from zkv.net.cuts import CLIENTS, Cut
+from zkv.runtime.partition_file import CLIENTS, Cut
 
 if TYPE_CHECKING:
     from zkv.local.supervisor import Supervisor

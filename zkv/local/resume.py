@@ -14,7 +14,7 @@ from typing import Any, Final, Literal
 from zkv.core.settings import DEFAULT_MANAGER, split_endpoint
 from zkv.errors import SettingError, ZkvError
 from zkv.local.plan import MANAGER, Autoscale, nodes_of_shard_map
-from zkv.net.atomic import write_atomically
+from zkv.runtime.files.atomic import write_atomically
 from zkv.web import check_installed
 
 DEFAULT_PORT: Final = split_endpoint(DEFAULT_MANAGER)[1]
@@ -145,7 +145,7 @@ def _export_placement(data_dir: Path) -> str | None:
     This is for data whose `plan.json` is lost, or is from release 0.1, which did not record --shard-map.
     """
     from zkv.core.manager.state.pages import Book, Damaged
-    from zkv.net.registers.sqlite import FILE_NAME, Sqlite
+    from zkv.runtime.manager.stores.sqlite import FILE_NAME, Sqlite
 
     if (data_dir / MANAGER / FILE_NAME).exists():
         with suppress(ZkvError, Damaged, OSError), closing(Sqlite(data_dir / MANAGER)) as state:

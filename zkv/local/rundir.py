@@ -4,7 +4,7 @@
     cluster.json    what runs: names, pids with start times, endpoints, boot ids (mode 0600)
     control.sock    requests to the launcher (mode 0600)
     data/           what the cluster keeps when it ends (`zkv.local.keeping`)
-    cuts.json       which nodes are cut off from whom, where that was asked for (`zkv.net.cuts`; mode 0600)
+    cuts.json       which nodes are cut off from whom, where that was asked for (`zkv.runtime.partition_file`; mode 0600)
     last-start.json the --data-dir of the last `zkv-launch start`, if that was not data/
     state/          the manager's state, if nothing is kept
     launcher.log    manager.log    server1.log …    and those of the cluster before: server1.log.old …
@@ -28,12 +28,12 @@ from zkv.errors import SettingError
 from zkv.local.dirlock import DirectoryLock
 from zkv.local.plan import LaunchError
 from zkv.local.processes import works_in
-from zkv.net.atomic import TEMPORARY_SUFFIX, write_atomically
-from zkv.net.clock import now_ms
-from zkv.net.found import CLUSTER_FILE, CONTROL_SOCKET, usual_run_dir
-from zkv.net.origin import is_copied_cluster
-from zkv.net.system import signal_process, start_time_of
-from zkv.net.versions import check_version
+from zkv.runtime.client.discovery import CLUSTER_FILE, CONTROL_SOCKET, usual_run_dir
+from zkv.runtime.clock import now_ms
+from zkv.runtime.files.atomic import TEMPORARY_SUFFIX, write_atomically
+from zkv.runtime.files.format_version import check_version
+from zkv.runtime.files.origin import is_copied_cluster
+from zkv.runtime.system import signal_process, start_time_of
 
 __all__ = ["RunDir", "shown"]
 

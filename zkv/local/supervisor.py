@@ -35,10 +35,10 @@ from zkv.local.processes import Child, Process
 from zkv.local.reports import ManagerTalk
 from zkv.local.requests import SIGNALS, handle
 from zkv.local.rundir import FORMAT, RunDir
-from zkv.net.datadir import needs_rewrite
-from zkv.net.lifeline import INCOMPLETE_DATA, NOT_SAVED, SAVE_S, WITHOUT_DATA
-from zkv.net.origin import origin_of
-from zkv.net.system import open_pidfd, start_time_of
+from zkv.runtime.files.origin import origin_of
+from zkv.runtime.parent_process import INCOMPLETE_DATA, NOT_SAVED, SAVE_S, WITHOUT_DATA
+from zkv.runtime.system import open_pidfd, start_time_of
+from zkv.runtime.wal.node_directory import needs_rewrite
 
 __all__ = ["Supervisor", "supervisor_of"]
 
@@ -238,7 +238,7 @@ class Supervisor(ABC):
     # --- starting --------------------------------------------------------------------------------------------------
 
     def _provide_secret(self) -> None:
-        from zkv.net.secret import Secret, read_secrets, write_secrets
+        from zkv.runtime.transport.secret import Secret, read_secrets, write_secrets
 
         try:
             if not self.plan.secret and not os.path.exists(self.plan.secret_file):

@@ -18,10 +18,10 @@ from zkv.errors import ManagerUnreachable
 from zkv.local.control import call
 from zkv.local.plan import MANAGER, LaunchError
 from zkv.local.rundir import RunDir
-from zkv.net.admin import AdminLink, AdminRefused
-from zkv.net.atomic import write_atomically
-from zkv.net.clock import now_ms
-from zkv.net.waiting import LOOK_S, settling
+from zkv.runtime.client.admin_link import AdminLink, AdminRefused
+from zkv.runtime.client.admin_waits import LOOK_S, settling
+from zkv.runtime.clock import now_ms
+from zkv.runtime.files.atomic import write_atomically
 
 T = TypeVar("T")
 Row = dict[str, Any]

@@ -12,7 +12,7 @@ from typing import Final
 
 from zkv.client import Client
 from zkv.errors import OutOfMemory, ZkvError
-from zkv.net.clock import now_ms
+from zkv.runtime.clock import now_ms
 
 PREFIX: Final = "zkv:canary:"
 PAUSE_S: Final = 0.01

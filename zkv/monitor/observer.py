@@ -15,7 +15,7 @@ from zkv.core.shardmap import ShardMap
 from zkv.errors import ZkvError
 from zkv.monitor.rates import Rate, between, together
 from zkv.monitor.stories import Happening, Story
-from zkv.net.clock import now_ms
+from zkv.runtime.clock import now_ms
 
 LOOK_S: Final = 1.0
 EAGER_S: Final = 0.25
@@ -27,7 +27,7 @@ ALL: Final = "all"
 
 
 class Source(Protocol):
-    """As `zkv.net.admin.AdminLink`."""
+    """As `zkv.runtime.client.admin_link.AdminLink`."""
 
     def status(self) -> dict[str, Any]: ...
     def map(self) -> ShardMap: ...

@@ -30,16 +30,16 @@ from zkv.errors import SettingError, ZkvError
 from zkv.local.journal import last_line
 from zkv.local.loop import Loop
 from zkv.local.processes import Child, Process, python_command, works_in
-from zkv.net.addresses import route_to, stack_id
-from zkv.net.atomic import write_atomically
-from zkv.net.datadir import adopt_copy, is_copy
-from zkv.net.found import address_of
-from zkv.net.lifeline import BOOT_ID_ENV, DRAINED, random_id
-from zkv.net.places import OUTSIDE, OUTSIDE_IPV6
-from zkv.net.system import all_pids, is_listened_on, signal_process, start_time_of
-from zkv.net.versions import check_version
 from zkv.remote.pipes import Pipes
 from zkv.remote.slurm import local_environment
+from zkv.runtime.client.discovery import address_of
+from zkv.runtime.files.atomic import write_atomically
+from zkv.runtime.files.format_version import check_version
+from zkv.runtime.node.bind_address import OUTSIDE, OUTSIDE_IPV6
+from zkv.runtime.parent_process import BOOT_ID_ENV, DRAINED, random_id
+from zkv.runtime.system import all_pids, is_listened_on, signal_process, start_time_of
+from zkv.runtime.transport.addresses import route_to, stack_id
+from zkv.runtime.wal.node_directory import adopt_copy, is_copy
 
 VERSION: Final = f"{__version__} (protocol {PROTOCOL})"
 SECRET: Final = "secret"
@@ -249,7 +249,7 @@ class Keeper:
                 self._pipes.send("log", name=name, text=text)
             self._logged_bytes[name] = log.tell()
 
-    # --- the launcher's register (`zkv.net.registers.relay`) -------------------------------------------------------
+    # --- the launcher's register (`zkv.runtime.manager.stores.via_launcher`) -------------------------------------------------------
 
     def _listen(self, path: Path) -> None:
         listener = socket.socket(socket.AF_UNIX)

@@ -30,14 +30,14 @@ from zkv.local.plan import MANAGER, LaunchError, Plan, Traits
 from zkv.local.processes import Process
 from zkv.local.rundir import RunDir
 from zkv.local.supervisor import Supervisor
-from zkv.net.origin import is_copied
-from zkv.net.registers import carry_out
-from zkv.net.registers.sqlite import Sqlite
-from zkv.net.secret import CLIENT, read_secrets, write_secrets
 from zkv.remote.engines import engine_of
 from zkv.remote.keeper import REGISTER
 from zkv.remote.machine import Distant, Machine
 from zkv.remote.places import Places
+from zkv.runtime.files.origin import is_copied
+from zkv.runtime.manager.stores import carry_out
+from zkv.runtime.manager.stores.sqlite import Sqlite
+from zkv.runtime.transport.secret import CLIENT, read_secrets, write_secrets
 
 MANAGERS: Final = 3
 TEND_S: Final = 1.0

@@ -15,9 +15,9 @@ from typing import Any, Final
 from zkv.errors import SettingError
 from zkv.local.keeping import PLACES_FILE
 from zkv.local.plan import Remote
-from zkv.net.atomic import write_atomically
-from zkv.net.origin import origin_of
-from zkv.net.versions import check_version
+from zkv.runtime.files.atomic import write_atomically
+from zkv.runtime.files.format_version import check_version
+from zkv.runtime.files.origin import origin_of
 
 VERSION: Final = 2
 """Version 1 has no "version" or "origin"."""
@@ -36,7 +36,7 @@ class Places:
     retired: list[str] = field(default_factory=list)
     """Directories of former clusters, which keepers delete where they find them."""
     origin: dict[str, Any] | None = None
-    """The directory in which the file was written (`zkv.net.origin`)."""
+    """The directory in which the file was written (`zkv.runtime.files.origin`)."""
 
     @property
     def directory(self) -> str:

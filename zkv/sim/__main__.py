@@ -41,7 +41,7 @@ from zkv.cli.ending import stopped_by_signals
 from zkv.cli.live import is_terminal, progress
 from zkv.cli.options import Finite
 from zkv.core import operations
-from zkv.net.system import die_with
+from zkv.runtime.system import die_with
 from zkv.sim import limiters
 from zkv.sim.archiving import DumpCampaign
 from zkv.sim.campaign import Campaign

@@ -193,7 +193,7 @@ class StandbyWorld(World):
             raise Violation("the pages do not say what was decided")
         return Answer(self.version)
 
-    # --- finding the leader, as `zkv.net.links` does ---------------------------------------------------------------
+    # --- finding the leader, as `zkv.runtime.transport.links` does ---------------------------------------------------------------
 
     def _manager_of(self, process: Process, frame: bytes) -> str:
         leaders = self.leaders[process.pid]

@@ -125,7 +125,7 @@ class World:
 
     def start_manager(self) -> ManagerProcess:
         """Start a manager from the disk. Frames that were sent while there was none arrive now: links keep them until
-        they are connected (`zkv/net/links.py`)."""
+        they are connected (`zkv/runtime/transport/links.py`)."""
         self.manager = ManagerProcess(self)
         self.processes[MANAGER_PID] = self.manager
         waiting, self._outboxes = self._outboxes, {}

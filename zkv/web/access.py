@@ -12,7 +12,7 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from zkv.core.settings import is_loopback, join_endpoint
-from zkv.net.secret import read_secrets
+from zkv.runtime.transport.secret import read_secrets
 
 App = Callable[[Any, Any, Any], Awaitable[None]]
 OPEN: Final = "/metrics"

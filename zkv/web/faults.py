@@ -19,7 +19,7 @@ from zkv.monitor.canary import Canary
 from zkv.monitor.caution import check_room, one_at_a_time
 from zkv.monitor.observer import Observer, View
 from zkv.monitor.stories import duration
-from zkv.net.admin import AdminLink
+from zkv.runtime.client.admin_link import AdminLink
 from zkv.web.widgets import attempt, button, choice, html, offer, section
 
 LOAD_S: Final = 600.0

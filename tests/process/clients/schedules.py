@@ -25,7 +25,7 @@ from typing import Any, Final
 
 import zkv.client.watching
 import zkv.core.client.client
-import zkv.net.client
+import zkv.runtime.client.sync_connection
 from zkv import AsyncClient, Client, ClosedError, TimedOut, UsageError
 
 HANG_S: Final = 6.0
@@ -36,7 +36,7 @@ LINES: Final = 5000
 """More than there are in a call."""
 HOST_LINES: Final = 150
 """How many lines of the host are tried where chance decides whether a call reaches them."""
-HOST: Final = frozenset({zkv.net.client.__file__})
+HOST: Final = frozenset({zkv.runtime.client.sync_connection.__file__})
 EVERYTHING: Final = HOST | {str(path) for path in Path(zkv.core.client.client.__file__).parent.glob("*.py")}
 
 

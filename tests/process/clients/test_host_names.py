@@ -12,9 +12,9 @@ import asyncio, subprocess, sys
 from contextlib import ExitStack
 import zkv
 from zkv.local.processes import python_command
-from zkv.net import names
-from zkv.net.admin import AdminLink
-from zkv.net.waiting import settling
+from zkv.runtime import names
+from zkv.runtime.client.admin_link import AdminLink
+from zkv.runtime.client.admin_waits import settling
 
 name, address = sys.argv[1:]
 

@@ -16,7 +16,7 @@ from experiments.failures import webservers
 PRELUDE = """
 import asyncio, ctypes, os, sys, traceback
 import zkv
-from zkv.net.admin import AdminLink
+from zkv.runtime.client.admin_link import AdminLink
 manager, silent = sys.argv[1:]
 
 def in_c_fork(work):
@@ -129,7 +129,7 @@ PATCHES = {
 @pytest.mark.parametrize("order", ["patch first", "import first"])
 @pytest.mark.parametrize("library", PATCHES)
 def test_green_threads_share_a_client_and_run_while_one_waits(run, library, order):
-    imported = "import zkv.client.blocking, zkv.net.admin\n" if order == "import first" else ""
+    imported = "import zkv.client.blocking, zkv.runtime.client.admin_link\n" if order == "import first" else ""
     run(
         """
         import threading, uuid
@@ -167,11 +167,15 @@ FREEZES = {
 @pytest.mark.parametrize("order", ["freeze first", "import first"])
 @pytest.mark.parametrize("library", FREEZES)
 def test_deadlines_pass_under_frozen_time_and_after_it(run, library, order):
-    imported = "import zkv.client.blocking, zkv.client.awaiting, zkv.net.admin\n" if order == "import first" else ""
+    imported = (
+        "import zkv.client.blocking, zkv.client.awaiting, zkv.runtime.client.admin_link\n"
+        if order == "import first"
+        else ""
+    )
     run(
         """
         import datetime
-        from zkv.net import timers
+        from zkv.runtime import timers
 
         with zkv.Client(manager, 30) as kv:
             kv.put("now", datetime.datetime.now())

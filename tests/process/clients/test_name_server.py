@@ -12,8 +12,8 @@ COMMON = """
 import asyncio, os, socket, subprocess, sys
 import zkv
 from zkv.local.processes import python_command
-from zkv.net.admin import AdminLink
-from zkv.net.waiting import settling
+from zkv.runtime.client.admin_link import AdminLink
+from zkv.runtime.client.admin_waits import settling
 
 def start(module, *flags, **options):
     return subprocess.Popen(python_command(f"zkv.cli.{module}", *flags), **options)

@@ -38,8 +38,8 @@ from zkv import (
     WrongType,
     ZkvError,
 )
-from zkv.net.client import Connection
-from zkv.net.sharing import connected
+from zkv.runtime.client.shared_connections import connected
+from zkv.runtime.client.sync_connection import Connection
 
 pytestmark = [
     pytest.mark.process,
@@ -143,7 +143,7 @@ def test_errors_are_those_of_who_made_the_mistake(kv: Client, face: Face) -> Non
 
 
 def test_deadlines_are_those_of_who_set_them(face: Face, silent: str) -> None:
-    """A call that times out leaves the others waiting, even if its thread was the leader (see `zkv.net.client`)."""
+    """A call that times out leaves the others waiting, even if its thread was the leader (see `zkv.runtime.client.sync_connection`)."""
     order: list[float] = []
 
     def user(timeout_s: float) -> Script[None]:
@@ -219,7 +219,7 @@ def test_closing_ends_the_calls_of_all_tasks(silent: str) -> None:
 
 
 def test_an_interrupt_does_not_disturb_the_others(cluster: LocalCluster, silent: str) -> None:
-    """Ctrl-C interrupts the main thread, whether it is the leader or a follower (see `zkv.net.client`)."""
+    """Ctrl-C interrupts the main thread, whether it is the leader or a follower (see `zkv.runtime.client.sync_connection`)."""
     with Client(silent, timeout_s=1.0) as kv, threads() as pool:
         for others_first in (False, True):
             before = [pool.submit(kv.get, "key") for _ in range(4)] if others_first else []

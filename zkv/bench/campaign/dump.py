@@ -24,7 +24,7 @@ from zkv.dump.format import Entries, Reader
 from zkv.dump.loading import ClusterTime, load, verify
 from zkv.dump.whole import SUFFIX, WholeFile
 from zkv.errors import OutOfMemory, ZkvError
-from zkv.net.admin import AdminLink
+from zkv.runtime.client.admin_link import AdminLink
 from zkv.values import TYPED
 
 REST_S: Final = 4.0

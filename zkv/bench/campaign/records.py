@@ -28,9 +28,9 @@ from zkv.client import AsyncClient, Client
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.protocol import wire
-from zkv.net.aio import AsyncConnection
-from zkv.net.client import Connection
-from zkv.net.sharing import Retired, User, connected
+from zkv.runtime.client.async_connection import AsyncConnection
+from zkv.runtime.client.shared_connections import Retired, User, connected
+from zkv.runtime.client.sync_connection import Connection
 from zkv.sim.history import NOT_DONE, OK, UNKNOWN, UNSEEN, replaced
 from zkv.values import TYPED
 

@@ -35,7 +35,7 @@ from zkv.bench.campaign.walks import OLD, Walker
 from zkv.bench.campaign.watch import WatchWorker
 from zkv.errors import ZkvError
 from zkv.local import LocalCluster
-from zkv.net.admin import AdminLink
+from zkv.runtime.client.admin_link import AdminLink
 
 GENERATION_S: Final = (3.5, 10.0)
 """Least and greatest `Job.generation_s`."""

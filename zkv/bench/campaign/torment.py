@@ -20,7 +20,7 @@ from zkv.bench.campaign.outages import Fault
 from zkv.errors import UsageError, ZkvError
 from zkv.local import LocalCluster
 from zkv.local.plan import LaunchError
-from zkv.net.admin import AdminLink
+from zkv.runtime.client.admin_link import AdminLink
 
 MANAGER: Final = "manager"
 PAUSES_S: Final = (0.1, 0.5, 1.0, 2.0, 3.0)

@@ -5,7 +5,7 @@
     shards/N     a range of shards
     events/N     a ring: the newest page replaces the oldest
 
-A register (`zkv.net.registers`) keeps them. Each change is checked before it is written: it must follow on the stored
+A register (`zkv.runtime.manager.stores`) keeps them. Each change is checked before it is written: it must follow on the stored
 version, and no epoch may go back (SAFETY 30).
 """
 

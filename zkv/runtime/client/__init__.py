@@ -1,0 +1,1 @@
+"""Connections of clients and admin tools to a cluster."""

@@ -1,0 +1,426 @@
+"""A blocking connection to the manager for occasional requests, by the launcher and the operator's commands.
+
+Each request has an id of its own, which the reply names as its target, so that a late reply to an earlier request is
+never taken for the reply to this one. A request is repeated until its deadline: so a restart of the manager causes a
+delay, not an error.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Container, Sequence
+from contextlib import suppress
+from functools import partial
+from types import TracebackType
+from typing import Any, Final, Self, TypeVar
+
+import zmq
+
+from zkv.core.client.pending_peers import Denial
+from zkv.core.features import UNANNOUNCED_VERSION
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import MANAGER, Address
+from zkv.core.protocol.messages import (
+    KIND_OF,
+    Admin,
+    AdminReply,
+    Dead,
+    DeadAck,
+    Hello,
+    LeaderPull,
+    MapPull,
+    Refused,
+    Status,
+    StatusPull,
+    Version,
+    VersionPull,
+    Welcome,
+    encode,
+    read,
+)
+from zkv.core.settings import ClusterSettings
+from zkv.core.shardmap import DEAD, ShardMap
+from zkv.errors import AccessDenied, ManagerUnreachable, ProtocolError, Unavailable, UsageError, ZkvError, unreachable
+from zkv.runtime.client.discovery import find_location, find_secret
+from zkv.runtime.clock import now_s
+from zkv.runtime.parent_process import random_id
+from zkv.runtime.transport import address_selection, sockets
+from zkv.runtime.transport.diagnose import FULL, look_at
+from zkv.runtime.transport.links import Links
+from zkv.runtime.transport.secret import MEMBER, Keyring
+
+T = TypeVar("T")
+M = TypeVar("M", bound=tuple[Any, ...])
+
+_KNOCK_S: Final = 0.1
+"""How long a connection may take before the reason is looked for."""
+_STANDBYS_S: Final = 1.0
+"""How long standby managers have to report their versions. The list of managers may name some that have ended."""
+_PLANNING_S: Final = 120
+_TRY_S: Final = 0.5
+"""Time after which a request is sent again. It doubles each time, because the manager may just be slow."""
+SILENCE_S: Final = 30.0
+"""How much longer a manager is given after it has missed a deadline in the middle of a change or a wait."""
+_RETRY_S: Final = 0.1
+
+
+class AdminRefused(UsageError):
+    """The manager refuses the request; the text says why, and what to do instead."""
+
+
+def retried(ask: Callable[[], T]) -> T:
+    """Return what `ask` returns. If it raises ManagerUnreachable, repeat it for up to `SILENCE_S` before raising."""
+    deadline: float | None = None
+    while True:
+        try:
+            return ask()
+        except ManagerUnreachable:
+            if deadline is None:
+                deadline = now_s() + SILENCE_S
+            if now_s() >= deadline:
+                raise
+        time.sleep(_RETRY_S)
+
+
+class AdminLink:
+    """A connection to the manager, or to the one of several that leads. Not for use by several threads; a context
+    manager."""
+
+    def __init__(
+        self, endpoint: str, timeout_s: float = 2.0, *, absent_s: float | None = None, secret: str | None = None
+    ) -> None:
+        """`endpoint`: the cluster, in any form that `parse_location` takes. `timeout_s`: how long each call may take.
+        `absent_s`: a call without a connection fails after this time if it is certain that nobody listens. `secret`:
+        its file, as with `Client`. Connects in the background. Raises UsageError for a bad endpoint or file; all calls
+        raise AccessDenied."""
+        location = find_location(endpoint)
+        self._endpoint = self._managers = location.managers
+        self._timeout_s = timeout_s
+        self._absent_s = timeout_s if absent_s is None else min(absent_s, timeout_s)
+        if secret is None:
+            secret = find_secret(location.managers) if location.secret is None else os.path.expanduser(location.secret)
+        self._keyring = Keyring(secret, MEMBER) if secret else None
+        self._sends = 0
+        """The number of times that a request was sent, repeats included."""
+        self.connect()
+
+    def connect(self, managers: str = "") -> None:
+        """Make a new connection, after `close`; to the same managers, unless others are named."""
+        self._keys = self._keyring.candidates()[0] if self._keyring else None
+        try:
+            self._links = Links(sockets.process_context(), managers or self._managers, self._keyring)
+        except zmq.ZMQError as error:
+            raise ManagerUnreachable(f"{self._endpoint} cannot be connected to: {error}") from error
+
+    def _own_links(self) -> Links:
+        """Return the links; new ones if this process was forked since they were made."""
+        if self._links.poller.is_inherited:
+            self.close()
+            self.connect()
+        return self._links
+
+    def status(self) -> dict[str, Any]:
+        """The cluster as the manager sees it: what `zkv-admin status --json` prints.
+
+        Raises ManagerUnreachable, ProtocolError.
+        """
+        return self._ask(StatusPull(), Status).report
+
+    def timings(self, status: dict[str, Any], wait_s: float | None = None) -> dict[str, dict[str, Any]]:
+        """By boot id as in `status`, what those of its nodes report of themselves that are up, and answer in time."""
+        asked = {int(node["boot"], 16): node["endpoint"] for node in status["nodes"] if node["state"] == "up"}
+        questions = {boot: encode(StatusPull(), 0, random_id(), boot, 0) for boot in asked}
+        replies = self._ask_each(asked, questions, (wire.STATUS,), self._timeout_s if wait_s is None else wait_s)
+        return {f"{boot:016x}": _parsed(partial(read, Status), reply).report for boot, reply in replies.items()}
+
+    def standbys(self, status: dict[str, Any]) -> list[dict[str, str]]:
+        """Return {"endpoint", "version"} of each standby manager that answers. Raises as `status`."""
+        if "leader" not in status:
+            return []
+        # The leader's answer lists all managers, and `Links` keeps that list to itself.
+        self._own_links().send(MANAGER, encode(LeaderPull(), 0, random_id(), 0, 0))
+        self.status()
+        others = [
+            one for one in self._links.leaders.known if one not in (status["leader"], self._links.leaders.current)
+        ]
+        asked = {random_id(): endpoint for endpoint in sorted(others)}
+        questions = dict.fromkeys(asked, encode(VersionPull(), 0, 0, 0, 0))
+        # A standby of zkv 0.1 answers every question with LEADER.
+        replies = self._ask_each(asked, questions, (wire.VERSION, wire.LEADER), _STANDBYS_S)
+        versions = {
+            address: _parsed(partial(read, Version), reply).version
+            for address, reply in replies.items()
+            if reply[3] == wire.VERSION
+        }
+        return [
+            {"endpoint": endpoint, "version": versions.get(address, UNANNOUNCED_VERSION)}
+            for address, endpoint in asked.items()
+            if address in replies
+        ]
+
+    def _ask_each(
+        self, endpoints: dict[int, str], questions: dict[int, bytes], kinds: Container[int | None], wait_s: float
+    ) -> dict[int, bytes]:
+        """Send each process its question once, and return the replies of these kinds that arrive in time."""
+        links, deadline = self._own_links(), now_s() + wait_s
+        # A link that was refused never tries again.
+        links.keep_only(endpoints.keys() - dict(links.unconnected()))
+        for address, endpoint in endpoints.items():
+            with suppress(zmq.ZMQError):
+                links.open(address, endpoint)
+                links.send(address, questions[address])
+        found: dict[int, bytes] = {}
+        while len(found) < len(endpoints) and (left_s := deadline - now_s()) > 0:
+            replies: list[tuple[Address, bytes]] = []
+            links.follow_names()
+            links.drain(links.poller.poll(_ms(min(left_s, _KNOCK_S))), replies)
+            found |= {
+                source: reply
+                for source, reply in replies
+                if isinstance(source, int) and source in endpoints and _kind_for(0, reply) in kinds
+            }
+        return found
+
+    def map(self) -> ShardMap:
+        """The present shard map. Raises ManagerUnreachable, ProtocolError."""
+        return _parsed(lambda frame: ShardMap.from_wire(wire.decode_body(frame)), self._exchange(MapPull(), wire.MAP))
+
+    def cluster_ms(self) -> int:
+        """The cluster's time, in which expiries are kept: milliseconds since the Unix epoch; 0: not known yet.
+
+        Raises ManagerUnreachable, ProtocolError.
+        """
+        return self._ask(Hello(None), Welcome).cluster_ms
+
+    def settings(self) -> ClusterSettings:
+        """Return the cluster's settings. Raises ManagerUnreachable, ProtocolError."""
+        return ClusterSettings.from_wire(self._ask(Hello(None), Welcome).settings)
+
+    def ask(self, verb: str, **args: Any) -> dict[str, Any]:
+        """Send an operator's request, and return the manager's answer. docs/PROTOCOL.md lists the verbs and their
+        arguments.
+
+        Raises AdminRefused if the manager refuses, ManagerUnreachable, ProtocolError.
+        """
+        ok, result = self._ask(Admin(verb, args), AdminReply)
+        if not ok:
+            raise AdminRefused(str(result))
+        if not isinstance(result, dict):
+            raise ProtocolError("the manager's ADMIN_REPLY is not a map")
+        return result
+
+    def _change(self, verb: str, recover: Callable[[], dict[str, Any] | None], **args: Any) -> dict[str, Any]:
+        """Like `ask`, for a request that changes the cluster. Errors have `outcome_unknown` set unless it was refused.
+
+        If a reply is lost, the manager may refuse the repeated request because it has carried out the first one. Then
+        `recover` looks at the cluster, and returns the lost answer, or None if the change was not made.
+        """
+        sends = self._sends
+        try:
+            try:
+                return retried(lambda: self.ask(verb, **args))
+            except AdminRefused:
+                if self._sends - sends > 1 and (answer := retried(recover)) is not None:
+                    return answer
+                raise
+        except ZkvError as error:
+            error.outcome_unknown |= not isinstance(error, AdminRefused | AccessDenied)
+            raise
+
+    def _members(self, name: str) -> dict[str, dict[str, Any]]:
+        """Return the status of each node with this name, by boot id."""
+        return {node["boot"]: node for node in self.status()["nodes"] if node["name"] == name}
+
+    def drain(self, name: str, *, force: bool = False) -> dict[str, Any]:
+        """Begin to drain a node; returns {"name", "boot", "shards": copies that it holds, "bytes"}. "boot" is None if
+        the node was not up just before. `force`: even if the other nodes are too few to hold all copies. Raises as
+        `ask`."""
+        node = next((one for one in self._members(name).values() if one["state"] == "up"), None)
+
+        def recover() -> dict[str, Any] | None:
+            if node is None or (node["draining"] and not force):
+                return None
+            now = self._members(name).get(node["boot"])
+            if now is not None and not now["draining"]:
+                return None
+            return {"name": name, "shards": node["primaries"] + node["backups"], "bytes": node["bytes"]}
+
+        return {**self._change("drain", recover, name=name, force=force), "boot": node and node["boot"]}
+
+    def join(self, name: str) -> dict[str, Any]:
+        """Cancel a drain; returns {"name"}. Raises as `ask`."""
+        boots = [boot for boot, node in self._members(name).items() if node["draining"]]
+
+        def recover() -> dict[str, Any] | None:
+            now = self._members(name)
+            return {"name": name} if any(boot in now and not now[boot]["draining"] for boot in boots) else None
+
+        return self._change("join", recover, name=name)
+
+    def plan(self) -> dict[str, Any]:
+        """What `rebalance` would do now: {"moves": [{"shard", "from", "to", "keys", "bytes"}], "copies", "primaries",
+        "keys", "bytes", "balanced", "bound"}. Raises as `ask`."""
+        return self._planned(lambda: self.ask("plan"))
+
+    def rebalance(self) -> dict[str, Any]:
+        """Place all shards anew; returns what moves, as `plan` does. Raises as `ask`."""
+        self.events(limit=0)  # if no manager answers this, it is certain that nothing was changed
+        return self._planned(lambda: self._change("rebalance", lambda: None))
+
+    def _planned(self, ask: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+        deadline = now_s() + _PLANNING_S
+        while "planning" in (answer := ask()):
+            if now_s() > deadline:
+                raise AdminRefused(f"the manager has no plan after {_PLANNING_S} s: ask again when nothing moves")
+        return answer
+
+    def advise(self) -> dict[str, Any]:
+        """Whether nodes should be added or could go: {"advice": "add", "drain" or "none", "node", "reason",
+        "figures"}. Raises as `ask`."""
+        return self.ask("advise")
+
+    def reset(self, shards: Sequence[int] | None) -> list[int]:
+        """Create lost shards anew, empty (None: all that are lost); returns their numbers. Raises as `ask`."""
+        last = self.events(limit=0)[1]
+        asked = None if shards is None else sorted(set(shards))
+
+        def recover() -> dict[str, Any] | None:
+            resets = [(one["first"], one["shards"]) for one in self.events(last)[0] if one["kind"] == "reset"]
+            if asked and (asked[0], len(asked)) in resets:
+                return {"reset": asked}
+            if resets:
+                text = "the manager's reply was lost, and shards were reset meanwhile: see `zkv-admin events`"
+                raise Unavailable(text, outcome_unknown=True)
+            return None
+
+        numbers: list[int] = self._change("reset", recover, shards=None if shards is None else list(shards))["reset"]
+        return numbers
+
+    def declare_dead(self, boots: Sequence[int]) -> list[dict[str, str]]:
+        """Declare, on an operator's word, that these silent members have ended for good; returns [{"name", "boot"}].
+        Raises as `ask`."""
+        members = self.map().members
+
+        def recover() -> dict[str, Any] | None:
+            now = self.map().members  # the manager forgets dead members, and then refuses their boot ids
+            if all(boot in members and (boot not in now or now[boot].state == DEAD) for boot in boots):
+                return {"dead": [{"name": members[boot].name, "boot": f"{boot:016x}"} for boot in boots]}
+            return None
+
+        dead: list[dict[str, str]] = self._change("declare-dead", recover, boots=list(boots))["dead"]
+        return dead
+
+    def events(self, after: int = 0, limit: int = 1000) -> tuple[list[dict[str, Any]], int]:
+        """The first `limit` events after number `after`, each {"number", "time_ms" (Unix), "kind", "text", ...}; and
+        the number of the newest event there is. Raises as `ask`."""
+        answer = self.ask("events", after=after, limit=limit)
+        return answer["events"], answer["last"]
+
+    def report_dead(self, boot: int) -> None:
+        """Tell the manager that the process with this boot id was reaped; returns once that is durable.
+
+        Raises ManagerUnreachable, ProtocolError. May be repeated.
+        """
+        self._ask(Dead([boot]), DeadAck)
+
+    def close(self) -> None:
+        """Close the connection. Idempotent."""
+        self._managers = self._links.managers
+        self._links.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+    def _ask(self, question: tuple[Any, ...], answer: type[M]) -> M:
+        """The manager's answer. Raises ManagerUnreachable, ProtocolError."""
+        return _parsed(partial(read, answer), self._exchange(question, KIND_OF[answer]))
+
+    def _absence(self) -> str | None:
+        """Why nobody answers, if that is certain. Connects anew if other keys fit. Raises AccessDenied."""
+        why, keys = look_at(self._links.managers, self._keyring)
+        if isinstance(why, Denial) or why == FULL or keys not in (None, self._keys):
+            self.close()  # after a refusal ZeroMQ would not try again
+            self.connect()
+        if isinstance(why, Denial):
+            raise AccessDenied(why, endpoint=self._endpoint)
+        return why
+
+    def _exchange(self, question: tuple[Any, ...], answer: int) -> bytes:
+        """The reply of kind `answer` to `question`."""
+        sender = random_id()
+        frame = encode(question, 0, sender, 0, 0)
+        look = now_s() + self._absent_s
+        deadline = now_s() + self._timeout_s
+        try_s, again, trouble = _TRY_S, 0.0, ""
+        knock = now_s() + _KNOCK_S
+        try:
+            while (now := now_s()) < deadline:
+                links = self._own_links()
+                if now >= knock and MANAGER in dict(links.unconnected()):
+                    if (absent := self._absence()) is not None and now_s() >= look:
+                        trouble = trouble or self._links.leaders.trouble or absent
+                        break
+                    try_s, again, knock = _TRY_S, 0.0, now_s() + _KNOCK_S
+                links = self._links
+                if now >= again or links.moved:
+                    links.drop_waiting(lambda address: address == MANAGER)
+                    links.send(MANAGER, frame)
+                    self._sends += 1
+                    links.moved, again, try_s = False, now + try_s, 2 * try_s
+                links.seek()
+                links.follow_names()
+                stood_by = bool(links.leaders.trouble)
+                replies: list[tuple[Address, bytes]] = []
+                links.drain(links.poller.poll(_ms(min(deadline - now, _KNOCK_S))), replies)
+                if stood_by and not links.leaders.trouble:
+                    again = 0.0
+                for _, reply in replies:
+                    kind = _kind_for(sender, reply)
+                    if kind == answer:
+                        return reply
+                    if kind == wire.REFUSED:
+                        trouble = self._passing(read(Refused, reply))
+        finally:
+            self._links.drop_waiting(lambda _: True)  # or the next call would send what this one has given up
+        why = (
+            trouble
+            or self._links.leaders.trouble
+            or self._absence()
+            or address_selection.unresolved(self._links.leaders.known)
+        )
+        raise unreachable(self._endpoint, why or f"whatever listens there has said nothing for {self._timeout_s:g} s")
+
+    def _passing(self, refused: Refused) -> str:
+        """The reason of a refusal that may pass. Raises for any other."""
+        _, code, text = refused
+        if code == wire.FORBIDDEN:
+            raise AccessDenied(text, endpoint=self._endpoint)
+        if code != wire.NO_STATE:
+            raise ProtocolError(f"the manager at {self._endpoint} refuses: {text}")
+        return text
+
+
+def _kind_for(target: int, frame: bytes) -> int | None:
+    """The kind of a frame, if it is meant for `target`."""
+    try:
+        header = wire.decode_header(frame)
+    except wire.Malformed:
+        return None
+    return header.kind if header.target == target else None
+
+
+def _ms(duration_s: float) -> int:
+    return max(1, int(duration_s * 1000))
+
+
+def _parsed(parse: Callable[[bytes], T], frame: bytes) -> T:
+    try:
+        return parse(frame)
+    except wire.UNPARSABLE as error:
+        raise ProtocolError(f"the manager's answer does not parse: {error}") from error

@@ -1,0 +1,1 @@
+"""File utilities: atomic writes, locks and format versions."""

@@ -1,0 +1,54 @@
+"""Atomic and durable replacement of files.
+
+A rename alone is atomic for readers, but after a power failure the new name may refer to an empty file. The content is
+therefore synced before the rename, and the directory after it.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from zkv.runtime.system import sync_file
+
+TEMPORARY_SUFFIX: Final = ".new"
+"""Suffix of a file that is still being written. A process that is killed may leave one behind."""
+
+
+def write_atomically(
+    path: Path, content: str | bytes, *, replace: bool = True, keep_access: bool = False, sync: bool = True
+) -> None:
+    """Write a file with mode 0600, so that readers and a later start see either all of it or its previous content.
+
+    With `replace=False`, an existing file raises FileExistsError. With `keep_access`, the new file takes over the
+    owner, the group and the group's read permission from the file that it replaces. `sync=False` does not wait
+    for the disk, and is for files that describe running processes, which a power failure ends anyway. Raises OSError.
+    """
+    temporary = path.with_name(f"{path.name}.{os.urandom(4).hex()}{TEMPORARY_SUFFIX}")
+    try:
+        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb") as file:
+            file.write(content.encode() if isinstance(content, str) else content)
+            file.flush()
+            if keep_access and path.exists():
+                previous = path.stat()
+                os.fchown(file.fileno(), previous.st_uid, previous.st_gid)
+                os.fchmod(file.fileno(), previous.st_mode & 0o640)
+            if sync:
+                sync_file(file.fileno())
+        (os.replace if replace else os.link)(temporary, path)
+    finally:
+        with suppress(OSError):
+            temporary.unlink()
+    if sync:
+        sync_path(path.parent)
+
+
+def sync_path(path: Path) -> None:
+    """Flush a file, or the names in a directory, to the disk. Raises OSError."""
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        sync_file(fd)
+    finally:
+        os.close(fd)

@@ -1,0 +1,230 @@
+"""The manager's host: runs the core, `Manager`, with sockets, a clock and a register. One thread, one loop.
+
+Each turn receives all frames, *then* reads the clock, steps the core, and carries out the effects in their order: a
+change is on disk before a frame that shows it is sent (SAFETY 1, 11, 31). If the disk fails, the manager stops managing
+at once, before it tells anyone of a change that is not stored. It starts again from the state on disk once it can
+write.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from socket import gethostname
+from typing import Final
+
+import zmq
+
+from zkv.core.limits import HEARTBEAT_BYTES, MANAGER_FRAMES
+from zkv.core.manager.effects import Effect, Event, Probe, Publish, Send
+from zkv.core.manager.manager import Manager
+from zkv.core.manager.state.pages import Book
+from zkv.core.settings import WILDCARDS, ManagerConfig, join_endpoint, split_endpoint
+from zkv.errors import SettingError
+from zkv.runtime.clock import now_ms
+from zkv.runtime.descriptors import occupy_standard_streams, raise_limit
+from zkv.runtime.manager.disk_full_responder import explain
+from zkv.runtime.manager.placement_file import LayoutFile
+from zkv.runtime.manager.state_ownership import Elected, Sole, Turn, Unwritable
+from zkv.runtime.parent_process import parent_is_gone, random_id
+from zkv.runtime.signals import Termination
+from zkv.runtime.system import clock_id
+from zkv.runtime.transport import sockets
+from zkv.runtime.transport.auth import Gate
+from zkv.runtime.transport.probes import Probes
+
+logger = logging.getLogger("zkv.manager")
+
+STRANDED_S: Final = 1.0
+STRANDED_MAX_S: Final = 8.0
+"""How long a manager that cannot write waits before it tries again; doubled each time."""
+DRAIN_LIMIT: Final = 20_000
+"""Most frames taken from one socket in a turn. All that wait after a long pause should fit in."""
+
+
+def run(config: ManagerConfig) -> None:
+    """Run a manager until SIGTERM or SIGINT.
+
+    Raises SettingError if the port is taken, or the state directory in use; ZkvError if the state cannot be
+    written, and no cluster depends on it yet.
+    """
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
+    raise_limit()
+    occupy_standard_streams()
+    with Termination() as termination:
+        pause_s = STRANDED_S
+        while not termination.asked and not parent_is_gone():
+            host: _Host | None = None
+            try:
+                host = _Host(config)
+                config = replace(config, bind=host.endpoint, ready_fd=None)
+                host.serve(termination)
+            except Unwritable as error:
+                trouble = str(error)
+            else:
+                return
+            finally:
+                if host is not None:
+                    host.close()
+            logger.error("%s: nothing of the cluster changes until there is room", trouble)
+            why = f"{trouble}: make room there; until then nodes serve without it"
+            explain(config, why, termination, pause_s)
+            pause_s = min(2 * pause_s, STRANDED_MAX_S)
+
+
+class _Host:
+    """Sockets and state of one manager process."""
+
+    def __init__(self, config: ManagerConfig) -> None:
+        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        self._gate = Gate(self._context, config)
+        self._config = config
+        self._tenure: Sole | Elected | None = None
+        self._file: LayoutFile | None = None
+        self._probes = Probes()
+        try:
+            self._open(config)
+        except BaseException:
+            self.close()
+            raise
+
+    def _open(self, config: ManagerConfig) -> None:
+        self._router = sockets.manager_router(self._context)
+        self._heartbeats = sockets.subscriber(self._context, HEARTBEAT_BYTES)
+        self._maps = sockets.publisher(self._context, zmq.XPUB)
+        # The port comes first: it gives the clearest error to an operator who starts a second manager by mistake.
+        self.endpoint = endpoint = _bind_router(self._gate, self._router, config.bind, config.listen_fd)
+        self._tenure = tenure = _tenure_of(config, endpoint)
+        host = endpoint[: endpoint.rindex(":")]
+        self._beside = (
+            _bind(partial(self._gate.bind, self._heartbeats, for_clients=False), host, tenure.ports[0]),
+            _bind(partial(self._gate.bind, self._maps), host, tenure.ports[1]),
+        )
+        tenure.begin(self._appoint, [split_endpoint(one)[1] for one in self._beside], now_ms())
+        logger.info("the manager listens on %s", endpoint)
+        if config.ready_fd is not None:
+            with os.fdopen(config.ready_fd, "w") as ready:
+                ready.write(endpoint + "\n")
+
+    def _appoint(self, book: Book, now: float) -> Manager:
+        config, settings = self._config, self._config.cluster
+        if config.amend:
+            book.amend(settings)
+        self._file = LayoutFile(config.shard_map) if config.shard_map else None
+        if self._file is not None and book.stored is None:
+            settings = self._file.settings(settings)
+        elected = self._tenure if isinstance(self._tenure, Elected) else None
+        return Manager(
+            settings,
+            random_id(),
+            *self._beside,
+            book.stored,
+            random_id(),
+            now,
+            config.shard_map,
+            founding=config.founding and not (elected and elected.core.has_seen_a_cluster),
+            elected=elected.endpoint if elected else "",
+            clock_id=clock_id(),
+        )
+
+    def serve(self, termination: Termination) -> None:
+        """Take turns until a signal comes."""
+        tenure, gate = self._tenure, self._gate
+        assert tenure is not None
+        now = now_ms()
+        while not termination.asked and not parent_is_gone():
+            timeout_ms = (
+                0.0 if self._probes.waiting else max(0.0, min(tenure.core.next_wake_ms, gate.connections.due_ms) - now)
+            )
+            ready = self._wait(tenure, termination.fd, timeout_ms)
+            frames: list[tuple[bytes, bytes]] = []
+            gate.admit()
+            gate.intake.routed(self._router, frames, DRAIN_LIMIT, MANAGER_FRAMES)
+            gate.intake.published(self._heartbeats, frames, DRAIN_LIMIT)
+            gate.intake.subscriptions(self._maps)
+            now = now_ms()
+            gate.tend(tenure.core.rejections, now)
+            layout = None
+            if (manager := tenure.manager) is not None:
+                manager.secrets = gate.fingerprint
+                if self._file is not None:
+                    layout, manager.placement.trouble = self._file.changed(now), self._file.trouble
+            probes = self._probes.collect(now, ready)
+            for effect in tenure.step(Turn(frames, now, probes, time.time_ns() // 1_000_000, layout), ready):
+                self._carry_out(effect, now)
+        logger.info("the manager stops")
+
+    def _wait(self, tenure: Sole | Elected, signal_fd: int, timeout_ms: float) -> set[int]:
+        """Wait until anything is ready; returns the plain descriptors that are."""
+        poller = zmq.Poller()
+        poller.register(self._router, zmq.POLLIN)
+        poller.register(self._gate.asking, zmq.POLLIN)
+        poller.register(self._maps, zmq.POLLIN)
+        if tenure.fd is not None:
+            poller.register(tenure.fd, zmq.POLLIN)
+        if not (tenure.manager and tenure.manager.rest.resting):  # then heartbeats can wait for the next beacon
+            poller.register(self._heartbeats, zmq.POLLIN)
+        poller.register(signal_fd, zmq.POLLIN)
+        for attempt in self._probes.sockets():
+            poller.register(attempt.fileno(), zmq.POLLOUT)
+        # Rounded up: waking a fraction early would spin.
+        return {ready for ready, _ in poller.poll(int(timeout_ms) + 1 if timeout_ms else 0) if isinstance(ready, int)}
+
+    def _carry_out(self, effect: Effect, now: float) -> None:
+        match effect:
+            case Send(route, frame):
+                try:
+                    sockets.answer(self._router, route, frame)
+                except zmq.ZMQError as error:
+                    # The peer is gone, or its queue full: it will ask again.
+                    if error.errno not in (zmq.EHOSTUNREACH, zmq.EAGAIN):
+                        raise
+            case Publish(frame):
+                sockets.send(self._maps, frame, sockets.NOW)
+            case Event():
+                logger.info("%s", effect.text)
+            case Probe(boot, endpoint, stack):
+                self._probes.start(boot, endpoint, stack, now)
+
+    def close(self) -> None:
+        """Stop listening, then release the state."""
+        self._probes.close()
+        self._gate.close()
+        self._context.destroy(linger=0)
+        if self._tenure is not None:
+            self._tenure.close()
+
+
+def _tenure_of(config: ManagerConfig, bound: str) -> Sole | Elected:
+    if config.state is None:
+        return Sole(config.state_dir)
+    if config.state.startswith("sqlite:") and (directory := config.state.removeprefix("sqlite:")):
+        return Sole(directory)
+    host, port = split_endpoint(bound)
+    own = join_endpoint(gethostname(), port) if host in WILDCARDS else bound
+    return Elected(config.state, config.advertise or own, config.cluster)
+
+
+def _bind_router(gate: Gate, socket: zmq.Socket[bytes], endpoint: str, listen_fd: int | None) -> str:
+    try:
+        return gate.bind(socket, endpoint, listen_fd)
+    except zmq.ZMQError as error:
+        _, port = split_endpoint(endpoint)
+        if error.errno == zmq.EADDRINUSE:
+            raise SettingError(
+                f"port {port} is taken, perhaps by the manager of another cluster: choose another port (--bind, or "
+                "--port of zkv-launch; 0 takes any free one), or end what has it (`zkv-launch stop` ends a cluster)"
+            ) from error
+        raise SettingError(f"cannot listen on {endpoint}: {sockets.why_unbound(endpoint, error)}") from error
+
+
+def _bind(bind: Callable[[str], str], host: str, port: int) -> str:
+    """Bind on `port` of `host` (tcp://HOST), or on any free one if it is taken."""
+    try:
+        return bind(f"{host}:{port}")
+    except zmq.ZMQError:
+        return bind(f"{host}:0")

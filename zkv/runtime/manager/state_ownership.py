@@ -1,0 +1,136 @@
+"""The two ways in which a manager holds its state: alone by a file's lock, or as one of several by election.
+
+Either way a step returns only effects that may be carried out: what they show is durable (SAFETY 1).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Container, Sequence
+from typing import Final, NamedTuple
+
+from zkv.core.manager.effects import Effect
+from zkv.core.manager.manager import Manager
+from zkv.core.manager.state.election import Read
+from zkv.core.manager.state.leadership import Office
+from zkv.core.manager.state.pages import Book, Damaged, Pages
+from zkv.core.settings import ClusterSettings
+from zkv.errors import ZkvError
+from zkv.runtime.manager.stores import Unanswered, shared_register
+from zkv.runtime.manager.stores.sqlite import Sqlite
+from zkv.runtime.parent_process import random_id
+
+logger = logging.getLogger("zkv.manager")
+
+Appoint = Callable[[Book, float], Manager]
+TELL_MS: Final = 10_000.0
+"""How often the log says that the register does not answer."""
+
+
+class Turn(NamedTuple):
+    """What `Manager.step` takes."""
+
+    frames: Sequence[tuple[bytes, bytes]]
+    now_ms: float
+    probes: Sequence[tuple[int, bool]]
+    wall_ms: int
+    layout: str | None
+
+
+class Unwritable(ZkvError):
+    """The state of a cluster cannot be written, most likely as its disk is full."""
+
+
+class Sole:
+    """The only manager. Raises as `Sqlite`."""
+
+    fd = None
+
+    def __init__(self, directory: str | None) -> None:
+        self._register = Sqlite.sound(directory)
+        self._version, pages = self._register.read()
+        self._book = Book(pages)
+        self.ports = [int(port) for port in pages.get("ports", b"0 0").split()]
+        """For heartbeats and maps at the last start: if these are free, the nodes' sockets reconnect by themselves."""
+
+    def begin(self, appoint: Appoint, ports: list[int], now_ms: float) -> None:
+        if ports != self.ports:
+            self._write({"ports": b"%d %d" % tuple(ports)})
+        self.core = self.manager = appoint(self._book, now_ms)
+
+    def step(self, turn: Turn, ready: Container[int]) -> list[Effect]:
+        """Raises Unwritable."""
+        effects = self.core.step(*turn)
+        if pages := self._book.write(effects):
+            self._write(pages)
+        return effects
+
+    def _write(self, pages: Pages) -> None:
+        try:
+            version = self._register.swap(self._version, pages)
+        except Unanswered as error:
+            if self._book.stored is None:
+                raise
+            raise Unwritable(str(error)) from error
+        assert version is not None, "nobody else has the file"
+        self._version = version
+
+    def close(self) -> None:
+        self._register.close()
+
+
+class Elected:
+    """One of several managers, which others reach at `endpoint`. Raises SettingError."""
+
+    ports = (0, 0)
+
+    def __init__(self, url: str, endpoint: str, settings: ClusterSettings) -> None:
+        from zkv.runtime.manager.stores.worker_thread import Errands
+
+        self._url, self.endpoint, self._settings = url, endpoint, settings
+        self._errands = Errands(shared_register(url))
+        self.fd = self._errands.fd
+        self._leader = 0
+        self._knows_format = False
+        """Until this is true every read fetches all pages, so that no swap changes state of an unknown format."""
+        self._told_ms: float | None = None
+
+    def begin(self, appoint: Appoint, ports: list[int], now_ms: float) -> None:
+        self.core = Office(random_id(), self.endpoint, self._settings, appoint)
+
+    @property
+    def manager(self) -> Manager | None:
+        return self.core.manager
+
+    def step(self, turn: Turn, ready: Container[int]) -> list[Effect]:
+        """Raises Damaged, NameConflict, or UsageError if the state has an unknown format."""
+        answer = self._errands.take() if self.fd in ready else None
+        try:
+            if answer is not None and not self._knows_format:
+                self._knows_format = Book(answer.pages).stored is not None
+            effects, request = self.core.step(*turn, answer)
+        except Damaged as error:
+            advice = "give all managers another NAME there, and they learn the cluster from its nodes"
+            raise Damaged(f"{self._url} is not the state of a zkv manager: {error}; {advice}") from error
+        if isinstance(request, Read) and not self._knows_format:
+            request = Read(whole=True)
+        if request is not None:
+            self._errands.ask(request)
+        self._tell(turn.now_ms)
+        return effects
+
+    def _tell(self, now_ms: float) -> None:
+        election = self.core.election
+        if election.head.leader != self._leader:
+            self._leader = election.head.leader
+            if not election.leads:
+                logger.info("stands by: another manager leads")
+        if self._told_ms is None or now_ms - self._told_ms >= TELL_MS:
+            if election.trouble:
+                logger.warning("%s. Nodes serve, but the map changes only when the state is in reach", election.trouble)
+            elif self._told_ms is not None:
+                logger.info("the state is in reach again")
+            self._told_ms = now_ms if election.trouble else None
+
+    def close(self) -> None:
+        self._errands.close()

@@ -1,0 +1,111 @@
+"""A register in etcd: one key for each page, and the head's revision as the version of all."""
+
+from __future__ import annotations
+
+import logging
+import re
+from base64 import b64decode
+from contextlib import suppress
+from typing import Final
+
+from zkv.core.manager.state.election import HEAD
+from zkv.core.manager.state.pages import Identity, Pages, identity_of
+from zkv.core.settings import split_endpoint
+from zkv.errors import SettingError
+from zkv.runtime.manager.stores import Unanswered
+from zkv.runtime.manager.stores.etcd_client import Denied, EtcdClient, RequestTooLarge
+from zkv.runtime.manager.stores.etcd_owner import Ownership, key_of
+
+logger = logging.getLogger("zkv.manager")
+
+HISTORY_SWAPS: Final = 100_000
+"""If etcd remembers so many of our swaps, those of seven hours, nobody seems to compact it."""
+REQUEST_BYTES: Final = 1536 * 1024
+"""The default of etcd's --max-request-bytes. It limits a whole transaction, and so also each value."""
+
+
+class Etcd:
+    """At `etcd://HOST:PORT,HOST:PORT/NAME`. Credentials are those of etcdctl's variables. Raises SettingError."""
+
+    def __init__(self, url: str) -> None:
+        found = re.fullmatch(r"etcd(s?)://([^/@\s]+)/([\w./-]+)", url)
+        try:
+            if found is None:
+                raise SettingError(url)
+            members = [split_endpoint(f"tcp://{member}") for member in found[2].split(",")]
+        except SettingError:
+            hint = ", and a password belongs in ETCDCTL_USER=NAME:PASSWORD" * ("@" in url)
+            raise SettingError(f"state must be etcd://HOST:PORT,HOST:PORT/NAME, with any NAME you like{hint}") from None
+        self._prefix = key_of(found[3], "")
+        self._client = EtcdClient(members, tls=bool(found[1]))
+        self._ownership = Ownership(self._client, found[3])
+        self._cluster: Identity | None = None
+        self._sizes: dict[str, int] = {}
+        """Bytes of each page of the map."""
+        self._size_warning_bytes = REQUEST_BYTES // 2
+        self._swaps = self._old_revision = 0
+
+    def read(self, *, whole: bool = True) -> tuple[int, Pages]:
+        prefix = self._prefix
+        rows = self._client.get(prefix, end=prefix + "~") if whole else self._client.get(prefix + HEAD)
+        named = {b64decode(row["key"]).decode(errors="replace").removeprefix(prefix): row for row in rows}
+        version = int(named[HEAD]["mod_revision"]) if HEAD in named else 0
+        pages = {name: b64decode(row.get("value", "")) for name, row in named.items()}
+        if whole:
+            self._cluster, self._sizes = identity_of(pages), {}
+            self._check_size(pages)
+        return version, pages
+
+    def swap(self, version: int, pages: Pages) -> int | None:
+        """Also raises NameConflict."""
+        assert HEAD in pages
+        if "cluster" in pages:
+            self._cluster = identity_of(pages)
+        try:
+            revision = self._write(version, pages)
+        except RequestTooLarge as error:
+            size = sum(len(self._prefix + name) + len(page) for name, page in pages.items())
+            raise RequestTooLarge(
+                f"a change of the map ({size:,} bytes, {len(pages)} keys) is too large and was not made: raise etcd's "
+                f"--max-request-bytes (or --max-txn-ops), or use fewer --shards. {error}"
+            ) from error
+        if revision is None:
+            self._ownership.forget()
+            return None
+        self._check_size(pages)
+        if self._swaps % HISTORY_SWAPS == 0:
+            self._check_history(revision)
+        self._swaps += 1
+        return revision
+
+    def close(self) -> None:
+        self._client.close()
+
+    def _write(self, version: int, pages: Pages) -> int | None:
+        head = {self._prefix + HEAD: version}
+        values = {self._prefix + name: page for name, page in pages.items()}
+        revisions, claim = self._ownership.terms(self._cluster)
+        try:
+            return self._client.put_if(head | revisions, values | claim)
+        except Denied:
+            if revisions != dict.fromkeys(claim, 0) or not claim:
+                raise
+        # The cluster has no owner, and the user may be allowed to read the owner key but not to create it.
+        revision = self._client.put_if(head | revisions, values)
+        self._ownership.give_up()
+        return revision
+
+    def _check_size(self, pages: Pages) -> None:
+        """Warn while the map still fits: a failure can change all its pages at once, and makes them larger."""
+        self._sizes |= {name: len(page) for name, page in pages.items() if not name.startswith("events/")}
+        if (size := sum(self._sizes.values())) > self._size_warning_bytes:
+            self._size_warning_bytes = 3 * size // 2
+            text = "the map takes %d bytes, and etcd accepts %d by default: give it --max-request-bytes %d or more"
+            logger.warning(text, size, REQUEST_BYTES, 3 * size)
+
+    def _check_history(self, revision: int) -> None:
+        old, self._old_revision = self._old_revision, revision
+        if old:
+            with suppress(Unanswered):
+                self._client.get(self._prefix + HEAD, revision=old)
+                logger.warning("etcd keeps all its history, and fills up: give it --auto-compaction-retention 1h")

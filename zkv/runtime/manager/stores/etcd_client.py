@@ -1,0 +1,143 @@
+"""Calls an etcd cluster: chooses the member and the transport, logs in, and adapts the timeout.
+
+Each connection starts with the JSON gateway, and changes to gRPC if the gateway cannot serve this client.
+"""
+
+from __future__ import annotations
+
+import os
+from base64 import b64encode
+from collections import deque
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from zkv.core.settings import join_endpoint
+from zkv.runtime.clock import now_s
+from zkv.runtime.manager.stores import Unanswered
+from zkv.runtime.manager.stores.etcd_gateway import Gateway, Message, NoGateway, Refusal, tls_context
+from zkv.runtime.manager.stores.etcd_grpc import Grpc
+
+TRY_S: Final = 0.4
+TRY_MOST_S: Final = 3.2
+"""How long a member may take. That grows with each time-out, and shrinks again while answers are quick."""
+_EQUAL: Final = 0
+_MOD_REVISION: Final = 2
+"""Values of the enumerations in etcd's `Compare`."""
+
+# etcd's own client also tells these errors apart by their texts (`api/v3rpc/rpctypes/error.go`).
+_LOGIN_NEEDED: Final = ("invalid auth token", "user name is empty", "revision of auth store is old")
+_TOO_LARGE: Final = ("request is too large", "larger than max", "too many operations")
+
+
+class Denied(Unanswered):
+    """The user has no permission for a key of the request. Nothing was written."""
+
+
+class RequestTooLarge(Unanswered):
+    """The request exceeds a limit of etcd. Nothing was written."""
+
+
+class NeedsGrpc(Unanswered):
+    """Only gRPC can reach the member, and grpcio is not installed."""
+
+
+class EtcdClient:
+    """A client of the `members` (host, port), with the credentials in etcdctl's variables. Raises SettingError."""
+
+    def __init__(self, members: Iterable[tuple[str, int]], *, tls: bool) -> None:
+        self._members = deque(members)
+        self._tls = tls_context() if tls else None
+        self._transport: Gateway | Grpc | None = None
+        self._token: str | None = None
+        """None: log in before the next request."""
+        self._try_s = TRY_S
+        self.failures = 0
+        """Number of calls that have failed."""
+
+    def get(self, key: str, *, end: str = "", revision: int = 0) -> list[Message]:
+        """Return the entry of `key`, or those from `key` to `end`, by a linearizable read. Raises Unanswered."""
+        request = {"key": _base64(key.encode()), "revision": revision}
+        if end:  # in gRPC, an end that is present but empty means all keys from `key` on
+            request["range_end"] = _base64(end.encode())
+        return list(self.call("kv/range", request).get("kvs", ()))
+
+    def put_if(self, revisions: Mapping[str, int], values: Mapping[str, bytes]) -> int | None:
+        """Write all `values` if the keys of `revisions` were last modified at these revisions (0: the key is absent).
+        Return the new revision, or None if a comparison failed. Raises Unanswered."""
+        compare = [
+            {"key": _base64(key.encode()), "target": _MOD_REVISION, "result": _EQUAL, "mod_revision": revision}
+            for key, revision in revisions.items()
+        ]
+        puts = [{"request_put": {"key": _base64(key.encode()), "value": _base64(values[key])}} for key in values]
+        answer = self.call("kv/txn", {"compare": compare, "success": puts})
+        return int(answer["header"]["revision"]) if answer.get("succeeded") else None
+
+    def call(self, path: str, request: Message) -> Message:
+        """Ask one member. After a failure the next call goes to the next member. Raises Unanswered."""
+        (host, port), began_s = self._members[0], now_s()
+        try:
+            try:
+                if self._transport is None:
+                    self._transport = Gateway(host, port, self._tls)
+                    self._transport.probe(self._try_s)
+                answer = self._call_as_user(self._transport, path, request)
+            except NoGateway:
+                self.close()
+                self._transport = Grpc(host, port, tls=self._tls is not None)
+                answer = self._call_as_user(self._transport, path, request)
+        except (OSError, Refusal, ImportError) as error:
+            self.close()
+            self.failures += 1
+            self._members.rotate(-1)
+            if isinstance(error, TimeoutError):
+                self._try_s = min(TRY_MOST_S, 1.5 * self._try_s)
+            raise _explained(error, f"etcd at {join_endpoint(host, port).removeprefix('tcp://')}") from error
+        self._try_s = min(TRY_MOST_S, max(TRY_S, 0.9 * self._try_s, 2 * (now_s() - began_s)))
+        return answer
+
+    def close(self) -> None:
+        """Close the connection. A later call opens another one."""
+        if self._transport is not None:
+            self._transport.close()
+        self._transport = self._token = None
+
+    def _call_as_user(self, transport: Gateway | Grpc, path: str, request: Message) -> Message:
+        if self._token is not None:
+            try:
+                return transport.call(path, request, self._token, self._try_s)
+            except Refusal as refusal:
+                # The token has expired, or authentication was enabled after the connection was opened.
+                if not any(text in str(refusal) for text in _LOGIN_NEEDED):
+                    raise
+        self._token = self._log_in(transport)
+        return transport.call(path, request, self._token, self._try_s)
+
+    def _log_in(self, transport: Gateway | Grpc) -> str:
+        """Return a token, or "" if no user is set or etcd has authentication disabled."""
+        if not (user := os.environ.get("ETCDCTL_USER")):
+            return ""
+        name, _, password = user.partition(":")
+        credentials = {"name": name, "password": os.environ.get("ETCDCTL_PASSWORD") or password}
+        try:
+            # etcd checks the password with bcrypt, which is slow by design.
+            return str(transport.call("auth/authenticate", credentials, "", TRY_MOST_S).get("token", ""))
+        except Refusal as refusal:
+            if "authentication is not enabled" in str(refusal):
+                return ""
+            raise
+
+
+def _base64(data: bytes) -> str:
+    return b64encode(data).decode()
+
+
+def _explained(error: Exception, member: str) -> Unanswered:
+    if isinstance(error, ImportError):
+        return NeedsGrpc(f"{member}: {error.__context__}; for gRPC, pip install 'zkv[etcd]'")
+    reason = str(getattr(error, "strerror", None) or error)
+    if any(text in reason for text in _TOO_LARGE):
+        return RequestTooLarge(f"{member}: {reason}")
+    if isinstance(error, Refusal) and "permission denied" in reason:
+        return Denied(f"{member}: {reason}; grant the user readwrite on the prefix /zkv/")
+    hint = "; see ETCDCTL_USER" if "user name" in reason or "authentication failed" in reason else ""
+    return Unanswered(f"{member}: {reason}{hint}")

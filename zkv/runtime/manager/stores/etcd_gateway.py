@@ -1,0 +1,103 @@
+"""Calls one member of etcd through its JSON gateway, which needs only the standard library."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import ssl
+from contextlib import suppress
+from http import HTTPStatus
+from http.client import HTTPConnection, HTTPException
+from typing import Any
+
+from zkv.core.settings import join_endpoint
+from zkv.errors import SettingError
+from zkv.runtime.transport import address_selection, resolver
+
+Message = dict[str, Any]
+"""A request or response in the gateway's form: bytes are base64, and a number may be a string."""
+
+
+class Refusal(Exception):
+    """The member answered with an error."""
+
+
+class NoGateway(OSError):
+    """The member's gateway cannot serve this client, but gRPC may."""
+
+
+class _Connection(HTTPConnection):
+    """Connects to the last good addresses of a host name, so that an election does not wait for a silent DNS server."""
+
+    def __init__(self, host: str, port: int, tls: ssl.SSLContext | None) -> None:
+        super().__init__(host, port)
+        self._tls = tls
+
+    def connect(self) -> None:
+        if resolver.is_address(self.host):
+            super().connect()
+        else:
+            self.sock = address_selection.open_connection(join_endpoint(self.host, self.port))
+            self.sock.settimeout(self.timeout)
+            self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)
+        if self._tls is not None:
+            self.sock = self._tls.wrap_socket(self.sock, server_hostname=self.host)
+
+
+class Gateway:
+    """An HTTP connection to one member."""
+
+    def __init__(self, host: str, port: int, tls: ssl.SSLContext | None) -> None:
+        self._connection = _Connection(host, port, tls)
+
+    def probe(self, timeout_s: float) -> None:
+        """Raise NoGateway if there is none. A large first request would only have its connection reset."""
+        with suppress(Refusal):
+            self.call("kv/range", {"key": "AA==", "serializable": True}, "", timeout_s)
+
+    def call(self, path: str, request: Message, token: str, timeout_s: float) -> Message:
+        """Return the response. Raises Refusal, NoGateway or another OSError."""
+        connection = self._connection
+        connection.timeout = timeout_s
+        if connection.sock is not None:
+            connection.sock.settimeout(timeout_s)
+        headers = {"Authorization": token} if token else {}
+        try:
+            connection.request("POST", f"/v3/{path}", json.dumps(request).encode(), headers)
+            response = connection.getresponse()
+            text = response.read().decode(errors="replace")
+        except (HTTPException, UnicodeError) as error:
+            raise OSError(str(error)) from error
+        with suppress(ValueError, TypeError, LookupError):
+            answer: Message = json.loads(text)
+            if response.status == HTTPStatus.OK and "header" in answer:
+                return answer
+            reason = str(answer["message"])
+            if response.status == HTTPStatus.SERVICE_UNAVAILABLE and not reason.startswith("etcdserver:"):
+                # The gateway is itself a client of etcd, and presents the server's certificate, which may not allow it.
+                raise NoGateway(f"its JSON gateway cannot connect to it ({reason[:80]})")
+            raise Refusal(reason)
+        if response.status == HTTPStatus.NOT_FOUND:
+            raise NoGateway("this is not a client port, or its JSON gateway is off (enable-grpc-gateway: true)")
+        if "CommonName" in text:
+            raise NoGateway("its JSON gateway refuses a client certificate that has a CN")
+        raise OSError(f"what answers there is not its client port (HTTP {response.status}: {text[:120]!r})")
+
+    def close(self) -> None:
+        """Close the connection."""
+        self._connection.close()
+
+
+def tls_context() -> ssl.SSLContext:
+    """Return a context with the files that etcdctl's variables name. Raises SettingError."""
+    try:
+        context = ssl.create_default_context(cafile=os.environ.get("ETCDCTL_CACERT") or None)
+        if certificate := os.environ.get("ETCDCTL_CERT"):
+            context.load_cert_chain(certificate, os.environ.get("ETCDCTL_KEY") or None)
+    except OSError as error:
+        raise SettingError(f"ETCDCTL_CACERT, ETCDCTL_CERT or ETCDCTL_KEY cannot be used: {error}") from None
+    # Python 3.13 rejects a CA without the keyUsage extension, such as `openssl req -x509` makes; etcdctl accepts it.
+    # The chain, the dates and the host name are still verified.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context

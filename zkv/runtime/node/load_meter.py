@@ -1,0 +1,65 @@
+"""Measures how busy this process is, and the memory of it and its machine, for the heartbeats.
+
+Busy is the part of the time that was not spent waiting in poll(): a loop that never waits is at its limit, whatever
+the machine's other processes do.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from zkv.core.protocol.messages import Load
+from zkv.runtime.node.cgroup import Cgroup
+from zkv.runtime.system import available_bytes, rss_bytes
+
+EVERY_MS: Final = 1000.0
+SELDOM_MS: Final = 5000.0
+"""Interval while the process is idle: measuring would be a good part of its work."""
+IDLE: Final = 0.01
+
+
+class Usage:
+    """Measures once a second, or less often. Call `measured` before each wait, `woke` after it."""
+
+    def __init__(self, now_ms: float, durability: int = 0, log_bytes: Callable[[], int] = int) -> None:
+        """`durability`: see `Load`; `log_bytes` returns the size of the node's log."""
+        self._durability, self._log_bytes = durability, log_bytes
+        self._since_ms = self._slept_from_ms = now_ms
+        self._slept_ms = 0.0
+        self._load = Load()
+        self._cgroup = Cgroup()
+        self._measure_memory(0)
+
+    def measured(self, now_ms: float) -> Load:
+        """Return the newest figures. A wait begins now."""
+        self._slept_from_ms = now_ms
+        elapsed_ms = now_ms - self._since_ms
+        if elapsed_ms >= EVERY_MS:
+            busy = max(0.0, 1 - self._slept_ms / elapsed_ms)
+            if busy < IDLE and elapsed_ms < SELDOM_MS:
+                return self._load
+            self._measure_memory(round(1000 * busy))
+            self._since_ms, self._slept_ms = now_ms, 0.0
+        return self._load
+
+    def woke(self, now_ms: float) -> None:
+        """The wait is over."""
+        self._slept_ms += now_ms - self._slept_from_ms
+
+    def _measure_memory(self, busy_permille: int) -> None:
+        self._load = Load(
+            busy_permille=busy_permille,
+            rss_bytes=rss_bytes(),
+            free_bytes=free_bytes(self._cgroup),
+            durability=self._durability,
+            log_bytes=self._log_bytes(),
+        )
+
+
+def free_bytes(cgroup: Cgroup) -> int:
+    """Return the memory that this process can still get from its machine and its cgroups; 0: not known."""
+    machine, allowed = available_bytes(), cgroup.free_bytes()
+    if allowed is None:
+        return machine
+    return max(1, min(machine or allowed, allowed))  # a full cgroup must not be reported as unknown

@@ -1,0 +1,160 @@
+"""Keeps the resident memory of a node close to what its entries need (docs/MEMORY.md).
+
+*Waste* is resident memory beyond the interpreter, the watch history and the entries. When there is too much of it, a
+*pass* first releases the memory that the allocators hold unused. If that is not enough, it defragments the store, which
+frees more. A pass runs in short steps between turns, and never removes an entry or refuses a write.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from zkv.core.node.state import Local
+from zkv.runtime.clock import now_ms
+from zkv.runtime.node.allocator import Pools, disable_huge_pages, trim_heap
+from zkv.runtime.node.cgroup import Cgroup
+from zkv.runtime.system import rss_bytes
+
+logger = logging.getLogger("zkv.node")
+
+MIB: Final = 1024 * 1024
+FIXED_BYTES: Final = 64 * MIB
+"""The fixed part of the overhead: the interpreter, the requests in flight, and the least waste that starts a pass."""
+OVERHEAD_PART: Final = 0.2
+"""The part of the overhead that grows with the limit."""
+WASTE_BYTES: Final = 8 * MIB
+WASTE_PART: Final = 0.1
+"""A pass starts when the waste exceeds `WASTE_BYTES` and this part of the entries' size."""
+CHECK_MS: Final = 20.0
+"""Shortest interval between two measurements of the resident memory."""
+STEP_MS: Final = 2.0
+URGENT_STEP_MS: Final = 25.0
+"""Time for a pass after each turn. The longer one applies while the process is larger than its limit allows: it slows
+the writes, on backups too, so that the pass keeps up with them."""
+RETRY_FACTOR: Final = 50
+"""Waste that a pass has left is tried again after this many times the duration of that pass."""
+RETRY_MS: Final = 1000.0
+WARN_MS: Final = 10_000.0
+"""Interval between comparisons of the limit with the cgroup's."""
+
+
+def overhead_bytes(limit_bytes: int, history_bytes: int) -> int:
+    """Return how much memory a node's process may take in addition to its memory limit."""
+    return FIXED_BYTES + history_bytes + int(OVERHEAD_PART * limit_bytes)
+
+
+def largest_limit_bytes(process_bytes: int, history_bytes: int) -> int:
+    """Return the largest memory limit with which a node's process stays within `process_bytes`; 0 if there is none."""
+    return max(0, int((process_bytes - FIXED_BYTES - history_bytes) / (1 + OVERHEAD_PART)))
+
+
+class Reclaimer:
+    """Runs the passes of one node. Create it before the node loads any data, and call `step` after every turn."""
+
+    def __init__(self, resident: Callable[[], int] = rss_bytes, clock: Callable[[], float] = now_ms) -> None:
+        self._resident, self._clock = resident, clock
+        self._pools = Pools()
+        self._base_bytes = resident()
+        """The size of the process without data; 0 if the system does not tell it. Then there are no passes."""
+        self._pass: Iterator[None] | None = None
+        self._spent_ms = self._check_ms = self._retry_ms = 0.0
+        self._left_bytes = 0
+        """The least waste since the last pass ended. Sessions and queues are waste that no pass can release."""
+        self._changes = -1
+        """The value of `_changes_of` when the last pass began."""
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a pass is in progress, so that the node should not wait for frames."""
+        return self._pass is not None
+
+    def step(self, local: Local, time_ms: float) -> None:
+        """Start a pass if one is needed, and continue the pass that is in progress."""
+        if self._pass is None:
+            if time_ms < self._check_ms or not self._base_bytes:
+                return
+            self._check_ms = time_ms + CHECK_MS
+            if not self._is_needed(local, time_ms):
+                return
+            self._pass, self._spent_ms, self._changes = self._reclaim(local), 0.0, _changes_of(local)
+        began_ms = self._clock()
+        allowed = self._base_bytes + local.settings.history_bytes + WASTE_BYTES + local.limit_bytes
+        until_ms = began_ms + (URGENT_STEP_MS if local.limit_bytes and self._resident() > allowed else STEP_MS)
+        for _ in self._pass:
+            if self._clock() >= until_ms:
+                self._spent_ms += self._clock() - began_ms
+                return
+        self._spent_ms += self._clock() - began_ms
+        self._pass, self._left_bytes = None, max(0, self._waste_bytes(local))
+        self._retry_ms = self._clock() + max(RETRY_MS, RETRY_FACTOR * self._spent_ms)
+
+    def _waste_bytes(self, local: Local) -> int:
+        return self._resident() - self._base_bytes - local.settings.history_bytes - local.used_bytes
+
+    def _is_needed(self, local: Local, time_ms: float) -> bool:
+        waste, tolerated = self._waste_bytes(local), _tolerated_bytes(local)
+        self._left_bytes = max(0, min(self._left_bytes, waste))
+        if waste <= tolerated:
+            return False
+        has_grown = waste > self._left_bytes + tolerated // 2
+        return has_grown or (time_ms >= self._retry_ms and _changes_of(local) != self._changes)
+
+    def _reclaim(self, local: Local) -> Iterator[None]:
+        disable_huge_pages()
+        yield from self._release()
+        if self._waste_bytes(local) <= _tolerated_bytes(local) * 3 // 4:
+            return
+        moved = 0
+        for size in local.store.defragment():
+            yield
+            moved += size
+            if moved >= _tolerated_bytes(local) // 2:  # copies take new pages until the old ones are released
+                moved = 0
+                yield from self._release()
+        yield from self._release()
+
+    def _release(self) -> Iterator[None]:
+        yield from self._pools.release(self._resident())
+        trim_heap()
+        yield
+
+
+def _tolerated_bytes(local: Local) -> int:
+    return WASTE_BYTES + int(WASTE_PART * local.used_bytes)
+
+
+def _changes_of(local: Local) -> int:
+    """Return a number that changes when entries are written or removed."""
+    return sum(local.store.positions.values()) + local.used_bytes
+
+
+class CgroupWarning:
+    """Logs a warning when the node can outgrow its cgroup. It never changes the node's limit."""
+
+    def __init__(self, cgroup: Cgroup) -> None:
+        self._cgroup = cgroup
+        self._check_ms = 0.0
+        self._checked: tuple[int, int | None] | None = None
+
+    def check(self, local: Local, time_ms: float) -> None:
+        """Compare the limits now and then, once the node has the cluster's settings. Warn once per pair of limits."""
+        if time_ms < self._check_ms or not local.map.cluster:
+            return
+        self._check_ms = time_ms + WARN_MS
+        limit, allowed, history = local.limit_bytes, self._cgroup.limit_bytes(), local.settings.history_bytes
+        if (limit, allowed) == self._checked:
+            return
+        self._checked = limit, allowed
+        needed = limit + overhead_bytes(limit, history)
+        if allowed is None or (limit and needed <= allowed):
+            return
+        problem = f"with its memory limit of {limit // MIB} MiB this node can take {needed // MIB} MiB"
+        largest = largest_limit_bytes(allowed, history) // MIB
+        logger.warning(
+            "%s, but its cgroup allows %d MiB, so the kernel may kill it: %sraise the cgroup's limit",
+            problem if limit else "this node has no memory limit",
+            allowed // MIB,
+            f"set --memory-limit to {largest}MiB or less, or " if largest else "",
+        )

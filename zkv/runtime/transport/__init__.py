@@ -1,0 +1,1 @@
+"""ZeroMQ sockets, authentication and name resolution."""

@@ -1,0 +1,421 @@
+"""The sockets of one process, by address. Its host polls them, receives and sends through them.
+
+A core names its peers by address: a member's boot id, the manager, or an opaque route. `Links` has a DEALER for each
+member and one for the manager. Frames for a link that is still connecting wait in a small bounded outbox here, because
+ZeroMQ refuses them (IMMEDIATE is set). So a first request is sent as soon as the connection is established. Frames name
+the boot id of their receiver, so a later start of the node refuses them.
+
+A core knows of one manager only. Where there are several, *scouts* ask them who leads (`zkv.core.mapsync.leader_discovery`): links with
+negative addresses, of which the right one becomes the link to the manager.
+
+A link to a host name connects to one literal address, its *target* (`zkv.runtime.transport.address_selection`). It has none until a lookup
+ends. When the addresses of a name change, a pipe in the poller becomes readable, and `drain` moves the links.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+import zmq
+
+from zkv.core.client.pending_peers import Denial
+from zkv.core.limits import TURN_BYTES, TURN_FRAMES
+from zkv.core.mapsync.leader_discovery import Leaders
+from zkv.core.protocol import wire
+from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address
+from zkv.core.settings import join_endpoint, managers_in, split_endpoint
+from zkv.errors import SettingError
+from zkv.runtime.clock import now_ms
+from zkv.runtime.transport import address_selection, resolver, sockets
+from zkv.runtime.transport.poller import BROKEN, READABLE, WRITABLE, Poller, has_frames
+
+if TYPE_CHECKING:
+    from zkv.runtime.transport.diagnose import Finding
+    from zkv.runtime.transport.secret import Keyring, Keys
+
+Context = zmq.Context[zmq.Socket[bytes]]
+Socket = zmq.Socket[bytes]
+
+MOMENT_MS: Final = 3
+"""How long `ask` waits."""
+OVERTAKEN: Final = 4
+"""A link that so many handshakes have got ahead of has given up."""
+SCOUT_MS: Final = 3000.0
+"""A scout without a connection is replaced after this time: ZeroMQ gives up after a refusal."""
+SEARCH_MS: Final = 50.0
+"""If a link to a host name has no connection after this time, the name is looked up again and its addresses probed."""
+SEARCH_AGAIN_MS: Final = 500.0
+OUTBOX_FRAMES: Final = 256
+OUTBOX_BYTES: Final = 16 * 1024 * 1024
+QUESTIONS: Final = frozenset((wire.HELLO, wire.LEASE, wire.READ_LEASE, wire.MAP_PULL, wire.LEADER_PULL))
+"""Requests that are repeated until they are answered: only the newest of each kind waits for a connection. The older
+ones would be answered too late to be of use, and fill the outbox."""
+
+
+class _Link:
+    """One DEALER, and the frames that wait for its connection."""
+
+    __slots__ = ("bytes", "endpoint", "keys", "outbox", "overtaken", "search_ms", "socket", "target", "was_missed")
+
+    def __init__(self, socket: Socket, endpoint: str, target: str | None, keys: Keys | None) -> None:
+        self.keys = keys
+        self.target = target
+        """The endpoint with a literal address that the socket connects to; None if its name has no address yet."""
+        self.search_ms = None if target == endpoint else now_ms() + SEARCH_MS
+        """When the next search for a working address may start; None if its host is an address."""
+        self.overtaken = 0
+        """Handshakes that have succeeded while it had no connection."""
+        self.was_missed = False
+        """Whether its peer was absent at the last look."""
+        self.socket = socket
+        self.endpoint = endpoint
+        self.outbox: deque[bytes] = deque()
+        self.bytes = 0
+
+
+class Links:
+    """All DEALERs of one host, and its subscription to the shard map. `watchful`: notice connections that break."""
+
+    def __init__(
+        self, context: Context, manager: str, keyring: Keyring | None = None, *, watchful: bool = False
+    ) -> None:
+        self.keyring = keyring
+        self.context = context
+        self.leaders = Leaders(managers_in(manager))
+        self.moved = False
+        """Whether the manager is another one now. The host tells its core, and resets this."""
+        self._scouts: dict[str, int] = {}
+        self._scouts_until_ms = 0.0
+        self._watchful = watchful
+        self.poller = Poller()
+        self._links: dict[int, _Link] = {}
+        self._addresses: dict[Socket, int] = {}
+        self._subscriber: Socket | None = None
+        self.broken: list[int] = []
+        """Peers whose connections the last `drain` found broken."""
+        self.wakeup: resolver.Wakeup | None = None
+        """Readable when addresses have changed. Made for the first host name."""
+        self._beside_host: str | None = None
+        """The address at which the manager's other ports are connected."""
+        self.open(MANAGER, self.leaders.current)
+
+    def open(self, address: int, endpoint: str) -> None:
+        """Connect to a peer. Raises zmq.ZMQError for an invalid endpoint."""
+        known = self._links.get(address)
+        if known is None or known.endpoint != endpoint:
+            self._open(address, endpoint, self.keyring.candidates()[0] if self.keyring else None)
+
+    def _open(self, address: int, endpoint: str, keys: Keys | None, *, refresh: bool = True) -> None:
+        if (name := address_selection.name_in(endpoint)) is not None:
+            self._watch_names()  # before the addresses are read, so that no change is missed
+            if refresh:
+                resolver.refresh(name)
+        # The first address of the manager decides which cluster a client uses, so a fresh one is worth a short wait.
+        is_first = address == MANAGER and (MANAGER not in self._links or self._links[MANAGER].target is None)
+        target = (
+            None
+            if is_first and address_selection.is_pending(endpoint)
+            else next(iter(address_selection.targets(endpoint)), None)
+        )
+        socket = sockets.dealer(self.context)
+        if target is not None:
+            try:
+                sockets.connect(socket, target, keys)
+            except zmq.ZMQError:
+                socket.close()
+                raise
+            if address == MANAGER and self._beside_host not in (None, split_endpoint(target)[0]):
+                self.moved, self._beside_host = True, None
+        self.close_link(address)
+        self._links[address] = _Link(socket, endpoint, target, keys)
+        self._addresses[socket] = address
+        self.poller.register(socket, paired=self._watchful)
+
+    def _watch_names(self) -> None:
+        if self.wakeup is None:
+            try:
+                wakeup = resolver.Wakeup()
+            except OSError as error:
+                raise zmq.ZMQError(error.errno) from error
+            self.poller.register(wakeup.fd)
+            self.wakeup = wakeup
+
+    def found(self, address: int, finding: Finding) -> bool:
+        """Take the result of a knock. If the peer wants other keys, or is there again, connect anew: ZeroMQ would do so
+        only after a while, and after a refusal never. Returns whether it did. Raises zmq.ZMQError."""
+        link = self._links.get(address)
+        if link is None:
+            return False
+        was_missed, link.was_missed = link.was_missed, finding.why is not None
+        if self._is_connected(link):
+            return False
+        if link.was_missed:
+            if isinstance(finding.why, Denial) and link.target is not None:
+                with suppress(zmq.ZMQError):
+                    sockets.disconnect(link.socket, link.target)  # ZeroMQ would go on, ten times a second
+            return False
+        link.overtaken += finding.keys is not None
+        is_outdated = finding.keys not in (None, link.keys) or self._has_wrong_target(link)
+        if not (was_missed or is_outdated or link.overtaken >= OVERTAKEN):
+            return False  # it may still be connecting, on a slow network
+        self._reopen(address, link, finding.keys or link.keys)
+        return True
+
+    def _reopen(self, address: int, link: _Link, keys: Keys | None) -> None:
+        """Replace a link, and keep the frames that wait for it. Raises zmq.ZMQError."""
+        self._open(address, link.endpoint, keys, refresh=False)
+        for frame in link.outbox:
+            self.send(address, frame)
+
+    def follow_names(self) -> None:
+        """Search for the address of links to host names that have no connection. `send` does this for its link, so
+        only a host that waits without sending has to call it."""
+        if self.wakeup is not None:
+            for link in self._links.values():
+                self._search(link)
+
+    def _search(self, link: _Link) -> None:
+        if link.search_ms is None or (time_ms := now_ms()) < link.search_ms or self._is_connected(link):
+            return
+        link.search_ms = time_ms + SEARCH_AGAIN_MS
+        address_selection.search(link.endpoint)
+        if self.wakeup is not None and self._has_wrong_target(link):
+            self.wakeup.set()
+
+    def _has_wrong_target(self, link: _Link) -> bool:
+        """Whether a link should move. A connected one moves only if its name has lost the address, which may belong to
+        another process by now."""
+        if (
+            link.search_ms is None
+            or not (targets := address_selection.targets(link.endpoint))
+            or link.target == targets[0]
+        ):
+            return False
+        if link.target is None:
+            return not address_selection.is_pending(link.endpoint)
+        return link.target not in targets or not self._is_connected(link)
+
+    def _retarget(self, wakeup: resolver.Wakeup) -> None:
+        wakeup.clear()
+        for address in list(self._links):
+            link = self._links[address]
+            if self._has_wrong_target(link):
+                if self._is_connected(link) and address >= MANAGER and self._watchful:
+                    self.broken.append(address)
+                with suppress(zmq.ZMQError):  # no descriptors are left: `_search` tries again
+                    self._reopen(address, link, link.keys)
+
+    def unconnected(self) -> list[tuple[int, str]]:
+        """Address and endpoint of the links that have no connection."""
+        found = [(one, link.endpoint) for one, link in self._links.items() if one > 0 and not self._is_connected(link)]
+        if not any(self._is_connected(link) for address, link in self._links.items() if address <= MANAGER):
+            found.append((MANAGER, self.managers))
+        return found
+
+    @property
+    def managers(self) -> str:
+        """All managers that are known, with commas."""
+        return ",".join(self.leaders.known)
+
+    def seek(self, sent: bytes | None = None) -> None:
+        """Look for the leader, if there is reason to. `sent`: a frame for the manager."""
+        time_ms = now_ms()
+        questions = self.leaders.questions(time_ms, sent)
+        if not questions:
+            return
+        keys = self.keyring.candidates()[0] if self.keyring else None
+        if renews := time_ms >= self._scouts_until_ms:
+            self._scouts_until_ms = time_ms + SCOUT_MS
+        for endpoint, question in questions:
+            is_current = endpoint == self.leaders.current
+            address = MANAGER if is_current else self._scouts.setdefault(endpoint, -1 - len(self._scouts))
+            link = self._links.get(address)
+            if link is None or ((link.keys != keys or (renews and not is_current)) and not self._is_connected(link)):
+                with suppress(zmq.ZMQError):
+                    self._open(address, endpoint, keys)
+            self.send(address, question)
+
+    def _hear_managers(self, arrived: list[tuple[Address, bytes]], frames: list[tuple[Address, bytes]]) -> None:
+        """Add to `frames` what is for the core, and follow the leader."""
+        leaders, former, time_ms = self.leaders, self.leaders.current, now_ms()
+        endpoints: dict[Address, str] = {address: endpoint for endpoint, address in self._scouts.items()}
+        known = len(leaders.known)
+        frames += [one for one in arrived if leaders.receive(endpoints.get(one[0], former), one[1], time_ms)]
+        if len(leaders.known) > known:
+            for name in filter(None, map(address_selection.name_in, leaders.known)):
+                resolver.refresh(name)  # now, because the name server may be down when the leader fails
+        if leaders.current != former:
+            self.unsubscribe()
+            self.close_link(MANAGER)
+            self._links[MANAGER] = link = self._links.pop(self._scouts[leaders.current])
+            self._addresses[link.socket] = MANAGER
+            self.moved, self._beside_host = True, None
+        if not leaders.is_searching(time_ms):
+            while self._scouts:
+                self.close_link(self._scouts.popitem()[1])
+        elif len(leaders.known) > known:
+            self.seek()
+
+    def _is_connected(self, link: _Link) -> bool:
+        self.poller.used(link.socket)
+        return bool(zmq.zmq_poll([(link.socket, WRITABLE)], 0))
+
+    def is_open(self, address: int) -> bool:
+        """Whether there is a link to `address`."""
+        return address in self._links
+
+    def keep_only(self, members: set[int]) -> None:
+        """Close the links to nodes that are not in `members`."""
+        for address in [address for address in self._links if address > MANAGER and address not in members]:
+            self.close_link(address)
+
+    def drop_waiting(self, chosen: Callable[[int], bool]) -> None:
+        """Drop the frames that wait for links whose address is `chosen`."""
+        for address, link in self._links.items():
+            if chosen(address):
+                link.outbox.clear()
+                link.bytes = 0
+
+    def close_link(self, address: int) -> None:
+        """Close one link. Frames that wait for it are lost, as on any broken connection."""
+        link = self._links.pop(address, None)
+        if link is not None:
+            self.poller.unregister(link.socket)
+            self._addresses.pop(link.socket, None)
+            link.socket.close()
+
+    def connect_beside_manager(self, socket: Socket, endpoint: str) -> None:
+        """Connect to another port of the manager, with the address and the keys by which this process reaches it. A
+        manager that listens on all its addresses, or behind a forwarder, does not know that address.
+
+        Raises zmq.ZMQError, and closes the socket then.
+        """
+        link = self._links[MANAGER]
+        try:
+            if link.target is None:
+                raise zmq.ZMQError(errno.EHOSTUNREACH)
+            self._beside_host = split_endpoint(link.target)[0]
+            with suppress(SettingError):  # `connect` refuses it
+                endpoint = join_endpoint(self._beside_host, split_endpoint(endpoint)[1])
+            sockets.connect(socket, endpoint, link.keys)
+        except zmq.ZMQError:
+            socket.close()
+            raise
+
+    def subscribe(self, endpoint: str) -> None:
+        """Listen to the manager's broadcasts at `endpoint`, on a new socket. Raises zmq.ZMQError."""
+        subscriber = sockets.subscriber(self.context)
+        self.connect_beside_manager(subscriber, endpoint)
+        self.unsubscribe()
+        self._subscriber = subscriber
+        self._addresses[self._subscriber] = PUBLISH
+        self.poller.register(self._subscriber)
+
+    def unsubscribe(self) -> None:
+        """Stop listening."""
+        if self._subscriber is not None:
+            self.poller.unregister(self._subscriber)
+            self._addresses.pop(self._subscriber, None)
+            self._subscriber.close()
+            self._subscriber = None
+
+    def send(self, address: int, frame: bytes) -> None:
+        """Send a frame, or keep it until the link is connected. If the outbox is full the frame is dropped."""
+        if address == MANAGER:
+            self.seek(frame)
+        link = self._links.get(address)
+        if link is None:
+            return
+        self.poller.used(link.socket)
+        if not link.outbox:
+            try:
+                sockets.send(link.socket, frame, sockets.NOW)
+                return
+            except zmq.Again:
+                self.poller.modify(link.socket, READABLE | WRITABLE)
+        if frame[3] in QUESTIONS:
+            self._forget_question(link, frame[3])
+        if len(link.outbox) < OUTBOX_FRAMES and link.bytes < OUTBOX_BYTES:
+            link.outbox.append(frame)
+            link.bytes += len(frame)
+        self._search(link)
+
+    def ask(self, address: int, frame: bytes) -> bytes | None:
+        """Send a frame, and wait for a moment for the next one of that peer. None: none has come."""
+        link = self._links.get(address)
+        if link is None or link.outbox:
+            self.send(address, frame)
+            return None
+        socket = link.socket
+        try:
+            sockets.send(socket, frame, sockets.NOW)
+        except zmq.Again:
+            self.send(address, frame)  # keeps it
+            return None
+        if not self.poller.wait_for(socket, MOMENT_MS):
+            return None
+        try:
+            answer: bytes = socket.recv(sockets.NOW)
+        except zmq.Again:
+            return None  # there was other news
+        return answer
+
+    def _forget_question(self, link: _Link, kind: int) -> None:
+        for place, frame in enumerate(link.outbox):
+            if frame[3] == kind:
+                link.bytes -= len(frame)
+                del link.outbox[place]
+                return
+
+    def _flush(self, link: _Link) -> None:
+        while link.outbox:
+            try:
+                sockets.send(link.socket, link.outbox[0], sockets.NOW)
+            except zmq.Again:
+                return
+            link.bytes -= len(link.outbox.popleft())
+        self.poller.modify(link.socket, READABLE)
+
+    def drain(self, events: list[tuple[Any, int]], frames: list[tuple[Address, bytes]]) -> None:
+        """Add the frames that wait on the links' sockets among `events`, as (address, frame)."""
+        self.broken.clear()
+        of_managers: list[tuple[Address, bytes]] = []
+        changed = None
+        for socket, event in events:
+            address = self._addresses.get(socket)
+            if address is None:
+                if self.wakeup is not None and socket == self.wakeup.fd:
+                    changed = self.wakeup
+                continue
+            if event & BROKEN and address >= MANAGER:
+                self.broken.append(address)
+            if event & WRITABLE:
+                self._flush(self._links[address])
+            if event & READABLE:
+                receive, left_bytes, into = socket.recv, TURN_BYTES, frames if address > PUBLISH else of_managers
+                try:
+                    for taken in range(TURN_FRAMES):
+                        frame = receive(sockets.NOW)
+                        into.append((address, frame))
+                        left_bytes -= len(frame)
+                        if left_bytes <= 0 or (not taken and not has_frames(socket)):
+                            break
+                except zmq.Again:
+                    pass
+        if of_managers:
+            self._hear_managers(of_managers, frames)
+        if changed is not None:
+            self._retarget(changed)
+
+    def close(self) -> None:
+        """Close every socket."""
+        self.unsubscribe()
+        for address in list(self._links):
+            self.close_link(address)
+        wakeup, self.wakeup = self.wakeup, None
+        if wakeup is not None:
+            self.poller.unregister(wakeup.fd)

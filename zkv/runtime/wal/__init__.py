@@ -1,0 +1,1 @@
+"""The write-ahead log (WAL) of a node, and its data directory."""

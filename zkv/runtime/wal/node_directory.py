@@ -1,0 +1,209 @@
+"""Inspects and repairs a node's data directory from outside the node, for launchers and offline commands."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+from zkv.core.node.node import Node
+from zkv.core.node.storage.entries import is_tombstone
+from zkv.core.protocol import wire
+from zkv.core.shardmap import ShardMap
+from zkv.errors import UsageError
+from zkv.runtime.files.atomic import sync_path, write_atomically
+from zkv.runtime.files.lock import LocksUnsupported, open_locked
+from zkv.runtime.system import sync_file
+from zkv.runtime.wal.segments import INCOMPLETE, Damaged, Wal, all_segment_files, read_format, segment_files, set_aside
+
+
+class Inspection(NamedTuple):
+    """The result of checking the files of a node directory."""
+
+    problem: str = ""
+    """Why a node could not read all of its WAL; "" if it can."""
+    is_copy: bool = False
+    is_incomplete: bool = False
+    """Whether it is marked as lacking writes. It opens, but any complete copy of a shard is preferred."""
+    ends_early: bool = False
+    """Whether it is a copy that lacks writes which its original had synced when `extent` was copied."""
+    format: int | None = None
+    segments: int = 0
+    bytes: int = 0
+    set_aside: tuple[Path, ...] = ()
+    """Directories with WALs that earlier starts could not use, oldest first."""
+
+
+class Holdings(NamedTuple):
+    """What a node started on a directory would offer to the manager."""
+
+    map: ShardMap
+    formers: frozenset[int]
+    positions: Mapping[int, int]
+    keys: Mapping[int, int]
+    """Both by shard."""
+
+
+def has_segments(directory: Path) -> bool:
+    """Return whether the directory holds any WAL segment."""
+    return bool(all_segment_files(directory))
+
+
+def needs_rewrite(directory: Path) -> bool:
+    """Return whether the WAL of a running node is missing, unreadable or marked as incomplete."""
+    try:
+        return not has_segments(directory) or (directory / INCOMPLETE).exists()
+    except OSError:
+        return True
+
+
+def _lock_matches(directory: Path) -> bool | None:
+    """Return whether the lock file was signed in this very directory; None if it is missing or unsigned."""
+    lock = directory / "lock"
+    try:
+        recorded = lock.read_text(errors="replace").split()
+        return recorded[0] == str(lock.stat().st_ino) if recorded else None
+    except FileNotFoundError:
+        return None
+
+
+def is_copy(directory: Path) -> bool:
+    """Return whether the directory is a file copy that a node would not use until `adopt_copy` is called."""
+    return _lock_matches(directory) is False
+
+
+@contextmanager
+def _locked(directory: Path) -> Iterator[int]:
+    """Keep nodes out of the directory, and yield the lock's descriptor. Raises UsageError if a node uses it."""
+    try:
+        lock = open_locked(directory / "lock")
+    except BlockingIOError:
+        raise UsageError(f"a node is running on {directory}: stop it first") from None
+    except LocksUnsupported as error:
+        raise UsageError(f"the data directory {directory} cannot be used: {error.strerror}") from error
+    try:
+        yield lock
+    finally:
+        os.close(lock)
+
+
+def check_unused(directory: Path) -> None:
+    """Raise UsageError if a node is running on the directory."""
+    with _locked(directory):
+        pass
+
+
+def adopt_copy(directory: Path) -> None:
+    """Declare that this copy replaces its original, so that the next node started on it serves its data.
+
+    Raises UsageError if a node is running on it.
+    """
+    if directory.is_dir():
+        with _locked(directory) as lock:
+            os.ftruncate(lock, 0)
+            sync_file(lock)
+
+
+def _wal(directory: Path) -> Wal:
+    return Wal(directory, is_original=bool(_lock_matches(directory)))
+
+
+def _set_asides(directory: Path) -> tuple[Path, ...]:
+    found = {int(number): one for one in directory.glob("damaged*") if (number := one.name[7:]).isdecimal()}
+    return tuple(found[number] for number in sorted(found) if has_segments(found[number]))
+
+
+def inspect(directory: Path) -> Inspection:
+    """Check every record of a node directory, without changing anything. A missing directory has no problem."""
+    found = Inspection()
+    try:
+        found = found._replace(format=read_format(directory), is_copy=is_copy(directory))
+        wal = _wal(directory)
+        found = found._replace(
+            is_incomplete=wal.is_incomplete,
+            ends_early=wal.ends_early,
+            segments=len(wal.sizes),
+            bytes=sum(wal.sizes.values()),
+            set_aside=_set_asides(directory),
+        )
+        for _ in wal.records():
+            pass
+    except (Damaged, UsageError) as error:
+        return found._replace(problem=str(error))
+    except OSError as error:
+        return found._replace(problem=f"{error.filename or directory} cannot be read: {error.strerror}")
+    return found
+
+
+def holdings(directory: Path) -> Holdings:
+    """Replay a directory as a node would, in as much memory, without changing it. Raises Damaged and OSError."""
+    return _replayed(_wal(directory))
+
+
+def _replayed(wal: Wal) -> Holdings:
+    core = Node("offline", 2**32, "tcp://127.0.0.1:1", disk=True)
+    whole = bool(_lock_matches(wal.path)) and not wal.is_incomplete
+    try:
+        core.recall(wal.records(), 0.0, newest=wal.newest(), whole=whole, is_incomplete=wal.is_incomplete)
+    except wire.UNPARSABLE as error:
+        raise Damaged(f"the WAL in {wal.path} is invalid: {error}") from error
+    store, kept = core.local.store, core.memoir.kept
+    keys = {shard: len(store.tables[shard]) - sum(map(is_tombstone, store.tables[shard].values())) for shard in kept}
+    return Holdings(core.map, frozenset(core.memoir.formers), {shard: store.positions[shard] for shard in kept}, keys)
+
+
+def recover(directory: Path) -> list[str]:
+    """Make a directory open with all that is readable in it. Return a sentence for each thing that was done.
+
+    No segment is deleted or changed. A WAL with a problem is marked as incomplete, so that a node reads past its gaps
+    and other nodes' complete copies are preferred. Raises UsageError if a node is running on the directory or its
+    format is unsupported, and OSError.
+    """
+    read_format(directory)
+    done = []
+    with _locked(directory) as lock:
+        if aside := _restorable(directory):
+            if has_segments(directory):
+                set_aside(directory)
+            (directory / "extent").unlink(missing_ok=True)
+            os.ftruncate(lock, 0)
+            # The mark comes first, in case this process ends while it moves the files.
+            write_atomically(directory / INCOMPLETE, "")
+            for file in segment_files(aside).values():
+                file.rename(directory / file.name)
+            sync_path(directory)
+            done.append(f"restored the WAL that was set aside in {aside}")
+        elif problem := _problem(directory):
+            write_atomically(directory / INCOMPLETE, "")
+            done.append(f"{problem}; the readable records will be used")
+    return done
+
+
+def _problem(directory: Path) -> str:
+    try:
+        holdings(directory)
+    except Damaged as error:
+        return str(error)
+    return ""
+
+
+def _restorable(directory: Path) -> Path | None:
+    """Return the newest set-aside WAL that has data, if the present WAL has none and is of no other cluster."""
+    if not (asides := _set_asides(directory)):
+        return None
+    try:
+        present = holdings(directory)
+    except Damaged:
+        return None
+    if any(present.positions.values()):
+        return None
+    for aside in reversed(asides):
+        try:
+            earlier = _replayed(Wal(aside, is_original=False, is_incomplete=True))
+        except Damaged:
+            continue
+        if any(earlier.positions.values()) and present.map.cluster in (0, earlier.map.cluster):
+            return aside
+    return None

@@ -1,0 +1,386 @@
+"""Defines the files of a node's data directory, and reads them without changing anything.
+
+    lock              locked (flock) while a node uses the directory; identifies the directory and the machine's boot
+    format            the version of this layout
+    extent            the range of the WAL that is known to be on the disk, and whether it was closed there
+    incomplete        exists while the WAL may lack acknowledged writes (SAFETY 35)
+    options.json      the options of the last start (`zkv.runtime.wal.node_options`)
+    00000001.wal …    segments, of which the last is appended to (`.log` in format 2)
+    damaged1/ …       segments that a node could not use
+
+A segment starts with the number and size of its predecessor. Records follow, each a length, a checksum and a body. A
+body is the notes of one turn, or in format 3 a `Checkpoint`. The first notes of each segment are a summary.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import zlib
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from struct import Struct
+from typing import Final, NamedTuple
+
+from zkv.errors import UsageError, ZkvError
+
+FORMAT: Final = 3
+SUFFIXES: Final = {2: ".log", 3: ".wal"}
+"""Suffix of new segments, by format."""
+INCOMPLETE: Final = "incomplete"
+HEAD: Final = Struct("<II")
+"""Length and checksum of a record."""
+BEFORE: Final = Struct("<QQ")
+"""Start of a segment: number and size of its predecessor."""
+_EXTENT: Final = Struct("<QQQ")
+_CLOSED: Final = b"\x01"
+"""Follows the extent of a closed WAL, in format 3 only."""
+_CHECKPOINT: Final = Struct("<cQQ")
+_CHECKPOINT_TAG: Final = b"\xc1"
+"""MessagePack never uses this byte, so no notes start with it."""
+_SEGMENT_NAME: Final = re.compile(r"[0-9]{8}\.(log|wal)")
+_NOTES_START: Final = re.compile(rb"(?=[\x91-\x9f][\x92-\x9f]|\xdc..[\x92-\x9f])", re.DOTALL)
+"""Notes are a MessagePack array of short arrays."""
+
+Record = tuple[int, int, bytes]
+"""Segment, offset of the body, and body."""
+
+
+class Damaged(ZkvError):
+    """A part of the WAL is missing or unreadable."""
+
+
+class Extent(NamedTuple):
+    """What is known to be on the disk: from segment `first` up to `size` bytes of segment `last`. All 0: unknown."""
+
+    first: int = 0
+    last: int = 0
+    size: int = 0
+    is_closed: bool = False
+    """Whether the node stopped cleanly, so that the WAL ends exactly there."""
+
+    @property
+    def end(self) -> tuple[int, int]:
+        """The last segment and its size."""
+        return self.last, self.size
+
+    def packed(self) -> bytes:
+        """Return the content of the file `extent`."""
+        return framed(_EXTENT.pack(self.first, *self.end) + _CLOSED * self.is_closed)
+
+
+class Checkpoint(NamedTuple):
+    """A record that lets a copy of the segments be checked without `extent`, which is copied at another moment."""
+
+    first: int
+    """The oldest segment that is needed by a reader who stops after this record."""
+    created_ns: int
+    """When the WAL was created. A copy into an earlier copy may mix the segments of two WALs."""
+
+    def packed(self) -> bytes:
+        """Return the record."""
+        return framed(_CHECKPOINT.pack(_CHECKPOINT_TAG, *self))
+
+
+def framed(body: bytes) -> bytes:
+    """Return the record with this body."""
+    return HEAD.pack(len(body), zlib.crc32(body)) + body
+
+
+def segment_name(number: int, version: int = FORMAT) -> str:
+    """Return the file name of a segment."""
+    return f"{number:08}{SUFFIXES[version]}"
+
+
+def all_segment_files(directory: Path) -> list[Path]:
+    """Return the segments of both formats in a directory, in order."""
+    try:
+        names = sorted(os.listdir(directory))
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+    return [directory / name for name in names if _SEGMENT_NAME.fullmatch(name)]
+
+
+def segment_files(directory: Path) -> dict[int, Path]:
+    """Return the live segments of a directory by number, in order.
+
+    A backup that is unpacked over other data leaves segments of both formats. Then the file `format` decides which are
+    live. Only an interrupted migration has live segments of both kinds. Raises OSError, and UsageError for a directory
+    that has both kinds and an unsupported format.
+    """
+    files = all_segment_files(directory)
+    old, new = ({int(file.stem): file for file in files if file.suffix == SUFFIXES[one]} for one in (2, FORMAT))
+    if not old or not new:
+        return old or new
+    if read_format(directory) == 2:
+        return old
+    # A segment is created in format 3 only after the migration, or by the rewrite of a WAL that failed during it.
+    is_migrated = bool(_created_ns(new[max(new)])) and not (directory / INCOMPLETE).exists()
+    return new if is_migrated or old.keys() & new.keys() else dict(sorted((old | new).items()))
+
+
+def open_segment(directory: Path, number: int) -> int:
+    """Open a segment for reading. The old name is tried first, because a migration may rename the file meanwhile."""
+    with suppress(FileNotFoundError):
+        return os.open(directory / segment_name(number, 2), os.O_RDONLY | os.O_CLOEXEC)
+    return os.open(directory / segment_name(number), os.O_RDONLY | os.O_CLOEXEC)
+
+
+def format_line(version: int) -> str:
+    """Return the content of the file `format`."""
+    return f"zkv node log {version}\n"
+
+
+def read_format(directory: Path) -> int | None:
+    """Return the format of a directory, or None if it names none. Raises UsageError for an unsupported one."""
+    try:
+        found = (directory / "format").read_text(errors="replace").strip()
+    except FileNotFoundError:
+        return None
+    known = {format_line(version).strip(): version for version in SUFFIXES}
+    if found and found not in known:
+        raise UsageError(
+            f"{directory} was written by another version of zkv: its format is {found[:40]!r}, and this version reads "
+            f"{' and '.join(map(repr, known))}; start that version, or name another directory with --data-dir"
+        )
+    return known.get(found)
+
+
+def read_extent(directory: Path) -> Extent:
+    """Return the extent of a directory; all 0 if the file is missing or invalid."""
+    try:
+        content = (directory / "extent").read_bytes()
+    except FileNotFoundError:
+        return Extent()
+    body = content[HEAD.size : HEAD.size + _EXTENT.size]
+    for mark in (b"", _CLOSED):  # the file is overwritten in place, so an earlier mark may follow the record
+        if len(body) == _EXTENT.size and content.startswith(framed(body + mark)):
+            return Extent(*_EXTENT.unpack(body))._replace(is_closed=bool(mark))
+    return Extent()
+
+
+def _bodies(file: Path) -> Generator[tuple[int, bytes], None, int]:
+    """Yield (offset, body) up to the first invalid record. Return the offset of that record, or the file's size."""
+    with file.open("rb") as stream:
+        size, end = os.fstat(stream.fileno()).st_size, len(stream.read(BEFORE.size))
+        while (begin := end + HEAD.size) < size and len(head := stream.read(HEAD.size)) == HEAD.size:
+            length, checksum = HEAD.unpack(head)
+            # No record is empty: the zeros that a power failure leaves would have a valid checksum.
+            if not 0 < length <= size - begin or zlib.crc32(body := stream.read(length)) != checksum:
+                break
+            yield begin, body
+            end = begin + length
+    return end
+
+
+def _is_checkpoint(body: bytes) -> bool:
+    return len(body) == _CHECKPOINT.size and body.startswith(_CHECKPOINT_TAG)
+
+
+def read_segment(number: int, file: Path) -> Generator[Record, None, int]:
+    """Yield the notes of a segment up to the first invalid record. Return the number of valid bytes."""
+    bodies = _bodies(file)
+    while True:
+        try:
+            begin, body = next(bodies)
+        except StopIteration as stop:
+            return int(stop.value)
+        if not _is_checkpoint(body):
+            yield number, begin, body
+
+
+def _readable_records(number: int, file: Path) -> Iterator[Record]:
+    """Yield all valid notes of a segment, including those that follow an invalid record."""
+    content, at = file.read_bytes(), BEFORE.size
+    while (begin := at + HEAD.size) < len(content):
+        length, checksum = HEAD.unpack_from(content, at)
+        if 0 < length <= len(content) - begin and zlib.crc32(body := content[begin : begin + length]) == checksum:
+            if not _is_checkpoint(body):
+                yield number, begin, body
+            at = begin + length
+        elif candidate := _NOTES_START.search(content, begin + 1):
+            at = candidate.start() - HEAD.size
+        else:
+            return
+
+
+class _Scan(NamedTuple):
+    end: int
+    """Number of valid bytes."""
+    has_summary: bool
+    checkpoint: Checkpoint | None
+    """The last one."""
+
+
+def _scan(file: Path) -> _Scan:
+    end, has_summary, checkpoint = 0, False, None
+    for begin, body in _bodies(file):
+        end = begin + len(body)
+        if _is_checkpoint(body):
+            checkpoint = Checkpoint(*_CHECKPOINT.unpack(body)[1:])
+        else:
+            has_summary = True
+    return _Scan(end, has_summary, checkpoint)
+
+
+def _created_ns(file: Path) -> int:
+    """Return when the WAL of this segment was created; 0 if the segment does not say."""
+    for _, body in _bodies(file):
+        return int(_CHECKPOINT.unpack(body)[2]) if _is_checkpoint(body) else 0
+    return 0
+
+
+class Wal:
+    """The segments that a start would read. Raises OSError.
+
+    `is_original`: a node wrote these very files, so that `extent` describes them. Then whatever is invalid beyond the
+    extent was never synced and is ignored, and whatever is invalid within it is damage. In a file copy, `extent` may be
+    older or newer than the segments. A copy is complete if it has an unbroken run of segments from the one that its
+    last checkpoint names; only its last record may be cut short. The extent of a closed WAL holds for copies too.
+    """
+
+    def __init__(self, directory: Path, *, is_original: bool, is_incomplete: bool = False) -> None:
+        self.path = directory
+        self.extent = read_extent(directory)
+        self.files = segment_files(directory)
+        self.is_incomplete = is_incomplete or (directory / INCOMPLETE).exists()
+        """Whether gaps are expected. Then every valid record is read."""
+        self.foreign = sorted(set(all_segment_files(directory)).difference(self.files.values()))
+        """Segments that are no part of this WAL, as a copy over other data leaves them."""
+        self.created_ns = 0
+        self.sizes: dict[int, int] = {}
+        """Segment -> bytes to read, oldest first."""
+        self.gap = ""
+        """What is known to be missing before any record is replayed."""
+        if self.extent.is_closed:
+            self.foreign += [self.files.pop(number) for number in list(self.files) if number > self.extent.last]
+        elif self.files and not is_original:
+            self._exclude_foreign()
+        self._select(self.extent.is_closed or (is_original and bool(self.extent.last)))
+
+    @property
+    def ends_early(self) -> bool:
+        """Whether `extent` reaches beyond the segments. That is normal for a copy that was taken during writes, and
+        cannot be told apart from a copy that has lost its end."""
+        return not self.gap and max(self.sizes.items(), default=(0, 0)) < self.extent.end
+
+    def _exclude_foreign(self) -> None:
+        created = {number: _created_ns(file) for number, file in self.files.items()}
+        latest = max(created.values())
+        last = max(number for number in created if created[number] == latest)
+        for number, file in list(self.files.items()):
+            # Format 2 never follows format 3 in one WAL.
+            if 0 < created[number] < latest or (number > last and file.suffix == SUFFIXES[2]):
+                self.foreign.append(self.files.pop(number))
+
+    def _select(self, trusts_extent: bool) -> None:
+        extent = self.extent
+        sizes = {number: file.stat().st_size for number, file in self.files.items()}
+        if self.is_incomplete:
+            checkpoints = (_scan(self.files[number]).checkpoint for number in reversed(sizes))
+            first, self.created_ns = next(filter(None, checkpoints), (extent.first if trusts_extent else 0, 0))
+            self.sizes = {number: size for number, size in sizes.items() if number >= first}
+            return
+        last, tail = self._synced_end(sizes) if trusts_extent else self._copied_end(sizes)
+        if tail.checkpoint is not None:
+            self.created_ns = tail.checkpoint.created_ns
+        if trusts_extent:
+            first = extent.first
+            if (last, tail.end) < (extent.last, extent.size):
+                self.gap = self._describe(extent.last, tail.end)
+        elif tail.checkpoint is not None:
+            first = tail.checkpoint.first
+        else:
+            # Format 2. An extent that is newer than the copy may omit segments whose entries moved beyond its end.
+            first = extent.first if extent.last and (extent.last, extent.size) <= (last, tail.end) else 1
+        self.sizes = {number: size for number, size in sizes.items() if first <= number < last}
+        if tail.has_summary:
+            self.sizes[last] = tail.end
+        elif extent.last and not self.gap:
+            self.gap = self._describe(extent.last, 0)
+        if not self.gap and (missing := next((one for one in range(first, last) if one not in sizes), 0)):
+            self.gap = self._describe(missing, 0)
+
+    def _synced_end(self, sizes: dict[int, int]) -> tuple[int, _Scan]:
+        """Return the last segment of an original that continues its predecessors."""
+        last = self.extent.last
+        tail = _scan(self.files[last]) if last in sizes else _Scan(0, False, None)
+        while last + 1 in sizes and tail.end == sizes.get(last) and self._continues(last + 1, tail.end):
+            following = _scan(self.files[last + 1])
+            if not following.has_summary:
+                break
+            last, tail = last + 1, following
+        return last, tail
+
+    def _copied_end(self, sizes: dict[int, int]) -> tuple[int, _Scan]:
+        """Return the last segment of a copy. The newest file may have been created just as it was copied."""
+        for last in list(reversed(sizes))[:2]:
+            tail = _scan(self.files[last])
+            if not self._is_torn(last, tail.end, sizes[last]):
+                self.gap = self._describe(last, tail.end)
+            if tail.has_summary:
+                return last, tail
+        if len(sizes) > 1 or any(number > 1 for number in sizes):
+            self.gap = self._describe(max(sizes), 0)
+        return 0, _Scan(0, False, None)
+
+    def _is_torn(self, number: int, end: int, size: int) -> bool:
+        """Return whether the bytes after `end` are at most one unfinished record, and not a corrupted one."""
+        if (number, end) < self.extent.end <= (number, size):
+            return False
+        with self.files[number].open("rb") as stream:
+            stream.seek(max(end, BEFORE.size))
+            rest = stream.read()
+        return len(rest) < HEAD.size or HEAD.unpack_from(rest)[0] > len(rest) - HEAD.size or not rest.strip(b"\0")
+
+    def _continues(self, number: int, size_before: int) -> bool:
+        """Return whether a segment confirms the size of its predecessor, which may be cut between two records."""
+        with self.files[number].open("rb") as stream:
+            return stream.read(BEFORE.size) == BEFORE.pack(number - 1, size_before)
+
+    def _describe(self, number: int, end: int) -> str:
+        if number not in self.files:
+            return f"segment {number} of {self.path} is missing"
+        return f"{self.files[number]} is damaged at byte {end:,}"
+
+    def records(self) -> Iterator[Record]:
+        """Yield all notes, oldest first. Raises Damaged, unless the WAL is marked as incomplete."""
+        if self.gap:
+            raise Damaged(self.gap)
+        for number, size in self.sizes.items():
+            if self.is_incomplete:
+                yield from _readable_records(number, self.files[number])
+                continue
+            end = yield from read_segment(number, self.files[number])
+            if end < size or (number + 1 in self.sizes and not self._continues(number + 1, size)):
+                raise Damaged(self._describe(number, end))
+
+    def newest(self) -> tuple[int, bytes] | None:
+        """Return the last segment whose summary is valid, and that summary."""
+        for number in reversed(self.sizes):
+            for _, _, summary in read_segment(number, self.files[number]):
+                return number, summary
+        return None
+
+
+def move_aside(directory: Path, files: Iterable[Path]) -> Path:
+    """Move files into the next unused `damagedN` directory, and return that."""
+    number = 1
+    while (aside := directory / f"damaged{number}").exists():
+        number += 1
+    aside.mkdir()
+    for file in files:
+        file.rename(aside / file.name)
+    return aside
+
+
+def set_aside(directory: Path) -> Path:
+    """Move the whole WAL into a new `damagedN` directory, and return that."""
+    live = segment_files(directory).values()
+    if others := set(all_segment_files(directory)).difference(live):
+        move_aside(directory, others)
+    aside = move_aside(directory, live)
+    for name in ("extent", INCOMPLETE):
+        (directory / name).unlink(missing_ok=True)
+    return aside

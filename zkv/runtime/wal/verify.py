@@ -1,0 +1,121 @@
+"""Checks offline whether the node directories under a path hold a complete copy of every shard."""
+
+from __future__ import annotations
+
+import shutil
+import sqlite3
+import tempfile
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import NamedTuple
+
+from zkv.core.manager.effects import Stored
+from zkv.core.manager.state.pages import Book
+from zkv.core.placement.initial import natural_order
+from zkv.errors import UsageError, ZkvError
+from zkv.runtime.manager.stores.sqlite import FILE_NAME, Sqlite
+from zkv.runtime.wal.node_directory import Holdings, Inspection, has_segments, holdings, inspect
+from zkv.runtime.wal.segments import Damaged
+
+
+class NodeReport(NamedTuple):
+    """One node directory. `held` is None if it does not open."""
+
+    path: Path
+    files: Inspection
+    held: Holdings | None
+
+
+class Coverage(NamedTuple):
+    """The best copy of each shard of a cluster. Without any map, `shards` is 0."""
+
+    shards: int = 0
+    keys: int = 0
+    incomplete: Sequence[int] = ()
+    """Shards whose only copies may lack acknowledged writes."""
+    missing: Sequence[int] = ()
+    """Shards without a usable copy."""
+    absent: Sequence[str] = ()
+    """Nodes that hold shards according to the map, and whose data is in no directory that opens."""
+
+
+def is_node_directory(path: Path) -> bool:
+    """Return whether a node has used this directory."""
+    return (path / "format").is_file() or has_segments(path)
+
+
+def node_directories(path: Path) -> list[Path]:
+    """Return the node directories of a node directory, a cluster's data directory or a run directory.
+
+    Raises UsageError if there is none, and OSError.
+    """
+    if is_node_directory(path):
+        return [path]
+    for parent in (path, path / "data"):
+        if parent.is_dir() and (found := [one for one in parent.glob("*/") if _is_readable_node(one)]):
+            return sorted(found, key=lambda one: natural_order(one.name))
+    raise UsageError(f"{path} holds no zkv data: name a run directory, a data directory or the directory of one node")
+
+
+def _is_readable_node(path: Path) -> bool:
+    return path.name != "lost+found" and is_node_directory(path)
+
+
+def check_node(directory: Path) -> NodeReport:
+    """Check and replay one node directory."""
+    files = inspect(directory)
+    if not files.problem:
+        try:
+            return NodeReport(directory, files, holdings(directory))
+        except (Damaged, OSError) as error:
+            files = files._replace(problem=str(error))
+    return NodeReport(directory, files, None)
+
+
+def coverage(nodes: Sequence[NodeReport], state_dir: Path) -> Coverage:
+    """Decide for each shard what a start would serve, by the newest map of the nodes and the manager (SAFETY 35)."""
+    opened = [(node.held, node.files.is_incomplete) for node in nodes if node.held and node.held.map.version]
+    maps = [held.map for held, _ in opened]
+    if (stored := stored_state(state_dir)) is not None and stored.map.version:
+        cluster = stored.map.cluster
+        maps.append(stored.map)
+    elif maps:
+        cluster = Counter(one.cluster for one in maps).most_common(1)[0][0]
+    else:
+        return Coverage()
+    newest = max((one for one in maps if one.cluster == cluster), key=lambda one: one.version)
+    keys, incomplete, missing = 0, [], []
+    for number, shard in enumerate(newest.shards):
+        copies = [
+            (
+                not is_marked and all(newest.members[boot].disk for boot in boots),
+                held.positions[number],
+                held.keys[number],
+            )
+            for held, is_marked in opened
+            if number in held.positions and (boots := held.formers.intersection(shard.replicas))
+        ]
+        if not copies:
+            missing.append(number)
+            continue
+        is_complete, _, count = max(copies)
+        keys += count
+        if not is_complete:
+            incomplete.append(number)
+    holders = {boot for shard in newest.shards for boot in shard.replicas}
+    absent = {newest.name_of(boot) for boot in holders.difference(*(held.formers for held, _ in opened))}
+    return Coverage(len(newest.shards), keys, incomplete, missing, sorted(absent, key=natural_order))
+
+
+def stored_state(state_dir: Path) -> Stored | None:
+    """Return the manager's state, or None if it is missing or damaged: a start then takes the nodes' map."""
+    with tempfile.TemporaryDirectory(prefix="zkv-verify-") as scratch:
+        try:
+            for file in state_dir.glob(f"{FILE_NAME}*"):  # SQLite writes to the files that it opens
+                shutil.copyfile(file, Path(scratch, file.name))
+            with closing(Sqlite(scratch)) as register:
+                return Book(register.read()[1]).stored
+        except (OSError, sqlite3.Error, ZkvError):
+            return None

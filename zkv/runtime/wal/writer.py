@@ -1,0 +1,613 @@
+"""Writes a node's WAL: what `Node.take_notes` returns, so that the next start has the data.
+
+`zkv.runtime.wal.segments` defines the files. Each segment begins with a summary, so an older one is needed for its entries
+only, and `zkv.runtime.wal.compaction` can retire it. (An append-only log with its index in memory, as in Bitcask: Sheehy & Smith,
+2010.) A retired segment is kept for a while, because a file backup in progress may still need it.
+
+What is written survives the end of the process at once, and that of the machine once it was synced. A second thread
+syncs every second, records the extent (as Kafka records its recovery point), and checks that the files still exist.
+After any I/O error the WAL has `failure` set and drops what it is given, until `zkv.runtime.wal.maintenance` starts it again.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Generator, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from zkv.errors import UsageError, ZkvError
+from zkv.runtime.files.atomic import TEMPORARY_SUFFIX, sync_path, write_atomically
+from zkv.runtime.files.lock import open_locked
+from zkv.runtime.system import boot_id, sync_file
+from zkv.runtime.wal import node_options
+from zkv.runtime.wal import segments as layout
+from zkv.runtime.wal.segments import (
+    BEFORE,
+    FORMAT,
+    HEAD,
+    INCOMPLETE,
+    Checkpoint,
+    Extent,
+    Record,
+    Wal,
+    framed,
+    segment_name,
+)
+
+logger = logging.getLogger("zkv.node")
+
+SEGMENT_BYTES: Final = 16 * 1024 * 1024
+SPARE_BYTES: Final = 4 * SEGMENT_BYTES
+"""Free space below which a disk counts as full."""
+SYNC_S: Final = 1.0
+"""How long written data may wait to be on the disk."""
+PROBE_S: Final = 5.0
+"""Interval at which the disk is tested with a synced write, so that an idle node notices its failure."""
+RETIRED_S: Final = 600.0
+"""How long a retired segment is kept for file backups in progress."""
+RETIRED_PART: Final = 0.1
+"""Retired segments take at most this part of the free space beyond `SPARE_BYTES`."""
+RETIRED_BYTES: Final = 64 * SEGMENT_BYTES
+"""They also take at most this much, or the size of the WAL if that is more."""
+
+
+class Log:
+    """The WAL of one node. Raises UsageError if the directory cannot be used."""
+
+    def __init__(self, directory: str | Path, *, durability: str = "process", options: str = "") -> None:
+        """`options`: the text that is kept beside the WAL, as `zkv.runtime.wal.node_options` defines it."""
+        self._options = options
+        self.path = Path(directory)
+        self.durability = durability
+        self._lock = self._directory = self._fd = -1
+        try:
+            self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self.format = self._check_format()
+            self._take_lock()
+            inode, machine, _ = self._identity()
+            words = os.read(self._lock, 200).decode(errors="replace").split()
+            self.is_copy = bool(words) and words[0] != inode
+            """Whether this is a copy of the directory of earlier starts, which may still run."""
+            is_original = words[:1] == [inode]
+            self._found = Wal(self.path, is_original=is_original)
+            self.is_full = self.free_bytes() < SPARE_BYTES
+            """Whether writes have to be refused: the remaining space is for replication and compaction."""
+        except OSError as error:
+            self._release()
+            raise UsageError(
+                f"the data directory {directory} cannot be used: {_reason(error)}; name another one with --data-dir"
+            ) from error
+        self.is_incomplete = self._found.is_incomplete
+        """Whether the directory is marked, so that no later start takes it for up to date (SAFETY 35)."""
+        is_synced = words[1:2] == [machine] or words[2:] == ["disk"]
+        self.whole = not self._found.files or (
+            is_original and is_synced and bool(self._found.extent.last) and not self.is_incomplete
+        )
+        """Whether nothing is missing that earlier starts wrote: the machine has not stopped, or all was synced."""
+        self.segments = deque(self._found.sizes.items())
+        """(number, bytes) of the finished segments that are needed, oldest first."""
+        self.number = 0
+        self._size = 0
+        """The segment that is written, and its bytes."""
+        self._roll_at = 0
+        """At how many bytes it is finished: a summary may be long."""
+        self._created_ns = self._found.created_ns or time.time_ns()
+        self._extent = Extent()
+        self._synced = 0, 0
+        """(segment, bytes) up to which all is on the disk."""
+        self._unsynced: list[int] = []
+        """Descriptors of finished segments that are not synced yet."""
+        self._retired: deque[tuple[int, int, float]] = deque()
+        """(number, bytes, when it may be deleted) of segments that are no longer needed, oldest first."""
+        self._pinned: dict[int, int] | None = None
+        """Segment -> descriptor for reading; None: no descriptors are kept."""
+        self._appended = self.kept = 0
+        """How many notes were passed to `append`, and how many of them are on the disk."""
+        self.failure: str | None = None
+        """Why the WAL is not written at present."""
+        self._rewritten_from = 0
+        """The segment with which the last rewrite began."""
+        self._lacks_entries = False
+        """Whether that rewrite is unfinished. Until then nothing counts as `kept`."""
+        self._probe_s = 0.0
+        self._settling = threading.Lock()
+        """Held while files are checked, renamed or deleted."""
+        self._syncing = threading.Lock()
+        self._changing = threading.Lock()
+        """Held while the list of segments changes."""
+        self._is_closing = False
+        self._wake = threading.Event()
+        """Set to have the second thread sync now."""
+        self._syncer = threading.Thread(target=self._sync_regularly, name="log-sync", daemon=True)
+
+    def _take_lock(self) -> None:
+        try:
+            lock = open_locked(self.path / "lock")
+        except BlockingIOError:
+            raise UsageError(
+                f"another node uses the data directory {self.path}: end it, or name another with --data-dir"
+            ) from None
+        self._release()
+        self._lock = lock
+        self._directory = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+
+    def _release(self) -> None:
+        _close(self._lock, self._directory)
+        self._lock = self._directory = -1
+
+    def _identity(self) -> list[str]:
+        return [str(os.fstat(self._lock).st_ino), _machine_start(), self.durability]
+
+    def _sign_lock(self) -> None:
+        if not self.is_copy:
+            os.pwrite(self._lock, " ".join(self._identity()).ljust(100).encode(), 0)
+            sync_file(self._lock)
+
+    def _check_format(self) -> int:
+        version, files = layout.read_format(self.path), layout.segment_files(self.path).values()
+        if any(file.suffix == layout.SUFFIXES[FORMAT] for file in files):
+            found = FORMAT  # a copy may have been given `format` before a migration
+        else:
+            found = version or (2 if files else FORMAT)
+        if version is None:
+            names = {one.name for one in self.path.iterdir() if one.suffix != TEMPORARY_SUFFIX}
+            names -= {"format", "lock", "lost+found", INCOMPLETE, node_options.FILE_NAME}
+            if names and "extent" not in names and not (files and found == FORMAT):
+                raise UsageError(
+                    f"{self.path} holds {min(names)}, and is no data directory of zkv: name another with --data-dir"
+                )
+        if found != version:
+            write_atomically(self.path / "format", layout.format_line(found))
+            with suppress(PermissionError):
+                sync_path(self.path.parent)
+        return found
+
+    def upgrade_format(self) -> None:
+        """Migrate the directory to the newest format, which earlier releases cannot open. May be called at any time
+        after `begin`, and costs nothing once it has succeeded. An I/O error sets `failure`."""
+        if self.format == FORMAT or self.failure is not None:
+            return
+        with self._settling, self._guarded():
+            self._move_aside(
+                [file for file in layout.all_segment_files(self.path) if file != self._file(int(file.stem))]
+            )
+            # The format comes first: an earlier release must refuse the directory before any segment is renamed.
+            write_atomically(self.path / "format", layout.format_line(FORMAT))
+            self.format = FORMAT
+            self._rename_segments()
+            self._write(self._checkpoint())
+
+    def _rename_segments(self) -> None:
+        """Give all segments the suffix of format 3. A start finishes this if the process ends meanwhile."""
+        for file in sorted(self.path.glob("[0-9]" * 8 + layout.SUFFIXES[2])):
+            file.rename(self._file(int(file.stem)))
+        sync_path(self.path)
+
+    def _move_aside(self, files: list[Path]) -> None:
+        if files:
+            aside = layout.move_aside(self.path, files)
+            sync_path(self.path)
+            logger.warning("segments that are no part of the WAL in %s were moved to %s", self.path, aside)
+
+    def size(self) -> int:
+        """Return the bytes of the segments that are needed."""
+        return self._size + sum(size for _, size in self.segments)
+
+    def free_bytes(self) -> int:
+        """Return the free space of the disk. Raises OSError."""
+        found = os.statvfs(self._lock)
+        return found.f_bavail * found.f_frsize
+
+    # --- reading -----------------------------------------------------------------------------------------------------
+
+    def records(self) -> Iterator[Record]:
+        """Yield the records that earlier starts have left, oldest first. Raises Damaged and OSError."""
+        return self._found.records()
+
+    def newest(self) -> tuple[int, bytes] | None:
+        """Return the last of their segments whose summary is valid, and that summary."""
+        return self._found.newest()
+
+    def read(self, number: int) -> Generator[Record, None, int]:
+        """Yield the records of a segment as far as they are valid. Return the number of valid bytes."""
+        file = self._file(number)
+        return layout.read_segment(number, file if file.exists() else self._found.files.get(number, file))
+
+    def prefetch(self, number: int) -> threading.Thread:
+        """Have a thread bring a segment into the page cache, so that `read` need not wait for the disk."""
+
+        def fetch() -> None:
+            with suppress(OSError), self._file(number).open("rb", buffering=0) as file:
+                piece = bytearray(SEGMENT_BYTES // 8)
+                while file.readinto(piece):
+                    pass
+
+        thread = threading.Thread(target=fetch, name="log-prefetch", daemon=True)
+        thread.start()
+        return thread
+
+    def pin(self) -> None:
+        """Keep every needed segment open from now on, so that its values stay readable if its file is deleted."""
+        if self._pinned is None:
+            self._pinned = {}
+            for number in (*(number for number, _ in self.segments), self.number):
+                self._pin(number)
+
+    def _pin(self, number: int) -> None:
+        if self._pinned is not None:
+            with suppress(OSError):  # then it is opened by name when it is needed
+                self._pinned[number] = layout.open_segment(self.path, number)
+
+    def open_segment(self, number: int) -> int:
+        """Return a new descriptor for reading a segment. May be called from any thread. Raises OSError."""
+        with self._changing:
+            if self._pinned is not None and number in self._pinned:
+                return os.dup(self._pinned[number])
+        return layout.open_segment(self.path, number)
+
+    def _file(self, number: int) -> Path:
+        return self.path / segment_name(number, self.format)
+
+    def set_aside(self) -> Path:
+        """Move all segments into a directory of their own, so that the node can start empty. Return that directory."""
+        aside = layout.set_aside(self.path)
+        self._found = Wal(self.path, is_original=True)
+        self.segments.clear()
+        self.is_incomplete, self._created_ns = False, time.time_ns()
+        return aside
+
+    # --- writing -----------------------------------------------------------------------------------------------------
+
+    def begin(self, summary: bytes) -> None:
+        """Begin to write, with this summary. Raises ZkvError."""
+        with self._guarded():
+            self._tidy()
+            self._record_options()
+            self._roll(summary)
+            self._settle()  # without it the next start would not know this one
+            self._sign_lock()  # only now: the summary says what followed from a WAL that was not whole
+        if self.failure is not None:
+            raise ZkvError(f"the node cannot write to its data directory {self.path}: {self.failure}")
+        self._syncer.start()
+
+    def _record_options(self) -> None:
+        file = self.path / node_options.FILE_NAME
+        if self._options and not (file.exists() and file.read_bytes() == self._options.encode()):
+            write_atomically(file, self._options)
+
+    def _tidy(self) -> None:
+        """Make the files agree with what was read: cut off a torn end, and retire the segments that are not needed."""
+        found = self._found
+        if found.ends_early:
+            logger.warning(
+                "%s is a copy that ends before its extent, as one that was taken during writes does", self.path
+            )
+        self.number, self._size = self.segments[-1] if self.segments else (0, 0)
+        # Later segments were never synced, or a backup was unpacked over them. They are kept if they hold anything.
+        later = [file for number, file in found.files.items() if number > self.number and any(self.read(number))]
+        self._move_aside(found.foreign + later)
+        if self.format == FORMAT:
+            self._rename_segments()
+        for number in (number for number in found.files if found.files[number] not in later):
+            file = self._file(number)
+            size = file.stat().st_size
+            if number > self.number:
+                logger.info("%s was never synced, and is deleted", file)
+                file.unlink()
+            elif number not in found.sizes:
+                self._retired.append((number, size, time.monotonic() + RETIRED_S))
+            else:
+                if size > found.sizes[number]:
+                    logger.info("%s was not finished: it is cut off at byte %d", file, found.sizes[number])
+                    os.truncate(file, found.sizes[number])
+                if number >= found.extent.last or not self.whole:
+                    sync_path(file)  # a killed process or a copy may have left it in the page cache
+
+    def append(self, notes: bytes, summary: Callable[[], bytes], *, is_awaited: bool = True) -> tuple[int, int] | None:
+        """Write the notes of a turn, and return their place: (segment, begin). Return None if the WAL has failed.
+
+        `summary` makes the beginning of another segment. `is_awaited`: frames that depend on the notes are sent next.
+        """
+        place = self.number, self._size + HEAD.size
+        if self.failure is None:
+            try:
+                self._write(framed(notes))
+            except OSError as error:
+                self.fail(_reason(error))
+        self._appended += 1
+        if is_awaited and self.durability == "disk" and self.failure is None:
+            with self._guarded():
+                self._sync()
+        if self._size >= self._roll_at and self.failure is None:
+            self.roll(summary())
+        return place if self.failure is None else None
+
+    def hurry(self) -> None:
+        """Have the second thread sync now."""
+        self._wake.set()
+
+    def roll(self, summary: bytes) -> None:
+        """Begin another segment. An I/O error sets `failure`."""
+        with self._guarded():
+            self._roll(summary)
+
+    def _roll(self, summary: bytes) -> None:
+        file = self._file(self.number + 1)
+        start = BEFORE.pack(self.number, self._size) + self._checkpoint() + framed(summary)
+        fd = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC, 0o600)
+        try:
+            _write_all(fd, start)
+        except OSError:
+            _close(fd)
+            file.unlink()
+            raise
+        with self._changing:
+            if self._fd >= 0:
+                self.segments.append((self.number, self._size))
+                self._unsynced.append(self._fd)
+            self._fd, self.number, self._size = fd, self.number + 1, len(start)
+            self._pin(self.number)
+        self._roll_at = self._size + SEGMENT_BYTES
+        self.is_full = self.free_bytes() < SPARE_BYTES  # more than that can be written between two regular checks
+        self._wake.set()
+
+    def _checkpoint(self) -> bytes:
+        if self.format < FORMAT:
+            return b""
+        first = self.segments[0][0] if self.segments else self.number + (self._fd < 0)
+        return Checkpoint(first, self._created_ns).packed()
+
+    def retire(self, before: int, *, keep: bool = True) -> None:
+        """Give up the segments before this one, whose live entries have all been written again. They are deleted after
+        the next sync, or with `keep` after `RETIRED_S`. An I/O error sets `failure`."""
+        if self.failure is not None:
+            return
+        with self._changing, self._guarded():
+            while self.segments and self.segments[0][0] < before:
+                number, size = self.segments.popleft()
+                self._retired.append((number, size, time.monotonic() + RETIRED_S * keep))
+                if self._pinned is not None:
+                    _close(self._pinned.pop(number, -1))
+            self._write(self._checkpoint())
+        self._wake.set()
+
+    def _write(self, record: bytes) -> None:
+        _write_all(self._fd, record)
+        self._size += len(record)
+
+    def _sync(self) -> None:
+        """Return when all that was written before is on the disk. Raises OSError."""
+        with self._syncing:
+            with self._changing:
+                appended = self._appended
+                finished, self._unsynced = self._unsynced, []
+                fd, upto = self._fd, (self.number, self._size)
+            with self._guarded():
+                try:
+                    for former in finished:
+                        sync_file(former, data_only=True)
+                finally:
+                    _close(*finished)
+                if upto > self._synced:
+                    sync_file(fd, data_only=True)
+                    if not os.fstat(fd).st_nlink:
+                        raise FileNotFoundError(errno.ENOENT, f"{self._file(upto[0]).name} was deleted")
+                if upto[0] > self._synced[0]:
+                    sync_path(self.path)  # a new file is on the disk only with its name
+            if self.failure is not None:
+                # The kernel reports a failed sync once and drops the data, so a later success proves nothing.
+                raise OSError(errno.EIO, self.failure)
+            self._synced = upto
+            if not self._lacks_entries:
+                self.kept = appended
+
+    def _settle(self, *, is_closed: bool = False) -> None:
+        """Sync, record the extent, and then delete the retired segments that are due. Raises OSError."""
+        with self._changing:
+            first = self.segments[0][0] if self.segments else self.number
+        self._sync()
+        before, extent = self._extent, Extent(first, *self._synced, is_closed)
+        is_probe = time.monotonic() >= self._probe_s
+        if extent != before or is_probe:
+            fd = os.open(self.path / "extent", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            try:
+                _write_all(fd, extent.packed())
+                if first != before.first or is_probe:  # else an older extent is true as well
+                    sync_file(fd, data_only=True)
+                    self._probe_s = time.monotonic() + PROBE_S
+            finally:
+                os.close(fd)
+            if not before.last:
+                sync_path(self.path)
+            self._extent = extent
+        self._delete_retired()
+
+    def _delete_retired(self, *, everything: bool = False) -> None:
+        with self._changing:
+            retired = [one for one in self._retired if one[0] < self._extent.first]
+            most_bytes = max(RETIRED_BYTES, self.size())
+        kept_bytes = sum(size for _, size, _ in retired)
+        most_bytes = min(most_bytes, int(RETIRED_PART * (self.free_bytes() - SPARE_BYTES)))
+        for one in retired:
+            number, size, until_s = one
+            if everything or kept_bytes > most_bytes or time.monotonic() >= until_s:
+                self._file(number).unlink(missing_ok=True)
+                kept_bytes -= size
+                with self._changing:
+                    self._retired.remove(one)
+
+    def _check_files(self) -> None:
+        """Raise OSError if a file of the WAL was deleted, replaced or truncated, or the disk became read-only."""
+        with self._changing:
+            needed = [(self.number, self._size), *self.segments]
+            written = os.fstat(self._fd)
+        if os.statvfs(self._lock).f_flag & os.ST_RDONLY:
+            raise OSError(errno.EROFS, os.strerror(errno.EROFS))
+        if not self._holds_lock() or not _is_same(written, self._file(needed[0][0])):
+            raise FileNotFoundError(errno.ENOENT, "its files were deleted or replaced")
+        for name in ("format", "extent"):
+            (self.path / name).stat()
+        for number, size in needed:
+            if number >= self._rewritten_from and self._file(number).stat().st_size < size:
+                raise OSError(errno.EIO, f"{self._file(number).name} was truncated")
+
+    def check(self) -> None:
+        """Check the files and sync now, as the second thread does every second. Trouble sets `failure`."""
+        with self._settling, self._guarded():
+            if self.failure is None:
+                self._check_files()
+                self._settle()
+
+    def _holds_lock(self) -> bool:
+        return _is_same(os.fstat(self._lock), self.path / "lock")
+
+    def _sync_regularly(self) -> None:
+        """The work of the second thread."""
+        while True:
+            self._wake.wait(SYNC_S)
+            self._wake.clear()
+            if self._is_closing:
+                return
+            with self._settling, self._guarded():
+                if self.failure is None:
+                    self._check_files()
+                    self._settle()
+                elif self._holds_lock():
+                    self._delete_retired(everything=True)
+                self.is_full = self.free_bytes() < SPARE_BYTES
+
+    # --- failures ----------------------------------------------------------------------------------------------------
+
+    def fail(self, reason: str) -> None:
+        """Stop writing."""
+        self.failure = self.failure or reason
+
+    @contextmanager
+    def _guarded(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            self.fail(_reason(error))
+
+    def mark_incomplete(self) -> None:
+        """Try to record on the disk that the WAL lacks writes; `is_incomplete` says whether that has succeeded."""
+        self.is_incomplete = False
+        with suppress(OSError):
+            # By descriptor: the directory may have been moved, and another may have its name.
+            if os.fstat(self._directory).st_nlink:
+                os.close(os.open(INCOMPLETE, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600, dir_fd=self._directory))
+                sync_file(self._directory)
+            self.is_incomplete = True
+
+    def mark_complete(self) -> None:
+        """Remove that mark. An I/O error sets `failure`."""
+        self.is_incomplete = False
+        with self._guarded():
+            (self.path / INCOMPLETE).unlink(missing_ok=True)
+            sync_path(self.path)
+
+    def start_rewrite(self, summary: bytes, needed_bytes: int) -> None:
+        """Begin a segment from which on all entries will be written again, and clear `failure`. The older segments stay
+        until `finish_rewrite`. Raises OSError or UsageError if the directory still cannot be written."""
+        with self._settling, self._syncing:
+            if not self._holds_lock():
+                self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+                if layout.all_segment_files(self.path) and not _is_same(os.fstat(self._directory), self.path):
+                    raise UsageError(f"{self.path} was replaced by a directory with other data")
+                self._take_lock()
+            self.mark_incomplete()
+            if not self.is_incomplete:
+                raise OSError(errno.EIO, self.failure or f"cannot create {INCOMPLETE}")
+            if (free_bytes := self.free_bytes()) < needed_bytes:
+                raise OSError(errno.ENOSPC, f"the disk is full: {needed_bytes:,} bytes are needed, {free_bytes:,} free")
+            write_atomically(self.path / "format", layout.format_line(self.format))
+            self._record_options()
+            self._sign_lock()
+            with self._changing:
+                if self._fd >= 0:
+                    self.segments.append((self.number, self._size))
+                _close(self._fd, *self._unsynced)
+                for number in layout.segment_files(self.path):
+                    if number > self.number:
+                        self.segments.append((number, 0))
+                        self.number = number
+                # No segment has size 0, so a copy that lacks the mark is not mistaken for a complete WAL either.
+                self._fd, self._unsynced, self._size = -1, [], 0
+            self._roll(summary)
+            self._rewritten_from, self._lacks_entries = self.number, True
+            self._extent, self.failure = Extent(), None
+        with self._settling, self._guarded():
+            self._settle()
+
+    def finish_rewrite(self) -> None:
+        """Declare that all entries have been written again. `is_rewritten` becomes true when they are on the disk."""
+        self.retire(self._rewritten_from, keep=False)
+        self._lacks_entries = False
+
+    @property
+    def is_rewritten(self) -> bool:
+        """Whether the synced part of the WAL needs no segment from before the last rewrite."""
+        return self.failure is None and self._extent.first >= self._rewritten_from
+
+    # --- the end -----------------------------------------------------------------------------------------------------
+
+    def close(self, *, remove: bool = False) -> None:
+        """Sync, and release the directory. `remove`: delete the WAL, as the node holds nothing any more."""
+        if self._is_closing:
+            return
+        self._is_closing = True
+        self._wake.set()
+        if self._syncer.ident is not None:
+            self._syncer.join()
+            if self.failure is None:
+                with self._guarded():
+                    self._check_files()
+                    self._settle(is_closed=self.format == FORMAT)
+            if self.failure is not None:
+                logger.error("the WAL in %s is not up to date: %s", self.path, self.failure)
+        _close(self._fd, *self._unsynced, *(self._pinned or {}).values())
+        self._fd, self._unsynced, self._pinned = -1, [], None
+        if remove and self._holds_lock():
+            with suppress(OSError):
+                for file in (*layout.segment_files(self.path).values(), self.path / "extent", self.path / INCOMPLETE):
+                    file.unlink(missing_ok=True)
+        self._release()
+
+
+def _write_all(fd: int, content: bytes) -> None:
+    while content:  # after a short write, the next one reports the error
+        content = content[os.write(fd, content) :]
+
+
+def _close(*fds: int) -> None:
+    for fd in fds:
+        if fd >= 0:
+            with suppress(OSError):
+                os.close(fd)
+
+
+def _is_same(opened: os.stat_result, path: Path) -> bool:
+    try:
+        return os.path.samestat(opened, path.stat())
+    except OSError:
+        return False
+
+
+def _reason(error: OSError) -> str:
+    if isinstance(error, FileNotFoundError) and error.filename:
+        return f"{Path(error.filename).name} was deleted"
+    if error.errno in (errno.ENOSPC, errno.EDQUOT):
+        return f"the disk is full ({error.strerror})"
+    return error.strerror or str(error)
+
+
+def _machine_start() -> str:
+    """Identifies the time since this machine was started; where the system does not say it, nothing is certain."""
+    return boot_id() or f"unknown-{time.time_ns()}"
