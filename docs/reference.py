@@ -28,16 +28,16 @@ from zkv import (
     codecs,
     errors,
 )
-from zkv.client import locks
-from zkv.client.locks import Lock
-from zkv.client.mirrors import Mirror
 from zkv.client.operations import KeyOperations, Operations
 from zkv.client.options import Configured
 from zkv.client.pipelines import Pipeline
 from zkv.client.plans import Handle
-from zkv.client.queues import Job, WorkQueue
-from zkv.client.scanning import ScanOperations
-from zkv.client.watching import Watch
+from zkv.client.recipes import locks
+from zkv.client.recipes.locks import Lock
+from zkv.client.recipes.mirrors import Mirror
+from zkv.client.recipes.queues import Job, WorkQueue
+from zkv.client.scan import ScanOperations
+from zkv.client.watch import Watch
 from zkv.codecs import Codec, PickleCodec
 
 WIDTH: Final = 100

@@ -15,6 +15,8 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
+from zkv import _moved
+
 if TYPE_CHECKING:
     from zkv.client import AsyncClient, CallReport, Client, DeleteResult, Entry, Event, Map, PutResult
     from zkv.errors import (
@@ -41,6 +43,8 @@ if TYPE_CHECKING:
     from zkv.runtime.client.admin_link import AdminRefused
 
 __version__ = "0.2.0"
+
+_moved.install()
 
 __all__ = [
     "AccessDenied",

@@ -18,12 +18,12 @@ import pytest
 
 import zkv
 from zkv import AsyncClient, CallReport, Client, DeleteResult, Entry, Event, LocalCluster, Map, PutResult
-from zkv.client.locks import AsyncLock, Lock
-from zkv.client.mirrors import Mirror
 from zkv.client.pipelines import AsyncPipeline, Pipeline
 from zkv.client.plans import Handle
-from zkv.client.queues import Job, WorkQueue
-from zkv.client.watching import AsyncWatch, Watch
+from zkv.client.recipes.locks import AsyncLock, Lock
+from zkv.client.recipes.mirrors import Mirror
+from zkv.client.recipes.queues import Job, WorkQueue
+from zkv.client.watch import AsyncWatch, Watch
 from zkv.codecs import Codec, PickleCodec
 
 CLASSES: Final = (

@@ -20,8 +20,8 @@ from nbformat import v4
 from tests.process.pages import blocks_of
 from tests.process.support import WAIT_S, environment, eventually, marked_processes
 from zkv import AsyncClient, Client, ClosedError, LocalCluster, LockLost, OutOfMemory, UsageError
-from zkv.client import cachekeys, caching
-from zkv.client.queues import wait_for_any
+from zkv.client.recipes import cache_keys, caching
+from zkv.client.recipes.queues import wait_for_any
 
 pytestmark = pytest.mark.process
 
@@ -220,7 +220,7 @@ def test_workers_sit_out_a_restart(tmp_path: Path) -> None:
 
 
 def test_scripts_of_one_name_and_ordered_arguments_are_told_apart(tmp_path: Path) -> None:
-    assert cachekeys.digest_of_value(OrderedDict(a=1, b=2)) != cachekeys.digest_of_value(OrderedDict(b=2, a=1))
+    assert cache_keys.digest_of_value(OrderedDict(a=1, b=2)) != cache_keys.digest_of_value(OrderedDict(b=2, a=1))
     with LocalCluster(1, 1, shards=4) as cluster:
         for name in "ab":
             (script := tmp_path / name / "main.py").parent.mkdir()
@@ -232,7 +232,7 @@ def test_what_a_cache_would_get_wrong_is_refused_and_it_does_not_wait_for_itself
     class Safe(str):
         __slots__ = ()
 
-    assert cachekeys.digest_of_value(Safe("<b>")) != cachekeys.digest_of_value("<b>")
+    assert cache_keys.digest_of_value(Safe("<b>")) != cache_keys.digest_of_value("<b>")
     with LocalCluster(1, 1, shards=4) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
 
         @kv.cached(60, name="again", key=lambda *_: 0)

@@ -9,7 +9,7 @@ from functools import cached_property, wraps
 
 import pytest
 
-from zkv.client.cachekeys import digest_of_arguments, digest_of_value, name_of
+from zkv.client.recipes.cache_keys import digest_of_arguments, digest_of_value, name_of
 
 
 class Text(str):

@@ -11,7 +11,7 @@ import pytest
 
 from tests.unit.client_talk import S2, A, B, S, T, Talk
 from tests.unit.test_client_watch import Face
-from zkv.client.scanning import ScanOperations, Walk
+from zkv.client.scan import ScanOperations, Walk
 from zkv.core import operations
 from zkv.core.protocol import wire
 from zkv.errors import TimedOut

@@ -13,11 +13,11 @@ import pytest
 
 from tests.unit.client_talk import CLUSTER, S2, S3, A, B, C, Request, S, T, Talk, map_of
 from zkv import Event
-from zkv.client import watching
-from zkv.client.failures import call_of, outcome_of
+from zkv.client import watch
 from zkv.client.plans import AnyOf, Begin, GiveUp, LearnMap, Many, Pause
-from zkv.client.waits import WaitOperations
-from zkv.client.watching import Watch, WatchOperations
+from zkv.client.recipes.waits import WaitOperations
+from zkv.client.translate import call_of, outcome_of
+from zkv.client.watch import Watch, WatchOperations
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.protocol import wire
@@ -31,7 +31,7 @@ PUT, DELETE, EXPIRE = wire.PUT_EVENT, wire.DELETE_EVENT, wire.EXPIRE_EVENT
 def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """In these tests no time passes. So a watch must not pause before it asks a shard again, nor take a quick answer
     for that of a node with too many watches."""
-    monkeypatch.setattr(watching, "PAUSE_S", 0.0)
+    monkeypatch.setattr(watch, "PAUSE_S", 0.0)
 
 
 class Standing:
@@ -196,7 +196,7 @@ def test_an_interrupt_while_answers_are_taken_makes_no_duplicate(watched: Watche
     watched.next()
     (poll, *_) = [poll for poll in watched.watch._polls.values() if list(poll.shards) == [0]]
     watched.reply({A: [(102, events((101, PUT, S, 1), (102, PUT, S, 2)))], B: [(100, None)]})
-    watched.watch._take_answer(poll, poll.standing.call, watching._settled(poll.standing.call))
+    watched.watch._take_answer(poll, poll.standing.call, watch._settled(poll.standing.call))
     assert [watched.next(), watched.next(), watched.next()] == [Event("put", S, 1, 101), Event("put", S, 2, 102), None]
 
 
@@ -243,7 +243,7 @@ def test_a_shard_that_gives_trouble_is_left_alone_then_asked_by_itself() -> None
 def test_who_is_turned_away_waits_a_moment(watched: Watched, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node without events waits before it answers, unless it has too many watches. So after a quick answer without
     events it is not asked again at once."""
-    monkeypatch.setattr(watching, "PAUSE_S", 1e9)
+    monkeypatch.setattr(watch, "PAUSE_S", 1e9)
     watched.next(lambda: watched.reply({A: [(101, events((101, PUT, S, 1)))], B: [(100, None)]}))
     assert watched.next() is None
     assert watched.asked().keys() == {A}

@@ -10,7 +10,7 @@ from tests.unit.client_talk import S, Talk, failure_of
 from tests.unit.manager_world import CLUSTER, World, boot_of
 from zkv import Unsupported, UsageError, __version__
 from zkv.cli.clusterview import status_text
-from zkv.client.failures import error_of
+from zkv.client.translate import error_of
 from zkv.core import features, operations
 from zkv.core.client.calls import UNREACHABLE, Call
 from zkv.core.manager.effects import Persist, Send

@@ -22,7 +22,7 @@ from zkv.runtime.clock import now_ms
 
 if TYPE_CHECKING:
     from zkv.client import Client
-    from zkv.client.locks import Lock
+    from zkv.client.recipes.locks import Lock
 
 TOKEN_VARIABLE: Final = "ZKV_LOCK_TOKEN"
 EXIT_NOT_EXECUTABLE: Final = 126

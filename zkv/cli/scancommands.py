@@ -68,7 +68,7 @@ def keys(ctx: click.Context, /, prefix: str, only_count: bool, of_bytes: bool, *
 
 
 def _print_keys(session: Session, kv: Client, start: str | bytes) -> None:
-    from zkv.client.scanning import Walk
+    from zkv.client.scan import Walk
 
     walk, printed = Walk(wire.SCAN_KEYS, start), 0
     with counter("{:,} keys", of_output=True) as show:
@@ -180,7 +180,7 @@ def flush(ctx: click.Context, /, prefix: str, everything: bool, yes: bool, of_by
 
 def _delete_all(kv: Client, prefix: str | bytes, tally: Tally, show: Callable[[int], None]) -> None:
     """Delete the keys with a prefix. Unlike `Client.flush`, this also counts the keys of a page that fails in part."""
-    from zkv.client.scanning import Walk
+    from zkv.client.scan import Walk
     from zkv.dump.tally import Counts, main_error
 
     walk = Walk(wire.SCAN_KEYS, prefix)

@@ -26,19 +26,19 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from zkv.client.awaiting import AsyncClient
-    from zkv.client.blocking import Client
+    from zkv.client.async_client import AsyncClient
     from zkv.client.events import Event
-    from zkv.client.mapping import Map
+    from zkv.client.recipes.mapping import Map
     from zkv.client.results import CallReport, DeleteResult, Entry, PutResult
+    from zkv.client.sync_client import Client
 
 __all__ = ["AsyncClient", "CallReport", "Client", "DeleteResult", "Entry", "Event", "Map", "PutResult"]
 
 _HOMES = {
-    "AsyncClient": "zkv.client.awaiting",
-    "Client": "zkv.client.blocking",
+    "AsyncClient": "zkv.client.async_client",
+    "Client": "zkv.client.sync_client",
     "Event": "zkv.client.events",
-    "Map": "zkv.client.mapping",
+    "Map": "zkv.client.recipes.mapping",
 }
 
 

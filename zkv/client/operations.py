@@ -13,10 +13,10 @@ from math import inf, isfinite
 from typing import TYPE_CHECKING, Any, Final
 
 from zkv.client.arguments import ack_level, checked, checked_keys, checked_version, condition_of, lifetime_ms, read_op
-from zkv.client.failures import check_status, error_of, refusal_of
 from zkv.client.namespaces import stored_key
 from zkv.client.plans import LearnMap, Many, One, Operation, Step, operation
 from zkv.client.results import DeleteResult, Entry, Key, PutResult
+from zkv.client.translate import check_status, error_of, refusal_of
 from zkv.core import operations
 from zkv.core.client.calls import Answer, Call
 from zkv.core.durations import Duration

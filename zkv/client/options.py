@@ -229,7 +229,7 @@ class Configured:
 
     def _repr_html_(self) -> str:
         """For notebooks: the cluster as of the last call. Nobody is asked."""
-        from zkv.client.showing import table
+        from zkv.client.notebook import table
 
         rows = [
             (member.name, STATE_NAMES[member.state], member.endpoint, len(host.map.by_primary.get(member.boot, ())))

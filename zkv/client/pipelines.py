@@ -11,9 +11,9 @@ from types import TracebackType
 from typing import Any, Self, cast
 
 from zkv.client.arguments import ack_level
-from zkv.client.failures import error_of
 from zkv.client.operations import KeyOperations
 from zkv.client.plans import Handle, Many, One, Queueing, run_with
+from zkv.client.translate import error_of
 from zkv.core import operations
 from zkv.core.client.calls import Answer, Call
 from zkv.core.durations import Duration

@@ -56,7 +56,7 @@ class Entry(NamedTuple):
     """Name of the node that answered."""
 
     def _repr_html_(self) -> str:
-        from zkv.client.showing import brief, table
+        from zkv.client.notebook import brief, table
 
         row = brief(self.value), type(self.value).__name__, self.version, self.server
         return table(repr(self.key), ("value", "type", "version", "server"), [row])

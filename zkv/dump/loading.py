@@ -15,8 +15,8 @@ from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgpack import ExtType
 
-from zkv.client.failures import error_of, refusal_of
 from zkv.client.plans import Many
+from zkv.client.translate import error_of, refusal_of
 from zkv.core import operations
 from zkv.core.durations import Duration
 from zkv.core.protocol import wire

@@ -24,8 +24,8 @@ from kombu.utils import json
 
 from zkv import __version__
 from zkv.client import Client
-from zkv.client.background import AGAIN_S
-from zkv.client.queues import Job, WorkQueue, wait_for_any
+from zkv.client.recipes.background import AGAIN_S
+from zkv.client.recipes.queues import Job, WorkQueue, wait_for_any
 from zkv.core.durations import seconds
 from zkv.errors import ClosedError, TimedOut, Unavailable, ZkvError
 from zkv.integrations.clients import client_at

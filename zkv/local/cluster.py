@@ -16,7 +16,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, overload
 
-from zkv.client.showing import bar, of_status, table
+from zkv.client.notebook import bar, of_status, table
 from zkv.core.durations import Duration, seconds
 from zkv.core.units import as_bytes
 from zkv.errors import SettingError, TimedOut, UsageError, ZkvError

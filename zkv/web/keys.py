@@ -21,7 +21,7 @@ from zkv.cli.portraits import SHOWN
 from zkv.cli.render import byte_count
 from zkv.client import Client
 from zkv.client.results import Key
-from zkv.client.scanning import Walk
+from zkv.client.scan import Walk
 from zkv.core.namespaces import MARKER, MARKER_BYTES, split
 from zkv.core.protocol import wire
 from zkv.core.shardmap import shard_of

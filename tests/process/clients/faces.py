@@ -16,8 +16,8 @@ from contextlib import contextmanager
 from typing import Any, Final, TypeVar, cast
 
 from zkv import AsyncClient, Client, ZkvError
-from zkv.client.locks import AsyncLock
 from zkv.client.pipelines import AsyncPipeline
+from zkv.client.recipes.locks import AsyncLock
 
 FACES: Final = ("blocking", "asyncio", "uvloop")
 

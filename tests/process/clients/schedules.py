@@ -23,7 +23,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, Final
 
-import zkv.client.watching
+import zkv.client.watch
 import zkv.core.client.client
 import zkv.runtime.client.sync_connection
 from zkv import AsyncClient, Client, ClosedError, TimedOut, UsageError
@@ -171,7 +171,7 @@ def interrupted_watching(endpoint: str, number: int) -> bool:
         kv.put("key", 1)
         events = kv.watch("key")
         written = [writer.put("key", 1).version for _ in range(3)]
-        line = Line(number, HOST | {zkv.client.watching.__file__}, KeyboardInterrupt())
+        line = Line(number, HOST | {zkv.client.watch.__file__}, KeyboardInterrupt())
         seen = []
         try:
             with line:

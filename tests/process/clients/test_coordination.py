@@ -12,7 +12,7 @@ import pytest
 from tests.process.clients.faces import Ask, Face, Script, ask
 from tests.process.support import eventually
 from zkv import Client, LocalCluster, LockLost, TimedOut, UsageError
-from zkv.client.locks import Lock
+from zkv.client.recipes.locks import Lock
 
 pytestmark = pytest.mark.process
 

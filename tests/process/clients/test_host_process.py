@@ -129,7 +129,7 @@ PATCHES = {
 @pytest.mark.parametrize("order", ["patch first", "import first"])
 @pytest.mark.parametrize("library", PATCHES)
 def test_green_threads_share_a_client_and_run_while_one_waits(run, library, order):
-    imported = "import zkv.client.blocking, zkv.runtime.client.admin_link\n" if order == "import first" else ""
+    imported = "import zkv.client.sync_client, zkv.runtime.client.admin_link\n" if order == "import first" else ""
     run(
         """
         import threading, uuid
@@ -168,7 +168,7 @@ FREEZES = {
 @pytest.mark.parametrize("library", FREEZES)
 def test_deadlines_pass_under_frozen_time_and_after_it(run, library, order):
     imported = (
-        "import zkv.client.blocking, zkv.client.awaiting, zkv.runtime.client.admin_link\n"
+        "import zkv.client.sync_client, zkv.client.async_client, zkv.runtime.client.admin_link\n"
         if order == "import first"
         else ""
     )

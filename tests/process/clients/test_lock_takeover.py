@@ -7,7 +7,7 @@ import pytest
 
 from tests.process.support import eventually
 from zkv import LockLost, TimedOut
-from zkv.client.lockstamps import LIFE_MS
+from zkv.client.recipes.lock_stamp import LIFE_MS
 
 pytestmark = pytest.mark.process
 

@@ -5,7 +5,7 @@ from contextlib import ExitStack
 import pytest
 
 from zkv import Client, TimedOut, UsageError
-from zkv.client.lockstamps import LIFE_MS
+from zkv.client.recipes.lock_stamp import LIFE_MS
 
 pytestmark = pytest.mark.process
 

@@ -10,7 +10,7 @@ import pytest
 from tests.process.clients.faces import Awaited, Face
 from tests.process.support import WAIT_S
 from zkv import Client, Entry, LocalCluster, Map, TooLarge, UsageError
-from zkv.client.scanning import ShardPage
+from zkv.client.scan import ShardPage
 from zkv.core.protocol import wire
 
 pytestmark = pytest.mark.process

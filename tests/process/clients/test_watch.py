@@ -14,7 +14,7 @@ import pytest
 from tests.process.clients.faces import Face
 from tests.process.support import WAIT_S, eventually
 from zkv import Client, ClosedError, Event, LocalCluster, UsageError, WatchLost, WrongType, ZkvError
-from zkv.client.watching import Watch
+from zkv.client.watch import Watch
 
 pytestmark = pytest.mark.process
 

@@ -6,12 +6,12 @@ from collections.abc import ItemsView, Iterable, Iterator, Mapping, MutableMappi
 from typing import TYPE_CHECKING, Any, Final
 
 from zkv.client.plans import Blocking
-from zkv.client.scanning import Walk
+from zkv.client.scan import Walk
 from zkv.core.protocol import wire
 from zkv.errors import UsageError
 
 if TYPE_CHECKING:
-    from zkv.client.blocking import Client
+    from zkv.client.sync_client import Client
 
 _ABSENT: Final = object()
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 import secrets
 from typing import Any, Final
 
-from zkv.client.failures import check_status
 from zkv.client.plans import One
 from zkv.client.results import Entry
+from zkv.client.translate import check_status
 from zkv.core import operations
 from zkv.core.client.calls import Answer
 from zkv.core.protocol import wire

@@ -8,10 +8,10 @@ from copy import deepcopy
 from typing import Any, Final, NamedTuple
 
 from zkv.client.arguments import ack_level, checked, lifetime_ms
-from zkv.client.failures import check_status
 from zkv.client.operations import call_error
 from zkv.client.plans import Many, One, Pause, Step, operation
 from zkv.client.results import Key
+from zkv.client.translate import check_status
 from zkv.core import operations
 from zkv.core.client.calls import Answer, Call
 from zkv.core.durations import Duration

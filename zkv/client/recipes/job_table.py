@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
-from zkv.client.feeds import Changes
+from zkv.client.recipes.change_feed import Changes
 from zkv.core.protocol import wire
 
 PART: Final = 64

@@ -10,12 +10,12 @@ from functools import partial
 from math import inf
 from typing import Any, Final, Self
 
-from zkv.client.background import repeat
-from zkv.client.feeds import Changes, Feed
-from zkv.client.forks import PerProcess, Process, this_process
+from zkv.client.notebook import brief, table
 from zkv.client.plans import Awaiting, Blocking, Pause, Step, operation, run_with
-from zkv.client.showing import brief, table
-from zkv.client.waits import patience
+from zkv.client.recipes.background import repeat
+from zkv.client.recipes.change_feed import Changes, Feed
+from zkv.client.recipes.forks import PerProcess, Process, this_process
+from zkv.client.recipes.waits import patience
 from zkv.core.durations import Duration, seconds
 from zkv.errors import ClosedError, TimedOut, UsageError, ZkvError
 from zkv.runtime.clock import now_s

@@ -13,18 +13,18 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, overload
 
 from zkv.client.arguments import checked
-from zkv.client.failures import call_of, outcome_of
-from zkv.client.locks import PARTING_S, AsyncLock
 from zkv.client.namespaces import in_namespace
 from zkv.client.operations import Operations
 from zkv.client.options import Configured, documented
 from zkv.client.pipelines import AsyncPipeline
 from zkv.client.plans import AnyOf, Awaiting, Begin, GiveUp, LearnMap, Many, One, Pause, run_with
+from zkv.client.recipes.locks import PARTING_S, AsyncLock
+from zkv.client.recipes.update import UpdateOperations
+from zkv.client.recipes.waits import WaitOperations
 from zkv.client.results import DeleteResult, Entry, Key, PutResult
-from zkv.client.scanning import ScanOperations, Walk
-from zkv.client.updating import UpdateOperations
-from zkv.client.waits import WaitOperations
-from zkv.client.watching import AsyncWatch
+from zkv.client.scan import ScanOperations, Walk
+from zkv.client.translate import call_of, outcome_of
+from zkv.client.watch import AsyncWatch
 from zkv.core.durations import Duration, seconds
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
@@ -38,9 +38,9 @@ if TYPE_CHECKING:
     from collections.abc import Coroutine
 
 if TYPE_CHECKING:
-    from zkv.client.caching import Cached, P, T
-    from zkv.client.mirrors import AsyncMirror
-    from zkv.client.queues import AsyncWorkQueue
+    from zkv.client.recipes.caching import Cached, P, T
+    from zkv.client.recipes.mirrors import AsyncMirror
+    from zkv.client.recipes.queues import AsyncWorkQueue
 
 
 class AsyncClient(Configured, Operations, ScanOperations, UpdateOperations, WaitOperations, Awaiting):
@@ -157,7 +157,7 @@ class AsyncClient(Configured, Operations, ScanOperations, UpdateOperations, Wait
     def lock(self, name: str, ttl_s: Duration = 10.0) -> AsyncLock:
         """A lock with a lifetime and a fencing token, to be taken in an `async with` block, or by `acquire()`.
 
-        To hold it for longer than `ttl_s`, call `renew()` in time. `zkv.client.locks` says what such a lock cannot
+        To hold it for longer than `ttl_s`, call `renew()` in time. `zkv.client.recipes.locks` says what such a lock cannot
         promise, and what the token is for.
 
         >>> async def nightly():
@@ -181,7 +181,7 @@ class AsyncClient(Configured, Operations, ScanOperations, UpdateOperations, Wait
         >>> asyncio.run(main())
         7
         """
-        from zkv.client.queues import AsyncWorkQueue
+        from zkv.client.recipes.queues import AsyncWorkQueue
 
         return AsyncWorkQueue(self, name, seconds(hide_s), tries)
 
@@ -196,7 +196,7 @@ class AsyncClient(Configured, Operations, ScanOperations, UpdateOperations, Wait
         >>> asyncio.run(main())
         7
         """
-        from zkv.client.mirrors import AsyncMirror
+        from zkv.client.recipes.mirrors import AsyncMirror
 
         return AsyncMirror(self, prefix)
 
@@ -223,7 +223,7 @@ class AsyncClient(Configured, Operations, ScanOperations, UpdateOperations, Wait
         >>> asyncio.run(main())
         49
         """
-        from zkv.client.caching import cached
+        from zkv.client.recipes.caching import cached
 
         return cached(self, seconds(ttl_s), seconds(stale_s), key, name)
 

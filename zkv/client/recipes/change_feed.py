@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple
 from zkv.client.events import watch_plan
 from zkv.client.operations import call_error
 from zkv.client.plans import LearnMap, Pause, Step
-from zkv.client.scanning import Walk
-from zkv.client.watching import WatchOperations
+from zkv.client.scan import Walk
+from zkv.client.watch import WatchOperations
 from zkv.core.client.calls import Call
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap

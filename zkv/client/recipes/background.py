@@ -6,8 +6,8 @@ import threading
 from collections.abc import Callable, Generator
 from typing import Any, Final
 
-from zkv.client.forks import this_process
 from zkv.client.plans import Blocking
+from zkv.client.recipes.forks import this_process
 from zkv.errors import ClosedError, ZkvError
 
 AGAIN_S: Final = 0.2

@@ -14,18 +14,18 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, overload
 
 from zkv.client.arguments import checked
-from zkv.client.failures import call_of, outcome_of
-from zkv.client.locks import Lock
 from zkv.client.namespaces import in_namespace
 from zkv.client.operations import Operations
 from zkv.client.options import Configured, documented
 from zkv.client.pipelines import Pipeline
 from zkv.client.plans import AnyOf, Begin, Blocking, GiveUp, LearnMap, Many, One, Pause, run_with
+from zkv.client.recipes.locks import Lock
+from zkv.client.recipes.update import UpdateOperations
+from zkv.client.recipes.waits import WaitOperations
 from zkv.client.results import DeleteResult, Entry, Key, PutResult
-from zkv.client.scanning import ScanOperations, Walk
-from zkv.client.updating import UpdateOperations
-from zkv.client.waits import WaitOperations
-from zkv.client.watching import Watch
+from zkv.client.scan import ScanOperations, Walk
+from zkv.client.translate import call_of, outcome_of
+from zkv.client.watch import Watch
 from zkv.core.durations import Duration, seconds
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
@@ -35,9 +35,9 @@ from zkv.runtime.client.sync_connection import Connection
 from zkv.runtime.clock import now_ms
 
 if TYPE_CHECKING:
-    from zkv.client.caching import Cached, P, T
-    from zkv.client.mirrors import Mirror
-    from zkv.client.queues import WorkQueue
+    from zkv.client.recipes.caching import Cached, P, T
+    from zkv.client.recipes.mirrors import Mirror
+    from zkv.client.recipes.queues import WorkQueue
 
 
 class Client(Configured, Operations, ScanOperations, UpdateOperations, WaitOperations, Blocking):
@@ -149,7 +149,7 @@ class Client(Configured, Operations, ScanOperations, UpdateOperations, WaitOpera
     def lock(self, name: str, ttl_s: Duration = 10.0) -> Lock:
         """A lock with a lifetime and a fencing token, to be taken in a `with` block, or by `acquire()`.
 
-        To hold it for longer than `ttl_s`, call `renew()` in time. `zkv.client.locks` says what such a lock cannot
+        To hold it for longer than `ttl_s`, call `renew()` in time. `zkv.client.recipes.locks` says what such a lock cannot
         promise, and what the token is for.
 
         >>> with kv.lock("nightly", ttl_s=5) as lock:
@@ -170,7 +170,7 @@ class Client(Configured, Operations, ScanOperations, UpdateOperations, WaitOpera
         ...     job.value
         {'page': 1}
         """
-        from zkv.client.queues import WorkQueue
+        from zkv.client.recipes.queues import WorkQueue
 
         return WorkQueue(self, name, seconds(hide_s), tries)
 
@@ -182,7 +182,7 @@ class Client(Configured, Operations, ScanOperations, UpdateOperations, WaitOpera
         ...     dict(config)
         {'color': 'green'}
         """
-        from zkv.client.mirrors import Mirror
+        from zkv.client.recipes.mirrors import Mirror
 
         return Mirror(self, prefix).__enter__()
 
@@ -208,7 +208,7 @@ class Client(Configured, Operations, ScanOperations, UpdateOperations, WaitOpera
         computed
         (49, 49)
         """
-        from zkv.client.caching import cached
+        from zkv.client.recipes.caching import cached
 
         return cached(self, seconds(ttl_s), seconds(stale_s), key, name)
 

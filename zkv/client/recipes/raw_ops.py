@@ -6,8 +6,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from zkv.client.failures import error_of, refusal_of
 from zkv.client.plans import Many
+from zkv.client.translate import error_of, refusal_of
 from zkv.core.client.calls import Answer, Call
 from zkv.core.durations import Duration, seconds
 from zkv.core.protocol import wire

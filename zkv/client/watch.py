@@ -21,10 +21,10 @@ from typing import Any, Final, NamedTuple, Self
 
 from zkv.client.arguments import checked, warn_of_pattern
 from zkv.client.events import KINDS, Event, events_of, tokens_plan, watch_plan
-from zkv.client.failures import error_of
 from zkv.client.namespaces import stored_key
 from zkv.client.plans import AnyOf, Awaiting, Begin, Blocking, GiveUp, LearnMap, Pause, Step, operation, run_with
 from zkv.client.results import Key
+from zkv.client.translate import error_of
 from zkv.core.client.calls import REFUSED, Call
 from zkv.core.durations import Duration, seconds
 from zkv.core.protocol import wire

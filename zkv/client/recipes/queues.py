@@ -1,6 +1,6 @@
 """A work queue: each job is with one worker at a time, and comes back unless that says in time that it is done.
 
-Every step is one conditional write of one key (`zkv.client.jobs`). Workers learn of jobs by a watch, and tell the time
+Every step is one conditional write of one key (`zkv.client.recipes.job_table`). Workers learn of jobs by a watch, and tell the time
 by the cluster's clock. No queue can promise that work is done exactly once: a worker may die between the work and its
 `done`, or sleep past its time. So a job may come again; what is certain is that `done` counts for one worker only.
 """
@@ -16,14 +16,14 @@ from collections.abc import AsyncIterator, Callable, Generator, Iterable, Sequen
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, Self
 
-from zkv.client.background import AGAIN_S, repeat
-from zkv.client.exchanges import answers, checked_ms, exchange
-from zkv.client.feeds import Feed
-from zkv.client.forks import this_process
-from zkv.client.jobs import INLINE_BYTES, PRIORITY_MOST, Names, State, Table, state_of
-from zkv.client.locks import PARTING_S
 from zkv.client.plans import Awaiting, Blocking, Pause, Step, operation, run_with
-from zkv.client.waits import patience
+from zkv.client.recipes.background import AGAIN_S, repeat
+from zkv.client.recipes.change_feed import Feed
+from zkv.client.recipes.forks import this_process
+from zkv.client.recipes.job_table import INLINE_BYTES, PRIORITY_MOST, Names, State, Table, state_of
+from zkv.client.recipes.locks import PARTING_S
+from zkv.client.recipes.raw_ops import answers, checked_ms, exchange
+from zkv.client.recipes.waits import patience
 from zkv.core import operations
 from zkv.core.durations import Duration, seconds
 from zkv.core.protocol import wire

@@ -15,11 +15,11 @@ from contextvars import ContextVar
 from functools import wraps
 from typing import Any, Final, ParamSpec, Protocol, TypeVar, cast
 
-from zkv.client.background import repeat
-from zkv.client.cachekeys import digest_of_arguments, digest_of_value, name_of
-from zkv.client.exchanges import answers, checked_ms, exchange
-from zkv.client.forks import this_process
 from zkv.client.plans import Awaiting, Step
+from zkv.client.recipes.background import repeat
+from zkv.client.recipes.cache_keys import digest_of_arguments, digest_of_value, name_of
+from zkv.client.recipes.forks import this_process
+from zkv.client.recipes.raw_ops import answers, checked_ms, exchange
 from zkv.core import operations
 from zkv.core.durations import Duration
 from zkv.errors import OutOfMemory, TimedOut, TooLarge, Unavailable, UsageError, ZkvError

@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import Any, Final, NamedTuple
 
-from zkv.client.exchanges import exchange
 from zkv.client.plans import Step
+from zkv.client.recipes.raw_ops import exchange
 from zkv.core import operations
 from zkv.core.client.calls import Answer
 from zkv.core.protocol import wire
