@@ -34,7 +34,7 @@ sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repositor
 from experiments.shared.filling import STEP, key_of
 from experiments.shared.record import experiment, record
 from zkv import LocalCluster
-from zkv.cli.live import progress
+from zkv.cli.common.live import progress
 
 LIMIT_TIMES: Final = 1.03
 """How many times the mean the fullest node may hold."""

@@ -34,7 +34,7 @@ sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repositor
 from experiments.shared.measuring import curve, summary
 from experiments.shared.record import experiment, record
 from zkv import Client, LocalCluster, ZkvError
-from zkv.cli.live import progress
+from zkv.cli.common.live import progress
 from zkv.core.shardmap import shard_of
 from zkv.runtime.client.admin_link import AdminLink
 

@@ -31,8 +31,8 @@ from click.testing import CliRunner
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.record import experiment, record
 from zkv import Client, LocalCluster
-from zkv.cli.datadir import verify
-from zkv.cli.live import progress
+from zkv.cli.commands.datadir import verify
+from zkv.cli.common.live import progress
 from zkv.runtime.wal.segments import read_extent, segment_files
 
 NODES: Final = 3

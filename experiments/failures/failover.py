@@ -44,7 +44,7 @@ from experiments.shared.load import Written
 from experiments.shared.measuring import percentile
 from experiments.shared.record import experiment, record
 from zkv import Client, LocalCluster, ZkvError
-from zkv.cli.live import progress
+from zkv.cli.common.live import progress
 from zkv.core.shardmap import shard_of
 from zkv.runtime.client.admin_link import AdminLink
 

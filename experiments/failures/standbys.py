@@ -33,7 +33,7 @@ from experiments.shared.load import loaded
 from experiments.shared.measuring import summary
 from experiments.shared.processes import Children, Closing
 from experiments.shared.record import experiment, record
-from zkv.cli.live import progress
+from zkv.cli.common.live import progress
 from zkv.local.processes import python_command
 from zkv.runtime.client.admin_link import AdminLink
 

@@ -23,7 +23,7 @@ from experiments.shared.filling import fill, key_of, value_of
 from experiments.shared.measuring import percentile
 from experiments.shared.processes import working
 from zkv import AsyncClient, LocalCluster, ZkvError
-from zkv.cli.live import progress
+from zkv.cli.common.live import progress
 
 NODES: Final = 5
 REPLICAS: Final = 3

@@ -40,7 +40,7 @@ from zkv import AsyncClient, LocalCluster, ZkvError
 from zkv.bench.clients import Show, exact_loop
 from zkv.bench.pacing import SECOND_NS
 from zkv.bench.tally import GET, PUT, Tally, table_of
-from zkv.cli.live import progress
+from zkv.cli.common.live import progress
 from zkv.local.plan import LaunchError
 
 QUICK_S: Final = 5.0

@@ -40,7 +40,7 @@ from experiments.shared.measuring import cpu_s, curve, median_of, paced, summary
 from experiments.shared.processes import working
 from experiments.shared.record import experiment, record
 from zkv import Client, LocalCluster
-from zkv.cli.live import progress
+from zkv.cli.common.live import progress
 from zkv.runtime.client.admin_link import AdminLink
 
 NODES: Final = 3

@@ -48,7 +48,7 @@ from experiments.shared.measuring import median_of, rss_bytes
 from experiments.shared.processes import Children, free_ports
 from experiments.shared.record import experiment, record
 from zkv import Client, LocalCluster
-from zkv.cli.live import progress
+from zkv.cli.common.live import progress
 from zkv.core.node.storage.entries import size_of_stored, stored
 from zkv.core.node.storage.sizes import ENTRY_BYTES, size_of
 from zkv.local.ports import HOST

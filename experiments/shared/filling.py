@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from zkv import Client
-from zkv.cli.live import progress
+from zkv.cli.common.live import progress
 from zkv.client.operations import call_error
 from zkv.client.plans import Many
 from zkv.core import operations

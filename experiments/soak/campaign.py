@@ -23,7 +23,7 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.record import experiment, record
 from zkv.bench.campaign.outages import ALL, CALM
-from zkv.cli.campaign import report, torment
+from zkv.cli.commands.chaos import report, torment
 
 QUICK_MINUTES: Final = 0.5
 QUOTED: Final = {"killed": "kills", "paused": "pauses", "cut_off": "nodes cut off", "calm": CALM, "all": ALL}

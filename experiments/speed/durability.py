@@ -30,7 +30,7 @@ from experiments.shared import redis_servers
 from experiments.shared.processes import Children, free_ports
 from experiments.shared.record import experiment, record
 from zkv import Client, LocalCluster
-from zkv.cli.live import progress
+from zkv.cli.common.live import progress
 from zkv.local.ports import HOST
 
 MEMORY: Final = "none"

@@ -35,7 +35,7 @@ from experiments.speed.peers import ASYNCIO, BATCHED, CLIENTS, ONE, PEERS, Peer,
 from experiments.speed.throughput_clients import Crew, Task, done
 from experiments.speed.throughput_rounds import rounds
 from experiments.speed.throughput_table import Rates, show, summary
-from zkv.cli.live import progress
+from zkv.cli.common.live import progress
 
 PART_OF: Final = {ONE: 20, ASYNCIO: 4}
 """Kinds of clients whose operations take longer do only one in so many operations."""

@@ -31,7 +31,7 @@ from experiments.speed.throughput_clients import (
 )
 from experiments.speed.throughput_table import Rates, show, summary
 from zkv import LocalCluster
-from zkv.cli.live import progress
+from zkv.cli.common.live import progress
 from zkv.core.protocol import wire
 
 BARE: Final = "bare round trip"

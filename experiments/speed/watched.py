@@ -31,7 +31,7 @@ from experiments.shared.load import loaded
 from experiments.shared.measuring import cpu_s, percentile
 from experiments.shared.record import experiment, record
 from zkv import LocalCluster
-from zkv.cli.live import progress
+from zkv.cli.common.live import progress
 
 WAYS: Final = ("alone", "again", "watched", "drawn")
 SECONDS: Final = 2

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from tests.process.support import eventually, succeed
 from zkv import LocalCluster
-from zkv.cli.datadir import recover, verify
+from zkv.cli.commands.datadir import recover, verify
 from zkv.runtime.wal import node_directory
 from zkv.runtime.wal.segments import read_extent
 

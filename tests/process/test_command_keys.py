@@ -10,7 +10,7 @@ import pytest
 from tests.process.support import WAIT_S, command, environment, run
 from tests.process.test_client_command import cluster, kv, nothing_is_left, shell  # noqa: F401
 from zkv import Client
-from zkv.cli.options import held_by
+from zkv.cli.common.options import held_by
 
 # ruff: noqa: F811
 pytestmark = [

@@ -8,7 +8,7 @@ from click.testing import CliRunner
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zkv.cli.options import Command, chosen, setting_options
+from zkv.cli.common.options import Command, chosen, setting_options
 from zkv.core.settings import ClusterSettings, NodeConfig
 from zkv.core.units import exact_size, parse_size
 from zkv.errors import SettingError

@@ -8,7 +8,11 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from zkv.cli.clusterview import (
+from zkv.cli.common.live import dashboard
+from zkv.cli.common.progress_bars import Meter, Meters
+from zkv.core.shardmap import DEAD, DOWN, UP, Member, Shard, ShardMap
+from zkv.errors import UsageError
+from zkv.text.cluster import (
     advice_text,
     death_text,
     event_line,
@@ -22,10 +26,6 @@ from zkv.cli.clusterview import (
     spans,
     status_text,
 )
-from zkv.cli.live import dashboard
-from zkv.cli.meters import Meter, Meters
-from zkv.core.shardmap import DEAD, DOWN, UP, Member, Shard, ShardMap
-from zkv.errors import UsageError
 
 
 def node(name: str, primaries: int, backups: int, **other: Any) -> dict[str, Any]:

@@ -13,18 +13,18 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from tests.unit.test_commands import COMMANDS, command
-from zkv.cli.clusterview import event_line
-from zkv.cli.keylines import key_text, keys_in
-from zkv.cli.options import Command, setting_options
-from zkv.cli.output import echo, echo_raw, printing_anything
-from zkv.cli.render import as_json, as_text, table
-from zkv.cli.session import value_of, version_option
+from zkv.cli.common.client_context import value_of, version_option
+from zkv.cli.common.options import Command, setting_options
+from zkv.cli.common.output import echo, echo_raw, printing_anything
 from zkv.core.settings import VALUE_BYTES_MOST, ClusterSettings, ManagerConfig, NodeConfig
 from zkv.errors import SettingError, TooLarge, UsageError
 from zkv.local.plan import nodes_of_shard_map
 from zkv.remote.hosts import Host, read_hosts
 from zkv.runtime.manager.placement_file import LayoutFile
 from zkv.runtime.transport.secret import Secret, read_secrets, write_secrets
+from zkv.text.cluster import event_line
+from zkv.text.key_lines import key_text, keys_in
+from zkv.text.render import as_json, as_text, table
 
 CONTROLS = "\0\a\t\r\x1b\x7f\x85\x9b\u061c\u200f\u2028\u2029\u202e\u2066"
 SAVED_AS = pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])

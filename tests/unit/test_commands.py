@@ -18,13 +18,13 @@ import pytest
 from click.testing import CliRunner
 
 from tests.unit.test_value_types import Color, Point, User
-from zkv.cli.options import Command, chosen, setting_options
-from zkv.cli.portraits import SHOWN
-from zkv.cli.render import as_json, as_text, byte_count, table
-from zkv.cli.session import Session
+from zkv.cli.common.client_context import Session
+from zkv.cli.common.options import Command, chosen, setting_options
 from zkv.codecs import PickleCodec
 from zkv.core.settings import ClusterSettings, NodeConfig, settings_of
 from zkv.errors import NOBODY, LockLost, ShardUnavailable, TimedOut, TooLarge, UsageError, WrongType, unreachable
+from zkv.text.opaque_values import SHOWN
+from zkv.text.render import as_json, as_text, byte_count, table
 from zkv.values import TYPED, Typed
 
 COMMANDS = ("manager", "node", "client", "admin", "launch", "bench", "web")

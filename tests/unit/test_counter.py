@@ -6,22 +6,22 @@ import sys
 
 import pytest
 
-from zkv.cli import counter
+from zkv.cli.common import progress_line
 
 
 @pytest.mark.parametrize("terminal", [True, False])
 def test_counter(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], terminal: bool) -> None:
-    monkeypatch.setattr(counter, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(progress_line, "PATIENCE_S", 0.0)
     monkeypatch.setattr(sys.stderr, "isatty", lambda: terminal)
-    with counter.counter("{:,} keys deleted") as show:
+    with progress_line.counter("{:,} keys deleted") as show:
         show(1000)
         show(1001)  # not shown: too soon after the last one
     assert capsys.readouterr() == ("", "\r1,000 keys deleted\x1b[K\r\x1b[K" if terminal else "")
 
 
 def test_what_is_quick_has_no_counter(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    monkeypatch.setattr(counter, "PATIENCE_S", 1000.0)
+    monkeypatch.setattr(progress_line, "PATIENCE_S", 1000.0)
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
-    with counter.counter("{:,} keys") as show:
+    with progress_line.counter("{:,} keys") as show:
         show(1)
     assert capsys.readouterr() == ("", "")

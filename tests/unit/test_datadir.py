@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from tests.process.support import eventually
 from tests.scenario.bench import Bench
-from zkv.cli.datadir import recover, verify
+from zkv.cli.commands.datadir import recover, verify
 from zkv.core.node.node import Node
 from zkv.errors import UsageError, ZkvError
 from zkv.runtime.wal import compaction, maintenance, node_directory, writer

@@ -8,7 +8,7 @@ import time
 import click
 import pytest
 
-from zkv.cli.ending import ended_by_signals
+from zkv.cli.common.signals import ended_by_signals
 
 
 def test_a_signal_that_meets_a_finalizer_is_not_lost() -> None:

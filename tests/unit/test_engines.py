@@ -12,7 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from zkv.cli.machines import BESIDE_NODE_BYTES, memory_of
+from zkv.cli.commands.remote_options import BESIDE_NODE_BYTES, memory_of
 from zkv.core.shardmap import Shard, ShardMap
 from zkv.errors import SettingError
 from zkv.local.loop import Loop

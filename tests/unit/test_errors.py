@@ -8,7 +8,7 @@ import pytest
 
 import zkv
 from zkv import errors
-from zkv.cli.options import failure_of
+from zkv.cli.common.options import failure_of
 
 
 def test_the_tree() -> None:

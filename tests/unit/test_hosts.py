@@ -11,7 +11,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.unit.manager_world import World, boot_of
-from zkv.cli.clusterview import remarks, status_text
 from zkv.core.manager.shards.scheduler import _part
 from zkv.core.placement.initial import Candidate, form, shares
 from zkv.core.placement.rearrange import rearrange
@@ -19,6 +18,7 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Load
 from zkv.core.shardmap import UP, Member, Shard, ShardMap
 from zkv.runtime.node.host_and_zone import host_of, zone_of
+from zkv.text.cluster import remarks, status_text
 
 Sets = list[tuple[int, ...]]
 ANYWHERE = st.lists(st.lists(st.integers(1, 13), max_size=5, unique=True).map(tuple), min_size=1, max_size=30)

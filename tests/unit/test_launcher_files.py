@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from zkv.cli.machines import remote_of
+from zkv.cli.commands.remote_options import remote_of
 from zkv.errors import ManagerUnreachable, SettingError
 from zkv.local import disk
 from zkv.local.disk import Content, FileWriter, full_disk

@@ -9,7 +9,6 @@ from tests.unit.client_talk import CLUSTER as CLIENTS_CLUSTER
 from tests.unit.client_talk import S, Talk, failure_of
 from tests.unit.manager_world import CLUSTER, World, boot_of
 from zkv import Unsupported, UsageError, __version__
-from zkv.cli.clusterview import status_text
 from zkv.client.translate import error_of
 from zkv.core import features, operations
 from zkv.core.client.calls import UNREACHABLE, Call
@@ -19,6 +18,7 @@ from zkv.core.node.node import Node
 from zkv.core.protocol import wire
 from zkv.core.protocol.access import PROTOCOLS_COUNTED, Rejections
 from zkv.core.protocol.addresses import MANAGER
+from zkv.text.cluster import status_text
 
 ALL = sorted(features.SUPPORTED)
 

@@ -14,9 +14,10 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from zkv import __version__
-from zkv.cli.datadir import recover, verify
-from zkv.cli.dump import dump, load
-from zkv.cli.options import (
+from zkv.cli.commands.datadir import recover, verify
+from zkv.cli.commands.dump import dump, load
+from zkv.cli.commands.secret import secret
+from zkv.cli.common.options import (
     CONTEXT,
     EXIT_UNAVAILABLE,
     MANAGER_HELP,
@@ -26,16 +27,15 @@ from zkv.cli.options import (
     manager_of,
     yes_option,
 )
-from zkv.cli.output import echo
-from zkv.cli.partial import Report, announce, report_of, reporting
-from zkv.cli.render import as_json, byte_count, counted, table
-from zkv.cli.secret import secret
+from zkv.cli.common.output import echo
+from zkv.cli.common.partial_work import Report, announce, report_of, reporting
 from zkv.core.locations import parse_location
 from zkv.dump.tally import Tally
 from zkv.errors import ManagerUnreachable, SettingError, Unavailable, UsageError
+from zkv.text.render import as_json, byte_count, counted, table
 
 if TYPE_CHECKING:
-    from zkv.cli.live import Screen
+    from zkv.cli.common.live import Screen
     from zkv.runtime.client.admin_link import AdminLink
 
 EPILOG = """\
@@ -165,7 +165,7 @@ def status(manager: str | None, timeout: float, json_: bool, watch: bool, interv
     if json_:
         echo(as_json(answer))
     else:
-        from zkv.cli.clusterview import status_text
+        from zkv.text.cluster import status_text
 
         echo(status_text(answer))
 
@@ -249,7 +249,7 @@ def drill(
     manager: str | None, timeout: float, json_: bool, name: str | None, fault: str, by: str | None, yes: bool
 ) -> None:
     """Kill or pause the node NAME under a small load, and print what that has cost."""
-    from zkv.cli.drill import Steps, receipt_text, run, victim_of
+    from zkv.cli.commands.drill import Steps, receipt_text, run, victim_of
 
     manager = manager_of(manager)
     with _link(manager, timeout) as link:
@@ -268,7 +268,7 @@ def drill(
 
 
 def _watch(link: AdminLink, interval_s: float, json_: bool) -> None:
-    from zkv.cli.live import Screen, is_terminal
+    from zkv.cli.common.live import Screen, is_terminal
 
     screen: AbstractContextManager[Screen | None] = nullcontext()
     if is_terminal() and not json_:
@@ -288,8 +288,8 @@ def _watch(link: AdminLink, interval_s: float, json_: bool) -> None:
 
 def _shower(link: AdminLink, screen: Screen | None, json_: bool) -> Callable[[], None]:
     """Return a function that asks for the status once, and shows it."""
-    from zkv.cli.clusterview import local_time, status_text
-    from zkv.cli.meters import Meters
+    from zkv.cli.common.progress_bars import Meters
+    from zkv.text.cluster import local_time, status_text
 
     meters = Meters()
     events: deque[dict[str, Any]] = deque(maxlen=EVENTS_SHOWN)
@@ -329,7 +329,7 @@ def map_(manager: str | None, timeout: float, json_: bool) -> None:
     """Print which nodes hold which shards, the primary first."""
     with _link(manager, timeout) as link:
         current = link.map()
-    from zkv.cli.clusterview import map_json, map_text
+    from zkv.text.cluster import map_json, map_text
 
     echo(as_json(map_json(current)) if json_ else map_text(current))
 
@@ -382,7 +382,7 @@ def events(manager: str | None, timeout: float, json_: bool, after: int | None, 
 
 def _print_events(link: AdminLink, after: int, limit: int, json_: bool, *, follow: bool) -> int:
     """Print up to `limit` events after number `after`; returns the number of the last one."""
-    from zkv.cli.clusterview import event_line
+    from zkv.text.cluster import event_line
 
     while limit > 0:
         found, last = link.events(after, min(limit, 1000))
@@ -445,7 +445,7 @@ def drain(manager: str | None, timeout: float, json_: bool, name: str, force: bo
 
 
 def _await_drain(link: AdminLink, name: str, boot: str | None, total: int, *, quiet: bool) -> None:
-    from zkv.cli.live import progress
+    from zkv.cli.common.live import progress
     from zkv.runtime.client.admin_waits import draining
 
     if quiet:
@@ -546,7 +546,7 @@ def rebalance(manager: str | None, timeout: float, json_: bool, dry_run: bool) -
     if json_:
         show(as_json(answer))
     else:
-        from zkv.cli.clusterview import plan_text
+        from zkv.text.cluster import plan_text
 
         show(plan_text(answer, begun=not dry_run))
 
@@ -570,7 +570,7 @@ def advise(manager: str | None, timeout: float, json_: bool) -> None:
     if json_:
         echo(as_json(answer))
     else:
-        from zkv.cli.clusterview import advice_text
+        from zkv.text.cluster import advice_text
 
         echo(advice_text(answer))
 
@@ -600,7 +600,7 @@ def reset_shards(
     """Create lost shards anew, empty. Their data is given up for ever."""
     if bool(shards) == all_lost:
         raise UsageError("name the shards (17, 20-23), or say --all-lost")
-    from zkv.cli.clusterview import loss_text, lost_shards, spans
+    from zkv.text.cluster import loss_text, lost_shards, spans
 
     manager = manager_of(manager)
     where = f"the cluster at {manager}"
@@ -663,7 +663,7 @@ Examples:
 @_common
 def declare_dead(manager: str | None, timeout: float, json_: bool, nodes: tuple[str, ...], yes: bool) -> None:
     """Say that silent nodes have ended for good."""
-    from zkv.cli.clusterview import death_text, silent_members
+    from zkv.text.cluster import death_text, silent_members
 
     manager = manager_of(manager)
     where = f"the cluster at {manager}"

@@ -1,6 +1,6 @@
 """`zkv-bench`: measures throughput and latency of a running cluster under a load that the options describe.
 
-The load itself is in `zkv.bench`; here are the options, the progress and the table. `zkv.cli.campaign` has
+The load itself is in `zkv.bench`; here are the options, the progress and the table. `zkv.cli.commands.chaos` has
 `zkv-bench campaign`.
 """
 
@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from zkv import __version__
-from zkv.cli.campaign import campaign
-from zkv.cli.ending import ended_by_signals
-from zkv.cli.options import CONTEXT, EXIT_TIMED_OUT, EXIT_UNAVAILABLE, Commands, Failure, cause_of
-from zkv.cli.output import echo
-from zkv.cli.render import as_json, counted
-from zkv.cli.session import Session, common_options, read_option
+from zkv.cli.commands.chaos import campaign
+from zkv.cli.common.client_context import Session, common_options, read_option
+from zkv.cli.common.options import CONTEXT, EXIT_TIMED_OUT, EXIT_UNAVAILABLE, Commands, Failure, cause_of
+from zkv.cli.common.output import echo
+from zkv.cli.common.signals import ended_by_signals
 from zkv.errors import AccessDenied, TooLarge, WrongType, ZkvError
+from zkv.text.render import as_json, counted
 
 if TYPE_CHECKING:
     from zkv.bench.clients import Plan, Show
@@ -220,7 +220,7 @@ def _shown(label: str, unit: str, quiet: bool) -> Iterator[Show]:
     if quiet:
         yield lambda done, total: None
         return
-    from zkv.cli.live import progress
+    from zkv.cli.common.live import progress
 
     with progress(label, unit) as show:
         yield show

@@ -1,8 +1,8 @@
 """`zkv-client`: single operations from a shell.
 
 Each operation is a new process. So only what it needs is imported, and only operations that may last long subscribe to
-the shard map. The operations on named keys are in `zkv.cli.keycommands`, those on all keys with a prefix in
-`zkv.cli.scancommands`; `wait` and `lock` are here.
+the shard map. The operations on named keys are in `zkv.cli.commands.keys`, those on all keys with a prefix in
+`zkv.cli.commands.scans`; `wait` and `lock` are here.
 """
 
 from __future__ import annotations
@@ -12,12 +12,13 @@ from typing import Any, Final
 import click
 
 from zkv import __version__
-from zkv.cli import keycommands, scancommands
-from zkv.cli.options import CONTEXT, EXIT_LOCK_LOST, EXIT_NOT_LOCKED, Commands, Failure
-from zkv.cli.output import echo
-from zkv.cli.render import as_json
-from zkv.cli.session import REQUEST_LIMIT_S, Session, common_options, operation, with_exact_numbers, word
+from zkv.cli.commands import keys as keycommands
+from zkv.cli.commands import scans
+from zkv.cli.common.client_context import REQUEST_LIMIT_S, Session, common_options, operation, with_exact_numbers, word
+from zkv.cli.common.options import CONTEXT, EXIT_LOCK_LOST, EXIT_NOT_LOCKED, Commands, Failure
+from zkv.cli.common.output import echo
 from zkv.errors import TooLarge, UsageError, ZkvError
+from zkv.text.render import as_json
 
 EPILOG = """\
 Examples:
@@ -124,7 +125,7 @@ def lock(
     ctx: click.Context, /, name: str, command: tuple[str, ...], ttl_s: float, wait_s: float | None, **options: Any
 ) -> None:
     """Run COMMAND while holding the lock NAME."""
-    from zkv.cli.partial import announce, error_fields
+    from zkv.cli.common.partial_work import announce, error_fields
 
     session = Session(ctx, options)
     with session.client(limit_s=REQUEST_LIMIT_S, subscribe=True, lock=name) as kv:
@@ -144,7 +145,7 @@ def lock(
                 echo(as_json({"lock": name, **error_fields(error), "outcome_unknown": True, "ran": False}))
             echo("interrupted: the command was not run", err=True)
             raise
-        from zkv.cli.locking import run_locked  # only now: a command that does not get the lock should end fast
+        from zkv.cli.commands.lock import run_locked  # only now: a command that does not get the lock should end fast
 
         try:
             outcome = run_locked(kv, held, command, session.environment())
@@ -161,7 +162,7 @@ def lock(
 
 
 main.params[:0] = common_options()
-for _command in (*keycommands.COMMANDS, *scancommands.COMMANDS, wait, lock):
+for _command in (*keycommands.COMMANDS, *scans.COMMANDS, wait, lock):
     main.add_command(_command)
 
 if __name__ == "__main__":

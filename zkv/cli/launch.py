@@ -10,14 +10,21 @@ from typing import Any, Final
 import click
 
 from zkv import __version__
-from zkv.cli.launching import ask_launcher, export_lines, process_table, run_dir_of, run_dir_option, secret_of
-from zkv.cli.options import EXIT_INTERRUPTED, Commands, Failure, Size, ask_first, held_by, yes_option
-from zkv.cli.output import echo
-from zkv.cli.render import as_json, counted
-from zkv.cli.start import start
-from zkv.cli.upgrade import upgrade
+from zkv.cli.commands.start import start
+from zkv.cli.commands.upgrade import upgrade
+from zkv.cli.common.launcher_context import (
+    ask_launcher,
+    export_lines,
+    process_table,
+    run_dir_of,
+    run_dir_option,
+    secret_of,
+)
+from zkv.cli.common.options import EXIT_INTERRUPTED, Commands, Failure, Size, ask_first, held_by, yes_option
+from zkv.cli.common.output import echo
 from zkv.errors import ZkvError
 from zkv.local.plan import MANAGER, LaunchError, NoAnswer
+from zkv.text.render import as_json, counted
 
 _QUEUE_S: Final = 86_400.0
 """How long `add` waits for a machine."""
@@ -167,10 +174,10 @@ def _await_rest(run_dir: Path | None, names: list[str], *, quiet: bool) -> str:
     """Wait until the nodes called `names` have their share; returns the health of the cluster."""
     from contextlib import nullcontext
 
-    from zkv.cli.clusterview import shares
-    from zkv.cli.live import progress
+    from zkv.cli.common.live import progress
     from zkv.runtime.client.admin_link import AdminLink
     from zkv.runtime.client.admin_waits import settling
+    from zkv.text.cluster import shares
 
     def launched() -> Any:
         return ask_launcher(run_dir, do="status", timeout_s=_START_S)["status"]

@@ -7,8 +7,8 @@ from typing import Any
 import click
 
 from zkv import __version__
-from zkv.cli.options import CONTEXT, Command, chosen, setting_options
-from zkv.cli.output import start_logging
+from zkv.cli.common.options import CONTEXT, Command, chosen, setting_options
+from zkv.cli.common.output import start_logging
 from zkv.core.settings import ClusterSettings, ManagerConfig
 
 EPILOG = """\

@@ -13,8 +13,8 @@ from typing import Any
 import click
 
 from zkv import __version__
-from zkv.cli.options import CONTEXT, MANAGER_HELP, Command, chosen, location_of, manager_of, setting_options
-from zkv.cli.output import echo, start_logging
+from zkv.cli.common.options import CONTEXT, MANAGER_HELP, Command, chosen, location_of, manager_of, setting_options
+from zkv.cli.common.output import echo, start_logging
 from zkv.core.settings import NodeConfig
 
 EPILOG = """\

@@ -11,8 +11,8 @@ from pathlib import Path
 import click
 
 from zkv import __version__
-from zkv.cli.options import CONTEXT, MANAGER_HELP, SECRET_OPTION, Command, location_of
-from zkv.cli.output import echo
+from zkv.cli.common.options import CONTEXT, MANAGER_HELP, SECRET_OPTION, Command, location_of
+from zkv.cli.common.output import echo
 from zkv.core.settings import WILDCARDS, is_loopback, join_endpoint
 from zkv.errors import SettingError
 from zkv.runtime.client.discovery import find_secret, is_launched, usual_run_dir

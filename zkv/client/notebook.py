@@ -33,7 +33,7 @@ def brief(value: Any) -> str:
 
 
 def of_status(status: Mapping[str, Any], link: str | None) -> str:
-    from zkv.cli.clusterview import headline, node_table
+    from zkv.text.cluster import headline, node_table
 
     return table(headline(status), *node_table(status), link)
 

@@ -7,8 +7,8 @@ from collections import Counter, deque
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from zkv.cli.render import counted
 from zkv.core.manager.membership.disk_reports import describe
+from zkv.text.render import counted
 
 KEPT: Final = 200
 _FAILURES: Final = {"death": "died", "down": "fell silent", "isolated": "was cut off"}

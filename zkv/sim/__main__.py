@@ -37,9 +37,9 @@ from typing import Any, Final, NamedTuple
 
 import click
 
-from zkv.cli.ending import stopped_by_signals
-from zkv.cli.live import is_terminal, progress
-from zkv.cli.options import Finite
+from zkv.cli.common.live import is_terminal, progress
+from zkv.cli.common.options import Finite
+from zkv.cli.common.signals import stopped_by_signals
 from zkv.core import operations
 from zkv.runtime.system import die_with
 from zkv.sim import limiters

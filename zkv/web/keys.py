@@ -17,8 +17,6 @@ from typing import Any, Final, NamedTuple
 
 from nicegui import background_tasks, ui
 
-from zkv.cli.portraits import SHOWN
-from zkv.cli.render import byte_count
 from zkv.client import Client
 from zkv.client.results import Key
 from zkv.client.scan import Walk
@@ -28,6 +26,8 @@ from zkv.core.shardmap import shard_of
 from zkv.errors import UsageError, ZkvError
 from zkv.monitor.observer import Observer
 from zkv.monitor.stories import duration
+from zkv.text.opaque_values import SHOWN
+from zkv.text.render import byte_count
 from zkv.web.widgets import attempt, button, html, line, section
 
 PAGE_KEYS: Final = 18

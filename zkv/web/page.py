@@ -10,11 +10,11 @@ from typing import Final
 
 from nicegui import ui
 
-from zkv.cli.clusterview import remarks
-from zkv.cli.render import counted
 from zkv.client import Client
 from zkv.core.placement.initial import natural_order
 from zkv.monitor.observer import ALL, Observer, View
+from zkv.text.cluster import remarks
+from zkv.text.render import counted
 from zkv.web import pictures
 from zkv.web.faults import Faults, Saboteur
 from zkv.web.keys import Keys

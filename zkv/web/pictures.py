@@ -9,11 +9,11 @@ from html import escape
 from itertools import cycle, groupby
 from typing import Any, Final
 
-from zkv.cli.render import byte_count
 from zkv.core.placement.initial import natural_order
 from zkv.core.shardmap import ShardMap
 from zkv.monitor.observer import ALL, Speed, View
 from zkv.monitor.stories import Happening
+from zkv.text.render import byte_count
 
 MANY_NODES: Final = 16
 """More than these are small tiles."""

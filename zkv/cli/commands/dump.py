@@ -16,15 +16,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from zkv.cli.ending import ended_by_signals
-from zkv.cli.options import CONTEXT, Command, UserPath, ask_first, held_by, manager_of, yes_option
-from zkv.cli.output import echo
-from zkv.cli.partial import announce, report_of, reporting
-from zkv.cli.render import as_json, byte_count, counted
-from zkv.cli.session import word
+from zkv.cli.common.client_context import word
+from zkv.cli.common.options import CONTEXT, Command, UserPath, ask_first, held_by, manager_of, yes_option
+from zkv.cli.common.output import echo
+from zkv.cli.common.partial_work import announce, report_of, reporting
+from zkv.cli.common.signals import ended_by_signals
 from zkv.dump.tally import Tally
 from zkv.errors import Unavailable, UsageError
 from zkv.runtime.clock import now_ms
+from zkv.text.render import as_json, byte_count, counted
 
 if TYPE_CHECKING:
     from zkv.core.settings import ClusterSettings
@@ -272,7 +272,7 @@ def _text(file: str, contents: Contents, done: Loaded, dry_run: bool, seconds: f
     if not dry_run:
         what = f"{counted(done.keys, 'key')} loaded from {file} ({byte_count(contents.bytes)})"
         return f"{what} within {seconds:.1f} s{others}"
-    from zkv.cli.clusterview import local_time
+    from zkv.text.cluster import local_time
 
     head = contents.head
     when = f", of {local_time(head.cluster_ms)}" if head.cluster_ms else ""

@@ -24,7 +24,7 @@ from typing import Any, Final, TypeVar
 import click
 from click.core import ParameterSource
 
-from zkv.cli.output import echo, printing_anything
+from zkv.cli.common.output import echo, printing_anything
 from zkv.core.locations import Location
 from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV, Setting, check_managers, settings_of
 from zkv.core.text import escape_controls
@@ -335,8 +335,8 @@ def ask_first(question: str, *, yes: bool) -> None:
 
 def held_by(manager: str, secret: str | None = None) -> str:
     """What the cluster of this manager holds, for the question of `ask_first`: "12 keys", or "" if there are none."""
-    from zkv.cli.render import counted
     from zkv.client import Client
+    from zkv.text.render import counted
 
     try:
         with Client(manager, subscribe=False, secret=secret) as kv:

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from zkv.cli.options import SECRET_OPTION, Commands, UserPath, manager_of
-from zkv.cli.output import echo
-from zkv.cli.partial import announce
+from zkv.cli.common.options import SECRET_OPTION, Commands, UserPath, manager_of
+from zkv.cli.common.output import echo
+from zkv.cli.common.partial_work import announce
 from zkv.errors import UsageError
 
 if TYPE_CHECKING:

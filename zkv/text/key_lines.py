@@ -11,9 +11,9 @@ import re
 import sys
 from typing import Final
 
-from zkv.cli.output import encoding_of
 from zkv.core.text import decode_text
 from zkv.errors import UsageError
+from zkv.text.render import encoding_of
 
 _QUOTED: Final = re.compile(r"([$b])'((?:[^\\']|\\[\\nrt]|\\x[0-9a-f]{2}|\\u[0-9a-f]{4}|\\U[0-9a-f]{8})*)'")
 _SHORT_ESCAPES: Final = {"\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t"}

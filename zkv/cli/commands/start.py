@@ -11,11 +11,10 @@ from typing import Any, Final
 
 import click
 
-from zkv.cli.launching import export_lines, process_table, run_dir_of, run_dir_option
-from zkv.cli.machines import check_options, machine_options, memory_of, remote_of
-from zkv.cli.options import Command, Failure, UserPath, chosen, setting_options, was_given
-from zkv.cli.output import echo
-from zkv.cli.render import counted
+from zkv.cli.commands.remote_options import check_options, machine_options, memory_of, remote_of
+from zkv.cli.common.launcher_context import export_lines, process_table, run_dir_of, run_dir_option
+from zkv.cli.common.options import Command, Failure, UserPath, chosen, setting_options, was_given
+from zkv.cli.common.output import echo
 from zkv.core.locations import parse_location
 from zkv.core.settings import SECRET_ENV, ClusterSettings
 from zkv.errors import SettingError
@@ -23,6 +22,7 @@ from zkv.local.plan import Autoscale, LaunchError, Plan, Remote, web_flags
 from zkv.local.resume import DEFAULT_PORT, Options, resume
 from zkv.local.rundir import RunDir, shown
 from zkv.runtime.files.atomic import write_atomically
+from zkv.text.render import counted
 
 _LAST_START: Final = "last-start.json"
 

@@ -15,10 +15,10 @@ from typing import Any, Final
 
 import click
 
-from zkv.cli.ending import stopped_by_signals
-from zkv.cli.options import EXIT_UNAVAILABLE, Command, Failure, Finite, UserPath
-from zkv.cli.output import echo
-from zkv.cli.render import as_json
+from zkv.cli.common.options import EXIT_UNAVAILABLE, Command, Failure, Finite, UserPath
+from zkv.cli.common.output import echo
+from zkv.cli.common.signals import stopped_by_signals
+from zkv.text.render import as_json
 
 Bar = Callable[[str, str], AbstractContextManager[Callable[[int, int], None]]]
 PER_S: Final = 450.0
@@ -89,7 +89,7 @@ def torment(
     """
     # Imported only now, so that --help and usage errors are fast.
     from zkv.bench.campaign.run import Campaign
-    from zkv.cli.live import progress
+    from zkv.cli.common.live import progress
     from zkv.dump.whole import WholeFile
 
     bar: Bar = (lambda label, unit: nullcontext(lambda done, total: None)) if quiet else progress

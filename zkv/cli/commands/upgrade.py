@@ -8,12 +8,12 @@ from typing import Any
 import click
 
 from zkv import __version__
-from zkv.cli.ending import ended_by_signals
-from zkv.cli.launching import ask_launcher, run_dir_of, run_dir_option, secret_of
-from zkv.cli.options import EXIT_UNAVAILABLE, Command, Failure
-from zkv.cli.output import echo
-from zkv.cli.render import as_json
+from zkv.cli.common.launcher_context import ask_launcher, run_dir_of, run_dir_option, secret_of
+from zkv.cli.common.options import EXIT_UNAVAILABLE, Command, Failure
+from zkv.cli.common.output import echo
+from zkv.cli.common.signals import ended_by_signals
 from zkv.errors import ZkvError
+from zkv.text.render import as_json
 
 EPILOG = """\
 Install the new version of zkv first, into the Python environment from which the cluster was started. The command

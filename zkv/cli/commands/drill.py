@@ -11,8 +11,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from zkv.cli.output import echo
-from zkv.cli.partial import Report
+from zkv.cli.common.output import echo
+from zkv.cli.common.partial_work import Report
 from zkv.client import Client
 from zkv.errors import TimedOut, Unavailable, UsageError
 from zkv.local.control import call

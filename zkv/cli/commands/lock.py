@@ -14,8 +14,8 @@ from collections.abc import Mapping, Sequence
 from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
-from zkv.cli.options import Failure
-from zkv.cli.output import echo
+from zkv.cli.common.options import Failure
+from zkv.cli.common.output import echo
 from zkv.client.options import TIMEOUT_LIMIT_S
 from zkv.errors import LockLost, ZkvError
 from zkv.runtime.clock import now_ms

@@ -7,9 +7,9 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from zkv.cli.render import as_text, byte_count, counted, table
 from zkv.core.text import one_line
 from zkv.errors import UsageError
+from zkv.text.render import as_text, byte_count, counted, table
 
 if TYPE_CHECKING:
     from zkv.core.shardmap import Member, ShardMap

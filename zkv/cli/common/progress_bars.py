@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from zkv.cli.clusterview import shares
-from zkv.cli.render import counted
+from zkv.text.cluster import shares
+from zkv.text.render import counted
 
 
 class Meter(NamedTuple):

@@ -12,7 +12,7 @@ from typing import Final, NoReturn
 
 import click
 
-from zkv.cli.output import echo
+from zkv.cli.common.output import echo
 
 _ENDING: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _AGAIN_S: Final = 0.05

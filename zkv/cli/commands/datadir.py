@@ -8,10 +8,10 @@ from typing import Any, Final
 
 import click
 
-from zkv.cli.options import CONTEXT, Command, UserPath
-from zkv.cli.output import echo
-from zkv.cli.render import as_json, byte_count, counted
+from zkv.cli.common.options import CONTEXT, Command, UserPath
+from zkv.cli.common.output import echo
 from zkv.errors import UsageError
+from zkv.text.render import as_json, byte_count, counted
 
 EXIT_FAULTS: Final = 1
 _PATH: Final = UserPath(exists=True, path_type=Path)

@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
-from zkv.cli.clusterview import event_line, headline, node_table, remarks
-from zkv.cli.meters import Meter
-from zkv.cli.output import echo
+from zkv.cli.common.output import echo
+from zkv.cli.common.progress_bars import Meter
 from zkv.core.text import one_line
+from zkv.text.cluster import event_line, headline, node_table, remarks
 
 if TYPE_CHECKING:
     from rich.console import RenderableType

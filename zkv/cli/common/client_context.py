@@ -16,15 +16,15 @@ from typing import Any, Final, NoReturn, TypeVar
 
 import click
 
-from zkv.cli.keylines import key_text
-from zkv.cli.options import EXIT_CONDITION, EXIT_MISSING, MANAGER_HELP, SECRET_OPTION, Command, location_of
-from zkv.cli.output import echo, echo_raw
-from zkv.cli.render import as_json, as_raw
+from zkv.cli.common.options import EXIT_CONDITION, EXIT_MISSING, MANAGER_HELP, SECRET_OPTION, Command, location_of
+from zkv.cli.common.output import echo, echo_raw
 from zkv.core.locations import Location, checked_namespace
 from zkv.core.settings import VALUE_BYTES_MOST
 from zkv.core.text import decode_text
 from zkv.core.units import exact_size
 from zkv.errors import SettingError, TooLarge, ZkvError
+from zkv.text.key_lines import key_text
+from zkv.text.render import as_json, as_raw
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -289,8 +289,8 @@ class Session:
     def open(self, *, limit_s: float | None = None, subscribe: bool = False) -> Client:
         """Return a new client, for a command that prints its own errors. The arguments are those of `client`."""
         manager = self.manager
-        from zkv.cli.portraits import SHOWN
         from zkv.client import Client  # after the check, which needs no ZeroMQ
+        from zkv.text.opaque_values import SHOWN
 
         timeout_s = self.timeout_s if limit_s is None else min(self.timeout_s, limit_s)
         kv = Client(manager, timeout_s=timeout_s, subscribe=subscribe)
@@ -302,7 +302,7 @@ class Session:
     ) -> None:
         """Run `write`, which returns a result or an error for each key, and show those. If the command does not
         succeed, report how many keys were written; `verb` is the word for that, such as "stored"."""
-        from zkv.cli.partial import report_of, reporting
+        from zkv.cli.common.partial_work import report_of, reporting
         from zkv.dump.tally import Tally, main_error
 
         tally = Tally(len(keys))

@@ -7,10 +7,7 @@ from typing import Any, Final
 
 import click
 
-from zkv.cli.keylines import is_quoted, key_text, keys_in
-from zkv.cli.output import echo
-from zkv.cli.render import as_text
-from zkv.cli.session import (
+from zkv.cli.common.client_context import (
     Session,
     ack_option,
     end_missing,
@@ -26,7 +23,10 @@ from zkv.cli.session import (
     version_option,
     word,
 )
+from zkv.cli.common.output import echo
 from zkv.errors import WrongType, ZkvError
+from zkv.text.key_lines import is_quoted, key_text, keys_in
+from zkv.text.render import as_text
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

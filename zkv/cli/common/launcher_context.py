@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from zkv.cli.options import Failure, UserPath
+from zkv.cli.common.options import Failure, UserPath
 from zkv.core.settings import SECRET_ENV
 from zkv.local.plan import MANAGER, LaunchError
 from zkv.local.rundir import RunDir
@@ -60,7 +60,7 @@ def export_lines(manager: str, secret: str) -> list[str]:
 
 
 def process_table(status: dict[str, Any], *, with_state: bool) -> str:
-    from zkv.cli.render import table
+    from zkv.text.render import table
 
     rows = [*status.get("managers", [{"name": MANAGER, **status["manager"]}]), *status["nodes"]]
     rows = [{"state": "up" if row["up"] else "dead"} | row for row in rows]

@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 
 import click
 
-from zkv.cli.ending import ended_by_signals
-from zkv.cli.options import Failure, cause_of
-from zkv.cli.output import echo
-from zkv.cli.render import as_json, counted
+from zkv.cli.common.options import Failure, cause_of
+from zkv.cli.common.output import echo
+from zkv.cli.common.signals import ended_by_signals
 from zkv.dump.tally import Tally
+from zkv.text.render import as_json, counted
 
 
 class Report(NamedTuple):

@@ -13,14 +13,14 @@ from typing import Any, Final
 
 import click
 
-from zkv.cli.counter import counter
-from zkv.cli.keylines import key_text
-from zkv.cli.options import ask_first, yes_option
-from zkv.cli.output import echo
-from zkv.cli.render import as_json, as_text, counted
-from zkv.cli.session import REQUEST_LIMIT_S, Session, operation, word
+from zkv.cli.common.client_context import REQUEST_LIMIT_S, Session, operation, word
+from zkv.cli.common.options import ask_first, yes_option
+from zkv.cli.common.output import echo
+from zkv.cli.common.progress_line import counter
 from zkv.core.protocol import wire
 from zkv.errors import UsageError, ZkvError
+from zkv.text.key_lines import key_text
+from zkv.text.render import as_json, as_text, counted
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -158,7 +158,7 @@ def flush(ctx: click.Context, /, prefix: str, everything: bool, yes: bool, of_by
         raise click.UsageError("name a PREFIX, or say --all to delete every key" + " (not both)" * bool(prefix))
     session, start = Session(ctx, options), _start(prefix, of_bytes)
     prefixes: list[str | bytes] = [start] if prefix or of_bytes else ["", b""]
-    from zkv.cli.partial import report_of, reporting
+    from zkv.cli.common.partial_work import report_of, reporting
     from zkv.dump.tally import Tally
 
     tally = Tally()

@@ -6,24 +6,15 @@ text. Only `--raw` into a pipe or file, dumps and progress displays do not go th
 
 from __future__ import annotations
 
-import codecs
 import io
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Final
 
 import click
 
 from zkv.core.text import escape_controls, one_line
-
-DIGITS_LIMIT: Final = 100_000
-"""Longer integers are printed in hexadecimal, because conversion to decimal takes quadratic time."""
-
-
-def encoding_of(stream: object) -> str:
-    """Return the canonical name of a text stream's encoding."""
-    return codecs.lookup(getattr(stream, "encoding", None) or "utf-8").name
+from zkv.text.render import DIGITS_LIMIT, encoding_of
 
 
 def echo(text: str = "", *, err: bool = False) -> None:

@@ -3,19 +3,26 @@
 
 from __future__ import annotations
 
+import codecs
 import re
 import sys
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Final
 
-from zkv.cli.output import DIGITS_LIMIT, encoding_of
 from zkv.core.text import CONTROLS, one_line
 
-__all__ = ["as_json", "as_raw", "as_text", "byte_count", "counted", "table"]
+__all__ = ["DIGITS_LIMIT", "as_json", "as_raw", "as_text", "byte_count", "counted", "encoding_of", "table"]
 
+DIGITS_LIMIT: Final = 100_000
+"""Longer integers are printed in hexadecimal, because conversion to decimal takes quadratic time."""
 _DECIMAL_BITS = int(DIGITS_LIMIT * 3.32)  # just below log2(10) bits for each digit
 _SPOKEN = frozenset(("datetime", "decimal", "uuid"))
 """Modules whose types are shown as plain text, without the type's name."""
+
+
+def encoding_of(stream: object) -> str:
+    """Return the canonical name of a text stream's encoding."""
+    return codecs.lookup(getattr(stream, "encoding", None) or "utf-8").name
 
 
 def as_text(value: object) -> str:

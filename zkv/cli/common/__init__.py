@@ -1,0 +1,1 @@
+"""Options, output and signal handling that the commands share."""

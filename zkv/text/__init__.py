@@ -1,0 +1,1 @@
+"""Formatting of values and cluster status, shared by the commands, notebooks and the web page."""
