@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from zkv.errors import (
         AccessDenied,
         ClosedError,
+        LaunchError,
         LockLost,
         ManagerUnreachable,
         NotFormed,
@@ -38,8 +39,7 @@ if TYPE_CHECKING:
         WrongType,
         ZkvError,
     )
-    from zkv.local import LocalCluster
-    from zkv.local.plan import LaunchError
+    from zkv.launcher.local_cluster import LocalCluster
     from zkv.runtime.client.admin_link import AdminRefused
 
 __version__ = "0.2.0"
@@ -82,8 +82,7 @@ _HOMES = {
     **dict.fromkeys(
         ("AsyncClient", "Client", "DeleteResult", "Entry", "Event", "Map", "PutResult", "CallReport"), "zkv.client"
     ),
-    "LocalCluster": "zkv.local",
-    "LaunchError": "zkv.local.plan",
+    "LocalCluster": "zkv.launcher.local_cluster",
     "AdminRefused": "zkv.runtime.client.admin_link",
 }
 

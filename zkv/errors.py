@@ -34,6 +34,7 @@ from typing import Any, Final
 __all__ = [
     "AccessDenied",
     "ClosedError",
+    "LaunchError",
     "LockLost",
     "ManagerUnreachable",
     "NotFormed",
@@ -209,3 +210,25 @@ class ProtocolError(ZkvError):
 
 class ClosedError(ZkvError):
     """The client is closed."""
+
+
+class LaunchError(ZkvError):
+    """A cluster of local processes could not be started, or a request to its launcher failed.
+
+    `exit_status`: the exit status of a command that ends with this error: 2 if it was asked for something impossible (a
+    port in use, an unknown name), else 3, as with all commands.
+    """
+
+    def __init__(self, message: str, *, exit_status: int = 3) -> None:
+        super().__init__(message)
+        self.exit_status = exit_status
+        self.nodes: list[dict[str, Any]] = []
+        """The nodes that a request to add several has started despite this error."""
+
+
+class NotRunning(LaunchError):
+    """No launcher runs in the run directory."""
+
+
+class NoAnswer(LaunchError):
+    """The launcher did not answer in time. It may still carry out the request."""

@@ -30,8 +30,8 @@ from experiments.failures import namespaces
 from experiments.shared.engines import Site, missing, until
 from experiments.shared.load import loaded
 from experiments.shared.record import experiment, record
-from zkv.local.control import call
-from zkv.local.rundir import RunDir
+from zkv.launcher.control.channel import call
+from zkv.launcher.files.rundir import RunDir
 from zkv.runtime.client.admin_link import AdminLink
 
 HOSTS: Final = ("alpha", "beta", "gamma", "delta", "epsilon")

@@ -28,7 +28,7 @@ from experiments.shared.processes import Children, Closing
 from zkv import Client
 from zkv.core.settings import BOOT_ID_HIGH, BOOT_ID_LOW
 from zkv.errors import TimedOut
-from zkv.local.processes import python_command
+from zkv.launcher.processes import python_command
 from zkv.runtime.client.admin_link import AdminLink
 from zkv.runtime.client.admin_waits import draining, settling
 from zkv.runtime.parent_process import BOOT_ID_ENV

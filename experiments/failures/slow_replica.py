@@ -32,8 +32,8 @@ from experiments.shared.measuring import percentile
 from experiments.shared.processes import Children, free_ports
 from experiments.shared.record import experiment, record
 from zkv import Client
-from zkv.local.ports import HOST
-from zkv.local.processes import python_command
+from zkv.launcher.ports import HOST
+from zkv.launcher.processes import python_command
 from zkv.runtime.client.admin_link import AdminLink
 
 NODES: Final = 3

@@ -34,7 +34,7 @@ from experiments.shared.measuring import summary
 from experiments.shared.processes import Children, Closing
 from experiments.shared.record import experiment, record
 from zkv.cli.common.live import progress
-from zkv.local.processes import python_command
+from zkv.launcher.processes import python_command
 from zkv.runtime.client.admin_link import AdminLink
 
 MANAGERS: Final = ("manager1", "manager2", "manager3")

@@ -32,7 +32,7 @@ sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repositor
 from experiments.shared.processes import Children, free_ports
 from experiments.shared.record import ROOT, experiment, record
 from zkv import LocalCluster
-from zkv.local.ports import HOST
+from zkv.launcher.ports import HOST
 
 MODULE: Final = "experiments.failures.webservers_application"
 SERVERS: Final = ("uwsgi", "uwsgi-threads", "gunicorn-sync", "gunicorn-gthread", "gunicorn-gevent", "uvicorn")

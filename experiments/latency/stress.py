@@ -41,7 +41,7 @@ from zkv.bench.clients import Show, exact_loop
 from zkv.bench.pacing import SECOND_NS
 from zkv.bench.tally import GET, PUT, Tally, table_of
 from zkv.cli.common.live import progress
-from zkv.local.plan import LaunchError
+from zkv.errors import LaunchError
 
 QUICK_S: Final = 5.0
 UNDER_WAY: Final = 1000

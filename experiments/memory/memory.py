@@ -51,8 +51,8 @@ from zkv import Client, LocalCluster
 from zkv.cli.common.live import progress
 from zkv.core.node.storage.entries import size_of_stored, stored
 from zkv.core.node.storage.sizes import ENTRY_BYTES, size_of
-from zkv.local.ports import HOST
-from zkv.local.processes import python_command
+from zkv.launcher.ports import HOST
+from zkv.launcher.processes import python_command
 from zkv.runtime.client.admin_link import AdminLink
 
 SIZES: Final = (16, 100, 1000)

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from experiments.failures import namespaces
 from experiments.shared.processes import Children, Closing, free_ports
-from zkv.local.processes import child_environment
+from zkv.launcher.processes import child_environment
 from zkv.runtime.manager.stores import Unanswered
 from zkv.runtime.manager.stores.etcd import Etcd
 

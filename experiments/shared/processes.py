@@ -25,8 +25,8 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
-from zkv.local.ports import HOST
-from zkv.local.processes import child_environment
+from zkv.launcher.ports import HOST
+from zkv.launcher.processes import child_environment
 
 READY_S: Final = 20.0
 """How long a program may take until it is ready."""

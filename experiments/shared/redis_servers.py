@@ -15,7 +15,7 @@ from importlib.metadata import version
 from typing import Any, Final
 
 from experiments.shared.processes import Children, Closing, free_ports
-from zkv.local.ports import HOST
+from zkv.launcher.ports import HOST
 
 SLOTS: Final = 16384
 FORM_S: Final = 60.0

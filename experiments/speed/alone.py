@@ -37,7 +37,7 @@ from experiments.speed.floor_client import EchoClient, FloorClient
 from experiments.speed.throughput_rounds import real_bytes
 from experiments.speed.versions import Version, unpack
 from experiments.speed.versions_client import COROUTINES, KEYS, LARGE, VALUE, awaited, coroutines
-from zkv.local.ports import HOST
+from zkv.launcher.ports import HOST
 
 TURN_S: Final = 0.1
 BARE: Final = "a bare round trip"

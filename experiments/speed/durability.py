@@ -31,7 +31,7 @@ from experiments.shared.processes import Children, free_ports
 from experiments.shared.record import experiment, record
 from zkv import Client, LocalCluster
 from zkv.cli.common.live import progress
-from zkv.local.ports import HOST
+from zkv.launcher.ports import HOST
 
 MEMORY: Final = "none"
 KINDS: Final = (MEMORY, "process", "disk")

@@ -35,7 +35,7 @@ from experiments.speed.sides import (
     ZkvFace,
     ZkvServers,
 )
-from zkv.local.ports import HOST
+from zkv.launcher.ports import HOST
 
 BATCHED: Final = "batched"
 PIPELINED: Final = "pipelined"

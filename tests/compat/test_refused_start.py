@@ -8,7 +8,7 @@ import pytest
 
 from tests.compat.releases import extract, is_available
 from zkv import LocalCluster
-from zkv.local.keeping import left_in
+from zkv.launcher.files.datadir import left_in
 from zkv.runtime.transport.secret import Secret, write_secrets
 
 pytestmark = [

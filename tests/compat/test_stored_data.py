@@ -12,8 +12,8 @@ from tests.compat.releases import RELEASES
 from tests.compat.support import FIXTURES, WAIT_S, cli, cli_json, copy_of, read_json, versions_with
 from zkv import Client, LocalCluster, SettingError, TimedOut
 from zkv.codecs import PickleCodec
-from zkv.local.plan import Remote
-from zkv.remote.places import Places
+from zkv.launcher.remote.data_locations import Places
+from zkv.launcher.spec import Remote
 from zkv.runtime.transport.secret import read_secrets
 
 pytestmark = pytest.mark.process

@@ -20,7 +20,7 @@ import pytest
 from click.testing import CliRunner
 
 from zkv import LocalCluster
-from zkv.local.processes import child_environment
+from zkv.launcher.processes import child_environment
 
 # Inherited by every process that the tests start, however far down, also by those whose parent is gone.
 # (Not ZKV_…: those variables are settings, and a launcher does not hand them on.)

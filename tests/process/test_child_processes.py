@@ -1,4 +1,4 @@
-"""Single child processes: `zkv.local.processes`, which starts them, and `zkv.runtime.parent_process`, which they use."""
+"""Single child processes: `zkv.launcher.processes`, which starts them, and `zkv.runtime.parent_process`, which they use."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from tests.process.support import WAIT_S, environment, gone, is_up, sleeper
-from zkv.local.loop import Loop
-from zkv.local.processes import Child, child_environment
+from zkv.launcher.loop import Loop
+from zkv.launcher.processes import Child, child_environment
 from zkv.runtime.system import signal_process, start_time_of
 
 pytestmark = [
@@ -74,8 +74,8 @@ def test_output_goes_to_the_log(loop: Loop, tmp_path: Path) -> None:
 PARENT = f"""
 import sys
 from pathlib import Path
-from zkv.local.loop import Loop
-from zkv.local.processes import Child
+from zkv.launcher.loop import Loop
+from zkv.launcher.processes import Child
 child = Child(Loop(), "child", [sys.executable, "-c", {SLEEP!r}], log=Path(sys.argv[1]), on_ready=print, on_exit=print)
 print(child.pid, flush=True)
 sys.stdin.read()

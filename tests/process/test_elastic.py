@@ -18,8 +18,8 @@ import pytest
 from tests.process.support import WAIT_S, command, environment, eventually, gone, run, succeed
 from zkv import LocalCluster
 from zkv.core.shardmap import UP
-from zkv.errors import ShardUnavailable, UsageError
-from zkv.local.plan import Autoscale, LaunchError
+from zkv.errors import LaunchError, ShardUnavailable, UsageError
+from zkv.launcher.spec import Autoscale
 from zkv.runtime.client.admin_link import AdminLink, AdminRefused
 
 pytestmark = [

@@ -21,7 +21,7 @@ from zkv.core.manager.state.election import HEAD
 from zkv.core.manager.state.pages import RING_PAGES, Book
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, Member, Shard, ShardMap
-from zkv.local.processes import python_command
+from zkv.launcher.processes import python_command
 from zkv.runtime.client.admin_link import AdminLink
 from zkv.runtime.manager.stores import Unanswered, etcd_client, etcd_owner
 from zkv.runtime.manager.stores.etcd import REQUEST_BYTES, Etcd

@@ -15,7 +15,7 @@ import pytest
 from experiments.shared.load import Written
 from tests.process.distance import Distance
 from tests.process.support import WAIT_S
-from zkv.local.processes import child_environment, python_command
+from zkv.launcher.processes import child_environment, python_command
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 

@@ -17,9 +17,9 @@ import pytest
 
 from tests.process.support import eventually, gone, run, succeed
 from zkv import Client, LocalCluster, ShardUnavailable, ZkvError
-from zkv.errors import SettingError
-from zkv.local.keeping import kept, left_in
-from zkv.local.plan import LaunchError, Plan
+from zkv.errors import LaunchError, SettingError
+from zkv.launcher.files.datadir import kept, left_in
+from zkv.launcher.spec import Plan
 from zkv.runtime.wal.segments import Damaged
 from zkv.runtime.wal.writer import Log
 

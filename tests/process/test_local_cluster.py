@@ -16,8 +16,7 @@ import pytest
 
 from tests.process.support import WAIT_S, environment, eventually, gone, is_up, succeed
 from zkv import LocalCluster
-from zkv.errors import SettingError
-from zkv.local.plan import LaunchError
+from zkv.errors import LaunchError, SettingError
 
 pytestmark = [
     pytest.mark.process,

@@ -15,7 +15,7 @@ from experiments.failures.machines import HOSTS, Trial, torment_on_slurm, tormen
 from experiments.shared.engines import Site, missing, until
 from tests.process.pages import ROOT, Comparison, blocks_of
 from tests.process.support import gone
-from zkv.remote.slurm import job_state
+from zkv.launcher.remote.slurm import job_state
 
 pytestmark = pytest.mark.process
 on_ssh, on_slurm = (pytest.mark.parametrize("site", [daemon], indirect=True) for daemon in ("sshd", "slurmd"))

@@ -11,8 +11,7 @@ import pytest
 
 from tests.process.support import WAIT_S, eventually
 from zkv import LocalCluster
-from zkv.errors import TimedOut, UsageError
-from zkv.local.plan import LaunchError
+from zkv.errors import LaunchError, TimedOut, UsageError
 from zkv.runtime.client.admin_link import AdminLink
 
 pytestmark = [

@@ -11,9 +11,9 @@ import pytest
 from tests.process.support import eventually, run, succeed
 from zkv import Client, LaunchError, LocalCluster
 from zkv.errors import SettingError
-from zkv.local.control import call
-from zkv.local.datacheck import node_directories
-from zkv.local.rundir import RunDir
+from zkv.launcher.control.channel import call
+from zkv.launcher.files.data_check import node_directories
+from zkv.launcher.files.rundir import RunDir
 from zkv.runtime.wal.node_directory import has_segments
 
 pytestmark = pytest.mark.process

@@ -13,7 +13,7 @@ from experiments.shared.processes import Children
 from tests.process.support import WAIT_S, eventually, succeed
 from zkv import Client
 from zkv.cli.admin import main as admin
-from zkv.local.processes import python_command
+from zkv.launcher.processes import python_command
 from zkv.runtime.client.admin_link import AdminLink
 
 pytestmark = pytest.mark.process

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from tests.process.support import WAIT_S, run, succeed
-from zkv.local.rundir import RunDir
-from zkv.local.upgrade import RollingUpgrade
+from zkv.launcher.files.rundir import RunDir
+from zkv.launcher.upgrade import RollingUpgrade
 from zkv.runtime.client.admin_link import AdminLink
 
 pytestmark = pytest.mark.process

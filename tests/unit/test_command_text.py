@@ -18,8 +18,8 @@ from zkv.cli.common.options import Command, setting_options
 from zkv.cli.common.output import echo, echo_raw, printing_anything
 from zkv.core.settings import VALUE_BYTES_MOST, ClusterSettings, ManagerConfig, NodeConfig
 from zkv.errors import SettingError, TooLarge, UsageError
-from zkv.local.plan import nodes_of_shard_map
-from zkv.remote.hosts import Host, read_hosts
+from zkv.launcher.remote.hostfile import Host, read_hosts
+from zkv.launcher.spec import nodes_of_shard_map
 from zkv.runtime.manager.placement_file import LayoutFile
 from zkv.runtime.transport.secret import Secret, read_secrets, write_secrets
 from zkv.text.cluster import event_line

@@ -14,10 +14,10 @@ import pytest
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address
 from zkv.errors import UsageError
-from zkv.local.control import Reply
-from zkv.local.loop import Loop
-from zkv.local.partitions import CUTS_LIMIT, Partitions
-from zkv.local.rundir import RunDir
+from zkv.launcher.control.channel import Reply
+from zkv.launcher.files.rundir import RunDir
+from zkv.launcher.loop import Loop
+from zkv.launcher.partitions import CUTS_LIMIT, Partitions
 from zkv.runtime.node.partition_filter import ROUTES_LIMIT, Partition
 from zkv.runtime.partition_file import CLIENTS, CUTS_FD_ENV, CUTS_FILE_ENV, Cut, Cuts
 from zkv.runtime.transport.poller import Poller

@@ -15,12 +15,12 @@ import pytest
 from zkv.cli.commands.remote_options import BESIDE_NODE_BYTES, memory_of
 from zkv.core.shardmap import Shard, ShardMap
 from zkv.errors import SettingError
-from zkv.local.loop import Loop
-from zkv.local.plan import Remote
-from zkv.remote import slurm
-from zkv.remote.engines import Allocation, Slurm, Ssh
-from zkv.remote.keeper import _is_usable
-from zkv.remote.launcher import SILENCE, ManyMachines
+from zkv.launcher.loop import Loop
+from zkv.launcher.remote import slurm
+from zkv.launcher.remote.agent import _is_usable
+from zkv.launcher.remote.backends import Allocation, Slurm, Ssh
+from zkv.launcher.remote.supervisor import SILENCE, ManyMachines
+from zkv.launcher.spec import Remote
 from zkv.runtime.node.resident_memory import MIB, overhead_bytes
 
 BUSY = "echo 'slurm_load_jobs error: Socket timed out on send/recv operation' >&2; exit 1"

@@ -10,10 +10,10 @@ from contextlib import closing
 import pytest
 
 from zkv.dump.whole import WholeFile
-from zkv.errors import SettingError, UsageError
-from zkv.local.keeping import kept
-from zkv.local.plan import LaunchError, Plan
-from zkv.local.rundir import RunDir
+from zkv.errors import LaunchError, SettingError, UsageError
+from zkv.launcher.files.datadir import kept
+from zkv.launcher.files.rundir import RunDir
+from zkv.launcher.spec import Plan
 from zkv.runtime.files.lock import LocksUnsupported, open_locked
 from zkv.runtime.manager.stores.sqlite import Sqlite
 from zkv.runtime.wal.node_directory import adopt_copy, check_unused

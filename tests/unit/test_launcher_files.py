@@ -12,16 +12,16 @@ from types import SimpleNamespace
 import pytest
 
 from zkv.cli.commands.remote_options import remote_of
-from zkv.errors import ManagerUnreachable, SettingError
-from zkv.local import disk
-from zkv.local.disk import Content, FileWriter, full_disk
-from zkv.local.keeping import left_in, plan_files
-from zkv.local.nodes import Nodes
-from zkv.local.plan import Autoscale, LaunchError, Plan, Remote, Traits
-from zkv.local.resume import Options, resume
-from zkv.local.rundir import RunDir
-from zkv.remote.keeper import _running_in
-from zkv.remote.places import Places
+from zkv.errors import LaunchError, ManagerUnreachable, SettingError
+from zkv.launcher.files import disk_writer
+from zkv.launcher.files.datadir import left_in, plan_files
+from zkv.launcher.files.disk_writer import Content, FileWriter, full_disk
+from zkv.launcher.files.resume import Options, resume
+from zkv.launcher.files.rundir import RunDir
+from zkv.launcher.nodes import Nodes
+from zkv.launcher.remote.agent import _running_in
+from zkv.launcher.remote.data_locations import Places
+from zkv.launcher.spec import Autoscale, Plan, Remote, Traits
 from zkv.runtime.client.discovery import find_manager
 from zkv.runtime.files.origin import is_copied, origin_of
 from zkv.runtime.partition_file import Cuts
@@ -161,20 +161,20 @@ def test_remote_of_keeps_each_slurm_option_that_is_not_given():
 
 
 def test_file_writer_update_returns_while_disk_blocks_and_retries_after_failure(tmp_path, monkeypatch):
-    release, write = threading.Event(), disk.write_atomically
+    release, write = threading.Event(), disk_writer.write_atomically
 
     def blocked(*arguments, **options):
         release.wait(30)
         raise OSError(errno.ENOSPC, "full")
 
-    monkeypatch.setattr(disk, "write_atomically", blocked)
+    monkeypatch.setattr(disk_writer, "write_atomically", blocked)
     writer, files = FileWriter(lambda message: None), {tmp_path / "plan.json": Content(b"1")}
     writer.update(files)
     assert writer.failures == {}
     release.set()
     writer.flush()
     assert writer.failures == {tmp_path / "plan.json": "full"}
-    monkeypatch.setattr(disk, "write_atomically", write)
+    monkeypatch.setattr(disk_writer, "write_atomically", write)
     writer.update(files)
     writer.close()
     assert (writer.failures, (tmp_path / "plan.json").read_bytes()) == ({}, b"1")

@@ -14,15 +14,15 @@ import pytest
 
 from zkv.core.placement.layout import parse
 from zkv.core.settings import ClusterSettings
-from zkv.errors import SettingError
-from zkv.local.autoscale import Autoscaler, Change
-from zkv.local.backoff import Backoff
-from zkv.local.control import ControlServer, Reply, call
-from zkv.local.loop import Loop
-from zkv.local.nodes import Nodes
-from zkv.local.plan import Autoscale, LaunchError, NotRunning, Plan, Traits, node_names, nodes_of_shard_map
-from zkv.local.ports import reserve
-from zkv.local.rundir import RunDir
+from zkv.errors import LaunchError, NotRunning, SettingError
+from zkv.launcher.autoscale import Autoscaler, Change
+from zkv.launcher.backoff import Backoff
+from zkv.launcher.control.channel import ControlServer, Reply, call
+from zkv.launcher.files.rundir import RunDir
+from zkv.launcher.loop import Loop
+from zkv.launcher.nodes import Nodes
+from zkv.launcher.ports import reserve
+from zkv.launcher.spec import Autoscale, Plan, Traits, node_names, nodes_of_shard_map
 
 
 @pytest.fixture

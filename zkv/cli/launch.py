@@ -22,8 +22,8 @@ from zkv.cli.common.launcher_context import (
 )
 from zkv.cli.common.options import EXIT_INTERRUPTED, Commands, Failure, Size, ask_first, held_by, yes_option
 from zkv.cli.common.output import echo
-from zkv.errors import ZkvError
-from zkv.local.plan import MANAGER, LaunchError, NoAnswer
+from zkv.errors import LaunchError, NoAnswer, ZkvError
+from zkv.launcher.spec import MANAGER
 from zkv.text.render import as_json, counted
 
 _QUEUE_S: Final = 86_400.0
@@ -212,7 +212,7 @@ def stop(yes: bool, run_dir: Path | None) -> None:
     If it was started with --durability none its data is gone then: on a terminal it asks first, if there are any keys.
     The exit status is 3 if a node could not save its data.
     """
-    from zkv.local.datacheck import has_node_data
+    from zkv.launcher.files.data_check import has_node_data
 
     where = f"the cluster in {run_dir_of(run_dir)}"
     data_dir, on, phase = map(run_dir_of(run_dir).read().get, ("data_dir", "on", "phase"))

@@ -58,7 +58,7 @@ def main(
 ) -> None:
     """Serve a live page of a cluster, and /metrics for Prometheus."""
     check_installed()
-    from zkv.local.rundir import RunDir
+    from zkv.launcher.files.rundir import RunDir
     from zkv.web.access import address_of, token_of
 
     host = host.removeprefix("[").removesuffix("]")

@@ -1,6 +1,6 @@
 """What a launcher tells the processes that it starts: their boot ids, and how to notice that it has ended.
 
-On Linux the kernel kills a launcher's children when it ends (see `zkv.local.processes`). On other systems nodes and
+On Linux the kernel kills a launcher's children when it ends (see `zkv.launcher.processes`). On other systems nodes and
 managers call `parent_is_gone` now and then, and end when it returns True.
 """
 

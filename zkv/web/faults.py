@@ -13,8 +13,8 @@ from typing import Any, Final
 from zkv.client import Client
 from zkv.core.placement.initial import natural_order
 from zkv.errors import UsageError
-from zkv.local.control import call
-from zkv.local.rundir import RunDir
+from zkv.launcher.control.channel import call
+from zkv.launcher.files.rundir import RunDir
 from zkv.monitor.canary import Canary
 from zkv.monitor.caution import check_room, one_at_a_time
 from zkv.monitor.observer import Observer, View

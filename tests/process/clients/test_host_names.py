@@ -11,7 +11,7 @@ PROGRAM = """
 import asyncio, subprocess, sys
 from contextlib import ExitStack
 import zkv
-from zkv.local.processes import python_command
+from zkv.launcher.processes import python_command
 from zkv.runtime import names
 from zkv.runtime.client.admin_link import AdminLink
 from zkv.runtime.client.admin_waits import settling

@@ -11,7 +11,7 @@ import pytest
 COMMON = """
 import asyncio, os, socket, subprocess, sys
 import zkv
-from zkv.local.processes import python_command
+from zkv.launcher.processes import python_command
 from zkv.runtime.client.admin_link import AdminLink
 from zkv.runtime.client.admin_waits import settling
 

@@ -34,7 +34,7 @@ from zkv.bench.campaign.torment import Tormentor
 from zkv.bench.campaign.walks import OLD, Walker
 from zkv.bench.campaign.watch import WatchWorker
 from zkv.errors import ZkvError
-from zkv.local import LocalCluster
+from zkv.launcher.local_cluster import LocalCluster
 from zkv.runtime.client.admin_link import AdminLink
 
 GENERATION_S: Final = (3.5, 10.0)

@@ -17,9 +17,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from zkv.bench.campaign.outages import Fault
-from zkv.errors import UsageError, ZkvError
-from zkv.local import LocalCluster
-from zkv.local.plan import LaunchError
+from zkv.errors import LaunchError, UsageError, ZkvError
+from zkv.launcher.local_cluster import LocalCluster
 from zkv.runtime.client.admin_link import AdminLink
 
 MANAGER: Final = "manager"

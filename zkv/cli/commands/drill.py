@@ -14,10 +14,9 @@ from typing import Any, Final
 from zkv.cli.common.output import echo
 from zkv.cli.common.partial_work import Report
 from zkv.client import Client
-from zkv.errors import TimedOut, Unavailable, UsageError
-from zkv.local.control import call
-from zkv.local.plan import LaunchError
-from zkv.local.rundir import RunDir
+from zkv.errors import LaunchError, TimedOut, Unavailable, UsageError
+from zkv.launcher.control.channel import call
+from zkv.launcher.files.rundir import RunDir
 from zkv.monitor.canary import Canary
 from zkv.monitor.caution import check_room, one_at_a_time
 from zkv.monitor.stories import duration

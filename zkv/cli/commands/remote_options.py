@@ -13,7 +13,7 @@ from typing import Any, Final
 import click
 
 from zkv.errors import SettingError
-from zkv.local.plan import Remote
+from zkv.launcher.spec import Remote
 
 DATA_PART: Final = 0.6
 """The largest part of --mem that is used for data. Slurm ends a job that takes more memory than it was granted."""
@@ -55,7 +55,7 @@ def check_options(given: Mapping[str, Any]) -> None:
 
 def remote_of(given: Mapping[str, Any], data_dir: str | None, durability: str | None, former: Remote | None) -> Remote:
     """`durability`: if it was given. `former`: that of the cluster whose data this start has. Raises SettingError."""
-    from zkv.remote.places import HOME
+    from zkv.launcher.remote.data_locations import HOME
     from zkv.runtime.manager.stores.etcd import Etcd
 
     on, state = given["on"], given["state"] or (former.state if former else "")

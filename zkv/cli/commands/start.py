@@ -17,10 +17,10 @@ from zkv.cli.common.options import Command, Failure, UserPath, chosen, setting_o
 from zkv.cli.common.output import echo
 from zkv.core.locations import parse_location
 from zkv.core.settings import SECRET_ENV, ClusterSettings
-from zkv.errors import SettingError
-from zkv.local.plan import Autoscale, LaunchError, Plan, Remote, web_flags
-from zkv.local.resume import DEFAULT_PORT, Options, resume
-from zkv.local.rundir import RunDir, shown
+from zkv.errors import LaunchError, SettingError
+from zkv.launcher.files.resume import DEFAULT_PORT, Options, resume
+from zkv.launcher.files.rundir import RunDir, shown
+from zkv.launcher.spec import Autoscale, Plan, Remote, web_flags
 from zkv.runtime.files.atomic import write_atomically
 from zkv.text.render import counted
 
@@ -224,7 +224,7 @@ def start(
     **settings: Any,
 ) -> None:
     """Start a manager and N storage nodes."""
-    from zkv.local.keeping import as_before, left_in, security_of
+    from zkv.launcher.files.datadir import as_before, left_in, security_of
 
     given = {name: value for name, value in chosen(ClusterSettings, settings).items() if was_given(context, name)}
     for name, is_on, is_off in (
@@ -310,11 +310,11 @@ def start(
 
     try:
         if detach:
-            from zkv.local.background import start_in_background
+            from zkv.launcher.detached import start_in_background
 
             ready(start_in_background(plan, echo).status)
         else:
-            from zkv.local.supervisor import supervisor_of
+            from zkv.launcher.supervisor import supervisor_of
 
             supervisor_of(plan, on_ready=ready, say=echo).run()
     except LaunchError as error:
@@ -346,9 +346,9 @@ def _elsewhere(
     given: dict[str, Any], kept: str, data_dir: str | None, durability: str | None, *, fresh: bool
 ) -> tuple[Remote, int | None, bool]:
     """Return the remote settings, the number of machines (None to keep the last), and whether to start empty."""
-    from zkv.local.keeping import PLACES_FILE, PLAN_FILE, left_in
-    from zkv.remote.engines import engine_of
-    from zkv.remote.places import Places
+    from zkv.launcher.files.datadir import PLACES_FILE, PLAN_FILE, left_in
+    from zkv.launcher.remote.backends import engine_of
+    from zkv.launcher.remote.data_locations import Places
 
     places = Places.read(Path(kept))
     if places is None and not fresh and Path(kept, PLAN_FILE).exists():
@@ -416,7 +416,7 @@ def _announce(plan: Plan, status: dict[str, Any], notes: list[str], *, detached:
 
 def _fate(plan: Plan, *, goes_on: bool) -> str:
     """What becomes of the data."""
-    from zkv.local.keeping import left_in
+    from zkv.launcher.files.datadir import left_in
 
     if plan.data_dir is None:
         before = Path(plan.run_dir, "data")

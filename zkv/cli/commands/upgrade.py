@@ -41,7 +41,7 @@ Examples:
 @run_dir_option
 def upgrade(force: bool, timeout_s: float, json_: bool, run_dir: Path | None) -> None:
     """Restart the processes one at a time with the installed version of zkv, while the cluster keeps serving."""
-    from zkv.local.upgrade import RollingUpgrade
+    from zkv.launcher.upgrade import RollingUpgrade
     from zkv.runtime.client.admin_link import AdminLink
 
     manager = ask_launcher(run_dir, do="status")["status"]["manager"]["endpoint"]

@@ -11,8 +11,9 @@ import click
 
 from zkv.cli.common.options import Failure, UserPath
 from zkv.core.settings import SECRET_ENV
-from zkv.local.plan import MANAGER, LaunchError
-from zkv.local.rundir import RunDir
+from zkv.errors import LaunchError
+from zkv.launcher.files.rundir import RunDir
+from zkv.launcher.spec import MANAGER
 from zkv.runtime.client.discovery import usual_run_dir
 
 
@@ -46,7 +47,7 @@ def ask_launcher(
     run_dir: Path | None, *, until_gone: bool = False, timeout_s: float = 15.0, **request: Any
 ) -> dict[str, Any]:
     """Send a request to the launcher and return its answer. Raises Failure."""
-    from zkv.local.control import call
+    from zkv.launcher.control.channel import call
 
     try:
         return call(run_dir_of(run_dir), request, until_gone=until_gone, timeout_s=timeout_s)

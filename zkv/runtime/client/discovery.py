@@ -37,7 +37,7 @@ __all__ = [
 
 CLUSTER_FILE: Final = "cluster.json"
 CONTROL_SOCKET: Final = "control.sock"
-"""Files of a run directory; see `zkv.local.rundir`."""
+"""Files of a run directory; see `zkv.launcher.files.rundir`."""
 # The system's limit on the path of a Unix socket is 108 bytes on Linux, 104 on macOS, its terminator included.
 _PATH_LIMIT_BYTES: Final = 100
 
@@ -141,7 +141,7 @@ def address_of(path: str) -> Iterator[str]:
         yield path
         return
     if not has_proc():
-        from zkv.local.plan import LaunchError
+        from zkv.errors import LaunchError
 
         raise LaunchError(f"{path} is too long for a socket: name a shorter directory with --run-dir", exit_status=2)
     directory = os.open(os.path.dirname(path), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)

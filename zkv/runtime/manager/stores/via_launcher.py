@@ -1,6 +1,6 @@
 """The register of a launcher, as the managers that it has started on other machines see it.
 
-Each request is one connection to a Unix socket of the machine's keeper (`zkv.remote.keeper`), which hands it on. So a
+Each request is one connection to a Unix socket of the machine's keeper (`zkv.launcher.remote.agent`), which hands it on. So a
 cluster on Slurm or ssh has standbys without an etcd, for as long as its launcher runs.
 """
 

@@ -14,10 +14,10 @@ from typing import Any, Final, TypeVar
 from zkv import __version__
 from zkv.core.features import UNANNOUNCED_VERSION
 from zkv.core.shardmap import UP
-from zkv.errors import ManagerUnreachable
-from zkv.local.control import call
-from zkv.local.plan import MANAGER, LaunchError
-from zkv.local.rundir import RunDir
+from zkv.errors import LaunchError, ManagerUnreachable
+from zkv.launcher.control.channel import call
+from zkv.launcher.files.rundir import RunDir
+from zkv.launcher.spec import MANAGER
 from zkv.runtime.client.admin_link import AdminLink, AdminRefused
 from zkv.runtime.client.admin_waits import LOOK_S, settling
 from zkv.runtime.clock import now_ms

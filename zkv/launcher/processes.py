@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any
 
 import zkv
-from zkv.local.loop import Loop
+from zkv.launcher.loop import Loop
 from zkv.runtime import system
 from zkv.runtime.parent_process import PARENT_PID_ENV
 from zkv.runtime.system import die_with, start_time_of

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import msgpack
 
-from zkv.local.loop import Loop
+from zkv.launcher.loop import Loop
 
 MARK: Final = b"zkv>"
 MOST_BYTES: Final = 32 * 2**20

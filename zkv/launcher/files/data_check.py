@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Final
 
 from zkv.core.placement.initial import natural_order
-from zkv.errors import ZkvError
-from zkv.local.plan import MANAGER, LaunchError, Plan
+from zkv.errors import LaunchError, ZkvError
+from zkv.launcher.spec import MANAGER, Plan
 from zkv.runtime.wal import node_directory
 
 _NODE_NAME: Final = re.compile(r"server[0-9]+")

@@ -21,19 +21,19 @@ from zkv.core.placement.initial import natural_order
 from zkv.core.settings import join_endpoint, split_endpoint
 from zkv.core.shardmap import ShardMap
 from zkv.core.text import decode_text
-from zkv.errors import UsageError
-from zkv.local.control import Reply
-from zkv.local.disk import Content
-from zkv.local.journal import last_line
-from zkv.local.keeping import PLACES_FILE, delete, kept, left_in, plan_files
-from zkv.local.plan import MANAGER, LaunchError, Plan, Traits
-from zkv.local.processes import Process
-from zkv.local.rundir import RunDir
-from zkv.local.supervisor import Supervisor
-from zkv.remote.engines import engine_of
-from zkv.remote.keeper import REGISTER
-from zkv.remote.machine import Distant, Machine
-from zkv.remote.places import Places
+from zkv.errors import LaunchError, UsageError
+from zkv.launcher.control.channel import Reply
+from zkv.launcher.files.datadir import PLACES_FILE, delete, kept, left_in, plan_files
+from zkv.launcher.files.disk_writer import Content
+from zkv.launcher.files.logfile import last_line
+from zkv.launcher.files.rundir import RunDir
+from zkv.launcher.processes import Process
+from zkv.launcher.remote.agent import REGISTER
+from zkv.launcher.remote.agent_link import Distant, Machine
+from zkv.launcher.remote.backends import engine_of
+from zkv.launcher.remote.data_locations import Places
+from zkv.launcher.spec import MANAGER, Plan, Traits
+from zkv.launcher.supervisor import Supervisor
 from zkv.runtime.files.origin import is_copied
 from zkv.runtime.manager.stores import carry_out
 from zkv.runtime.manager.stores.sqlite import Sqlite

@@ -14,47 +14,14 @@ from typing import Any, Final, NamedTuple
 
 from zkv.core.placement.layout import LayoutError, parse
 from zkv.core.settings import ClusterSettings, NodeConfig, settings_of
-from zkv.errors import SettingError, ZkvError
+from zkv.errors import SettingError
 from zkv.runtime.manager.placement_file import read_layout
 from zkv.web import check_installed
 
-__all__ = [
-    "MANAGER",
-    "Autoscale",
-    "LaunchError",
-    "NoAnswer",
-    "NotRunning",
-    "Plan",
-    "Remote",
-    "Traits",
-    "node_names",
-    "nodes_of_shard_map",
-]
+__all__ = ["MANAGER", "Autoscale", "Plan", "Remote", "Traits", "node_names", "nodes_of_shard_map"]
 
 MANAGER: Final = "manager"
 """The manager's name, beside `server1` … `serverN`."""
-
-
-class LaunchError(ZkvError):
-    """A cluster of local processes could not be started, or a request to its launcher failed.
-
-    `exit_status`: the exit status of a command that ends with this error: 2 if it was asked for something impossible (a
-    port in use, an unknown name), else 3, as with all commands.
-    """
-
-    def __init__(self, message: str, *, exit_status: int = 3) -> None:
-        super().__init__(message)
-        self.exit_status = exit_status
-        self.nodes: list[dict[str, Any]] = []
-        """The nodes that a request to add several has started despite this error."""
-
-
-class NotRunning(LaunchError):
-    """No launcher runs in the run directory."""
-
-
-class NoAnswer(LaunchError):
-    """The launcher did not answer in time. It may still carry out the request."""
 
 
 def node_names(nodes: int) -> list[str]:
@@ -145,7 +112,7 @@ class Plan:
     """Absolute path of the operator's placement (`zkv.core.placement.layout`); `nodes` and `replicas` must be what it
     says."""
     data_dir: str | None = None
-    """Absolute path of the directory in which nodes and manager keep their data (`zkv.local.keeping`); None: they end
+    """Absolute path of the directory in which nodes and manager keep their data (`zkv.launcher.files.datadir`); None: they end
     with the cluster."""
     durability: str = "process"
     """That of all nodes, where there is a data directory."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 from contextlib import suppress
 
-from zkv.local.plan import LaunchError
+from zkv.errors import LaunchError
 
 __all__ = ["HOST", "reserve"]
 

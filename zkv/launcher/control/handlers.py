@@ -8,13 +8,13 @@ import signal
 from typing import TYPE_CHECKING, Any, Final, TypeGuard
 
 from zkv.core.settings import NodeConfig
-from zkv.errors import SettingError, UsageError
-from zkv.local.control import Reply
-from zkv.local.plan import MANAGER, LaunchError
+from zkv.errors import LaunchError, SettingError, UsageError
+from zkv.launcher.control.channel import Reply
+from zkv.launcher.spec import MANAGER
 from zkv.runtime.partition_file import CLIENTS, Cut
 
 if TYPE_CHECKING:
-    from zkv.local.supervisor import Supervisor
+    from zkv.launcher.supervisor import Supervisor
 
 __all__ = ["SIGNALS", "handle"]
 

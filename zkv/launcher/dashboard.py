@@ -6,12 +6,13 @@ import signal
 import time
 from collections.abc import Callable
 
-from zkv.local.backoff import Backoff
-from zkv.local.loop import Loop
-from zkv.local.plan import LaunchError, Plan
-from zkv.local.ports import reserve
-from zkv.local.processes import Child, python_command
-from zkv.local.rundir import RunDir
+from zkv.errors import LaunchError
+from zkv.launcher.backoff import Backoff
+from zkv.launcher.files.rundir import RunDir
+from zkv.launcher.loop import Loop
+from zkv.launcher.ports import reserve
+from zkv.launcher.processes import Child, python_command
+from zkv.launcher.spec import Plan
 from zkv.web import PORT
 
 

@@ -13,9 +13,9 @@ import socket
 from collections.abc import Callable
 from typing import Any
 
-from zkv.local.loop import Loop
-from zkv.local.plan import LaunchError, NoAnswer, NotRunning
-from zkv.local.rundir import RunDir
+from zkv.errors import LaunchError, NoAnswer, NotRunning
+from zkv.launcher.files.rundir import RunDir
+from zkv.launcher.loop import Loop
 from zkv.runtime.client.discovery import address_of
 
 __all__ = ["ControlServer", "Reply", "call"]

@@ -13,7 +13,7 @@ from typing import Any, Final, Literal
 
 from zkv.core.settings import DEFAULT_MANAGER, split_endpoint
 from zkv.errors import SettingError, ZkvError
-from zkv.local.plan import MANAGER, Autoscale, nodes_of_shard_map
+from zkv.launcher.spec import MANAGER, Autoscale, nodes_of_shard_map
 from zkv.runtime.files.atomic import write_atomically
 from zkv.web import check_installed
 

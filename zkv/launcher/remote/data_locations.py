@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from zkv.errors import SettingError
-from zkv.local.keeping import PLACES_FILE
-from zkv.local.plan import Remote
+from zkv.launcher.files.datadir import PLACES_FILE
+from zkv.launcher.spec import Remote
 from zkv.runtime.files.atomic import write_atomically
 from zkv.runtime.files.format_version import check_version
 from zkv.runtime.files.origin import origin_of

@@ -13,15 +13,16 @@ from pathlib import Path
 from typing import Any, Final
 
 from zkv.core.settings import join_endpoint, split_endpoint
-from zkv.local.backoff import Backoff
-from zkv.local.control import Reply
-from zkv.local.disk import Content
-from zkv.local.journal import last_line
-from zkv.local.keeping import kept, plan_files
-from zkv.local.plan import MANAGER, LaunchError, Plan, Traits
-from zkv.local.ports import reserve
-from zkv.local.processes import Child, Process, python_command
-from zkv.local.supervisor import Supervisor
+from zkv.errors import LaunchError
+from zkv.launcher.backoff import Backoff
+from zkv.launcher.control.channel import Reply
+from zkv.launcher.files.datadir import kept, plan_files
+from zkv.launcher.files.disk_writer import Content
+from zkv.launcher.files.logfile import last_line
+from zkv.launcher.ports import reserve
+from zkv.launcher.processes import Child, Process, python_command
+from zkv.launcher.spec import MANAGER, Plan, Traits
+from zkv.launcher.supervisor import Supervisor
 from zkv.runtime.parent_process import BOOT_ID_ENV, random_id
 
 # A manager that ends sooner than this after its start is restarted with growing delays, any other one at once.

@@ -11,10 +11,11 @@ import time
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from zkv.local.plan import Autoscale, LaunchError
+from zkv.errors import LaunchError
+from zkv.launcher.spec import Autoscale
 
 if TYPE_CHECKING:
-    from zkv.local.supervisor import Supervisor
+    from zkv.launcher.supervisor import Supervisor
 
 __all__ = ["Autoscaler", "Change", "Scaling"]
 

@@ -19,13 +19,13 @@ from typing import TYPE_CHECKING, Any, Literal, overload
 from zkv.client.notebook import bar, of_status, table
 from zkv.core.durations import Duration, seconds
 from zkv.core.units import as_bytes
-from zkv.errors import SettingError, TimedOut, UsageError, ZkvError
-from zkv.local.background import Background, start_in_background
-from zkv.local.control import call
-from zkv.local.keeping import as_before, left_in, security_of
-from zkv.local.plan import MANAGER, Autoscale, LaunchError, Plan, web_flags
-from zkv.local.resume import Options, resume
-from zkv.local.rundir import RunDir
+from zkv.errors import LaunchError, SettingError, TimedOut, UsageError, ZkvError
+from zkv.launcher.control.channel import call
+from zkv.launcher.detached import Background, start_in_background
+from zkv.launcher.files.datadir import as_before, left_in, security_of
+from zkv.launcher.files.resume import Options, resume
+from zkv.launcher.files.rundir import RunDir
+from zkv.launcher.spec import MANAGER, Autoscale, Plan, web_flags
 from zkv.runtime.clock import now_ms
 from zkv.runtime.partition_file import Cut
 

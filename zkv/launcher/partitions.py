@@ -12,9 +12,9 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from zkv.local.control import Reply
-from zkv.local.loop import Loop
-from zkv.local.rundir import RunDir
+from zkv.launcher.control.channel import Reply
+from zkv.launcher.files.rundir import RunDir
+from zkv.launcher.loop import Loop
 from zkv.runtime.partition_file import CUTS_FD_ENV, CUTS_FILE_ENV, Cut, Cuts
 
 __all__ = ["CUTS_LIMIT", "Partitions"]

@@ -21,12 +21,12 @@ from typing import Any, Final
 
 from zkv.core.placement.initial import natural_order
 from zkv.core.settings import CHANGEABLE, ClusterSettings
-from zkv.errors import SettingError, UsageError
-from zkv.local.datacheck import check_data, node_directories
-from zkv.local.dirlock import DirectoryLock
-from zkv.local.disk import Content
-from zkv.local.plan import MANAGER, Autoscale, LaunchError, Plan, Traits
-from zkv.local.rebuilding import is_migrated, is_stray, rebuilt, traits_of
+from zkv.errors import LaunchError, SettingError, UsageError
+from zkv.launcher.files.data_check import check_data, node_directories
+from zkv.launcher.files.dir_lock import DirectoryLock
+from zkv.launcher.files.disk_writer import Content
+from zkv.launcher.files.spec_recovery import is_migrated, is_stray, rebuilt, traits_of
+from zkv.launcher.spec import MANAGER, Autoscale, Plan, Traits
 from zkv.runtime.files.format_version import check_version
 from zkv.runtime.files.origin import is_copied, origin_of
 from zkv.runtime.wal.node_directory import adopt_copy, has_segments, is_copy
@@ -35,7 +35,7 @@ PLAN_VERSION: Final = 2
 """Version 1 has no "version", "options", "origin", "run_dir" or "formed"."""
 PLAN_FILE: Final = "plan.json"
 PLACES_FILE: Final = "places.json"
-"""Instead of the data of nodes, if that is on other machines: where (`zkv.remote.places`)."""
+"""Instead of the data of nodes, if that is on other machines: where (`zkv.launcher.remote.data_locations`)."""
 _CLOSED_FILE: Final = ".zkv-closed"
 """Says it a second time, so that the loss of `PLAN_FILE` opens no cluster."""
 _LEAST_BYTES: Final = 16 * 1024
@@ -45,7 +45,7 @@ _LEAST_BYTES: Final = 16 * 1024
 REMEMBERED: Final = ("replicas", "settings", "durability", "zones", "weights", "secure", "secret")
 """Fields of a plan that stay as they were, unless the next start gives them."""
 _OPTIONS: Final = ("port", "manager_restart", "respawn", "autoscale", "shard_map", "web")
-"""Further fields that stay, by the rules of `zkv.local.resume`."""
+"""Further fields that stay, by the rules of `zkv.launcher.files.resume`."""
 
 
 def _read_plan(data_dir: Path) -> dict[str, Any]:

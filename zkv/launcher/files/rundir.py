@@ -3,7 +3,7 @@
     lock            locked (flock) by the launcher; the kernel releases it however the launcher ends
     cluster.json    what runs: names, pids with start times, endpoints, boot ids (mode 0600)
     control.sock    requests to the launcher (mode 0600)
-    data/           what the cluster keeps when it ends (`zkv.local.keeping`)
+    data/           what the cluster keeps when it ends (`zkv.launcher.files.datadir`)
     cuts.json       which nodes are cut off from whom, where that was asked for (`zkv.runtime.partition_file`; mode 0600)
     last-start.json the --data-dir of the last `zkv-launch start`, if that was not data/
     state/          the manager's state, if nothing is kept
@@ -24,10 +24,9 @@ import time
 from pathlib import Path
 from typing import Any
 
-from zkv.errors import SettingError
-from zkv.local.dirlock import DirectoryLock
-from zkv.local.plan import LaunchError
-from zkv.local.processes import works_in
+from zkv.errors import LaunchError, SettingError
+from zkv.launcher.files.dir_lock import DirectoryLock
+from zkv.launcher.processes import works_in
 from zkv.runtime.client.discovery import CLUSTER_FILE, CONTROL_SOCKET, usual_run_dir
 from zkv.runtime.clock import now_ms
 from zkv.runtime.files.atomic import TEMPORARY_SUFFIX, write_atomically

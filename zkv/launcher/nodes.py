@@ -14,10 +14,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from zkv.local.backoff import Backoff
-from zkv.local.control import Reply
-from zkv.local.plan import LaunchError, Plan, Traits, node_names
-from zkv.local.processes import Process
+from zkv.errors import LaunchError
+from zkv.launcher.backoff import Backoff
+from zkv.launcher.control.channel import Reply
+from zkv.launcher.processes import Process
+from zkv.launcher.spec import Plan, Traits, node_names
 from zkv.runtime.wal.node_directory import has_segments
 
 __all__ = ["NODES_LIMIT", "Nodes"]

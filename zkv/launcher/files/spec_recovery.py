@@ -9,7 +9,7 @@ from typing import Any
 
 from zkv.core.settings import ClusterSettings
 from zkv.errors import ZkvError
-from zkv.local.plan import MANAGER, Traits
+from zkv.launcher.spec import MANAGER, Traits
 from zkv.runtime.wal.node_options import read_options
 from zkv.runtime.wal.segments import SUFFIXES, all_segment_files, read_segment, segment_files
 

@@ -18,11 +18,11 @@ from pathlib import Path
 from typing import Final
 
 from zkv.errors import SettingError
-from zkv.local.journal import last_line
-from zkv.local.loop import Loop
-from zkv.local.plan import Remote
-from zkv.remote import slurm
-from zkv.remote.hosts import Host, read_hosts
+from zkv.launcher.files.logfile import last_line
+from zkv.launcher.loop import Loop
+from zkv.launcher.remote import slurm
+from zkv.launcher.remote.hostfile import Host, read_hosts
+from zkv.launcher.spec import Remote
 
 SSH_OPTIONS: Final = ("BatchMode=yes", "ConnectTimeout=8", "ServerAliveInterval=2", "ServerAliveCountMax=5")
 SHUNNED_S: Final = 30.0

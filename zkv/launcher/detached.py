@@ -20,9 +20,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from zkv.local.plan import LaunchError, Plan
-from zkv.local.processes import child_environment, python_command
-from zkv.local.rundir import RunDir
+from zkv.errors import LaunchError
+from zkv.launcher.files.rundir import RunDir
+from zkv.launcher.processes import child_environment, python_command
+from zkv.launcher.spec import Plan
 from zkv.runtime.parent_process import PARENT_PID_ENV
 
 __all__ = ["Background", "main", "start_in_background"]
@@ -57,7 +58,7 @@ class Background:
 def start_in_background(plan: Plan, say: Callable[[str], None] = lambda _: None) -> Background:
     """Start a launcher and return once every shard is served. Raises LaunchError; nothing is left running then."""
     process = subprocess.Popen(
-        python_command("zkv.local.background"),
+        python_command("zkv.launcher.detached"),
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
@@ -108,7 +109,7 @@ def _first_answer(process: subprocess.Popen[bytes], plan: Plan, say: Callable[[s
 
 def main() -> None:
     """Run a launcher, as the child process described above."""
-    from zkv.local.supervisor import supervisor_of
+    from zkv.launcher.supervisor import supervisor_of
 
     plan = Plan.from_json(sys.stdin.readline())
 

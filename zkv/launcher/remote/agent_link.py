@@ -12,16 +12,16 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from zkv.core.manager.state.election import Read, Swap
-from zkv.local.journal import last_line
-from zkv.local.loop import Loop
-from zkv.local.processes import Process
-from zkv.remote.engines import end, spawn
-from zkv.remote.hosts import Host
-from zkv.remote.keeper import END_S, VERSION
-from zkv.remote.pipes import Pipes
+from zkv.launcher.files.logfile import last_line
+from zkv.launcher.loop import Loop
+from zkv.launcher.processes import Process
+from zkv.launcher.remote.agent import END_S, VERSION
+from zkv.launcher.remote.backends import end, spawn
+from zkv.launcher.remote.hostfile import Host
+from zkv.launcher.remote.pipes import Pipes
 
 if TYPE_CHECKING:
-    from zkv.remote.launcher import ManyMachines
+    from zkv.launcher.remote.supervisor import ManyMachines
 
 
 class Distant(Process):

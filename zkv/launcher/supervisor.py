@@ -1,11 +1,11 @@
 """The launcher: one process that starts managers and storage nodes, and looks after them until the last one has ended.
 
 It reports the boot id of a node that was reaped to the manager: that is proof of the death, with which a takeover needs
-milliseconds instead of most of a second. `zkv.local.nodes` adds and replaces the nodes. Where processes run is left to
-`zkv.local.onemachine` and `zkv.remote.launcher`.
+milliseconds instead of most of a second. `zkv.launcher.nodes` adds and replaces the nodes. Where processes run is left to
+`zkv.launcher.local_supervisor` and `zkv.launcher.remote.supervisor`.
 
-Everything runs in one thread and one loop, except for requests to the manager (`zkv.local.reports`) and writes that
-wait for the disk (`zkv.local.disk`).
+Everything runs in one thread and one loop, except for requests to the manager (`zkv.launcher.control.manager_link`) and writes that
+wait for the disk (`zkv.launcher.files.disk_writer`).
 """
 
 from __future__ import annotations
@@ -19,22 +19,22 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final, Literal
 
-from zkv.errors import SettingError
-from zkv.local.autoscale import Scaling
-from zkv.local.control import ControlServer, Reply
-from zkv.local.dashboard import Dashboard
-from zkv.local.datacheck import recovery_advice
-from zkv.local.dirlock import DirectoryLock
-from zkv.local.disk import Content, FileWriter, full_disk
-from zkv.local.journal import Journal, last_line
-from zkv.local.loop import Loop
-from zkv.local.nodes import Nodes
-from zkv.local.partitions import Partitions
-from zkv.local.plan import MANAGER, LaunchError, Plan, Traits
-from zkv.local.processes import Child, Process
-from zkv.local.reports import ManagerTalk
-from zkv.local.requests import SIGNALS, handle
-from zkv.local.rundir import FORMAT, RunDir
+from zkv.errors import LaunchError, SettingError
+from zkv.launcher.autoscale import Scaling
+from zkv.launcher.control.channel import ControlServer, Reply
+from zkv.launcher.control.handlers import SIGNALS, handle
+from zkv.launcher.control.manager_link import ManagerTalk
+from zkv.launcher.dashboard import Dashboard
+from zkv.launcher.files.data_check import recovery_advice
+from zkv.launcher.files.dir_lock import DirectoryLock
+from zkv.launcher.files.disk_writer import Content, FileWriter, full_disk
+from zkv.launcher.files.logfile import Journal, last_line
+from zkv.launcher.files.rundir import FORMAT, RunDir
+from zkv.launcher.loop import Loop
+from zkv.launcher.nodes import Nodes
+from zkv.launcher.partitions import Partitions
+from zkv.launcher.processes import Child, Process
+from zkv.launcher.spec import MANAGER, Plan, Traits
 from zkv.runtime.files.origin import origin_of
 from zkv.runtime.parent_process import INCOMPLETE_DATA, NOT_SAVED, SAVE_S, WITHOUT_DATA
 from zkv.runtime.system import open_pidfd, start_time_of
@@ -568,9 +568,9 @@ class Supervisor(ABC):
 def supervisor_of(plan: Plan, *, on_ready: Callable[[dict[str, Any]], None], say: Callable[[str], None]) -> Supervisor:
     """The launcher that this plan needs."""
     if plan.remote is None:
-        from zkv.local.onemachine import OneMachine
+        from zkv.launcher.local_supervisor import OneMachine
 
         return OneMachine(plan, on_ready=on_ready, say=say)
-    from zkv.remote.launcher import ManyMachines
+    from zkv.launcher.remote.supervisor import ManyMachines
 
     return ManyMachines(plan, on_ready=on_ready, say=say)

@@ -1,0 +1,1 @@
+"""Requests to a running launcher, and its requests to the manager."""

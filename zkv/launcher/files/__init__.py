@@ -1,0 +1,1 @@
+"""The launcher's run directory and data directory."""

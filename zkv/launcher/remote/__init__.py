@@ -1,0 +1,1 @@
+"""Clusters on other machines, started through ssh or Slurm."""

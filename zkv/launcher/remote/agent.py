@@ -1,0 +1,322 @@
+"""Runs on another machine for the launcher: starts a node and perhaps a manager, and says what becomes of them.
+
+Under Slurm they end with their keeper, as a job does. Over ssh they are *lasting*: a connection that breaks, or a
+launcher that is killed, ends the keeper alone, and the next one adopts them by what is written in its directory.
+"""
+
+from __future__ import annotations
+
+import errno
+import ipaddress
+import json
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+import msgpack
+
+from zkv import __version__
+from zkv.core.protocol.wire import PROTOCOL
+from zkv.errors import SettingError, ZkvError
+from zkv.launcher.files.logfile import last_line
+from zkv.launcher.loop import Loop
+from zkv.launcher.processes import Child, Process, python_command, works_in
+from zkv.launcher.remote.pipes import Pipes
+from zkv.launcher.remote.slurm import local_environment
+from zkv.runtime.client.discovery import address_of
+from zkv.runtime.files.atomic import write_atomically
+from zkv.runtime.files.format_version import check_version
+from zkv.runtime.node.bind_address import OUTSIDE, OUTSIDE_IPV6
+from zkv.runtime.parent_process import BOOT_ID_ENV, DRAINED, random_id
+from zkv.runtime.system import all_pids, is_listened_on, signal_process, start_time_of
+from zkv.runtime.transport.addresses import route_to, stack_id
+from zkv.runtime.wal.node_directory import adopt_copy, is_copy
+
+VERSION: Final = f"{__version__} (protocol {PROTOCOL})"
+SECRET: Final = "secret"
+REGISTER: Final = "register.sock"
+"""Files in the keeper's directory, which is the working directory of its processes."""
+LOOK_S: Final = 0.2
+END_S: Final = 2.0
+LOG_BYTES: Final = 65_536
+"""Most of a log that is passed on at each look."""
+_RECORD: Final = "processes.json"
+_RECORD_VERSION: Final = 1
+"""Stored in the first entry, which is the keeper's own."""
+
+
+class _Adopted(Process):
+    """A process that a former keeper has started."""
+
+    pid: int
+
+    def __init__(self, record: dict[str, Any]) -> None:
+        super().__init__(record["name"], int(record.get("boot", "0"), 16))
+        self.pid, self.start_time, self.endpoint = record["pid"], record["start_time"], record.get("endpoint")
+
+    @property
+    def runs(self) -> bool:
+        return self.start_time is not None and start_time_of(self.pid) == self.start_time
+
+    def signal(self, number: int) -> None:
+        signal_process(self.pid, self.start_time, number)
+
+    def kill(self) -> None:
+        """Returns when its ports and locks are free."""
+        self.signal(signal.SIGKILL)
+        until_s = time.monotonic() + END_S
+        while self.runs and time.monotonic() < until_s:
+            time.sleep(0.01)
+
+
+def _running_in(directory: Path) -> list[_Adopted]:
+    """Return the servers and the former keeper that work in this directory. Raises SettingError.
+
+    The record only adds their names and endpoints: it may be lost, a copy, or older than the last reboot.
+    """
+    found = {}
+    for pid in all_pids():
+        if works_in(pid, directory):
+            found[pid] = _Adopted({"name": "", "pid": pid, "start_time": start_time_of(pid)})
+    try:
+        records = json.loads((directory / _RECORD).read_bytes())
+        check_version(records if isinstance(records, dict) else records[0], _RECORD_VERSION, directory / _RECORD)
+        found |= {one.pid: one for one in map(_Adopted, records) if one.runs and works_in(one.pid, directory)}
+    except SettingError:
+        raise
+    except (OSError, ValueError, LookupError, TypeError, AttributeError):
+        pass
+    return [one for one in found.values() if one.pid != os.getpid()]
+
+
+class Keeper:
+    """Its `on_` methods are what the launcher may say."""
+
+    def __init__(self) -> None:
+        self._loop = Loop()
+        self._pipes = Pipes(self._loop, 0, 1, self)
+        self._directory: Path | None = None
+        self._lasting = self._is_ending = False
+        self._processes: dict[str, Process] = {}
+        self._dismissed: set[str] = set()
+        self._logged_bytes: dict[str, int] = {}
+        self._asking: socket.socket | None = None
+        """A manager that waits for the launcher's register,"""
+        self._asked = 0
+        """and the number of its request."""
+
+    def run(self) -> None:
+        self._loop.on_signals((signal.SIGTERM, signal.SIGINT, signal.SIGHUP), self._interrupted)
+        self._pipes.send("hello", version=VERSION)
+        self._look()
+        try:
+            while self._pipes.is_open and (self._processes or not self._is_ending):
+                self._loop.turn()
+        finally:
+            if self._directory is not None and not (self._lasting and self._processes):
+                shutil.rmtree(self._directory, ignore_errors=True)
+
+    def _interrupted(self) -> None:
+        if self._lasting:
+            self._pipes.close()
+        else:
+            self.on_end()
+
+    def on_closed(self) -> None:
+        pass  # the loop ends
+
+    def on_begin(self, directory: str, retired: list[str], address: str) -> None:
+        """`directory`: for lasting processes, else "". `retired`: those of clusters that were given up."""
+        for former in map(Path, map(os.path.expanduser, retired)):
+            for process in [one for run in former.glob("*/run") for one in _running_in(run)]:
+                process.kill()
+            shutil.rmtree(former, ignore_errors=True)
+        self._lasting = bool(directory)
+        own = Path(directory).expanduser().absolute() / "run" if directory else Path(tempfile.mkdtemp(prefix="zkv-"))
+        own.mkdir(mode=0o700, parents=True, exist_ok=True)
+        wanted, address = address, address or _own_address()
+        for process in _running_in(own):
+            if _is_usable(process.endpoint, wanted):
+                self._processes[process.name] = process
+            else:  # the former keeper, or it never said where it listens, or that address is gone
+                process.kill()
+        self._directory = own
+        os.chdir(own)  # so that the next keeper recognizes this one
+        self._logged_bytes = {log.stem: log.stat().st_size for log in own.glob("*.log")}
+        self._record()
+        self._listen(own / REGISTER)
+        job = ".".join(filter(None, map(os.environ.get, ("SLURM_JOB_ID", "SLURM_STEP_ID"))))
+        host = os.environ.get("SLURMD_NODENAME", "")
+        self._pipes.send("here", address=address, host=host, job=job, running=[*self._processes], stack=stack_id())
+
+    def on_ping(self, ports: list[int]) -> None:
+        """`ports`: of nodes that were lost on this machine. One that is closed proves a death (SAFETY 32)."""
+        self._pipes.send("pong", closed=[port for port in ports if not is_listened_on(port)])
+
+    def on_secret(self, text: str) -> None:
+        write_atomically(self._file(SECRET), text, sync=False)  # each keeper is sent it again
+
+    def on_restore(self, name: str, directory: str) -> None:
+        """Let the node use its data directory, although that is a copy."""
+        data = Path(directory).expanduser()
+        if name not in self._processes and is_copy(data):
+            adopt_copy(data)
+
+    def on_start(self, name: str, module: str, arguments: list[str], environment: dict[str, str]) -> None:
+        """Start a process, unless it runs."""
+        if name in self._processes:
+            self._ready(self._processes[name])
+        elif not self._is_ending:
+            boot = random_id()
+            self._processes[name] = Child(
+                self._loop,
+                name,
+                python_command(module, *map(os.path.expanduser, arguments), "--secret", str(self._file(SECRET))),
+                log=self._file(f"{name}.log"),
+                on_ready=self._ready,
+                on_exit=self._ended,
+                boot_id=boot,
+                environment={BOOT_ID_ENV: f"{boot:016x}"} | environment,
+                lasting=self._lasting,
+            )
+            self._record()
+
+    def on_signal(self, name: str, number: int) -> None:
+        if name in self._processes:
+            if number == signal.SIGTERM:
+                self._dismissed.add(name)
+            self._processes[name].signal(number)
+
+    def on_end(self) -> None:
+        self._is_ending = True
+        for process in self._processes.values():
+            process.terminate()
+        self._loop.later(END_S, self._kill)
+
+    def _kill(self) -> None:
+        for process in self._processes.values():
+            process.signal(signal.SIGKILL)
+
+    def _file(self, name: str) -> Path:
+        assert self._directory is not None
+        return self._directory / name
+
+    def _record(self) -> None:
+        own = {"name": "keeper", "pid": os.getpid(), "start_time": start_time_of(os.getpid())}
+        records = [own | {"version": _RECORD_VERSION}, *(one.record() for one in self._processes.values())]
+        with suppress(OSError):  # a full disk must not end what runs
+            write_atomically(self._file(_RECORD), json.dumps(records), sync=False)
+
+    def _ready(self, process: Process) -> None:
+        self._record()
+        self._pass_log(process.name)
+        self._pipes.send("ready", name=process.name, pid=process.pid, endpoint=process.endpoint, boot=process.boot_id)
+
+    def _ended(self, process: Process) -> None:
+        """Status 0 says that it is to stay away. That is not so for one that somebody else has asked to end."""
+        name, status = process.name, process.exit_status
+        del self._processes[name]
+        self._pass_log(name)
+        if not status:
+            has_left = name in self._dismissed or DRAINED in last_line(self._file(f"{name}.log"))
+            status = 0 if has_left else None if status is None else -signal.SIGTERM
+        self._dismissed.discard(name)
+        self._pipes.send("ended", name=name, status=status, last=self._is_ending)
+
+    def _look(self) -> None:
+        for process in [*self._processes.values()]:
+            if not self._pipes.unsent:
+                self._pass_log(process.name)
+            if isinstance(process, Child):
+                process.reap()
+            elif isinstance(process, _Adopted) and not process.runs:
+                self._ended(process)
+        self._loop.later(LOOK_S, self._look)
+
+    def _pass_log(self, name: str) -> None:
+        with suppress(OSError), self._file(f"{name}.log").open("rb") as log:
+            log.seek(self._logged_bytes.get(name, 0))
+            if text := log.read(LOG_BYTES):
+                self._pipes.send("log", name=name, text=text)
+            self._logged_bytes[name] = log.tell()
+
+    # --- the launcher's register (`zkv.runtime.manager.stores.via_launcher`) -------------------------------------------------------
+
+    def _listen(self, path: Path) -> None:
+        listener = socket.socket(socket.AF_UNIX)
+        path.unlink(missing_ok=True)
+        with address_of(str(path)) as address:
+            listener.bind(address)
+        listener.listen()
+        self._loop.add(listener.fileno(), lambda: self._relay(listener.accept()[0]))
+
+    def _relay(self, manager: socket.socket) -> None:
+        if self._asking is not None:
+            self._asking.close()
+        self._asking, self._asked = manager, self._asked + 1
+        manager.settimeout(1.0)
+        with suppress(OSError, ValueError), manager.makefile("rb") as stream:
+            self._pipes.send("request", number=self._asked, request=msgpack.unpackb(stream.read()))
+
+    def on_answer(self, number: int, answer: list[Any]) -> None:
+        if number == self._asked and self._asking is not None:
+            with suppress(OSError), self._asking:
+                self._asking.sendall(msgpack.packb(answer))
+
+
+def _is_usable(endpoint: str | None, wanted: str) -> bool:
+    """Return whether a process that listens at `endpoint` can stay. `wanted`: the address in the hosts file, or "".
+
+    On a machine with several addresses ssh may arrive at another one each time, so only the kernel's answer counts.
+    """
+    if not endpoint:
+        return False
+    address = endpoint.partition("//")[2].rpartition(":")[0].strip("[]")
+    if wanted:
+        return address == wanted
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as probe:
+            probe.bind((address, 0))
+    except OSError as error:
+        return error.errno != errno.EADDRNOTAVAIL
+    return True
+
+
+def _own_address() -> str:
+    """The one by which the engine reaches this machine. Raises OSError."""
+    if not (node := os.environ.get("SLURMD_NODENAME")):
+        return os.environ["SSH_CONNECTION"].split()[2] if "SSH_CONNECTION" in os.environ else _outward_address()
+    command = ["scontrol", "show", "node", node]
+    shown = subprocess.run(command, env=local_environment(), capture_output=True, text=True, check=False).stdout
+    name = found[1] if (found := re.search(r"NodeAddr=(\S+)", shown)) else node
+    address = route_to(name).other
+    # Debian gives a machine's own name a loopback address.
+    is_hidden = ipaddress.ip_address(address).is_loopback and name not in (address, "localhost")
+    return _outward_address() if is_hidden else address
+
+
+def _outward_address() -> str:
+    """Return this machine's address on its default route, IPv4 if it has one. Raises OSError."""
+    try:
+        return route_to(OUTSIDE).own
+    except OSError:
+        return route_to(OUTSIDE_IPV6).own
+
+
+def main() -> None:
+    """Run the agent until its launcher disconnects."""
+    try:
+        Keeper().run()
+    except OSError as error:
+        sys.exit(f"{error.filename or socket.gethostname()}: {error.strerror}")
+    except ZkvError as error:
+        sys.exit(str(error))
