@@ -26,8 +26,8 @@ from zkv.core.node.storage.entries import stored
 from zkv.core.protocol import wire
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import shards_of
+from zkv.sim.cluster import World
 from zkv.sim.processes import NodeProcess, Process
-from zkv.sim.world import World
 
 LIMIT_MS: Final = 300_000.0
 VALUE: Final = "x" * 100

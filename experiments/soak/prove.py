@@ -25,7 +25,7 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.record import ROOT, experiment, record
-from zkv.sim.rules import SITUATIONS
+from zkv.sim.checks.rule_coverage import SITUATIONS
 
 QUICK_MINUTES: Final = 0.5
 

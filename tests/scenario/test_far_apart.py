@@ -14,7 +14,7 @@ import pytest
 from tests.scenario.bench import Bench, S
 from tests.scenario.town import Town
 from zkv.core import operations
-from zkv.sim.narrow import Narrow
+from zkv.sim.bandwidth import Narrow
 
 FAR = {"round_trip_ms": 500, "suspect_ms": 1000, "dead_ms": 2500, "lease_ms": 1500}
 """The settings that docs/OPERATIONS.md recommends for round trips of half a second."""

@@ -18,7 +18,7 @@ from tests.scenario.bench import Ask, Bench
 from tests.scenario.parts import SHARDS
 from zkv.core.node.replication import read_leases
 from zkv.core.shardmap import Shard, shard_of
-from zkv.sim.history import NOT_DONE, OK, UNKNOWN, History, Operation
+from zkv.linearizability import NOT_DONE, OK, UNKNOWN, History, Operation
 
 NODES: Final = "PBCDE"
 KEYS: Final = ("k0", "k1", "k3", "k5", "k6")

@@ -13,8 +13,8 @@ from tests.scenario.workload import Workload
 from zkv.core.client import routing
 from zkv.core.node.serving import fair_queue
 from zkv.core.protocol import wire
-from zkv.sim.busy import Outgoing, Processors, ToilingNode
-from zkv.sim.narrow import Narrow
+from zkv.sim.bandwidth import Narrow
+from zkv.sim.cpu_model import Outgoing, Processors, ToilingNode
 from zkv.sim.processes import ClientProcess, Process
 
 SLOWNESS = 64

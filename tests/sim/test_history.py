@@ -6,7 +6,17 @@ from typing import Any
 
 import pytest
 
-from zkv.sim.history import EXPIRED, EXPIRING, EXPIRING_COUNTER, NOT_DONE, OK, UNKNOWN, History, Operation, Violation
+from zkv.linearizability import (
+    EXPIRED,
+    EXPIRING,
+    EXPIRING_COUNTER,
+    NOT_DONE,
+    OK,
+    UNKNOWN,
+    History,
+    Operation,
+    Violation,
+)
 
 Row = tuple[str, Any, int | None, float, float, str]
 """(kind, value, version, start, end, outcome) of one operation on the one key."""

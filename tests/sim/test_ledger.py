@@ -9,8 +9,8 @@ import pytest
 
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WritesPart
-from zkv.sim.history import OK, UNKNOWN, History, Operation, Violation
-from zkv.sim.ledger import Ledger, Picture
+from zkv.linearizability import OK, UNKNOWN, History, Operation, Violation
+from zkv.sim.checks.write_ledger import Ledger, Picture
 
 OLD, NEW = 1 << wire.COUNTER_BITS, 2 << wire.COUNTER_BITS
 """The versions of two epochs are counted from here."""

@@ -18,8 +18,8 @@ import pytest
 
 from tests.scenario import test_retries
 from zkv.sim.__main__ import run_seed
-from zkv.sim.plants import Patch
-from zkv.sim.unseen import PLANTS
+from zkv.sim.mutations.blind_catalog import PLANTS
+from zkv.sim.mutations.catalog import Patch
 
 CATCHES = {
     "batches-sent-under-the-next-map": 36,

@@ -22,7 +22,7 @@ from zkv.sim.__main__ import (
     run_seed,
     run_seeds,
 )
-from zkv.sim.rules import SITUATIONS, exercised
+from zkv.sim.checks.rule_coverage import SITUATIONS, exercised
 
 SEEDS = (*range(1, 20), 33, 58, 99)
 """Together they meet every rare situation. If a change of the simulator ends that, more seeds are run until nothing is

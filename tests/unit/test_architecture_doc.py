@@ -13,8 +13,8 @@ from typing import Final
 
 import pytest
 
-from zkv.sim.plants import PLANTS
-from zkv.sim.rules import SITUATIONS
+from zkv.sim.checks.rule_coverage import SITUATIONS
+from zkv.sim.mutations.catalog import PLANTS
 
 ROOT: Final = Path(__file__).parents[2]
 FOLDERS: Final = ("docs", "examples", "experiments", "launch", "tests", "zkv")

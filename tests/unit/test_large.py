@@ -18,7 +18,7 @@ from zkv.core.placement.initial import Candidate, form
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.settings import ClusterSettings
-from zkv.sim import world as simulated
+from zkv.sim import cluster as simulated
 
 
 def test_repairs_are_planned_before_the_balance() -> None:

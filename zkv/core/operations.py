@@ -2,7 +2,7 @@
 
 To add an operation, write its evaluation function and a line in the table at the end, with a new feature from
 `zkv.core.features`. Then give users a method (`zkv/client/operations.py`) and a command (`zkv/cli/commands/keys.py`, with
-its `COMMANDS`), have the simulator's clients ask for it (`zkv/sim/campaign.py`), add its row to docs/PROTOCOL.md, and
+its `COMMANDS`), have the simulator's clients ask for it (`zkv/sim/run.py`), add its row to docs/PROTOCOL.md, and
 run `make reference`; tests fail where one of the last three is missing. All else follows the table: an operation that
 writes is applied once however often it is sent, because the table says so.
 

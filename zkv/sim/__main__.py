@@ -42,19 +42,19 @@ from zkv.cli.common.options import Finite
 from zkv.cli.common.signals import stopped_by_signals
 from zkv.core import operations
 from zkv.runtime.system import die_with
-from zkv.sim import limiters
-from zkv.sim.archiving import DumpCampaign
-from zkv.sim.campaign import Campaign
-from zkv.sim.disks import DiskCampaign
-from zkv.sim.faults import FAULTS
-from zkv.sim.hunt import cover as covering
-from zkv.sim.hunt import hunt
-from zkv.sim.plants import NEEDS, planted
+from zkv.sim.checks.in_step import WENT_ALONE
+from zkv.sim.checks.rule_coverage import SITUATIONS, exercised
+from zkv.sim.faults.injector import FAULTS
+from zkv.sim.mutations.blind_catalog import PLANTS
+from zkv.sim.mutations.catalog import NEEDS, planted
+from zkv.sim.mutations.search import cover as covering
+from zkv.sim.mutations.search import hunt
 from zkv.sim.processes import asked
-from zkv.sim.rules import SITUATIONS, exercised
-from zkv.sim.standbys import StandbyCampaign
-from zkv.sim.unseen import PLANTS
-from zkv.sim.witness import WENT_ALONE
+from zkv.sim.run import Campaign
+from zkv.sim.variants import limiter_run
+from zkv.sim.variants.disk_run import DiskCampaign
+from zkv.sim.variants.dump_run import DumpCampaign
+from zkv.sim.variants.standby_run import StandbyCampaign
 
 MUST_FIRE: Final = (
     "calls that went alone",
@@ -118,7 +118,7 @@ MUST_FIRE: Final = (
     "second managers",
     "work turned away",
     "nodes silent for good",
-    *(asked(op) for op in operations.TABLE if op not in limiters.OPS),
+    *(asked(op) for op in operations.TABLE if op not in limiter_run.OPS),
 )
 """A run of many seeds without one of these events has not tested what it claims to."""
 DUMPS_MUST_FIRE: Final = (
@@ -145,7 +145,7 @@ DISKS_MUST_FIRE: Final = (
 )
 """The same for campaigns in which all nodes end and come back."""
 STANDBYS_MUST_FIRE: Final = (*SITUATIONS[39], *SITUATIONS[40], "leaders cut off", "managers stopped between effects")
-LIMITERS_MUST_FIRE: Final = tuple(map(asked, limiters.OPS))
+LIMITERS_MUST_FIRE: Final = tuple(map(asked, limiter_run.OPS))
 
 
 class Variant(NamedTuple):
@@ -162,7 +162,7 @@ VARIANTS: Final = {
     "dumps": Variant(DumpCampaign, MUST_FIRE + DUMPS_MUST_FIRE),
     "disks": Variant(DiskCampaign, DISKS_MUST_FIRE, 6),
     "standbys": Variant(StandbyCampaign, STANDBYS_MUST_FIRE, 3),
-    "limiters": Variant(limiters.LimiterCampaign, LIMITERS_MUST_FIRE, 8),
+    "limiters": Variant(limiter_run.LimiterCampaign, LIMITERS_MUST_FIRE, 8),
 }
 MANY: Final = 100
 """So many seeds meet every kind of event."""
@@ -398,7 +398,9 @@ def _tell(figures: dict[str, Any], missing: Sequence[str]) -> None:
 def _hunt(plants: Sequence[str], first_seed: int, seeds: int, mix: Mapping[str, int], *, as_json: bool) -> None:
     unknown = [name for name in plants if name not in PLANTS]
     if unknown:
-        raise click.BadParameter(f"there is no plant {unknown[0]!r}; see zkv/sim/plants.py", param_hint="--plants")
+        raise click.BadParameter(
+            f"there is no plant {unknown[0]!r}; see zkv/sim/mutations/catalog.py", param_hint="--plants"
+        )
     lost = 0
 
     def run(seed: int, plant: str) -> Outcome:

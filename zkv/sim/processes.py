@@ -24,13 +24,13 @@ from zkv.core.node.storage.entries import Place, StoredEntry, expires_ms_of, pla
 from zkv.core.node.storage.wal_records import entries_in
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH
-from zkv.sim import forger
-from zkv.sim.history import Violation
-from zkv.sim.witness import Witness
+from zkv.linearizability import Violation
+from zkv.sim.checks.in_step import Witness
+from zkv.sim.faults import forged_frames
 
 if TYPE_CHECKING:
     from zkv.core.node.replication.takeover import Takeover
-    from zkv.sim.world import World
+    from zkv.sim.cluster import World
 
 MANAGER_PID: Final = "manager"
 WALL_MS: Final = 1_797_500_000_000
@@ -219,12 +219,12 @@ class NodeProcess(Process):
         if self.core.local.overflow.most_bytes:
             self.core.local.overflow.most_bytes = self.world.kept_bytes
         frames = self.drain()
-        if self._turns % forger.EVERY == 0 and not self.world.work_ms:  # there each frame takes time
-            frames += forger.for_node(self.core)
+        if self._turns % forged_frames.EVERY == 0 and not self.world.work_ms:  # there each frame takes time
+            frames += forged_frames.for_node(self.core)
         if self.drive is not None:
             self._report(self.drive)
         out = self.core.step(frames, now_ms, clock)
-        if any(address is forger.ROUTE for address, _ in out):
+        if any(address is forged_frames.ROUTE for address, _ in out):
             raise Violation(f"{self.pid} grants a lease to a client (SAFETY 38)")
         if self.drive is not None:
             self._use(self.drive)
@@ -370,10 +370,10 @@ class ManagerProcess(Process):
         probes, self.probes = self.probes, []
         frames = [(source if isinstance(source, bytes) else b"", frame) for source, frame in self.drain()]
         wall_ms = self.wall_ms + int(self.world.clockwork.now_ms - self.born_ms)
-        if self._turns % forger.EVERY == 0:
-            frames += forger.for_manager(self.core.map)
+        if self._turns % forged_frames.EVERY == 0:
+            frames += forged_frames.for_manager(self.core.map)
         effects = self.core.step(frames, self.now_ms(), probes, wall_ms)
-        effects = [one for one in effects if not (isinstance(one, Send) and one.route == forger.ROUTE)]
+        effects = [one for one in effects if not (isinstance(one, Send) and one.route == forged_frames.ROUTE)]
         die_at = len(effects) + 1
         if self.crash_in_effects and any(isinstance(effect, Persist) for effect in effects):
             die_at = self.world.rng.randrange(len(effects) + 1)

@@ -1,4 +1,4 @@
-"""Checks the records of a campaign. Those of each group of keys become a `zkv.sim.history.History`, which has most of
+"""Checks the records of a campaign. Those of each group of keys become a `zkv.linearizability.History`, which has most of
 the checks. Times to live, counts, waits and locks are checked here.
 
 The records do not show when a primary expires or evicts an entry. So the history has a delete with an unknown outcome
@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 from zkv.bench.campaign.records import EventRow, Row, read_records
 from zkv.core.shardmap import shard_of
-from zkv.sim.history import (
+from zkv.linearizability import (
     EVICTED,
     EXPIRED,
     FAST,

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from zkv.bench.campaign.check import Group, Site, groups_of, read_notes
 from zkv.bench.campaign.records import Row
-from zkv.sim.history import OK
+from zkv.linearizability import OK
 
 UNMET: Final = "unmet"
 

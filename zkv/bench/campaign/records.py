@@ -3,7 +3,7 @@ end.
 
 A call is recorded when it returns from the connection, below the client's interface. So the pages of a scan, the
 deletes of a flush and the steps of a pipeline are recorded like any other operation. (`load.disagreement` checks what
-the client makes of the answers.) Rows have the fields of `zkv.sim.history.Operation`. The rows of a *group*, the keys
+the client makes of the answers.) Rows have the fields of `zkv.linearizability.Operation`. The rows of a *group*, the keys
 of one kind and one generation (`plain-0007-…`), are in one directory and are checked together, so a check needs no more
 memory than one group takes.
 
@@ -28,16 +28,16 @@ from zkv.client import AsyncClient, Client
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.protocol import wire
+from zkv.linearizability import NOT_DONE, OK, UNKNOWN, UNSEEN, replaced
 from zkv.runtime.client.async_connection import AsyncConnection
 from zkv.runtime.client.shared_connections import Retired, User, connected
 from zkv.runtime.client.sync_connection import Connection
-from zkv.sim.history import NOT_DONE, OK, UNKNOWN, UNSEEN, replaced
 from zkv.values import TYPED
 
 C = TypeVar("C", Connection, AsyncConnection)
 
 KEY_KINDS: Final = ("plain", "raw", "ttl", "count", "log")
-"""Prefixes of the keys' names; "raw" keys are bytes. `zkv.sim.history` has checks of its own for the last three."""
+"""Prefixes of the keys' names; "raw" keys are bytes. `zkv.linearizability` has checks of its own for the last three."""
 FLUSH_BYTES: Final = 32 * 1024
 """A group's rows are written to its file when they take so much memory."""
 KNOWN_LIMIT: Final = 20_000

@@ -12,13 +12,13 @@ from zkv.core import operations
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Reply, Request, read
 from zkv.core.shardmap import shards_of
-from zkv.sim.history import Violation
+from zkv.linearizability import Violation
 
 if TYPE_CHECKING:
     from zkv.core.client.calls import Call
     from zkv.core.node.node import Node
-    from zkv.sim.truth import Truth
-    from zkv.sim.witness import WatchedClient
+    from zkv.sim.checks.committed_state import Truth
+    from zkv.sim.checks.in_step import WatchedClient
 
 
 class Question(NamedTuple):

@@ -24,16 +24,16 @@ from zkv.core.protocol.addresses import MANAGER, PUBLISH
 from zkv.core.protocol.messages import Admin, Dead, WritesPart, encode
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, Shard, ShardMap, shard_of
-from zkv.sim.answers import Answers
-from zkv.sim.eyes import Eyes
-from zkv.sim.history import LOADED, NOT_DONE, OK, UNKNOWN, History, Operation, Violation, replaced
-from zkv.sim.ledger import Ledger
+from zkv.linearizability import LOADED, NOT_DONE, OK, UNKNOWN, History, Operation, Violation, replaced
+from zkv.sim.checks.after_step import Eyes
+from zkv.sim.checks.committed_state import Truth
+from zkv.sim.checks.in_step import WatchedClient, Witness
+from zkv.sim.checks.lease_safety import Rights
+from zkv.sim.checks.replies import Answers
+from zkv.sim.checks.write_ledger import Ledger
+from zkv.sim.faults.random_reconfig import RestlessManager
 from zkv.sim.network import Clockwork, Network
 from zkv.sim.processes import MANAGER_PID, ClientProcess, Drive, ManagerProcess, NodeProcess, Process
-from zkv.sim.restless import RestlessManager
-from zkv.sim.rights import Rights
-from zkv.sim.truth import Truth
-from zkv.sim.witness import WatchedClient, Witness
 
 PROOF_MS: Final = (1.0, 30.0)
 """How soon a supervisor reports a child that it reaped."""

@@ -23,11 +23,11 @@ from zkv.core.protocol.addresses import Address
 from zkv.core.protocol.messages import Ack, ReadGrant, Request, WritesPart, read, read_parts
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import ShardMap
-from zkv.sim.history import Violation
-from zkv.sim.rights import ROUNDING_MS
+from zkv.linearizability import Violation
+from zkv.sim.checks.lease_safety import ROUNDING_MS
 
 if TYPE_CHECKING:
-    from zkv.sim.answers import Answers
+    from zkv.sim.checks.replies import Answers
 
 
 class Diary(History):

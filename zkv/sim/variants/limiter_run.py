@@ -9,9 +9,9 @@ from __future__ import annotations
 from typing import Final
 
 from zkv.core import operations
-from zkv.sim.campaign import EXPIRING_WRITES, READS, Campaign
-from zkv.sim.history import EXPIRING_COUNTER
+from zkv.linearizability import EXPIRING_COUNTER
 from zkv.sim.processes import ClientProcess
+from zkv.sim.run import EXPIRING_WRITES, READS, Campaign
 
 OPS: Final = (operations.INCR_WITH_TTL, operations.INCR_IF_PRESENT, operations.PUT_KEEPING_TTL)
 _INCREMENTS: Final = OPS[:2]

@@ -16,14 +16,14 @@ from zkv.core.manager.state.map_recovery import DESERTED_MS
 from zkv.core.protocol import wire
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, shard_of
-from zkv.sim import scenes
-from zkv.sim.faults import Faults
-from zkv.sim.history import COUNTER, EXPIRING, LOG, OK, Violation
-from zkv.sim.narrow import Narrow
+from zkv.linearizability import COUNTER, EXPIRING, LOG, OK, Violation
+from zkv.sim.bandwidth import Narrow
+from zkv.sim.cluster import World
+from zkv.sim.faults import rare_schedules
+from zkv.sim.faults.injector import Faults
+from zkv.sim.faults.random_reconfig import crowded, is_crowded, limits, relieve, taken_for_large, worn_out
 from zkv.sim.processes import ClientProcess, NodeProcess
-from zkv.sim.restless import crowded, is_crowded, limits, relieve, taken_for_large, worn_out
-from zkv.sim.walks import POLL_MS, Walker, Watcher
-from zkv.sim.world import World
+from zkv.sim.scan_watch_clients import POLL_MS, Walker, Watcher
 
 READS: Final = (*(operations.GET,) * 2, *(operations.GET_ANY,) * 3, operations.GET_STALE)
 WRITES: Final = (
@@ -73,7 +73,7 @@ class Campaign:
         nodes = rng.choice((3, 3, 4, 5))
         replicas = min(nodes, rng.choice((2, 3, 3)))
         # With short leases as many of them end in a third of the time, which takes a third of the processor time.
-        is_far = scenes.takes_place_far_apart(seed)
+        is_far = rare_schedules.takes_place_far_apart(seed)
         quick = rng.random() < 0.8 and not is_far
         keys = rng.choice((1, 3, 6, 12, 30))
         settings = ClusterSettings(
@@ -174,7 +174,7 @@ class Campaign:
     def _run(self, storm_ms: float | None) -> World:
         world = self.world
         self._form()
-        scenes.play(self)
+        rare_schedules.play(self)
         for number in range(self.rng.choice((2, 3, 4))):
             client = ClientProcess(world, f"client{number + 1}", subscribed=self.rng.random() < 0.8)
             world.processes[client.pid] = client

@@ -58,7 +58,7 @@ from zkv.core.shardmap import ShardMap
 from zkv.dump import puts
 from zkv.dump.pictures import Pictures
 from zkv.dump.puts import Batches
-from zkv.sim import restless
+from zkv.sim.faults import random_reconfig
 
 
 class Patch:
@@ -149,7 +149,7 @@ def rule_01_named_learners_join(patch: Patch) -> None:
 @plant
 def rule_01_wait_list_forgotten(patch: Patch) -> None:
     """The wait list of every entry is empty."""
-    for module in (reconfigure, restless):
+    for module in (reconfigure, random_reconfig):
         patch.set(module, "wait_list", lambda *rest, **named: ())
 
 

@@ -17,8 +17,8 @@ from zkv.core.shardmap import DOWN
 from zkv.sim.processes import MANAGER_PID
 
 if TYPE_CHECKING:
-    from zkv.sim.campaign import Campaign
-    from zkv.sim.world import World
+    from zkv.sim.cluster import World
+    from zkv.sim.run import Campaign
 
 FAR_MS: Final = (175.0, 190.0)
 """One way. More questions are under way than a few round trips of neighbours would take."""

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import ReadGrant, read
-from zkv.sim.history import Violation
+from zkv.linearizability import Violation
 
 if TYPE_CHECKING:
     from zkv.core.node.replication.groups import Group

@@ -8,9 +8,9 @@ from typing import Any, Final
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.protocol import wire
-from zkv.sim.history import OK, Operation, Scan, Told, Violation, Watched
+from zkv.linearizability import OK, Operation, Scan, Told, Violation, Watched
+from zkv.sim.cluster import World
 from zkv.sim.processes import ClientProcess
-from zkv.sim.world import World
 
 PAGE_MS: Final = 2000.0
 POLL_MS: Final = 1200.0

@@ -24,12 +24,12 @@ from zkv.core import operations
 from zkv.core.node.serving import scan
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import shard_of
-from zkv.sim.campaign import Campaign
-from zkv.sim.dumps import Command, Dump, Load, Loading, entries_of, renamed
-from zkv.sim.history import EXPIRING, LOADED, NOT_DONE, OFF_MS, OK, Operation, Violation
-from zkv.sim.ledger import Ledger, Row
+from zkv.linearizability import EXPIRING, LOADED, NOT_DONE, OFF_MS, OK, Operation, Violation
+from zkv.sim.checks.write_ledger import Ledger, Row
+from zkv.sim.cluster import World
 from zkv.sim.processes import ClientProcess
-from zkv.sim.world import World
+from zkv.sim.run import Campaign
+from zkv.sim.variants.dump_clients import Command, Dump, Load, Loading, entries_of, renamed
 
 STORM_MS: Final = 3000.0
 LONG_MS: Final = (1500, 4000, 8000, 30_000)

@@ -23,7 +23,7 @@ from zkv.core.node.serving.watch_history import SYSTEM
 from zkv.core.node.storage.entries import ABSENT, is_tombstone, opened, version_of
 from zkv.core.protocol import wire
 from zkv.core.shardmap import Shard, shard_of
-from zkv.sim.history import Violation
+from zkv.linearizability import Violation
 
 if TYPE_CHECKING:
     from zkv.core.node.node import Node

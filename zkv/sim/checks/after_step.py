@@ -12,13 +12,13 @@ from zkv.core.client.links import CLOCK_DRIFT
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import Ack, Filled, ReadReturn, read
-from zkv.sim.history import OFF_MS, Violation
+from zkv.linearizability import OFF_MS, Violation
+from zkv.sim.checks.in_step import Witness
 from zkv.sim.processes import ClientProcess, ManagerProcess, NodeProcess
-from zkv.sim.witness import Witness
 
 if TYPE_CHECKING:
     from zkv.core.protocol.messages import WritesPart
-    from zkv.sim.world import World
+    from zkv.sim.cluster import World
 
 LEASES: Final = frozenset((wire.GRANT, wire.READ_GRANT))
 HELD_MS: Final = 3000.0

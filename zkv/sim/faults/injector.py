@@ -19,7 +19,7 @@ from zkv.core.shardmap import UP
 from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, NodeProcess, Process
 
 if TYPE_CHECKING:
-    from zkv.sim.world import World
+    from zkv.sim.cluster import World
 
 Link = tuple[str, str]
 

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WritesPart
-from zkv.sim.history import MANAGER, OK, History, Violation
+from zkv.linearizability import MANAGER, OK, History, Violation
 
 
 class Row(NamedTuple):

@@ -22,12 +22,12 @@ from zkv.dump.format import BadDump, End, Entries, Foot, Head, Reader, Writer
 from zkv.dump.pictures import Pictures
 from zkv.dump.puts import Batch, Batches, CountedTime, put_of, verify
 from zkv.errors import Unavailable
-from zkv.sim.history import LOADED, OK, Operation, Violation
-from zkv.sim.ledger import Picture
+from zkv.linearizability import LOADED, OK, Operation, Violation
+from zkv.sim.checks.write_ledger import Picture
 from zkv.sim.processes import MANAGER_PID, ClientProcess, Process
 
 if TYPE_CHECKING:
-    from zkv.sim.world import World
+    from zkv.sim.cluster import World
 
 ASK_MS: Final = 500.0
 TIMEOUT_MS: Final = 3000.0

@@ -24,10 +24,10 @@ from zkv.core.mapsync.leader_discovery import Leaders
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH
 from zkv.core.settings import ClusterSettings
-from zkv.sim.campaign import Campaign
-from zkv.sim.history import Violation
+from zkv.linearizability import Violation
+from zkv.sim.cluster import World
 from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, NodeProcess, Process
-from zkv.sim.world import World
+from zkv.sim.run import Campaign
 
 PIDS: Final = (MANAGER_PID, "manager2", "manager3")
 REGISTER_PID: Final = "register"

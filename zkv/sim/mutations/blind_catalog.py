@@ -30,7 +30,7 @@ from zkv.core.node.state import Local
 from zkv.core.node.storage.timing_wheel import Expiry
 from zkv.core.protocol import wire
 from zkv.core.shardmap import Delta
-from zkv.sim.plants import PLANTS, Patch, Plant
+from zkv.sim.mutations.catalog import PLANTS, Patch, Plant
 
 
 def unseen(function: Plant) -> Plant:

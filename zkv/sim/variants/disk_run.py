@@ -16,10 +16,10 @@ from functools import partial
 from typing import Any, Final
 
 from zkv.core.settings import ClusterSettings
-from zkv.sim.campaign import Campaign
-from zkv.sim.history import Violation
+from zkv.linearizability import Violation
+from zkv.sim.cluster import World
 from zkv.sim.processes import LOST_NOTES, WALL_MS, ClientProcess, Drive, ManagerProcess, Process
-from zkv.sim.world import World
+from zkv.sim.run import Campaign
 
 STORM_MS: Final = 6000.0
 OVERFLOWING: Final = 0.5

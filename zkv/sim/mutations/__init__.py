@@ -1,0 +1,1 @@
+"""Deliberate bugs that show whether the checks detect violations."""

@@ -1,0 +1,1 @@
+"""Simulation runs that add dumps, disks, standby managers or rate limiters."""
