@@ -22,7 +22,7 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.record import experiment, record
-from zkv.bench.campaign.outages import ALL, CALM
+from zkv.bench.chaos.outages import ALL, CALM
 from zkv.cli.commands.chaos import report, torment
 
 QUICK_MINUTES: Final = 0.5

@@ -17,8 +17,9 @@ from typing import Any
 import pytest
 
 from tests.process.support import WAIT_S, command, environment, eventually
-from zkv.bench.campaign import check, records
-from zkv.bench.campaign.outages import ALL, CALM, Fault, outages
+from zkv.bench.chaos import check
+from zkv.bench.chaos import recorder as records
+from zkv.bench.chaos.outages import ALL, CALM, Fault, outages
 from zkv.core.shardmap import shard_of
 
 pytestmark = [

@@ -1,6 +1,6 @@
 """`zkv-bench campaign`: torments clusters of its own under load, checks what their clients saw, and prints a report.
 
-`zkv.bench.campaign` does the work. Here are the options, the progress and the report.
+`zkv.bench.chaos` does the work. Here are the options, the progress and the report.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ def torment(
     The records are kept if that is asked, if a promise was broken, and if the history could not be written.
     """
     # Imported only now, so that --help and usage errors are fast.
-    from zkv.bench.campaign.run import Campaign
+    from zkv.bench.chaos.run import Campaign
     from zkv.cli.common.live import progress
     from zkv.dump.whole import WholeFile
 

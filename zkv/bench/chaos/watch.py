@@ -11,8 +11,8 @@ import random
 from collections.abc import Callable
 from typing import Any, Final
 
-from zkv.bench.campaign.processes import PATIENCE_S, Worker
-from zkv.bench.campaign.records import EventRow, shown, text_of
+from zkv.bench.chaos.processes import PATIENCE_S, Worker
+from zkv.bench.chaos.recorder import EventRow, shown, text_of
 from zkv.client import AsyncClient, Client, Event
 from zkv.client.events import KINDS
 from zkv.errors import WatchLost, ZkvError

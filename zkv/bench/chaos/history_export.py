@@ -9,8 +9,8 @@ import json
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from zkv.bench.campaign.check import Group, Site, groups_of, read_notes
-from zkv.bench.campaign.records import Row
+from zkv.bench.chaos.check import Group, Site, groups_of, read_notes
+from zkv.bench.chaos.recorder import Row
 from zkv.linearizability import OK
 
 UNMET: Final = "unmet"

@@ -22,17 +22,17 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
 
-from zkv.bench.campaign.bulk import BulkLoader
-from zkv.bench.campaign.check import BREACHES, OTHER, Site, breach_of, check, totals
-from zkv.bench.campaign.dump import OTHER_LIMIT_BYTES, Dumper
-from zkv.bench.campaign.lines import write_history
-from zkv.bench.campaign.load import AsyncLoader, Loader, ThreadsLoader
-from zkv.bench.campaign.outages import Fault, outages
-from zkv.bench.campaign.processes import PATIENCE_S, Job, Processes, Report
-from zkv.bench.campaign.records import Recorder, RecordingClient
-from zkv.bench.campaign.torment import Tormentor
-from zkv.bench.campaign.walks import OLD, Walker
-from zkv.bench.campaign.watch import WatchWorker
+from zkv.bench.chaos.bulk import BulkLoader
+from zkv.bench.chaos.check import BREACHES, OTHER, Site, breach_of, check, totals
+from zkv.bench.chaos.dump import OTHER_LIMIT_BYTES, Dumper
+from zkv.bench.chaos.history_export import write_history
+from zkv.bench.chaos.load import AsyncLoader, Loader, ThreadsLoader
+from zkv.bench.chaos.nemesis import Tormentor
+from zkv.bench.chaos.outages import Fault, outages
+from zkv.bench.chaos.processes import PATIENCE_S, Job, Processes, Report
+from zkv.bench.chaos.recorder import Recorder, RecordingClient
+from zkv.bench.chaos.scans_and_locks import OLD, Walker
+from zkv.bench.chaos.watch import WatchWorker
 from zkv.errors import ZkvError
 from zkv.launcher.local_cluster import LocalCluster
 from zkv.runtime.client.admin_link import AdminLink

@@ -9,8 +9,8 @@ import random
 from collections.abc import Callable
 from typing import Any, Final
 
-from zkv.bench.campaign.processes import PATIENCE_S, Worker
-from zkv.bench.campaign.records import KEY_KINDS, RecordingClient, group_of, text_of
+from zkv.bench.chaos.processes import PATIENCE_S, Worker
+from zkv.bench.chaos.recorder import KEY_KINDS, RecordingClient, group_of, text_of
 from zkv.client import Client
 from zkv.errors import TimedOut, ZkvError
 

@@ -18,8 +18,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
 
-from zkv.bench.campaign.outages import SLOT_MS
-from zkv.bench.campaign.records import Recorder
+from zkv.bench.chaos.outages import SLOT_MS
+from zkv.bench.chaos.recorder import Recorder
 from zkv.errors import OutOfMemory, ProtocolError, UsageError, ZkvError
 
 PATIENCE_S: Final = 6.0

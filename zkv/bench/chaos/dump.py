@@ -15,8 +15,8 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
-from zkv.bench.campaign.processes import PATIENCE_S, Worker
-from zkv.bench.campaign.records import group_of, shown, text_of
+from zkv.bench.chaos.processes import PATIENCE_S, Worker
+from zkv.bench.chaos.recorder import group_of, shown, text_of
 from zkv.client import Client
 from zkv.core.protocol import wire
 from zkv.dump.dumping import dump

@@ -11,9 +11,9 @@ import time
 from collections.abc import Callable
 from typing import Any, ClassVar, Final, NamedTuple
 
-from zkv.bench.campaign.processes import PATIENCE_S, Worker
-from zkv.bench.campaign.records import RecordingAsyncClient, RecordingClient, last_answers, value_of
-from zkv.bench.campaign.watch import follow_async
+from zkv.bench.chaos.processes import PATIENCE_S, Worker
+from zkv.bench.chaos.recorder import RecordingAsyncClient, RecordingClient, last_answers, value_of
+from zkv.bench.chaos.watch import follow_async
 from zkv.client import AsyncClient, Client, DeleteResult, Entry, PutResult
 from zkv.errors import ZkvError
 from zkv.values import TYPED

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from zkv.bench.campaign.outages import Fault
+from zkv.bench.chaos.outages import Fault
 from zkv.errors import LaunchError, UsageError, ZkvError
 from zkv.launcher.local_cluster import LocalCluster
 from zkv.runtime.client.admin_link import AdminLink

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from zkv.bench.campaign.processes import PATIENCE_S, Worker
+from zkv.bench.chaos.processes import PATIENCE_S, Worker
 from zkv.client import Client
 from zkv.errors import ZkvError
 

@@ -18,7 +18,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from zkv.bench.campaign.records import EventRow, Row, read_records
+from zkv.bench.chaos.recorder import EventRow, Row, read_records
 from zkv.core.shardmap import shard_of
 from zkv.linearizability import (
     EVICTED,
