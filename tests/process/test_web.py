@@ -18,7 +18,7 @@ from tests.process.pages import ROOT
 from tests.process.support import WAIT_S, eventually, run, succeed
 from zkv import CallReport, LocalCluster, TimedOut, WrongType
 from zkv.monitor.canary import PREFIX, Canary
-from zkv.monitor.caution import one_at_a_time
+from zkv.monitor.fault_guards import one_at_a_time
 
 pytestmark = pytest.mark.process
 in_browser = pytest.mark.skipif(CHROMIUM is None, reason=MISSING)

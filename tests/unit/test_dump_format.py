@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 from msgpack import ExtType
 
 from zkv.core.protocol import wire
+from zkv.dump.atomic_file import WholeFile
 from zkv.dump.format import (
     BLOCK,
     BLOCK_BYTES,
@@ -36,7 +37,6 @@ from zkv.dump.format import (
     _checksum,
 )
 from zkv.dump.loading import count, verify
-from zkv.dump.whole import WholeFile
 from zkv.errors import UsageError
 
 SMALL_HEAD = Head(cluster=7, shards=2, cluster_ms=1_700_000_000_000, writer="zkv test")
@@ -407,7 +407,7 @@ def test_two_do_not_write_the_same_file(tmp_path: Path) -> None:
 def test_what_a_killed_writer_left_is_replaced(tmp_path: Path) -> None:
     path = tmp_path / "file"
     script = (
-        "import os, signal, sys\nfrom zkv.dump.whole import WholeFile\n"
+        "import os, signal, sys\nfrom zkv.dump.atomic_file import WholeFile\n"
         "with WholeFile(sys.argv[1]) as whole:\n"
         "    whole.write(bytes(2**22))\n    os.kill(os.getpid(), signal.SIGKILL)\n"
     )

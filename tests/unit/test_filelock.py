@@ -9,7 +9,7 @@ from contextlib import closing
 
 import pytest
 
-from zkv.dump.whole import WholeFile
+from zkv.dump.atomic_file import WholeFile
 from zkv.errors import LaunchError, SettingError, UsageError
 from zkv.launcher.files.datadir import kept
 from zkv.launcher.files.rundir import RunDir

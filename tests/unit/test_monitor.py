@@ -12,8 +12,8 @@ from zkv.core.node.latency_stats import SLOWEST, Timings
 from zkv.core.operations import GET, PUT, WATCH
 from zkv.core.protocol import wire
 from zkv.monitor.rates import between, together
-from zkv.monitor.stories import Story
-from zkv.web import pictures
+from zkv.monitor.summaries import Story
+from zkv.web import charts
 
 
 def test_times_are_kept_by_request_and_the_slowest_for_some_minutes() -> None:
@@ -52,7 +52,7 @@ def test_the_story_of_a_failure(how: str, least_ms: int, most_ms: int) -> None:
 
     status: dict[str, Any] = manager.status()
     status["nodes"][0] |= {"zone": "<script>", "host": '"><script>'}
-    assert "<script>" not in pictures.nodes(status, pictures.strips(manager.map))
+    assert "<script>" not in charts.nodes(status, charts.strips(manager.map))
 
 
 def test_a_suspicion_that_has_passed_is_no_part_of_a_later_interruption() -> None:

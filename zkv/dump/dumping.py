@@ -12,7 +12,7 @@ from zkv.client.plans import LearnMap, Many
 from zkv.core import operations
 from zkv.core.durations import Duration
 from zkv.dump.format import Head, Sink
-from zkv.dump.pictures import ATTEMPTS, Dumped, Pictures
+from zkv.dump.snapshots import ATTEMPTS, Dumped, Pictures
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

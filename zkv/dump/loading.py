@@ -22,7 +22,7 @@ from zkv.core.durations import Duration
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.dump.format import Source
-from zkv.dump.puts import BATCH_KEYS, Batch, Batches, Contents, CountedTime, Show, gone, ignore, put_of, verify
+from zkv.dump.load_batches import BATCH_KEYS, Batch, Batches, Contents, CountedTime, Show, gone, ignore, put_of, verify
 from zkv.dump.tally import Counts, Tally, main_error
 from zkv.errors import ProtocolError, TooLarge, ZkvError
 from zkv.runtime import clock

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from zkv.core.shardmap import ShardMap
 from zkv.errors import ZkvError
 from zkv.monitor.rates import Rate, between, together
-from zkv.monitor.stories import Happening, Story
+from zkv.monitor.summaries import Happening, Story
 from zkv.runtime.clock import now_ms
 
 LOOK_S: Final = 1.0

@@ -16,9 +16,9 @@ from zkv.errors import UsageError
 from zkv.launcher.control.channel import call
 from zkv.launcher.files.rundir import RunDir
 from zkv.monitor.canary import Canary
-from zkv.monitor.caution import check_room, one_at_a_time
+from zkv.monitor.fault_guards import check_room, one_at_a_time
 from zkv.monitor.observer import Observer, View
-from zkv.monitor.stories import duration
+from zkv.monitor.summaries import duration
 from zkv.runtime.client.admin_link import AdminLink
 from zkv.web.widgets import attempt, button, choice, html, offer, section
 

@@ -25,7 +25,7 @@ from zkv.core.protocol import wire
 from zkv.core.shardmap import shard_of
 from zkv.errors import UsageError, ZkvError
 from zkv.monitor.observer import Observer
-from zkv.monitor.stories import duration
+from zkv.monitor.summaries import duration
 from zkv.text.opaque_values import SHOWN
 from zkv.text.render import byte_count
 from zkv.web.widgets import attempt, button, html, line, section

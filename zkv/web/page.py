@@ -15,7 +15,7 @@ from zkv.core.placement.initial import natural_order
 from zkv.monitor.observer import ALL, Observer, View
 from zkv.text.cluster import remarks
 from zkv.text.render import counted
-from zkv.web import pictures
+from zkv.web import charts
 from zkv.web.faults import Faults, Saboteur
 from zkv.web.keys import Keys
 from zkv.web.widgets import choice, html, offer, section
@@ -47,8 +47,8 @@ class Page:
             with heading:
                 self._node, self._op = (choice(name, [ALL]).on_value_change(self._plot) for name in ("Node", "Kind"))
             self._figures = html().classes("figures")
-            self._chart = ui.echart(pictures.chart(observer.view, ALL, ALL), renderer="svg").classes("chart")
-            html(" &ensp;".join(f"{pictures.sign(kind)} {name}" for kind, name in _MARKS.items()), "small")
+            self._chart = ui.echart(charts.chart(observer.view, ALL, ALL), renderer="svg").classes("chart")
+            html(" &ensp;".join(f"{charts.sign(kind)} {name}" for kind, name in _MARKS.items()), "small")
         with section("What happened?"):
             self._timeline = html().classes("scroll").props("tabindex=0")
         Keys(kv, observer, allow_changes=allow_changes)
@@ -63,7 +63,7 @@ class Page:
         if view is former:
             return
         self._view, status = view, view.status
-        self._headline.content = pictures.headline(view)
+        self._headline.content = charts.headline(view)
         if self._faults is not None:
             self._faults.show(view)
         if not status:
@@ -75,11 +75,11 @@ class Page:
         about = f"{counted(up, 'node')} up · {status['shards']:,} shards" if view.is_fresh else "as it was last seen"
         self._about.content = f"zkv cluster {status['cluster'][:8]} · {about}"
         if view.map is not former.map:
-            self._strips = pictures.strips(view.map)
-        self._nodes.classes(replace="" if view.is_fresh else "old").content = pictures.nodes(status, self._strips)
+            self._strips = charts.strips(view.map)
+        self._nodes.classes(replace="" if view.is_fresh else "old").content = charts.nodes(status, self._strips)
         self._remarks.content = "<br>".join(map(escape, remarks(status)))
         if view.happenings != former.happenings:
-            self._timeline.content = pictures.timeline(view.happenings)
+            self._timeline.content = charts.timeline(view.happenings)
         if view.samples is not former.samples:
             offer(self._node, [ALL, *sorted({node["name"] for node in status["nodes"]}, key=natural_order)])
             offer(
@@ -90,6 +90,6 @@ class Page:
 
     def _plot(self) -> None:
         chosen = self._view, self._node.value, self._op.value
-        self._figures.content = pictures.figures(*chosen)
+        self._figures.content = charts.figures(*chosen)
         if self._chart.client.has_socket_connection:
-            self._chart.run_chart_method("setOption", pictures.chart(*chosen), {"replaceMerge": "series"})
+            self._chart.run_chart_method("setOption", charts.chart(*chosen), {"replaceMerge": "series"})

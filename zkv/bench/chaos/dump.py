@@ -19,10 +19,10 @@ from zkv.bench.chaos.processes import PATIENCE_S, Worker
 from zkv.bench.chaos.recorder import group_of, shown, text_of
 from zkv.client import Client
 from zkv.core.protocol import wire
+from zkv.dump.atomic_file import SUFFIX, WholeFile
 from zkv.dump.dumping import dump
 from zkv.dump.format import Entries, Reader
 from zkv.dump.loading import ClusterTime, load, verify
-from zkv.dump.whole import SUFFIX, WholeFile
 from zkv.errors import OutOfMemory, ZkvError
 from zkv.runtime.client.admin_link import AdminLink
 from zkv.values import TYPED

@@ -90,7 +90,7 @@ def torment(
     # Imported only now, so that --help and usage errors are fast.
     from zkv.bench.chaos.run import Campaign
     from zkv.cli.common.live import progress
-    from zkv.dump.whole import WholeFile
+    from zkv.dump.atomic_file import WholeFile
 
     bar: Bar = (lambda label, unit: nullcontext(lambda done, total: None)) if quiet else progress
     directory = Path(tempfile.mkdtemp(prefix="zkv-campaign-"))

@@ -101,13 +101,13 @@ def recover(path: Path, json_: bool) -> None:
 
 
 def _check_dump(path: Path) -> dict[str, Any]:
-    from zkv.dump import puts
+    from zkv.dump import load_batches
     from zkv.dump.format import BadDump
 
     result: dict[str, Any] = {"path": str(path), "kind": "dump"}
     try:
         with path.open("rb") as file:
-            contents = puts.verify(file)
+            contents = load_batches.verify(file)
     except BadDump as error:
         if _is_archive(path):
             fault = f"{path} is a tar archive: unpack it into an empty directory, and verify that directory"

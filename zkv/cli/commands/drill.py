@@ -18,8 +18,8 @@ from zkv.errors import LaunchError, TimedOut, Unavailable, UsageError
 from zkv.launcher.control.channel import call
 from zkv.launcher.files.rundir import RunDir
 from zkv.monitor.canary import Canary
-from zkv.monitor.caution import check_room, one_at_a_time
-from zkv.monitor.stories import duration
+from zkv.monitor.fault_guards import check_room, one_at_a_time
+from zkv.monitor.summaries import duration
 from zkv.runtime.client.admin_link import AdminLink, retried
 from zkv.runtime.client.discovery import usual_run_dir
 from zkv.runtime.clock import now_ms

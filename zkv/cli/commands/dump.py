@@ -28,10 +28,10 @@ from zkv.text.render import as_json, byte_count, counted
 
 if TYPE_CHECKING:
     from zkv.core.settings import ClusterSettings
+    from zkv.dump.atomic_file import WholeFile
     from zkv.dump.dumping import Dumped
     from zkv.dump.format import Sink
     from zkv.dump.loading import Contents, Loaded
-    from zkv.dump.whole import WholeFile
 
 STANDARD: Final = "-"
 """The FILE that means standard output, or input."""
@@ -61,7 +61,7 @@ Examples:
 def dump(file: str, manager: str | None, timeout: float, json_: bool) -> None:
     """Write all keys of the cluster into FILE, or to standard output (-)."""
     manager = manager_of(manager)
-    from zkv.dump.whole import WholeFile
+    from zkv.dump.atomic_file import WholeFile
 
     started_s = time.monotonic()
     with ExitStack() as stack:

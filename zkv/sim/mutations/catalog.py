@@ -55,9 +55,9 @@ from zkv.core.node.storage.timing_wheel import Expiry
 from zkv.core.node.storage.tombstones import Tombstones
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
-from zkv.dump import puts
-from zkv.dump.pictures import Pictures
-from zkv.dump.puts import Batches
+from zkv.dump import load_batches
+from zkv.dump.load_batches import Batches
+from zkv.dump.snapshots import Pictures
 from zkv.sim.faults import random_reconfig
 
 
@@ -850,7 +850,7 @@ def loads_renew_lifetimes(patch: Patch) -> None:
     """Loaded entries live for as long as they had left when they were dumped."""
     dumped_ms = 0
     begin = patch.set(Batches, "__init__", None)
-    former = patch.set(puts, "lifetimes", None)
+    former = patch.set(load_batches, "lifetimes", None)
 
     def begun(self: Batches, source: Any, contents: Any, *rest: Any, **named: Any) -> None:
         nonlocal dumped_ms
@@ -858,13 +858,13 @@ def loads_renew_lifetimes(patch: Patch) -> None:
         begin(self, source, contents, *rest, **named)
 
     patch.set(Batches, "__init__", begun)
-    patch.set(puts, "lifetimes", lambda expiries, now_ms: former(expiries, dumped_ms or now_ms))
+    patch.set(load_batches, "lifetimes", lambda expiries, now_ms: former(expiries, dumped_ms or now_ms))
 
 
 @of_dumps
 def loads_drop_expiries(patch: Patch) -> None:
     """Loaded entries never expire."""
-    patch.set(puts, "lifetimes", lambda expiries, now_ms: None)
+    patch.set(load_batches, "lifetimes", lambda expiries, now_ms: None)
 
 
 @of_dumps

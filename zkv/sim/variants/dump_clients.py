@@ -1,6 +1,6 @@
 """Simulated dumps and loads: processes that run the code of `zkv-admin dump` and `load` on the client's core.
 
-As in the commands, `zkv.dump.pictures` and `zkv.dump.puts` decide which pages to fetch, what the dump has, and what a
+As in the commands, `zkv.dump.snapshots` and `zkv.dump.load_batches` decide which pages to fetch, what the dump has, and what a
 load puts with which time to live. A call of the blocking client is a call of a simulated process here, so between any
 two of them a node may die, or the map change.
 
@@ -19,8 +19,8 @@ from zkv.core.client.calls import Call
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Hello, Welcome, encode, read
 from zkv.dump.format import BadDump, End, Entries, Foot, Head, Reader, Writer
-from zkv.dump.pictures import Pictures
-from zkv.dump.puts import Batch, Batches, CountedTime, put_of, verify
+from zkv.dump.load_batches import Batch, Batches, CountedTime, put_of, verify
+from zkv.dump.snapshots import Pictures
 from zkv.errors import Unavailable
 from zkv.linearizability import LOADED, OK, Operation, Violation
 from zkv.sim.checks.write_ledger import Picture

@@ -12,7 +12,7 @@ from typing import Any, Final
 from zkv.core.placement.initial import natural_order
 from zkv.core.shardmap import ShardMap
 from zkv.monitor.observer import ALL, Speed, View
-from zkv.monitor.stories import Happening
+from zkv.monitor.summaries import Happening
 from zkv.text.render import byte_count
 
 MANY_NODES: Final = 16
