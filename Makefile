@@ -42,7 +42,7 @@ test-lowest: ## Run the tests with the lowest versions that setup.cfg allows, in
 	@$(MAKE) $(LOWEST) pytest
 	@.venv-lowest/bin/python -m pip install -qq --disable-pip-version-check --upgrade --no-deps \
 	    --target .venv-lowest/extras --requirement constraints-lowest-extras.txt
-	@PYTHONPATH=$(CURDIR)/.venv-lowest/extras $(MAKE) $(LOWEST) pytest TESTS="tests/process/integrations tests/process/test_optuna.py"
+	@PYTHONPATH=$(CURDIR)/.venv-lowest/extras $(MAKE) $(LOWEST) pytest TESTS="tests/process/integrations"
 
 traces: $(STAMP) ## Run the four traces: print each command and what came back, and keep it in results/ for the report
 	@trap 'rm -f results/traces.partial' EXIT; \

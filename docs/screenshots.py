@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Any, Final
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
-from experiments.shared.browser import CHROMIUM, MISSING, browsing
-from experiments.shared.load import loaded
-from experiments.shared.processes import answer, spawn
-from tests.scenario.town import Town
+from tests.scenario.managed_cluster import Town
+from tests.support.browser import CHROMIUM, MISSING, browsing
+from tests.support.load import loaded
+from tests.support.processes import answer, spawn
 from zkv import Client, LocalCluster
 from zkv.core.shardmap import ShardMap
 from zkv.monitor.observer import Observer

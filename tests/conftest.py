@@ -8,7 +8,8 @@ import signal
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.runner import separate_stderr
+from tests.support.cli_runner import separate_stderr
+from tests.support.wording import UPDATE
 
 separate_stderr()
 
@@ -23,6 +24,15 @@ settings.load_profile("zkv" if os.environ.get("ZKVTEST_FULL") else "zkv-brief")
 # tests send, would then do nothing.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_addoption(parser):
+    parser.addoption("--update-golden", action="store_true", help="rewrite golden files instead of comparing with them")
+
+
+def pytest_configure(config):
+    if config.getoption("--update-golden"):
+        os.environ[UPDATE] = "1"
 
 
 @pytest.hookimpl(wrapper=True)

@@ -219,8 +219,8 @@ class LaunchError(ZkvError):
     port in use, an unknown name), else 3, as with all commands.
     """
 
-    def __init__(self, message: str, *, exit_status: int = 3) -> None:
-        super().__init__(message)
+    def __init__(self, message: str, *, exit_status: int = 3, **details: Any) -> None:
+        super().__init__(message, **details)
         self.exit_status = exit_status
         self.nodes: list[dict[str, Any]] = []
         """The nodes that a request to add several has started despite this error."""

@@ -22,8 +22,8 @@ from pathlib import Path
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.shared.processes import running
 from experiments.shared.record import experiment, record
+from tests.support.processes import running
 from zkv import LocalCluster
 
 

@@ -21,7 +21,7 @@ from typing import Final
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.shared.processes import Children
+from tests.support.processes import Children
 
 CHUNK_BYTES: Final = 64 * 1024
 QUEUE_CHUNKS: Final = 1024

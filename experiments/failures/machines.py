@@ -27,9 +27,9 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.failures import namespaces
-from experiments.shared.engines import Site, missing, until
-from experiments.shared.load import loaded
 from experiments.shared.record import experiment, record
+from tests.support.load import loaded
+from tests.support.services import Site, missing, until
 from zkv.launcher.control.channel import call
 from zkv.launcher.files.rundir import RunDir
 from zkv.runtime.client.admin_link import AdminLink

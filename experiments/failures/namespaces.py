@@ -24,7 +24,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from experiments.shared.processes import Children, Closing
+from tests.support.processes import Children, Closing
 from zkv import Client
 from zkv.core.settings import BOOT_ID_HIGH, BOOT_ID_LOW
 from zkv.errors import TimedOut

@@ -24,8 +24,8 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.filling import STEP, fill, key_of
 from experiments.shared.healing import wait_healthy
-from experiments.shared.load import loaded
 from experiments.shared.record import experiment, record
+from tests.support.load import loaded
 from zkv import LocalCluster
 from zkv.runtime.client.admin_link import AdminLink
 

@@ -29,8 +29,8 @@ sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repositor
 from experiments.failures.forwarder import Slowness, start_forwarder
 from experiments.shared.healing import wait_healthy
 from experiments.shared.measuring import percentile
-from experiments.shared.processes import Children, free_ports
 from experiments.shared.record import experiment, record
+from tests.support.processes import Children, free_ports
 from zkv import Client
 from zkv.launcher.ports import HOST
 from zkv.launcher.processes import python_command

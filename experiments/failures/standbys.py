@@ -28,11 +28,11 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.failures import namespaces
-from experiments.shared.engines import missing, start_etcd, until
-from experiments.shared.load import loaded
 from experiments.shared.measuring import summary
-from experiments.shared.processes import Children, Closing
 from experiments.shared.record import experiment, record
+from tests.support.load import loaded
+from tests.support.processes import Children, Closing
+from tests.support.services import missing, start_etcd, until
 from zkv.cli.common.live import progress
 from zkv.launcher.processes import python_command
 from zkv.runtime.client.admin_link import AdminLink

@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 from experiments.failures.namespaces import CLIENTS, MANAGER, NamespacedCluster, Network
 from experiments.shared.filling import fill, key_of, value_of
 from experiments.shared.measuring import percentile
-from experiments.shared.processes import working
+from tests.support.processes import working
 from zkv import AsyncClient, LocalCluster, ZkvError
 from zkv.cli.common.live import progress
 

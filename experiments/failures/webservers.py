@@ -29,8 +29,8 @@ from typing import Any, Final
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.shared.processes import Children, free_ports
 from experiments.shared.record import ROOT, experiment, record
+from tests.support.processes import Children, free_ports
 from zkv import LocalCluster
 from zkv.launcher.ports import HOST
 

@@ -25,8 +25,8 @@ import zmq
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.measuring import summary
-from experiments.shared.processes import Children, free_ports
 from experiments.shared.record import experiment, record
+from tests.support.processes import Children, free_ports
 from zkv import Client, LocalCluster
 from zkv.core.settings import NodeConfig
 from zkv.runtime.clock import now_ms

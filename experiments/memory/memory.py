@@ -45,8 +45,8 @@ from experiments.shared import redis_servers
 from experiments.shared.filling import STEP, fill, key_of, value_of
 from experiments.shared.healing import wait_healthy
 from experiments.shared.measuring import median_of, rss_bytes
-from experiments.shared.processes import Children, free_ports
 from experiments.shared.record import experiment, record
+from tests.support.processes import Children, free_ports
 from zkv import Client, LocalCluster
 from zkv.cli.common.live import progress
 from zkv.core.node.storage.entries import size_of_stored, stored

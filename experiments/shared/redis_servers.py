@@ -14,7 +14,7 @@ from collections.abc import Callable
 from importlib.metadata import version
 from typing import Any, Final
 
-from experiments.shared.processes import Children, Closing, free_ports
+from tests.support.processes import Children, Closing, free_ports
 from zkv.launcher.ports import HOST
 
 SLOTS: Final = 16384

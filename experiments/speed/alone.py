@@ -30,13 +30,13 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared import redis_servers
-from experiments.shared.processes import Children, free_ports
 from experiments.shared.record import ROOT, experiment, record
 from experiments.speed.floor import EchoServers, FloorServers
 from experiments.speed.floor_client import EchoClient, FloorClient
 from experiments.speed.throughput_rounds import real_bytes
 from experiments.speed.versions import Version, unpack
 from experiments.speed.versions_client import COROUTINES, KEYS, LARGE, VALUE, awaited, coroutines
+from tests.support.processes import Children, free_ports
 from zkv.launcher.ports import HOST
 
 TURN_S: Final = 0.1

@@ -27,8 +27,8 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared import redis_servers
-from experiments.shared.processes import Children, free_ports
 from experiments.shared.record import experiment, record
+from tests.support.processes import Children, free_ports
 from zkv import Client, LocalCluster
 from zkv.cli.common.live import progress
 from zkv.launcher.ports import HOST

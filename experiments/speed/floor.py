@@ -23,7 +23,7 @@ from typing import Any, Final
 import msgpack
 import zmq
 
-from experiments.shared.processes import Children, Closing
+from tests.support.processes import Children, Closing
 from zkv.runtime.transport.links import Socket
 
 SHARDS: Final = 1024

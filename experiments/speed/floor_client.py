@@ -14,8 +14,8 @@ from typing import Any, Final
 
 import zmq
 
-from experiments.shared.processes import Closing
 from experiments.speed.floor import GET, PUT, SHARDS, WAIT_MS, pack, unpack, wait_connected
+from tests.support.processes import Closing
 from zkv.core.client.batches import are_small, cut, picker
 from zkv.core.client.routing import BATCH_BYTES, BATCH_OPS
 from zkv.core.client.sending import SHARED_WINDOW, WINDOW

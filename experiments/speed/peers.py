@@ -21,7 +21,6 @@ from multiprocessing.managers import SyncManager
 from typing import Any, Final, NamedTuple
 
 from experiments.shared import redis_servers
-from experiments.shared.processes import Children, free_ports
 from experiments.speed.floor import FloorServers
 from experiments.speed.sides import (
     TIMEOUT_S,
@@ -35,6 +34,7 @@ from experiments.speed.sides import (
     ZkvFace,
     ZkvServers,
 )
+from tests.support.processes import Children, free_ports
 from zkv.launcher.ports import HOST
 
 BATCHED: Final = "batched"

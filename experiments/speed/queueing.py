@@ -22,8 +22,8 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.measuring import cpu_s
-from experiments.shared.processes import working
 from experiments.shared.record import experiment, record
+from tests.support.processes import working
 from zkv import Client, LocalCluster
 
 WORKERS: Final = 4

@@ -13,9 +13,9 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequenc
 from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager
 from typing import Any, Final, Protocol, Self
 
-from experiments.shared.processes import Closing
 from experiments.shared.redis_servers import RedisServers
 from experiments.speed.floor_client import AsyncFloorClient, FloorClient
+from tests.support.processes import Closing
 from zkv import Client, LocalCluster
 
 TIMEOUT_S: Final = 30.0

@@ -16,9 +16,9 @@ from multiprocessing.connection import Connection
 from typing import Any, Final, NamedTuple
 
 from experiments.shared.filling import key_of, value_of
-from experiments.shared.processes import answer, running
 from experiments.speed.peers import ASYNCIO, BATCHED, ONE, PIPELINED, Peer
 from experiments.speed.sides import Awaited, Face, Open
+from tests.support.processes import answer, running
 
 GETS: Final = "gets"
 PUTS: Final = "puts"

@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 from click.testing import CliRunner
 
 from tests.compat.support import WAIT_S, parse_json
-from tests.runner import separate_stderr
+from tests.support.cli_runner import separate_stderr
 
 COMMANDS = """
 zkv-client put key value --json

@@ -11,10 +11,10 @@ from contextlib import ExitStack, closing
 import msgpack
 import pytest
 
-from experiments.shared.engines import missing, start_etcd, until
-from experiments.shared.processes import Children
 from tests.compat import contents
 from tests.compat.support import WAIT_S, cli, cli_json, copy_of, etcd_call, read_json, server, versions_with
+from tests.support.processes import Children
+from tests.support.services import missing, start_etcd, until
 from zkv import Client
 from zkv.core.manager.state.election import head_of
 from zkv.core.manager.state.pages import Book

@@ -112,8 +112,8 @@ def write_cluster(target, scratch):
 
 def write_etcd(target):
     """Write the keys that a manager stores in etcd."""
-    from experiments.shared.engines import start_etcd
-    from experiments.shared.processes import Children
+    from tests.support.processes import Children
+    from tests.support.services import start_etcd
     from zkv import Client
 
     with Children() as children:

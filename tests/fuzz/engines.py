@@ -8,9 +8,9 @@ import tempfile
 import hypothesis
 from hypothesis import strategies as st
 
+from tests.fuzz.mutants import body_start, change_at, places
 from tests.fuzz.targets import LONGEST, Target
-from tests.sim.mutants import body_start, change_at, places
-from tests.unit.frames import BODIES
+from tests.unit.core.frames import BODIES
 from zkv.core.protocol import wire
 
 

@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import cache
 from typing import Any, Final, NamedTuple
 
-from tests.sim.mutants import Mutants, Shaken, live_through, step
+from tests.fuzz.mutants import Mutants, Shaken, live_through, step
 from zkv.core.protocol import messages, wire
 from zkv.core.protocol.addresses import ClientRoute, ReaderRoute
 from zkv.core.settings import ClusterSettings

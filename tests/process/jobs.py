@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.process.pages import blocks_of
+from tests.docs.pages import blocks_of
 from tests.process.support import WAIT_S, environment, gone, marked_processes
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.scenario.bench import Bench, S
-from tests.unit.manager_world import CLUSTER, World, boot_of
+from tests.scenario.harness import Bench, S
+from tests.unit.core.manager.harness import CLUSTER, World, boot_of
 from zkv.core import operations
 from zkv.core.limits import OFFENCES
 from zkv.core.node.serving import executor, replies

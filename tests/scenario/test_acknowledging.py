@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.scenario.bench import S2, Bench, S
+from tests.scenario.harness import S2, Bench, S
 from tests.scenario.parts import Fault
 from zkv.core.node.serving.deferred import PARKED_MS
 

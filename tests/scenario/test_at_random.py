@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.scenario.bench import Bench
+from tests.scenario.harness import Bench
 from zkv.core import operations
 from zkv.core.node.serving import watch as watching
 from zkv.core.node.storage import expiration

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from tests.scenario.bench import S2, Bench, S, T
+from tests.scenario.harness import S2, Bench, S, T
 from zkv.core import operations
 from zkv.core.epochs import COUNTER_LIMIT, COUNTER_WORN
 from zkv.core.protocol import wire

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.scenario.town import Town
+from tests.scenario.managed_cluster import Town
 from zkv.core import operations
 from zkv.core.manager.shards.disk_rejoin import TERM_MS
 from zkv.core.protocol import wire

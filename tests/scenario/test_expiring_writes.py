@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.scenario.bench import Bench, S
+from tests.scenario.harness import Bench, S
 from zkv.core.operations import INCR_IF_PRESENT, INCR_WITH_TTL, PUT_KEEPING_TTL
 
 

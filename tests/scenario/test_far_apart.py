@@ -1,7 +1,7 @@
 """Slow links, on which a round trip takes half a second, or a megabyte ten seconds: calls succeed, and no node is taken
 for dead.
 
-(The timeouts of pieces, leases and greetings are tested one by one in tests/unit/test_fragments.py, test_leases.py,
+(The timeouts of pieces, leases and greetings are tested one by one in tests/unit/core/transport/test_fragments.py, test_leases.py,
 test_streams.py and test_client_core.py.)
 """
 
@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from tests.scenario.bench import Bench, S
-from tests.scenario.town import Town
+from tests.scenario.harness import Bench, S
+from tests.scenario.managed_cluster import Town
 from zkv.core import operations
 from zkv.sim.bandwidth import Narrow
 

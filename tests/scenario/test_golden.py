@@ -1,13 +1,12 @@
 """Golden traces: files with commands, and below each command the frames that it caused, in order.
 
 A file consists of paragraphs: a command line, "----", the result. After a change of the protocol rewrite the files with
-`ZKV_REWRITE=1 python -m pytest tests/scenario/test_golden.py`, and review the difference. The format is modelled on the
+`python -m pytest --update-golden tests/scenario/test_golden.py`, and review the difference. The format is modelled on the
 testdata of etcd's raft.
 """
 
 from __future__ import annotations
 
-import os
 import re
 from itertools import groupby
 from pathlib import Path
@@ -15,7 +14,8 @@ from typing import Any
 
 import pytest
 
-from tests.scenario.bench import S2, T2, Ask, Bench, S, T
+from tests.scenario.harness import S2, T2, Ask, Bench, S, T
+from tests.support.wording import updating
 from zkv.core.protocol import wire
 
 FILES = sorted((Path(__file__).parent / "golden").glob("*.txt"))
@@ -93,6 +93,6 @@ def replay(text: str) -> str:
 def test_golden_trace(path: Path) -> None:
     text = path.read_text(encoding="utf-8")
     came = replay(text)
-    if os.environ.get("ZKV_REWRITE"):
+    if updating():
         path.write_text(came, encoding="utf-8")
     assert came == text

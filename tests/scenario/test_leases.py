@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.scenario.bench import Bench, S, T
+from tests.scenario.harness import Bench, S, T
 from tests.scenario.parts import CLUSTER, Frame
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER

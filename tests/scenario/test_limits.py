@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgpack import ExtType
 
-from tests.scenario.bench import S2, S3, Bench, S
+from tests.scenario.harness import S2, S3, Bench, S
 from zkv.core import operations
 from zkv.core.node.serving import replies
 

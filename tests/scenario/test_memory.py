@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.scenario.bench import S2, S3, Ask, Bench, S, T
+from tests.scenario.harness import S2, S3, Ask, Bench, S, T
 from zkv.core import operations
 from zkv.core.node.replication import streams
 from zkv.core.node.storage import memory_limit

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.scenario.bench import S2, S3, Bench, S, T
+from tests.scenario.harness import S2, S3, Bench, S, T
 from zkv.core import operations
 from zkv.core.node.serving import executor, scan, sessions
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.scenario.bench import S2, S3, Ask, Bench, S, T
+from tests.scenario.harness import S2, S3, Ask, Bench, S, T
 from zkv.core import operations
 from zkv.core.node.node import Node
 from zkv.core.node.storage.entries import Place

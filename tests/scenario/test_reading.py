@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.scenario.bench import S2, Bench, S, T
+from tests.scenario.harness import S2, Bench, S, T
 
 LEASE_MS = 600
 WAIT_MS = 660

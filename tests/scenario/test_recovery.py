@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.scenario.town import Town
+from tests.scenario.managed_cluster import Town
 from zkv.core.epochs import COUNTER_WORN
 from zkv.core.manager.effects import Persist, Send, Stored, applied
 from zkv.core.manager.membership.foreign_nodes import CLAIM_MS

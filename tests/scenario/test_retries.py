@@ -1,13 +1,13 @@
 """Rules 24 to 26 at the nodes: identity, watermarks, failed conditions, deadlines.
 
-The client's half is in tests/unit/test_client_core.py.
+The client's half is in tests/unit/core/client/test_client.py.
 """
 
 from __future__ import annotations
 
 import pytest
 
-from tests.scenario.bench import S2, S3, Bench, S, T
+from tests.scenario.harness import S2, S3, Bench, S, T
 from zkv.core import operations
 from zkv.core.node.serving import sessions
 from zkv.core.protocol import wire

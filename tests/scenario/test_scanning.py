@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.scenario.bench import Bench, S
+from tests.scenario.harness import Bench, S
 from tests.scenario.parts import CLUSTER, Frame
 from zkv.core import operations
 from zkv.core.node.serving import deferred, scan, validation

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.scenario.bench import S2, S3, T2, Bench, S, T
+from tests.scenario.harness import S2, S3, T2, Bench, S, T
 from zkv.core.node.serving.deferred import PARKED_MS
 from zkv.core.protocol import wire
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from tests.scenario.bench import Bench, S
-from tests.scenario.town import Town
+from tests.scenario.harness import Bench, S
+from tests.scenario.managed_cluster import Town
 from tests.scenario.workload import Workload
 from zkv.core.client import routing
 from zkv.core.node.serving import fair_queue

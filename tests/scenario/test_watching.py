@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.scenario.bench import S2, S3, T2, Ask, Bench, S, T
+from tests.scenario.harness import S2, S3, T2, Ask, Bench, S, T
 from zkv.core import operations
 from zkv.core.node.serving import watch
 from zkv.core.protocol import wire

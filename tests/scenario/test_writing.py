@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.scenario.bench import S2, T2, Ask, Bench, S, T
+from tests.scenario.harness import S2, T2, Ask, Bench, S, T
 from tests.scenario.parts import Frame
 from zkv.core.node import manager_link
 from zkv.core.protocol import wire

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
-from tests.scenario.town import Town
+from tests.scenario.managed_cluster import Town
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.sim.processes import ClientProcess

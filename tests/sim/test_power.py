@@ -11,7 +11,7 @@ import random
 
 import pytest
 
-from tests.scenario.town import Town
+from tests.scenario.managed_cluster import Town
 from zkv.core import operations
 from zkv.runtime.wal.writer import SYNC_S
 from zkv.sim.processes import Drive

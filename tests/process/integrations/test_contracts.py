@@ -13,7 +13,7 @@ from dogpile.cache import make_region
 from dogpile.cache.api import NO_VALUE
 from kombu import Connection
 
-from tests.process.clients.conftest import nothing_is_left  # noqa: F401  # after the module, not after each test
+from tests.process.client.conftest import nothing_is_left  # noqa: F401  # after the module, not after each test
 from tests.process.integrations.support import django_site, flask_cache, log_in, passes, visit, with_async_client
 from zkv import LocalCluster, UsageError
 from zkv.integrations.cachelib import ZkvCache

@@ -26,7 +26,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import JSONResponse
 
-from tests.process.clients.conftest import nothing_is_left  # noqa: F401  # after the module, not after each test
+from tests.process.client.conftest import nothing_is_left  # noqa: F401  # after the module, not after each test
 from tests.process.support import WAIT_S, environment, eventually
 from zkv import AsyncClient, Client, LocalCluster
 from zkv.integrations.cachelib import ZkvCache

@@ -12,7 +12,7 @@ from typing import Final
 
 import pytest
 
-from tests.process.pages import ROOT, blocks_of, run_program
+from tests.docs.pages import ROOT, blocks_of, run_program
 from tests.process.support import environment
 from zkv import LocalCluster
 

@@ -11,7 +11,7 @@ import pytest
 from dogpile.cache import make_region
 
 from tests.compat.releases import ROOT, extract, is_available
-from tests.process.clients.conftest import nothing_is_left  # noqa: F401  # after the module, not after each test
+from tests.process.client.conftest import nothing_is_left  # noqa: F401  # after the module, not after each test
 from tests.process.integrations.support import django_site, flask_cache, log_in, passes, visit, with_async_client
 from tests.process.support import environment
 from zkv import TimedOut, TooLarge, Unsupported, WrongType

@@ -16,7 +16,7 @@ successive shortest paths from the present copies:
 
 Steps 2 and 3 move one copy for each that is missing or in excess, and no plan needs fewer. Steps 1 and 4 do not compare
 all possibilities: with zones or weights, about one small cluster in a hundred moves a copy or two more than it must
-(tests/unit/test_rearrange.py compares). Whether a node rounds down or up stays open until the end: `Copies.spare`
+(tests/unit/core/placement/test_rearrange.py compares). Whether a node rounds down or up stays open until the end: `Copies.spare`
 counts how many more may round up, so that those who have a copy more keep it. Among moves of equal cost, those to nodes
 that share shards already are preferred. So each primary keeps few peers (`scatter_width`), and yet many nodes take part
 in each repair, because none has room for much.

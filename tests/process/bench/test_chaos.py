@@ -1,0 +1,240 @@
+"""`zkv-bench campaign`: a few seconds of it, and that its checks find what is wrong in the records of a run."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from collections import defaultdict
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.process.support import WAIT_S, command, environment, eventually
+from zkv.bench.chaos import check
+from zkv.bench.chaos import recorder as records
+from zkv.bench.chaos.outages import ALL, CALM, Fault, outages
+from zkv.core.shardmap import shard_of
+
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.skipif(not sys.platform.startswith("linux"), reason="looks for processes as Linux shows them"),
+]
+
+BENCH = Path(__file__).resolve().parents[3] / "docs" / "BENCH.md"
+SHARDS = 4
+PLAIN, TTL, COUNT = "plain-0001-7", "ttl-0001-7", "count-0001-7"
+
+
+@pytest.mark.slow
+def test_ctrl_c_ends_a_campaign_with_its_report_and_its_history(tmp_path: Path) -> None:
+    file = tmp_path / "history.jsonl"
+    process = subprocess.Popen(
+        command("bench", "campaign", "--minutes", "5", "--seed", "5", "--history", str(file)),
+        env=environment(),
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        start_new_session=True,
+    )
+    with process:
+        assert process.stdout is not None
+        while " 5 of 300 s" not in (line := process.stdout.readline()):
+            assert line
+        os.killpg(process.pid, signal.SIGINT)  # as a terminal does it
+        told, errors = process.communicate(timeout=10 * WAIT_S)
+    assert (process.returncode, errors) == (0, ""), told
+    assert re.search(r"^ +0  acknowledged writes lost$", told, re.MULTILINE)
+    check_history([json.loads(line) for line in file.read_text().splitlines()])
+
+
+@pytest.mark.slow
+def test_a_history_that_cannot_be_written_costs_nothing_else(tmp_path: Path) -> None:
+    """There is a report all the same, and the records are kept."""
+    (tmp_path / "there").mkdir()
+    process = subprocess.Popen(
+        command("bench", "campaign", "--minutes", "0.1", "--json", "--history", str(tmp_path / "there" / "history")),
+        env=environment(TMPDIR=str(tmp_path)),
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+    )
+    with process:
+        eventually(lambda: list(tmp_path.glob("zkv-campaign-*")), "it runs")
+        shutil.rmtree(tmp_path / "there")
+        told, errors = process.communicate(timeout=10 * WAIT_S)
+    assert (process.returncode, errors.count("\n")) == (3, 1), errors
+    assert "history could not be written" in errors
+    assert list(Path(json.loads(told)["records"]).iterdir())
+
+
+def check_history(lines: list[dict[str, Any]]) -> None:
+    """The lines have the documented fields, and whoever knows no more can check them."""
+    described = BENCH.read_text().partition("## The history of a campaign")[2]
+    fields = re.findall(r"^\| `(\w+)` \|", described, re.MULTILINE)
+    assert lines
+    assert all(list(line) == fields for line in lines)
+    by_key = defaultdict(list)
+    for line in lines:
+        assert f"`{line['kind']}`" in described
+        assert f"`{line['outcome']}`" in described
+        if line["outcome"] == "ok" and line["kind"] != "get stale":
+            by_key[line["key"]].append(line)
+    for key, done in by_key.items():
+        for line in done:
+            ended = [one["version"] for one in done if one["end_ms"] < line["begin_ms"]]
+            assert line["value"] is None or line["version"] >= max(ended, default=0), (key, line)
+
+
+def test_outages_are_told_apart_where_faults_came_alone() -> None:
+    faults = [Fault(1000, "kill"), Fault(2500, "cut"), Fault(3000, "kill"), Fault(9000, "kill", calm=False)]
+    found = outages(faults, {50: 7.0, 100: 40.0, 199: 50.0, 200: 900.0, 260: 70.0, 905: 80.0})
+    assert found["kill"] == {"faults": 3, "counted": 1, "p50_ms": 50, "p95_ms": 50, "max_ms": 50}
+    assert found["cut"] == {"faults": 1, "counted": 0, "p50_ms": None, "p95_ms": None, "max_ms": None}
+    assert (found[ALL]["faults"], found[ALL]["max_ms"]) == (4, 900)
+    assert (found[CALM]["faults"], found[CALM]["max_ms"]) == (1, 7)
+
+
+def test_a_call_that_a_fault_held_up_is_counted_with_it() -> None:
+    found = outages([Fault(10_000, "kill")], {950: 2.0, 999: 640.0, 1010: 3.0})
+    assert (found["kill"]["max_ms"], found[CALM]["max_ms"]) == (640, 2)
+
+
+# --- the checks ---------------------------------------------------------------------------------------------------
+
+
+class Records:
+    """Invented records of a run: two puts and a delete, counts, a key that expires, a watch, scans, a lock."""
+
+    def __init__(self, directory: Path) -> None:
+        self.site = check.Site(directory, SHARDS, False)
+        self.rows = {
+            "put": self.row("put", PLAIN, 10, "v1", 5),
+            "get": self.row("get", PLAIN, 20, "v1", 5),
+            "cas": self.row("put", PLAIN, 30, "v2", 6, saw=[5]),
+            "again": self.row("get", PLAIN, 40, "v2", 6),
+            "delete": self.row("delete", PLAIN, 200, None, 9),
+            "gone": self.row("get", PLAIN, 220, None, 9),
+            "short": self.row("put", TTL, 10, "v3", 5, ttl_ms=2000.0),
+            "ttl": self.row("get", TTL, 510, None, 5, there=True, left_ms=1500.0),
+            "late": self.row("get", TTL, 9000, None, 8),
+            "one": self.row("incr", COUNT, 10, 1, 5, result=1),
+            "two": self.row("incr", COUNT, 30, 1, 6, result=2),
+            "sum": self.row("get", COUNT, 50, 2, 6),
+        }
+        tokens = [0] * SHARDS
+        self.notes: dict[str, dict[str, Any]] = {
+            "begun": {"what": "watch", "stretch": "w", "prefix": "plain-", "versions": tokens, "at_ms": 0.0},
+            "ended": {"what": "watched", "stretch": "w", "versions": [20] * SHARDS},
+            "scan": {"what": "scan", "prefix": "", "start_ms": 60.0, "end_ms": 70.0, "seen": [PLAIN, COUNT]},
+            "count": {"what": "count", "prefix": "plain-0001-", "start_ms": 60.0, "end_ms": 70.0, "count": 1},
+            "wait": {"what": "waited", "keys": [PLAIN], "end_ms": 15.0},
+            "lock": self.lock(1, 0, 50),
+            "next": self.lock(2, 20, 90),
+        }
+        self.events = {
+            version: records.EventRow("w", PLAIN, version, kind, value, 300.0)
+            for version, kind, value in ((5, 0, "v1"), (6, 0, "v2"), (9, 1, None))
+        }
+
+    def row(self, kind: str, key: str, start_ms: float, value: Any, version: int, **more: Any) -> Any:
+        usual: dict[str, Any] = {"existed": True, "stale": False, "saw": [], "result": None, "ttl_ms": 0.0}
+        return records.Row("c", kind, key, start_ms, value, start_ms + 5, "ok", version, **(usual | more))
+
+    def lock(self, token: int, asked_ms: float, got_ms: float) -> dict[str, Any]:
+        times = {"asked_ms": asked_ms, "got_ms": got_ms, "held_ms": got_ms + 30}
+        return {"what": "lock", "name": "a", "token": token, **times}
+
+    def change(self, what: str, **fields: Any) -> None:
+        if what in self.notes:
+            self.notes[what] = self.notes[what] | fields
+        else:
+            self.rows[what] = self.rows[what]._replace(**fields)
+
+    def violations(self) -> list[str]:
+        recorder = records.Recorder(self.site.directory, "c", 0)
+        for row in self.rows.values():
+            recorder.row(row)
+        for note in self.notes.values():
+            recorder.note(**note)
+        for event in self.events.values():
+            recorder.event(event)
+        recorder.close()
+        notes = check.read_notes(self.site)
+        found = [*notes.violations, *check.check_locks(notes.locks)]
+        for group in ("plain-0001", "ttl-0001", "count-0001"):
+            found += check.Group(group, self.site, notes).check().violations
+        return found
+
+
+@pytest.fixture
+def run(tmp_path: Path) -> Records:
+    return Records(tmp_path)
+
+
+def test_a_run_in_which_all_was_right(run: Records) -> None:
+    assert run.violations() == []
+
+
+WRONG: dict[str, tuple[Callable[[Records], Any], str]] = {
+    "a write is lost": (lambda r: r.change("again", value="v1", version=5), "went back in time"),
+    "a write takes effect twice": (lambda r: r.change("again", value="v1", version=7), "under two versions"),
+    "a value nobody wrote": (lambda r: r.change("get", value="damaged: b''"), "nobody wrote"),
+    "a refused write is seen": (lambda r: r.change("put", outcome="not done"), "as not done was read"),
+    "a write between": (lambda r: r.change("cas", saw=[3]), "another write lies between"),
+    "an increment is lost": (lambda r: r.change("two", result=1), "an increment did not count"),
+    "an increment counts twice": (lambda r: r.change("sum", value=3), "counted twice"),
+    "an entry outlives its time": (
+        lambda r: r.change("late", value="v3", version=5),
+        "a value was read long after it had expired",
+    ),
+    "an entry expires early": (
+        lambda r: r.rows.update(ttl=r.rows["late"]._replace(start_ms=100, end_ms=105)),
+        "missing that had not expired",
+    ),
+    "a time to live is wrong": (lambda r: r.change("ttl", left_ms=9500.0), "time to live was"),
+    "a time to live is gone": (lambda r: r.change("ttl", left_ms=-1.0), "said to stay for ever"),
+    "an event is missing": (lambda r: r.events.pop(6), "was not told of"),
+    "an event is of another value": (
+        lambda r: r.events.update({6: r.events[6]._replace(value="v1")}),
+        "a watch was told",
+    ),
+    "events out of order": (lambda r: r.events.update({5: r.events.pop(6), 6: r.events.pop(5)}), "out of order"),
+    "an event twice": (lambda r: r.events.update({7: r.events[6]}), "told of versions twice"),
+    "a watch without an end": (lambda r: r.notes.pop("ended"), "has no end"),
+    "a scan misses a key": (lambda r: r.change("scan", seen=[COUNT]), "a scan missed"),
+    "a scan sees a key twice": (lambda r: r.change("scan", seen=[PLAIN, PLAIN, COUNT]), "twice"),
+    "a scan sees what is not": (lambda r: r.change("scan", seen=["plain-0001-8", PLAIN, COUNT]), "nobody had written"),
+    "a count is too small": (lambda r: r.change("count", count=0), "a count of 1 to 1 keys"),
+    "a count is too great": (lambda r: r.change("count", count=2), "a count of 1 to 1 keys"),
+    "a wait ends early": (lambda r: r.change("wait", end_ms=5.0), "ended before anybody put it"),
+    "two hold a lock": (lambda r: r.change("next", got_ms=60.0), "two hold a lock"),
+    "tokens do not grow": (lambda r: r.change("next", token=1), "tokens of a lock do not grow"),
+}
+
+
+BREACHES = {
+    "a write is lost": "lost",
+    "a write between": "lost",
+    "an increment is lost": "lost",
+    "an entry expires early": "lost",
+    "an entry outlives its time": "stale",
+    "a write takes effect twice": "doubled",
+    "an increment counts twice": "doubled",
+}
+
+
+@pytest.mark.parametrize("what", WRONG)
+def test_what_is_wrong_is_found(run: Records, what: str) -> None:
+    spoil, says = WRONG[what]
+    assert len({shard_of(key, SHARDS) for key in (PLAIN, TTL, COUNT)}) > 1
+    spoil(run)
+    found = [text for text in run.violations() if says in text]
+    assert found
+    assert check.breach_of(found[0]) == BREACHES.get(what, check.OTHER)

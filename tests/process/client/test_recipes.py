@@ -1,0 +1,273 @@
+"""The recipes of docs/RECIPES.md that need no framework, and what else queues, caches and mirrors have to bear."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+import time
+from collections import Counter, OrderedDict
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+from nbclient import NotebookClient
+from nbformat import v4
+
+from tests.docs.pages import blocks_of
+from tests.process.support import WAIT_S, environment, eventually, marked_processes
+from zkv import AsyncClient, Client, ClosedError, LocalCluster, LockLost, OutOfMemory, UsageError
+from zkv.client.recipes import cache_keys, caching
+from zkv.client.recipes.queues import wait_for_any
+
+pytestmark = pytest.mark.process
+
+
+def recipe(words: str) -> str:
+    return next(block.text for block in blocks_of("docs/RECIPES.md") if words in block.text)
+
+
+@pytest.mark.parametrize(
+    ("words", "key"), [("kv.queue(", "sum"), ("kv.cached(", "reports"), ("kv.mirror(", "config:limit")]
+)
+def test_a_recipe_while_a_node_dies(words: str, key: str) -> None:
+    with LocalCluster(2, 2, shards=256) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+        command, there = [sys.executable, "-W", "error", "-c", recipe(words)], environment(ZKV_MANAGER=cluster.manager)
+        with subprocess.Popen(command, env=there, stderr=subprocess.PIPE, text=True) as program:
+            kv.wait(key)
+            cluster.kill(kv.locate(key))
+            assert (program.communicate(timeout=2 * WAIT_S)[1], program.returncode) == ("", 0)
+
+
+def test_a_notebook_shows_things_and_leaves_nothing(tmp_path: Path) -> None:
+    Path.home().mkdir()
+    make: Any = v4
+    notebook = make.new_notebook(cells=[*map(make.new_code_cell, recipe("cluster.add()").splitlines())])
+    NotebookClient(notebook, timeout=int(2 * WAIT_S), shutdown_kernel="immediate").execute(
+        env=environment(), cwd=tmp_path
+    )
+    shown = [cell.outputs[0].data["text/html"] for cell in notebook.cells[4:]]
+    for html, part in zip(shown, ("<progress", "healthy", "<td>server1", "Ada"), strict=True):
+        assert part in html
+    eventually(lambda: not marked_processes(), "all has ended")
+
+
+def test_each_job_is_given_out_once_while_nodes_die() -> None:
+    """The nodes remember so little that workers lose their watches, too."""
+    with LocalCluster(3, 3, shards=256, history_bytes=100_000) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+        seen: list[int] = []
+
+        def work(most: int) -> None:
+            jobs = kv.queue("jobs", hide_s=600)
+            while len(seen) < 1200:
+                batch = jobs.take_many(most, 0.1)
+                seen.extend(job.value[0] for job in batch)
+                assert jobs.done(*batch) == len(batch)
+
+        with ThreadPoolExecutor() as threads:
+            working = threads.map(work, (1, 20, 20))
+            for first in range(0, 1200, 100):
+                kv.queue("jobs").put_many((number, bytes(number % 500)) for number in range(first, first + 100))
+                if first in (400, 800):
+                    cluster.kill(f"server{first // 400}")
+            list(working)
+        assert sorted(seen) == [*range(1200)]
+        assert kv.keys("zkv:queue:") == []
+
+
+def test_jobs_come_back_and_die_and_a_full_cluster_can_be_emptied() -> None:
+    with LocalCluster(1, 1, shards=4, memory_limit=100_000) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+        hasty, calm = kv.queue("jobs", hide_s=0.05, tries=3), kv.queue("jobs", tries=3)
+        hasty.put("poison")
+        first, second = next(hasty), next(calm)
+        assert (second.tries, hasty.extend(first), hasty.done(first)) == (2, 0, 0)
+        with pytest.raises(LockLost), first:
+            pytest.fail("it is somebody else's")
+        with pytest.raises(KeyError), second:
+            raise KeyError
+        next(hasty)
+        eventually(lambda: calm.counts() == {"ready": 0, "delayed": 0, "taken": 0, "dead": 1}, "its last try is over")
+        assert (calm.take(0), kv.queue("job").take(0), calm.revive(*calm.dead())) == (None, None, 1)
+        with next(hasty) as job:
+            taken = job._held
+            eventually(lambda: job._held != taken, "it is extended")
+            job._held = taken  # as if that had had no answer
+        assert calm.clear() == 0
+
+        with pytest.raises(OutOfMemory):
+            calm.put_many(range(1000))
+        assert calm.done(*calm.take_many(1000)) > 100
+        assert kv.keys("zkv:queue:") == []
+
+
+def test_with_asyncio() -> None:
+    async def main(manager: str) -> None:
+        async with AsyncClient(manager, timeout_s=WAIT_S) as kv:
+            jobs, computed, go = kv.queue("jobs"), Counter[int](), asyncio.Event()
+            cancelled, *takers = (asyncio.create_task(anext(jobs)) for _ in range(4))
+            await asyncio.sleep(0.05)
+            assert await jobs.take(0) is None
+            cancelled.cancel()
+            await jobs.put_many([1, 2, 3])
+            assert sorted(job.value for job in await asyncio.gather(*takers)) == [1, 2, 3]
+
+            @kv.cached(ttl_s=0.001, stale_s=600, name="slow")
+            async def slow(number: int) -> int:
+                computed[number] += 1
+                await go.wait()
+                return computed[number]
+
+            async def begun(times: int) -> asyncio.Task[int]:
+                go.clear()
+                await asyncio.sleep(0.005)
+                task = asyncio.create_task(slow(1))
+                while computed[1] < times:
+                    await asyncio.sleep(0.005)
+                return task
+
+            (await begun(1)).cancel()
+            second = await begun(2)
+            go.set()
+            assert await second == 2
+            third = await begun(3)
+            assert await slow(1) == 2, "the stale one"
+            await slow.forget(1)
+            go.set()
+            assert await third == 3
+            assert all(":claim" in str(key) for key in await kv.keys(caching.PREFIX))
+
+    with LocalCluster(1, 1, shards=4) as cluster:
+        asyncio.run(asyncio.wait_for(main(cluster.manager), WAIT_S))
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_forks_deaths_and_a_cluster_that_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(caching, "CLAIM_MS", 300)
+    with LocalCluster(1, 1, shards=4) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+        config, parent = kv.mirror("config:"), os.getpid()
+        with pytest.raises(UsageError, match="name="):
+            kv.cached(60)(lambda: 1)
+
+        @kv.cached(60, name="deadly")
+        def deadly(about: Any) -> float:
+            return time.monotonic() if os.getpid() == parent else os._exit(0)
+
+        if not (child := os.fork()):
+            try:
+                config.wait_for(kv.put("config:a", 1).version)
+                deadly({"a": config["a"], "b": 2})
+            finally:
+                os._exit(1)
+        assert os.waitpid(child, 0)[1] == 0
+        assert deadly({"a": 1, "b": 2}) == deadly(about={"a": 1, "b": 2}) != deadly({"b": 2, "a": 1})
+        eventually(lambda: config == {"a": 1}, "it follows")
+        config.wait_for(kv.put("config:b", 2, ttl_s=0.01).version)
+        eventually(lambda: "b" not in config, "it has expired")
+        cluster.close()
+        with pytest.warns(RuntimeWarning, match="without the cache"):
+            assert deadly(2)
+        assert config["a"] == 1
+    eventually(lambda: "closed" in repr(config), "it ends with its client")
+    with pytest.raises(ClosedError):
+        config["a"]
+
+
+def test_neither_a_refusal_nor_a_cancellation_nor_a_renewal_costs_anything() -> None:
+    async def cancel_at_each_step(manager: str) -> None:
+        async with AsyncClient(manager, timeout_s=WAIT_S) as kv:
+            jobs = kv.queue("once", tries=1, hide_s=600)
+            await jobs.put_many(range(100))
+            await jobs.done(*await jobs.take_many(1))
+            for step in range(60):
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(step / 10_000):
+                        taken = await jobs.take_many(1)
+                    await jobs.done(*taken)
+            rest = await jobs.take_many(100)
+            assert ({job.tries for job in rest}, (await jobs.counts())["taken"]) == ({1}, len(rest))
+
+    with LocalCluster(1, 1, shards=4, memory_limit="1MiB") as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+        jobs = kv.queue("jobs", hide_s=0.05)
+        with pytest.raises(OutOfMemory):
+            jobs.put_many([bytes(5000)] * 600)
+        assert kv.count("zkv:queue:") == 0
+        jobs.put(1)
+        with next(jobs) as job:
+            jobs.extend(job, hide_s=600)
+            time.sleep(0.2)
+            job._stop()  # as if it stood still
+            assert jobs.take(0.2) is None
+        asyncio.run(cancel_at_each_step(cluster.manager))
+
+
+@pytest.mark.filterwarnings("ignore:.*waits for its cluster")
+def test_workers_sit_out_a_restart(tmp_path: Path) -> None:
+    with LocalCluster(1, 1, shards=4, data_dir=tmp_path) as cluster, Client(cluster.manager) as kv:
+        jobs, port = kv.queue("jobs", hide_s=600), int(cluster.manager.rpartition(":")[2])
+        jobs.put(1)
+        job = next(jobs).__enter__()
+        cluster.close()
+        with ThreadPoolExecutor() as threads:
+            ending, taking = threads.submit(job.__exit__, None), threads.submit(jobs.take_many, 1, WAIT_S)
+            time.sleep(0.5)
+            with LocalCluster(1, 1, shards=4, data_dir=tmp_path, port=port):
+                ending.result()
+                jobs.put(2)
+                assert (taking.result()[0].value, jobs.clear()) == (2, 1)
+
+
+def test_scripts_of_one_name_and_ordered_arguments_are_told_apart(tmp_path: Path) -> None:
+    assert cache_keys.digest_of_value(OrderedDict(a=1, b=2)) != cache_keys.digest_of_value(OrderedDict(b=2, a=1))
+    with LocalCluster(1, 1, shards=4) as cluster:
+        for name in "ab":
+            (script := tmp_path / name / "main.py").parent.mkdir()
+            script.write_text(f"import zkv\n@zkv.Client().cached(60)\ndef f(): return {name!r}\nassert f() == {name!r}")
+            subprocess.run([sys.executable, script], env=environment(ZKV_MANAGER=cluster.manager), check=True)
+
+
+def test_what_a_cache_would_get_wrong_is_refused_and_it_does_not_wait_for_itself() -> None:
+    class Safe(str):
+        __slots__ = ()
+
+    assert cache_keys.digest_of_value(Safe("<b>")) != cache_keys.digest_of_value("<b>")
+    with LocalCluster(1, 1, shards=4) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+
+        @kv.cached(60, name="again", key=lambda *_: 0)
+        def again(self: object, times: int = 0) -> int:
+            return times and 1 + again(self, times - 1)
+
+        assert again(None, 3) == 3
+        with pytest.raises(UsageError, match="name the object"):
+            again.forget(3)
+        with pytest.raises(UsageError, match="plain str"):
+            kv.cached(60, name="safe")(lambda: Safe("<b>"))()
+        with pytest.raises(UsageError, match="name="):
+            kv.cached(60)("abc".upper)
+
+
+@pytest.mark.parametrize("limit_ms", [120_000, 3000])
+def test_workers_that_have_grown_patient_hear_of_jobs_in_any_queue(limit_ms: int) -> None:
+    with LocalCluster(2, 2, shards=128, timeout_limit_ms=limit_ms) as cluster, cluster.client() as kv:
+        queues = [kv.queue(name) for name in "ab"]
+        assert not wait_for_any(queues, 1.0)
+        with ThreadPoolExecutor() as threads:
+            waiting = threads.submit(wait_for_any, queues, WAIT_S)
+            cluster.kill("server1")
+            kv.queue("b").put(1, delay_s=0.2)
+            assert waiting.result()
+        assert [len(queue.take_many(1, 0)) for queue in queues] == [0, 1]
+
+
+def test_a_worker_gets_its_jobs_though_other_writes_outrun_the_history() -> None:
+    with LocalCluster(1, 1, shards=1, history_bytes=4096) as cluster, cluster.client() as other:
+
+        def outrun(_: object) -> None:
+            for _ in range(12):
+                other.put("noise", bytes(4096))
+
+        other.queue("jobs").put(1)
+        with cluster.client(on_call=outrun) as kv:
+            assert next(kv.queue("jobs")).value == 1

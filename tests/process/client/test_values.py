@@ -1,0 +1,110 @@
+"""Values of users' own types, codecs for types that zkv does not support, and the cluster's limits, with every face."""
+
+from __future__ import annotations
+
+import pickle
+from collections import Counter
+from collections.abc import Iterator
+from datetime import date, datetime
+from typing import Any
+
+import pytest
+
+from tests.process.client.front_ends import Face
+from tests.unit.values.test_types import BERLIN, Color, Point, Topic, User
+from zkv import Client, LocalCluster, PutResult, TooLarge, UsageError, WrongType, ZkvError
+from zkv.codecs import PickleCodec
+
+pytestmark = pytest.mark.process
+
+MIB = 2**20
+VALUES: dict[str, Any] = {
+    "user": User("ada", date(1815, 12, 10), [User("charles")]),
+    "color": Color.RED,
+    "at": datetime(2026, 7, 1, tzinfo=BERLIN),
+    "seen": {Point(1, 2), 2**70},
+}
+
+
+@pytest.fixture(scope="module")
+def cluster(nothing_is_left: None) -> Iterator[LocalCluster]:
+    """A cluster with limits of its own."""
+    with LocalCluster(nodes=3, replicas=2, shards=16, key_limit_bytes=8000, value_limit_bytes=20 * MIB) as cluster:
+        yield cluster
+
+
+def test_types_come_back_by_every_way_of_reading(kv: Client) -> None:
+    with kv.watch("") as events:
+        kv.mput(VALUES)
+        assert {event.key: event.value for _, event in zip(VALUES, events, strict=False)} == VALUES
+    assert kv.mget(list(VALUES)) == list(VALUES.values())
+    assert {entry.key: entry.value for entry in kv.scan()} == VALUES
+    for name, value in VALUES.items():
+        assert kv.get(name) == kv.getset(name, value) == value
+        entry = kv.entry(name)
+        assert entry is not None
+        assert type(entry.value) is type(value)
+
+
+def test_keys_that_are_str_by_inheritance(kv: Client) -> None:
+    kv.put(Topic.NEWS, 1)
+    assert (kv.get("news"), kv.mget([Topic.NEWS]), kv.keys()) == (1, [1], ["news"])
+    with kv.pipeline() as p:
+        for key in (Topic.NEWS, "news") * 10:
+            p.append("log", key)
+            p.incr(key)
+    assert (kv.get("news"), kv.get("log")) == (21, "news" * 20)
+    kv.wait([Topic.NEWS])
+
+
+def test_a_codec_is_for_what_has_no_type(kv: Client, face: Face, cluster: LocalCluster) -> None:
+    words = Counter("abb")
+    with face.open(cluster.manager, timeout_s=30.0, codec=PickleCodec()) as other:
+        with other.watch("") as events:
+            other.mput({"words": words, "both": [words, 1]})
+            assert {next(events).value == words, next(events).value == words} == {True, False}
+        assert other.mget(["words", "both"]) == [words, [words, 1]]
+        with other.pipeline() as p:
+            p.get("words")
+        assert p.results == [words]
+        other.put("plain", {"at": date(2026, 7, 1)})
+        assert (other.incr("n"), other.append("text", "a"), other.incr("n")) == (1, 1, 2)
+        with other.lock("job"):
+            assert not kv.lock("job").held
+    assert (kv.get("plain"), kv.get("n"), kv.get("text")) == ({"at": date(2026, 7, 1)}, 2, "a")
+    for name in ("words", "both"):
+        with pytest.raises(WrongType, match=r"Client\(codec="):
+            kv.get(name)
+    assert [type(value) for value in kv.mget(["n", "words"], return_exceptions=True)] == [int, WrongType]
+
+
+@pytest.mark.parametrize(("codec", "raw"), [(PickleCodec(), True), (PickleCodec, False), ("pickle", False)])
+def test_what_is_no_codec(face: Face, codec: Any, raw: bool) -> None:
+    with pytest.raises(UsageError, match="codec"), face.open("tcp://127.0.0.1:1", codec=codec, raw=raw):
+        pass
+
+
+def test_a_client_travels_with_its_codec() -> None:
+    with Client("tcp://127.0.0.1:1", codec=PickleCodec()) as client, pickle.loads(pickle.dumps(client)) as other:
+        assert other._codec.decode(client._codec.encode(range(3))) == range(3)
+
+
+def test_the_limits_are_those_of_the_cluster(kv: Client) -> None:
+    large, larger = bytes(20 * MIB), bytes(20 * MIB + 1)
+    assert kv.put("k" * 8000, large)
+    assert kv.get("k" * 8000) == large
+    for put in (lambda: kv.put("large", larger), lambda: kv.mput({"large": larger})):
+        with pytest.raises(TooLarge, match=r"'large' .* this cluster takes 20MiB \(its setting --value-limit-bytes\)"):
+            put()
+    with pytest.raises(TooLarge, match=r"has 8,001 bytes, .* 8,000 \(its setting --key-limit-bytes\)") as caught:
+        kv.incr("k" * 8001)
+    assert not caught.value.outcome_unknown
+    assert kv.get("k" * 8001, "none") == "none"
+    results: list[Any] = kv.mput({"a": 1, "large": larger, "k" * 8001: 1, "b": 2}, return_exceptions=True)
+    assert [type(result) for result in results] == [PutResult, TooLarge, TooLarge, PutResult]
+    with kv.pipeline(return_exceptions=True) as p:
+        p.put("a", 2)
+        p.put("large", larger)
+        p.get("a")
+    assert [result if type(result) is int else isinstance(result, ZkvError) for result in p.results] == [False, True, 2]
+    assert sorted(kv.keys()) == ["a", "b", "k" * 8000]

@@ -1,0 +1,242 @@
+"""The manifests of launch/kubernetes: against Kubernetes' schemas, and carried out with processes.
+
+Each pod is a network namespace with a new address at each start, and a shared /etc/hosts is the cluster's DNS.
+Commands, variables, probes and hooks are those of the manifests.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from functools import partial
+from http.client import HTTPConnection
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+import yaml
+from kubernetes_validate import validate
+
+from experiments.failures.namespaces import Network
+from tests.docs.pages import ROOT
+from tests.process.support import WAIT_S, environment, succeed
+from tests.support.load import loaded
+from tests.support.processes import Children
+from tests.support.services import missing, until
+from zkv import Client
+from zkv.runtime.client.admin_link import AdminLink
+
+FOLDER: Final = ROOT / "launch" / "kubernetes"
+KUSTOMIZATION: Final = yaml.safe_load((FOLDER / "kustomization.yaml").read_text())
+OBJECTS: Final = [one for file in KUSTOMIZATION["resources"] for one in yaml.safe_load_all((FOLDER / file).read_text())]
+SETS: Final = {one["metadata"]["name"]: one["spec"] for one in OBJECTS if "template" in one.get("spec", {})}
+SETTINGS: Final = next(one["data"] for one in OBJECTS if one["kind"] == "ConfigMap")
+PODS: Final = {f"{name}-{number}": spec for name, spec in SETS.items() for number in range(spec.get("replicas", 7))}
+ETCD, MANAGERS, _ALL_NODES = ([pod for pod in PODS if kind in pod] for kind in ("etcd", "manager", "node"))
+NODES, MORE_NODES = _ALL_NODES[:4], _ALL_NODES[4:]
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.parametrize("version", ["1.33", pytest.param("1.27", marks=pytest.mark.slow)])
+def test_the_manifests_fit_the_schemas(version: str) -> None:
+    for one in OBJECTS:
+        validate(one, version, strict=True)
+    with pytest.raises(Exception, match="sepc"):
+        validate(OBJECTS[-1] | {"sepc": {}}, version, strict=True)
+
+
+def test_node_manifest_leaves_replicas_to_kubectl_scale() -> None:
+    assert "replicas" not in SETS["zkv-node"]
+
+
+def test_node_container_fits_memory_bound_with_one_node_missing() -> None:
+    nodes, limit = int(SETTINGS["ZKV_NODES"]), int(SETTINGS["ZKV_NODE_MEMORY_LIMIT"].removesuffix("GiB")) * 2**30
+    container = int(_container("zkv-node-0")["resources"]["limits"]["memory"].removesuffix("Gi")) * 2**30
+    assert 1.2 * limit * nodes / (nodes - 1) + 80 * 2**20 <= container
+
+
+class Kubelet:
+    def __init__(self, network: Network, children: Children) -> None:
+        self.network, self.children, self.home = network, children, children.directory
+        self.running: dict[str, subprocess.Popen[bytes]] = {}
+        self.secret = str(self.home / "secret")
+        succeed("admin", "secret", "new", self.secret)
+
+    def start(self, *pods: str) -> None:
+        for pod in pods:
+            self.network.renumber(pod)
+        names = [f"{self.network.address_of(pod)} {pod}.{pod.rpartition('-')[0]}\n" for pod in PODS]
+        (self.home / "hosts").write_text("".join(names))
+        for pod in pods:
+            self.running[pod] = self.children.start(pod, self._inside(pod, _container(pod)["command"]))
+        time.sleep(max(_container(pod).get("startupProbe", {}).get("initialDelaySeconds", 0) for pod in pods))
+        for pod in pods:
+            until(partial(self.passes, pod, "startupProbe"), f"{pod} has started")
+            until(partial(self.passes, pod, "readinessProbe"), f"{pod} is ready")
+
+    def passes(self, pod: str, kind: str) -> bool:
+        probe, address = _container(pod).get(kind, {}), self.network.address_of(pod)
+        if "exec" in probe:
+            return self._execute(pod, probe) == 0
+        try:
+            if "tcpSocket" in probe:
+                socket.create_connection((address, probe["tcpSocket"]["port"]), WAIT_S).close()
+            elif "httpGet" in probe:
+                return self.get(pod, **probe["httpGet"])[0] == 200
+        except OSError:
+            return False
+        return True
+
+    def get(self, pod: str, path: str, port: int) -> tuple[int, bytes]:
+        with closing(HTTPConnection(self.network.address_of(pod), port, timeout=WAIT_S)) as connection:
+            connection.request("GET", path)
+            response = connection.getresponse()
+            return response.status, response.read()
+
+    def delete(self, *pods: str) -> list[int]:
+        """Delete the pods at the same time, and return the exit statuses of their hooks."""
+
+        def delete_one(pod: str) -> int:
+            hooks = _container(pod).get("lifecycle")
+            status = self._execute(pod, hooks["preStop"]) if hooks else 0
+            self.running[pod].terminate()
+            assert self.running[pod].wait(WAIT_S) == 0
+            return status
+
+        with ThreadPoolExecutor(len(pods)) as pool:
+            return list(pool.map(delete_one, pods))
+
+    def crash(self) -> None:
+        for process in self.running.values():
+            process.kill()
+        for process in self.running.values():
+            process.wait()
+
+    def managers(self) -> str:
+        return ",".join(f"tcp://{self.network.address_of(pod)}:5550" for pod in PODS if "manager" in pod)
+
+    def _execute(self, pod: str, action: dict[str, Any]) -> int:
+        return subprocess.call(self._inside(pod, action["exec"]["command"]), env=environment(), timeout=2 * WAIT_S)
+
+    def _inside(self, pod: str, command: list[str]) -> list[str]:
+        fields = {"status.podIP": self.network.address_of(pod), "metadata.name": pod, "spec.nodeName": f"vm{pod[-1]}"}
+        variables = SETTINGS | {
+            one["name"]: fields.get(one["valueFrom"]["fieldRef"]["fieldPath"], "")
+            for one in _container(pod).get("env", ())
+        }
+        path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+        variables |= {"ZKV_SHARDS": "16", "PATH": path, "ETCD_UNSUPPORTED_ARCH": "arm64"}
+        words = [*map("=".join, variables.items()), *command]
+        words = [re.sub(r"\$\((\w+)\)", lambda name: variables[name[1]], word) for word in words]
+        for mount in _container(pod)["volumeMounts"]:
+            volume = self.home / pod if mount["name"] == "data" else self.home
+            words = [word.replace(f"={mount['mountPath']}/", f"={volume}/") for word in words]
+        named = [
+            "unshare",
+            "--mount",
+            "sh",
+            "-c",
+            'mount --bind "$0" /etc/hosts && exec env "$@"',
+            f"{self.home}/hosts",
+        ]
+        return self.network.command(pod, [*named, *words])
+
+
+def _container(pod: str) -> Any:
+    return PODS[pod]["template"]["spec"]["containers"][0]
+
+
+@pytest.fixture
+def kubelet(namespaces: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Kubelet]:
+    if why := missing("etcd"):
+        pytest.skip(str(why))
+    with Network("app", *PODS) as network, network.entered("app"), Children() as children:
+        kubelet = Kubelet(network, children)
+        monkeypatch.setenv("ZKV_SECRET_FILE", kubelet.secret)
+        kubelet.start(*ETCD, *MANAGERS, *NODES)
+        yield kubelet
+        kubelet.crash()
+
+
+@contextmanager
+def writing(kubelet: Kubelet) -> Iterator[None]:
+    """Check that no call fails during the block, and that no acknowledged write is lost."""
+    with loaded(kubelet.managers(), 1, pace_s=0.005) as load:
+        yield
+    assert (load.lost, load.errors) == (0, [])
+    assert load.acknowledged
+
+
+def contents(kubelet: Kubelet) -> dict[Any, Any]:
+    with Client(kubelet.managers(), timeout_s=WAIT_S) as kv:
+        return {entry.key: entry.value for entry in kv.scan()}
+
+
+@pytest.mark.process
+@pytest.mark.slow
+def test_a_rolling_upgrade_and_a_power_cut_lose_nothing(kubelet: Kubelet) -> None:
+    with writing(kubelet):
+        for pod in reversed(MANAGERS + NODES):
+            assert kubelet.delete(pod) == [0]
+            kubelet.start(pod)
+    before = contents(kubelet)
+    assert before
+    kubelet.crash()
+    kubelet.start(*ETCD, *MANAGERS, *NODES)
+    assert contents(kubelet) == before
+
+
+@pytest.mark.process
+@pytest.mark.slow
+def test_eviction_keeps_the_wal_and_leaves_other_pods_ready(kubelet: Kubelet) -> None:
+    with writing(kubelet), AdminLink(kubelet.managers(), timeout_s=WAIT_S) as link:
+        assert kubelet.delete(NODES[0]) == [0]
+        assert (kubelet.home / NODES[0] / "node" / "extent").exists()
+        assert all(kubelet.passes(pod, kind) for pod in NODES[1:] for kind in ("readinessProbe", "livenessProbe"))
+        kubelet.start(NODES[0])
+        assert "drained" not in {event["kind"] for event in link.events()[0]}
+        assert link.status()["draining"] == []
+
+
+@pytest.mark.process
+@pytest.mark.slow
+def test_scaling_down_by_three_keeps_every_shard_available(kubelet: Kubelet) -> None:
+    with writing(kubelet), AdminLink(kubelet.managers(), timeout_s=WAIT_S) as link:
+        kubelet.start(*MORE_NODES)
+        until(lambda: link.plan()["balanced"], "the new nodes have their share")
+        assert kubelet.delete(*MORE_NODES) == [0, 0, 0]
+        until(lambda: all(one["state"] != "up" for one in link.status()["nodes"][len(NODES) :]), "they have left")
+        until(lambda: link.status()["health"] == "healthy", "all copies exist again")
+        assert "lost" not in {event["kind"] for event in link.events()[0]}
+
+
+@pytest.mark.process
+@pytest.mark.slow
+@pytest.mark.parametrize("pods", [NODES, NODES[1:], MANAGERS + NODES], ids=["to zero", "to one", "with managers"])
+def test_stopping_many_pods_at_once_loses_no_acknowledged_write(kubelet: Kubelet, pods: list[str]) -> None:
+    with Client(kubelet.managers(), timeout_s=WAIT_S) as kv:
+        kv.mput({f"old{number}": number for number in range(200)})
+    with loaded(kubelet.managers(), 1, pace_s=0.005) as load:
+        kubelet.delete(*pods)
+        kubelet.start(*pods)
+    assert load.lost == 0
+    assert load.acknowledged
+    assert contents(kubelet).items() >= {f"old{number}": number for number in range(200)}.items()
+
+
+@pytest.mark.process
+@pytest.mark.slow
+def test_web_deployment_serves_metrics_on_the_service_port(kubelet: Kubelet) -> None:
+    pytest.importorskip("nicegui")
+    service = next(one for one in OBJECTS if (one["kind"], one["metadata"]["name"]) == ("Service", "zkv-web"))
+    port = service["spec"]["ports"][0]["port"]
+    kubelet.start("zkv-web-0")
+    until(lambda: NODES[0].encode() in kubelet.get("zkv-web-0", "/metrics", port)[1], "the metrics name a node")
+    assert kubelet.get("zkv-web-0", "/", port)[0] == 403

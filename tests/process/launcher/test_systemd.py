@@ -1,0 +1,56 @@
+"""The unit files in launch/systemd: systemd accepts them, and their commands form a cluster."""
+
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from tests.process.support import WAIT_S, command, environment, eventually, succeed
+from zkv import Client
+
+pytestmark = pytest.mark.process
+UNITS = Path(__file__).parents[3] / "launch" / "systemd"
+
+
+@pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="there is no systemd here (apt install systemd)")
+def test_systemd_accepts_the_units_without_a_warning(tmp_path):
+    for unit in UNITS.glob("*.service"):  # systemd also checks that the program exists
+        (tmp_path / unit.name).write_text(re.sub(r"/opt/zkv/bin/\S+", sys.executable, unit.read_text()))
+    units = [tmp_path / "zkv-manager.service", tmp_path / "zkv-node@server1.service"]
+    done = subprocess.run(["systemd-analyze", "verify", *units], capture_output=True, text=True, timeout=WAIT_S)
+    assert (done.returncode, [line for line in done.stderr.splitlines() if "zkv" in line]) == (0, [])
+
+
+def test_commands_and_settings_of_the_units_form_a_cluster(tmp_path):
+    secret = str(tmp_path / "cluster.secret")
+    succeed("admin", "secret", "new", secret)
+
+    def start(stack, unit, settings, instance="", **overrides):
+        def localized(file):
+            text = (UNITS / file).read_text().replace("%S", "/var/lib").replace("%i", instance)
+            return text.replace("/var/lib/zkv", str(tmp_path)).replace("/etc/zkv", str(tmp_path))
+
+        variables = dict(re.findall(r"^(\w+)=(.*)", localized(settings), re.MULTILINE))
+        assert overrides.keys() <= variables.keys()
+        program, *arguments = shlex.split(re.search(r"^ExecStart=(.*)", localized(unit), re.MULTILINE)[1])
+        log = tmp_path / f"{instance or 'manager'}.log"
+        with log.open("w") as output:
+            words = command(program.rpartition("zkv-")[2], *arguments)
+            process = subprocess.Popen(words, env=environment(**variables | overrides), stderr=output)
+        stack.enter_context(process)
+        stack.callback(process.terminate)
+        return process, log
+
+    with ExitStack() as stack:
+        manager, log = start(stack, "zkv-manager.service", "manager.env", ZKV_MANAGER_BIND="tcp://127.0.0.1:0")
+        endpoint = eventually(lambda: re.search(r"tcp://127\S+", log.read_text()), "the manager listens")[0]
+        nodes = [start(stack, "zkv-node@.service", "node.env", name, ZKV_MANAGER=endpoint)[0] for name in "abc"]
+        with Client(endpoint, timeout_s=WAIT_S, secret=secret) as kv:
+            assert kv.put("key", 1).server in "abc"
+    assert [process.returncode for process in (manager, *nodes)] == [0] * 4
+    assert sorted(file.parent.name for file in tmp_path.glob("nodes/*/format")) == ["a", "b", "c"]

@@ -1,0 +1,35 @@
+"""The attacks of docs/SECURITY.md, against real processes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from experiments.security.attackers import ATTACKERS
+from experiments.security.attacks import withstand
+from zkv import LocalCluster
+
+pytestmark = pytest.mark.process
+
+COUNTED_AS = {
+    "wrong_keys": "handshake",
+    "fat_handshakes": "handshake",
+    "forged_frames": "DEAD",
+    "writing_reader": "read-only",
+    "malformed_frames": "REQUEST",
+    "endless_message": "flood",
+}
+
+
+@pytest.mark.parametrize("name", ATTACKERS)
+def test_an_attack_harms_nobody(name: str) -> None:
+    assert f"`{name}`" in (Path(__file__).parents[3] / "docs" / "SECURITY.md").read_text()
+    with LocalCluster(2, 2, shards=16, secure=True) as cluster:
+        figures = withstand(cluster, name, 0.7, calm_s=0.01, until=COUNTED_AS.get(name, ""))
+        assert (figures["errors"], figures["let_in"]) == (0, False)
+        assert figures["grown_mb"] < 500
+        assert name not in COUNTED_AS or COUNTED_AS[name] in figures["rejected"]
+        members = [(node["state"], node["draining"]) for node in cluster.wait_healthy()["nodes"]]
+        assert members == [("up", False)] * 2
+        assert (cluster.run_dir / "server1.log").read_text().count("rejected") < 10

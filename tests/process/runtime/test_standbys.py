@@ -1,0 +1,89 @@
+"""Several managers on a real etcd."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+import time
+from contextlib import closing
+from typing import Any
+
+import pytest
+
+from experiments.failures.standbys import FAULTS, Cluster, depose
+from tests.process.support import WAIT_S, eventually, run
+from tests.support.load import loaded
+from tests.support.processes import Children
+from tests.support.services import missing, start_etcd
+from zkv import Client, __version__
+from zkv.core.manager.state.election import HEAD
+from zkv.runtime.manager.stores import Unanswered
+from zkv.runtime.manager.stores.etcd import Etcd
+
+pytestmark = [pytest.mark.process, pytest.mark.skipif(bool(missing("etcd")), reason=str(missing("etcd")))]
+
+
+def test_another_manager_leads_whatever_becomes_of_the_leader(namespaces: Any) -> None:
+    with Cluster(shards=16) as cluster:
+        standby = next(endpoint for name, endpoint in cluster.endpoints.items() if name != cluster.leader())
+        status = json.loads(run("admin", "status", "--json", f"--manager={standby}").stdout)
+        assert {one["endpoint"]: one["version"] for one in status["standbys"]} == dict.fromkeys(
+            set(cluster.endpoints.values()) - {status["leader"]}, __version__
+        )
+        with loaded(standby, 1, pace_s=0.01) as load:  # one address is enough
+            cluster.etcd[0].kill()
+            for fault in FAULTS:
+                depose(cluster, fault, "server1" * (fault == "stopped"))
+        assert (load.lost, load.errors) == (0, [])
+
+        cluster.etcd[1].send_signal(signal.SIGSTOP)  # now nobody can lead
+        eventually(
+            lambda: "etcd at" in run("admin", "status", "--timeout=1", f"--manager={standby}").stderr, "it says why"
+        )
+        cluster.strike("manager1", "killed")
+        with Client(cluster.managers, timeout_s=WAIT_S) as new:
+            new.put("still", "served")
+        cluster.etcd[1].send_signal(signal.SIGCONT)
+        cluster.settle()
+
+
+@pytest.mark.slow
+def test_an_etcd_that_is_wiped_and_most_nodes_lost_with_the_leader(namespaces: Any) -> None:
+    with Cluster(shards=16) as cluster, Client(cluster.managers, timeout_s=WAIT_S) as kv:
+        kv.put("key", 1)
+        with closing(Etcd(cluster._state)) as register:
+            register._client.call("kv/deleterange", {"key": "AA==", "range_end": "AA=="})
+        eventually(lambda: any("taken over from" in one["text"] for one in cluster.link.events()[0]), "it is learned")
+        cluster.settle()
+        time.sleep(1)  # standbys have to see the leader write
+        for name in {cluster.leader(), *(f"server{number}" for number in (1, 2, 3, 4))} - {kv.locate("key")}:
+            cluster.strike(name, "killed")
+        assert kv.incr("key") == 2
+
+
+def test_a_register_behind_tls_and_a_password(monkeypatch: pytest.MonkeyPatch) -> None:
+    with Children() as children:
+        make = "openssl req -x509 -newkey rsa:2048 -nodes -keyout key -out cert -subj /O=test "
+        make += "-addext subjectAltName=IP:127.0.0.1"
+        subprocess.run(make.split(), cwd=children.directory, capture_output=True, check=True)
+        monkeypatch.setenv("ETCDCTL_CACERT", str(children.directory / "cert"))
+        url, _ = start_etcd(
+            children, 1, scheme="https", flags=["--cert-file=cert", "--key-file=key", "--bcrypt-cost=4"]
+        )
+        with closing(Etcd(url)) as one, closing(Etcd(f"{url}/other")) as other:
+            version = one.swap(0, {HEAD: b"1", "shards/0": b"a"})
+            assert one.swap(0, {HEAD: b"2", "shards/0": b"b"}) is None
+            assert other.swap(0, {HEAD: b"3"})
+            assert one.read() == (version, {HEAD: b"1", "shards/0": b"a"})
+
+            one._client.call("auth/user/add", {"name": "root", "password": "sesame"})
+            one._client.call("auth/user/grant", {"user": "root", "role": "root"})
+            one._client.call("auth/enable", {})
+            with pytest.raises(Unanswered, match="see ETCDCTL_USER"):
+                one.read()
+            monkeypatch.setenv("ETCDCTL_USER", "root:sesame")
+            assert one.read(whole=False) == (version, {HEAD: b"1"})
+        monkeypatch.delenv("ETCDCTL_CACERT")
+        with closing(Etcd(url)) as wary, pytest.raises(Unanswered, match="certificate verify failed"):
+            wary.read()

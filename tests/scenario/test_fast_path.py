@@ -1,0 +1,119 @@
+"""The short way of single operations does and answers what the general way does.
+
+Random schedules run on production cores. Whenever a single operation is about to go the short way, a copy of its node
+has to go the general way. Both must leave the same state, and send the same frames.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections import Counter, deque
+from typing import Any
+
+import pytest
+
+from tests.scenario.harness import Bench, S
+from tests.scenario.test_at_random import KEYS, Schedule
+from zkv.core import operations
+from zkv.core.node.fast_path import Alone
+from zkv.core.node.node import Node
+from zkv.core.protocol import wire
+from zkv.core.protocol.messages import Request, read
+
+APART = frozenset(("fired", "must_tend", "seen", "arrivals", "timed", "_taken_bytes"))
+"""Attributes in which the ways may differ: counters of rare paths, whether the periodic tasks run earlier, notes that
+are needed only while a reply is made or timed, and how much of a turn is used up, which small requests never do."""
+
+
+def picture(item: Any, seen: dict[int, int]) -> Any:
+    """What an object holds, as plain tuples. An object that was met before is only named."""
+    if item is None or isinstance(item, int | float | str | bytes):
+        return item
+    if isinstance(item, tuple | list | set | frozenset | bytearray | deque):
+        return [picture(one, seen) for one in item]
+    if isinstance(item, dict):
+        return [(picture(key, seen), picture(value, seen)) for key, value in item.items()]
+    if id(item) in seen:
+        return "seen", seen[id(item)]
+    seen[id(item)] = len(seen)
+    names = [name for kind in type(item).__mro__ for name in getattr(kind, "__slots__", ())]
+    names += vars(item) if hasattr(item, "__dict__") else ()
+    return [(name, picture(getattr(item, name), seen)) for name in names if name not in APART and hasattr(item, name)]
+
+
+def difference(one: Any, other: Any, where: str = "") -> str | None:
+    """Where two pictures first differ, and how."""
+    if type(one) is not type(other) or not isinstance(one, list | tuple) or len(one) != len(other):
+        return None if one == other else f"{where}: {one!r:.200} and {other!r:.200}"
+    for place, (left, right) in enumerate(zip(one, other, strict=True)):
+        name = left[0] if isinstance(left, tuple) and isinstance(left[0], str) else place
+        if found := difference(left, right, f"{where}.{name}"):
+            return found
+    return None
+
+
+class Singles(Schedule):
+    """A schedule of single operations."""
+
+    def write(self) -> None:
+        op = self.rng.choice((*OPS, operations.GET, operations.PUT))
+        values = [self.rng.randrange(100)] if op in operations.TAKES_VALUE else None
+        ttls = [self.rng.choice((0, 3, 300))] if op in operations.TAKES_TTL else None
+        if self.primary:
+            self.bench.op(op, self.primary, [self.rng.choice(KEYS)], values, ttls=ttls, client=self.rng.choice("xyz"))
+
+
+ENOUGH = 5
+"""Comparisons for each operation and each kind of frame."""
+OPS = sorted(operations.EVALUATIONS.keys() - {operations.APPEND} - operations.COMPARING)
+
+
+def test_both_ways_lead_to_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+    short, stepping = Alone.take, Node.step
+    compared: Counter[str] = Counter()
+    turns: list[Node] = []
+
+    def step(self: Node, *rest: Any) -> Any:
+        turns.append(self)
+        return stepping(self, *rest)
+
+    def take(self: Alone, source: Any, frame: bytes) -> bool:
+        node, kind = turns[-1], frame[3]
+        if kind not in (wire.REQUEST, wire.BATCH, wire.ACK):
+            return short(self, source, frame)
+        what = wire.KIND_NAMES[kind]
+        if kind == wire.REQUEST:
+            op = read(Request, frame).op
+            what = operations.TABLE[op].name if isinstance(op, int) else "pipeline"
+        if compared[what] >= ENOUGH or node.fills.running:  # a fill cannot be copied
+            return short(self, source, frame)
+        other = copy.deepcopy(node, {id(same): same for same in (node.map, node.local.settings)})
+        taken = short(self, source, frame)
+        if taken:
+            other._receive(source, frame)
+            assert difference(picture(node, {}), picture(other, {})) is None
+            compared[what] += 1
+        return taken
+
+    monkeypatch.setattr(Alone, "take", take)
+    monkeypatch.setattr(Node, "step", step)
+    for seed in range(1, 7):
+        schedule = Singles(seed)
+        schedule.run(150)
+        schedule.check()
+    assert not {"get", "put", "incr", "delete", "BATCH", "ACK"} - {what for what in compared if compared[what] >= 3}
+
+
+@pytest.mark.parametrize("write", ["put", "mixed", "large"])
+def test_a_get_does_not_overtake_what_the_same_client_sent_before(write: str) -> None:
+    """Whoever gives up a write, and then looks whether it was done, must not get an answer from before it."""
+    bench = Bench(s="PB", t="PB")
+    bench.put("P", S, "old")
+    bench.pause("P")
+    if write == "mixed":
+        bench.mixed("P", bytes((operations.GET, operations.PUT)), [S, S], [None, "new"])
+    else:
+        bench.put("P", S, "new" if write == "put" else "new" * 2000)
+    look = bench.get("P", S)
+    bench.resume("P")
+    assert look.value.startswith("new")

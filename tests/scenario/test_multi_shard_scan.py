@@ -1,0 +1,172 @@
+"""Surveys at the nodes: one answer with the contents of all shards that the node serves, as of one moment."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.scenario.harness import S2, Ask, Bench, S, T
+from zkv.core import operations
+from zkv.core.node.serving import deferred, multi_shard_scan
+from zkv.core.protocol import wire
+from zkv.core.shardmap import shard_of
+
+OTHERS = [f"k{number}" for number in range(300)]
+BOTH = [0, 1]
+
+
+def survey(bench: Bench, at: str, shards: list[int] | None = None, mode: int = wire.SCAN_KEYS, **how: Any) -> Ask:
+    """Ask a node for what these shards hold together."""
+    asked = BOTH if shards is None else shards
+    prefix = how.pop("prefix", "")
+    return bench.op(operations.SURVEY, at, [prefix], [wire.pack_u16(asked)], operands=[mode], shards=asked[:1], **how)
+
+
+def left(ask: Ask) -> list[int]:
+    """The shards that the answer leaves out."""
+    return [] if ask.value[4] is None else wire.unpack_u16(ask.value[4])
+
+
+def test_all_that_a_node_serves_comes_at_once() -> None:
+    bench = Bench(s="PB", t="PC")
+    bench.put("P", [S, S2, T], ["v", b"w", 5], ttls=[0, 0, 5000])
+    bench.delete("P", S2)
+    ask = survey(bench, "P")
+    assert (sorted(ask.value[0]), ask.value[1:]) == (sorted([S, T]), [None] * 5)
+    keys, versions, values, expiries, lacking, count = survey(bench, "P", mode=wire.SCAN_ENTRIES).value
+    rows = dict(zip(keys, zip(wire.unpack_u64(versions), values, wire.unpack_u64(expiries), strict=True), strict=True))
+    held = {key: bench.held_by("P", key) for key in (S, T)}
+    assert rows == {S: held[S], T: held[T]}
+    assert lacking is count is None
+    assert survey(bench, "P", mode=wire.SCAN_COUNT).value == [None, None, None, None, None, 2]
+    assert survey(bench, "P", prefix=S).value[0] == [S]
+
+
+def test_of_shards_that_are_not_served_here_nothing_is_told() -> None:
+    bench = Bench(s="PB", t="BP")
+    bench.put("P", S, "v")
+    bench.put("B", T, "w")
+    ask = survey(bench, "P")
+    assert (ask.value[0], left(ask)) == ([S], [1])
+    nothing = survey(bench, "P", [1])
+    assert (nothing.status, nothing.value[0], left(nothing)) == ("OK", [], [1])
+
+
+def test_rule_19_nothing_is_told_by_a_map_from_before_its_reign() -> None:
+    bench = Bench(s="PB", t="PB")
+    bench.change(t="BP")
+    bench.advance(100)
+    bench.change(t="PB")
+    bench.advance(100)
+    old = survey(bench, "P", routed_by=1)
+    assert left(old) == [1]
+    assert left(survey(bench, "P")) == []
+
+
+@pytest.mark.parametrize("mode", sorted(multi_shard_scan.MODES))
+def test_rule_08_a_survey_waits_for_the_commit_of_what_it_shows(mode: int) -> None:
+    bench = Bench(s="PB", t="PC")
+    bench.put("P", [S, S2], ["v", "w"])
+    slow = bench.hold("P", "B", "BATCH")
+    bench.delete("P", S)
+    ask, of_t = survey(bench, "P", mode=mode), survey(bench, "P", [1], mode=mode)
+    bench.advance(1)
+    later = survey(bench, "P", mode=mode)
+    assert (ask.status, later.status) == ("UNANSWERED",) * 2
+    assert of_t.status == "OK", "shards with other copies do not wait for that"
+    bench.heal(slow)
+    assert ask.status == later.status == "OK"
+    assert ask.value[0] == (None if mode == wire.SCAN_COUNT else [S2])
+
+
+def test_rule_18_a_survey_that_waits_is_void_once_a_shard_has_left() -> None:
+    bench = Bench(s="PB", t="PC")
+    bench.put("P", [S, T], ["v", "w"])
+    slow = bench.hold("B", "P", "ACK")
+    bench.put("P", S, "x")
+    ask = survey(bench, "P")
+    assert ask.status == "UNANSWERED"
+    bench.change(t="CP")
+    bench.heal(slow)
+    assert ask.status == "MAYBE"
+
+
+def test_a_survey_of_shards_that_are_taken_over_waits_for_that() -> None:
+    bench = Bench(s="PB", t="BP")
+    bench.put("P", S, "v")
+    bench.put("B", T, "w")
+    bench.crash("P")
+    bench.change(s="B", t="B", dead="P")
+    ask = survey(bench, "B")
+    bench.advance(50)
+    assert (sorted(ask.value[0]), left(ask)) == (sorted([S, T]), [])
+
+
+def test_a_shard_that_holds_much_is_left_to_walks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(multi_shard_scan, "LITTLE", 20)
+    monkeypatch.setattr("zkv.core.node.serving.scan.SORTED_AT_ONCE", 100)
+    bench = Bench(s="PB", t="PB")
+    of_s = [key for key in OTHERS if shard_of(key, 2) == 0]
+    assert len(of_s) > 100
+    bench.put("P", [*of_s, T], ["v"] * (len(of_s) + 1))
+    ask = survey(bench, "P")
+    assert (ask.value[0], left(ask)) == ([T], [0])
+
+
+@pytest.mark.parametrize(
+    ("limit", "told", "lacking"), [(1, set(), [0, 1]), (2000, {T}, [0]), (3000, {S, S2}, [1]), (4000, {S, S2, T}, [])]
+)
+def test_a_reply_is_not_longer_than_it_may_be(
+    monkeypatch: pytest.MonkeyPatch, limit: int, told: set[str], lacking: list[int]
+) -> None:
+    """If a shard does not fit into the reply, others that fit are still in it."""
+    monkeypatch.setattr(multi_shard_scan, "REPLY_BYTES", limit)
+    bench = Bench(s="PB", t="PB")
+    bench.put("P", [S, S2, T], ["v" * 1000, "w" * 1000, "x" * 1000])
+    ask = survey(bench, "P", mode=wire.SCAN_ENTRIES)
+    assert (set(ask.value[0]), left(ask)) == (told, lacking)
+    if limit > 1:
+        assert left(survey(bench, "P")) == [], "keys without their values are short"
+
+
+def test_a_little_survey_gives_way_to_nobody_and_a_larger_one_does(monkeypatch: pytest.MonkeyPatch) -> None:
+    bench = Bench(s="PB", t="PB")
+    bench.put("P", OTHERS[:20], ["v"] * 20, client="y")
+    assert [survey(bench, "P").status for _ in range(3)] == ["OK"] * 3
+    monkeypatch.setattr(multi_shard_scan, "LITTLE", 10)
+    asks = [survey(bench, "P") for _ in range(2)]
+    assert [ask.status for ask in asks] == ["OK", "UNANSWERED"]
+    bench.advance(deferred.SCAN_MS + 1)
+    assert len(asks[1].value[0]) == 20
+
+
+def test_what_is_due_is_not_shown() -> None:
+    bench = Bench(s="PB", t="PB")
+    bench.put("P", [S, T], ["v", "w"], ttls=[100, 0])
+    bench.advance(100)
+    assert survey(bench, "P").value[0] == [T]
+
+
+@pytest.mark.parametrize(
+    ("keys", "values", "operands"),
+    [
+        ([""], None, [0]),
+        ([""], [4], [0]),
+        ([""], [b"\0"], [0]),
+        ([""], [b""], [0]),
+        ([""], [wire.pack_u16([2])], [0]),
+        ([""], [wire.pack_u16([0])], None),
+        ([""], [wire.pack_u16([0])], [wire.SCAN_FROZEN]),
+        ([""], [wire.pack_u16([0])], [4]),
+        ([5], [wire.pack_u16([0])], [0]),
+        ([""] * 65, [wire.pack_u16([0])] * 65, [0] * 65),
+    ],
+)
+def test_a_survey_that_makes_no_sense_is_refused(
+    keys: list[Any], values: list[Any] | None, operands: list[int] | None
+) -> None:
+    bench = Bench(s="PB", t="BP")
+    shards = [0] * len(keys)
+    assert bench.op(operations.SURVEY, "P", keys, values, operands=operands, shards=shards).status == "REFUSED"
+    assert bench.put("P", S, "v").status == "OK"

@@ -1,0 +1,240 @@
+"""The manager enables a feature only when all members support it, and clients use it only after that."""
+
+import zlib
+from dataclasses import replace
+
+import pytest
+
+from tests.unit.core.client.harness import CLUSTER as CLIENTS_CLUSTER
+from tests.unit.core.client.harness import S, Talk, failure_of
+from tests.unit.core.manager.harness import CLUSTER, World, boot_of
+from zkv import Unsupported, UsageError, __version__
+from zkv.client.translate import error_of
+from zkv.core import features, operations
+from zkv.core.client.calls import UNREACHABLE, Call
+from zkv.core.manager.effects import Persist, Send
+from zkv.core.manager.state.pages import Book
+from zkv.core.node.node import Node
+from zkv.core.protocol import wire
+from zkv.core.protocol.access import PROTOCOLS_COUNTED, Rejections
+from zkv.core.protocol.addresses import MANAGER
+from zkv.text.cluster import status_text
+
+ALL = sorted(features.SUPPORTED)
+
+
+def join_upgraded(world, name):
+    world.names[boot_of(name)] = name
+    world.speaking.add(name)
+    body = {"name": name[0], "endpoint": f"tcp://{name}:1".replace("'", "2"), "version": __version__, "features": ALL}
+    return world.ask(wire.JOIN, name, body, cluster=0)
+
+
+def upgrade(world, name):
+    world.proof(name)
+    join_upgraded(world, f"{name}'")
+    world.run(200)
+
+
+def upgraded_world():
+    world = World(join=False, working=True)
+    for name in "ABC":
+        join_upgraded(world, name)
+    world.run(200)
+    return world
+
+
+def enabled_by_welcome(world):
+    (settings, *_) = dict(world.ask(wire.HELLO, "F", None, cluster=0))[wire.WELCOME]
+    return features.enabled_in(settings)
+
+
+def versions(world):
+    return {node["name"]: node["version"] for node in world.manager.status()["nodes"]}
+
+
+def test_new_cluster_enables_all_features_with_its_first_map():
+    world = World(join=False)
+    for name in "ABC":
+        join_upgraded(world, name)
+    while not world.manager.map.version:
+        assert not world.disk.features
+        world.run(50)
+    assert world.disk.features == enabled_by_welcome(world) == features.SUPPORTED
+
+
+def test_features_stay_disabled_until_the_last_node_is_upgraded():
+    world = World(working=True)
+    upgrade(world, "A")
+    upgrade(world, "B")
+    assert not enabled_by_welcome(world)
+    assert versions(world) == {"A": __version__, "B": __version__, "C": "0.1.0"}
+    assert world.manager.status()["features"] == {"enabled": [], "pending": ALL, "blocked_by": ["C"]}
+    assert "0.1.0 on C" in status_text(world.manager.status())
+    upgrade(world, "C")
+    assert world.disk.features == enabled_by_welcome(world) == features.SUPPORTED
+    assert [event.data["features"] for event in world.told("features")] == [ALL]
+
+
+@pytest.mark.parametrize("is_dead", [False, True])
+def test_absent_old_node_blocks_features_and_may_return(is_dead):
+    world = World(working=True)
+    upgrade(world, "A")
+    world.speaking.discard("C")
+    if is_dead:
+        world.proof("C")
+    upgrade(world, "B")
+    world.run(3000)
+    assert not enabled_by_welcome(world)
+    assert wire.WELCOME in dict(world.join("C'", node="C"))
+
+
+def test_old_node_is_refused_after_features_are_enabled_and_the_manager_has_restarted():
+    world = upgraded_world()
+    world.start_manager(2)
+    ((kind, (_, code, text)),) = world.join("D")
+    assert (kind, code) == (wire.REFUSED, wire.UNSUPPORTED)
+    assert all(name in text for name in ALL)
+    assert boot_of("D") not in world.manager.roster.members
+
+
+def test_restarted_manager_learns_versions_from_hello():
+    world = World(working=True)
+    upgrade(world, "A")
+    world.start_manager(2)
+    assert set(versions(world).values()) == {None}
+    world.ask(wire.HELLO, "A'", ["9.1", [*ALL, "of-the-future"], "", "a later field"])
+    world.ask(wire.HELLO, "B", 1234.5)
+    assert versions(world) == {"A": "9.1", "B": "0.1.0", "C": None}
+
+
+def test_state_keeps_the_old_format_until_a_feature_is_enabled():
+    stored = upgraded_world().disk
+    for enabled, expected in ((frozenset(), 7), (features.SUPPORTED, 8)):
+        pages = Book({}).write([Persist(None, replace(stored, features=enabled))])
+        assert wire.unpack(zlib.decompress(pages["cluster"]))["format"] == expected
+        assert Book(pages).stored.features == enabled
+
+
+def test_state_with_an_unknown_feature_is_refused_by_name():
+    stored = replace(upgraded_world().disk, features=frozenset({"of-the-future"}))
+    with pytest.raises(UsageError, match="of-the-future"):
+        Book(Book({}).write([Persist(None, stored)]))
+
+
+@pytest.mark.parametrize(("trouble", "durability"), [("full", "process"), ("failed", "none"), ("rewriting", "none")])
+def test_disk_trouble_degrades_the_status_until_it_ends(trouble, durability):
+    world = upgraded_world()
+    world.load["A"] = world.manager.roster.load[boot_of("A")]._replace(durability=1)
+    world.run(200)
+    for reported, health, kept in ((trouble, "degraded", durability), ("", "healthy", "process")):
+        for _ in range(2):
+            world.ask(wire.HELLO, "A", [__version__, ALL, reported])
+        status = world.manager.status()
+        node = status["nodes"][0]
+        assert (status["health"], node["disk_trouble"], node["durability"]) == (health, reported, kept)
+    assert [event.data["trouble"] for event in world.told("disk")] == [trouble, ""]
+
+
+# --- other protocols --------------------------------------------------------------------------------------------------
+
+
+def frame_of_protocol(protocol, kind=wire.HELLO):
+    return wire.HEADER.pack(wire.MAGIC, protocol, kind, CLUSTER, 77, 0, 0) + wire.pack(None)
+
+
+def answers_of_manager(frame):
+    world = World()
+    return [
+        effect.frame for effect in world.manager.step([(b"route", frame)], world.now_ms) if isinstance(effect, Send)
+    ]
+
+
+def answers_of_node(frame):
+    return [sent for to, sent in Node("a", 2**40, "tcp://a:1").step([(b"route", frame)], 0.0) if to == b"route"]
+
+
+@pytest.mark.parametrize("answers", [answers_of_manager, answers_of_node])
+@pytest.mark.parametrize("protocol", [3, 10])
+def test_peer_of_another_protocol_is_refused_in_its_own_protocol(answers, protocol):
+    (answer,) = answers(frame_of_protocol(protocol))
+    assert wire.HEADER.unpack_from(answer)[:6] == (wire.MAGIC, protocol, wire.REFUSED, CLUSTER, 0, 77)
+    assert wire.decode_body(answer)[1] == wire.UNSUPPORTED
+    assert answers(frame_of_protocol(protocol, wire.REFUSED)) == []
+
+
+def test_other_protocol_appears_in_status_and_once_in_the_events():
+    world = World()
+    for _ in range(3):
+        world.manager.step([(b"route", frame_of_protocol(3))], world.now_ms)
+    status = world.manager.status()
+    assert status["rejected"] == {"protocol 3": 3}
+    assert "protocol 3" in status_text(status)
+    assert [event["protocol"] for event in world.manager.log.after(0, 100) if event["kind"] == "protocol"] == [3]
+
+
+def test_counts_of_other_protocols_are_bounded():
+    rejections = Rejections()
+    for protocol in range(10, 256):
+        rejections.add(b"route", frame_of_protocol(protocol), 0.0)
+    assert len(rejections.counts) == PROTOCOLS_COUNTED + 1
+
+
+def test_client_fails_at_once_when_its_protocol_is_refused():
+    talk = Talk(welcome=False)
+    call = talk.put(S)
+    talk.step(MANAGER, wire.encode(wire.REFUSED, 0, 0, 77, 0, [0, wire.UNSUPPORTED, "protocol 9 is not supported"]))
+    assert isinstance(error_of(failure_of(call), "tcp://m:1"), Unsupported)
+
+
+# --- clients and features ---------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def talk(monkeypatch):
+    """A client for which `append` needs a feature."""
+    monkeypatch.setitem(operations.FEATURE_OF, operations.APPEND, "appending")
+    return Talk()
+
+
+def welcome(talk, *enabled):
+    body = [features.as_setting(enabled), "tcp://m:1", "tcp://m:2", 1, 0]
+    talk.step(MANAGER, wire.encode(wire.WELCOME, CLIENTS_CLUSTER, 1, 0, 1, body))
+
+
+@pytest.mark.parametrize("op", [operations.APPEND, bytes([operations.PUT, operations.APPEND])])
+def test_call_that_needs_a_missing_feature_fails_unsent_and_names_it(talk, op):
+    count = 1 if isinstance(op, int) else len(op)
+    call = talk.call(op, [S] * count, ["x"] * count)
+    assert "HELLO" in talk.kinds(MANAGER)
+    welcome(talk, "another")
+    error = error_of(failure_of(call), "tcp://m:1")
+    assert isinstance(error, Unsupported)
+    assert "appending" in str(error)
+    assert not error.outcome_unknown
+    assert talk.requests() == []
+
+
+def test_client_asks_again_for_a_feature_that_was_missing_earlier(talk):
+    welcome(talk)
+    talk.wait(1000)
+    call = talk.call(operations.APPEND, [S], ["x"])
+    assert not call.done
+    welcome(talk, "appending")
+    assert talk.request().op == operations.APPEND
+
+
+def test_other_calls_proceed_while_one_waits_for_a_feature(talk):
+    waiting = talk.call(operations.APPEND, [S], ["x"], timeout_ms=500)
+    talk.put(S)
+    assert talk.request().op == operations.PUT
+    talk.wait(600)
+    assert (failure_of(waiting).kind, failure_of(waiting).unknown) == (UNREACHABLE, False)
+
+
+def test_fast_path_does_not_bypass_the_gate(talk):
+    talk.put(S)
+    talk.reply(talk.request(), [1])
+    talk.step()
+    assert talk.core.ask(Call(operations.APPEND, [S], ["x"], 0.0, 5000.0), talk.now_ms) is None
+    assert talk.core.ask(Call(operations.PUT, [S], ["x"], 0.0, 5000.0), talk.now_ms) is not None
