@@ -29,7 +29,7 @@ from zkv import (
     errors,
 )
 from zkv.client.operations import KeyOperations, Operations
-from zkv.client.options import Configured
+from zkv.client.options import ClientBase
 from zkv.client.pipelines import Pipeline
 from zkv.client.plans import Handle
 from zkv.client.recipes import locks
@@ -83,7 +83,7 @@ def to_markdown() -> str:
     of_many = [name for name in (*vars(Operations), *vars(ScanOperations)) if not name.startswith("_")]
     others = [name for name in _public(Client) if name not in {*of_one, *of_many, "locate"}]
     client = [
-        *_class(Client, _prose(_about_face(Client)), _bullets(Configured)),
+        *_class(Client, _prose(_about_face(Client)), _bullets(ClientBase)),
         *_methods(Client, of_one, "One key"),
         *_methods(Client, [name for name in of_many if name != "locate"], "Many keys"),
         *_methods(Client, [*others, "locate"], "More"),

@@ -26,9 +26,9 @@ from zipfile import ZipFile
 ROOT: Final = Path(__file__).resolve().parent.parent
 DIST: Final = ROOT / "dist"
 NOT_SHIPPED: Final = (".ci/", ".gitignore")
-NOT_TRIED: Final = ("torch",)
+SKIPPED_EXTRAS: Final = ("torch",)
 """Extras that would download gigabytes."""
-LIMIT_S: Final = 900.0
+TIMEOUT_S: Final = 900.0
 """Timeout of one command. Only what hangs takes that long."""
 
 LOCAL_CLUSTER: Final = """
@@ -40,7 +40,7 @@ zkv-admin status
 zkv-bench --seconds 1
 zkv-launch stop --yes
 """
-SERVERS_BY_HAND: Final = """
+MANUAL_CLUSTER: Final = """
 port=$(python -c 'import socket; print(socket.create_server(("127.0.0.1", 0)).getsockname()[1])')
 export ZKV_MANAGER=tcp://127.0.0.1:$port
 trap 'kill $(jobs -p); wait' EXIT
@@ -84,17 +84,17 @@ for package in map(plain, sys.argv[1:]):
 """
 
 
-class Broken(Exception):
+class ReleaseError(Exception):
     """Something that a release needs does not work. The message has the command and what it printed."""
 
 
-class Findings:
+class Progress:
     """Prints what was found to work, and how long it took."""
 
     def __init__(self) -> None:
         self._since = time.monotonic()
 
-    def add(self, what: str) -> None:
+    def report(self, what: str) -> None:
         """Something took from the last finding until now."""
         now = time.monotonic()
         print(f"{now - self._since:7.1f} s  {what}", flush=True)
@@ -124,7 +124,7 @@ class Environment:
             return self.run("bash", "-euxo", "pipefail", "-c", commands, ZKV_RUN_DIR=cluster)
         finally:
             # A detached cluster outlives a script that did not come to its end.
-            with suppress(Broken):
+            with suppress(ReleaseError):
                 self.run("zkv-launch", "stop", "--yes", ZKV_RUN_DIR=cluster)
 
 
@@ -132,19 +132,26 @@ def run(command: list[str], cwd: Path = ROOT, stdin: str = "", environment: dict
     """Run a command; returns what it prints. Raises Broken if it fails."""
     try:
         done = subprocess.run(
-            command, cwd=cwd, env=environment, input=stdin, text=True, timeout=LIMIT_S, capture_output=True, check=False
+            command,
+            cwd=cwd,
+            env=environment,
+            input=stdin,
+            text=True,
+            timeout=TIMEOUT_S,
+            capture_output=True,
+            check=False,
         )
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise Broken(str(error)) from None
+        raise ReleaseError(str(error)) from None
     if done.returncode != 0:
-        raise Broken(f"{done.stdout}{done.stderr}\n`{shlex.join(command)}` ended with status {done.returncode}")
+        raise ReleaseError(f"{done.stdout}{done.stderr}\n`{shlex.join(command)}` ended with status {done.returncode}")
     return done.stdout
 
 
-def build(work: Path, findings: Findings) -> tuple[Path, Path]:
+def build(work: Path, progress: Progress) -> tuple[Path, Path]:
     """Build the last commit into dist/, and check what was built. Returns the wheel, and the unpacked sdist."""
     tools = Environment(work / "tools", sys.executable, "build", "twine", "readme-renderer[md]")
-    findings.add("build and twine are installed")
+    progress.report("build and twine are installed")
 
     sources = work / "sources"
     sources.mkdir()
@@ -156,25 +163,27 @@ def build(work: Path, findings: Findings) -> tuple[Path, Path]:
     shutil.rmtree(DIST, ignore_errors=True)
     tools.run("python", "-m", "build", "--outdir", str(DIST), cwd=sources, SOURCE_DATE_EPOCH=epoch)
     (wheel,), (sdist,) = DIST.glob("*.whl"), DIST.glob("*.tar.gz")
-    findings.add(" and ".join(f"dist/{path.name} ({path.stat().st_size / 1000:.0f} kB)" for path in (wheel, sdist)))
+    progress.report(" and ".join(f"dist/{path.name} ({path.stat().st_size / 1000:.0f} kB)" for path in (wheel, sdist)))
 
     tools.run("python", "-m", "build", "--wheel", "--outdir", str(work), cwd=sources, SOURCE_DATE_EPOCH=epoch)
     if (work / wheel.name).read_bytes() != wheel.read_bytes():
-        raise Broken("the sdist does not build the same wheel as the repository")
-    findings.add("the sdist builds the same wheel as the repository, byte for byte")
+        raise ReleaseError("the sdist does not build the same wheel as the repository")
+    progress.report("the sdist builds the same wheel as the repository, byte for byte")
 
     run(["tar", "-xzf", str(sdist), "-C", str(work)])
     unpacked = work / sdist.name.removesuffix(".tar.gz")
     files = [name for name in run(["git", "ls-files"]).splitlines() if not name.startswith(NOT_SHIPPED)]
     if missing := [name for name in files if not (unpacked / name).exists()]:
-        raise Broken(f"MANIFEST.in leaves out {', '.join(missing)}")
-    findings.add(f"the sdist has all {len(files)} files of the repository")
+        raise ReleaseError(f"MANIFEST.in leaves out {', '.join(missing)}")
+    progress.report(f"the sdist has all {len(files)} files of the repository")
 
     tools.run("twine", "check", "--strict", str(wheel), str(sdist))
     page = tools.run("python", "-c", RENDER, stdin=str(metadata_of(wheel).get_payload()))
     if broken := re.findall(r'(?:href|src)="(?!https?:|#)([^"]*)"', page):
-        raise Broken(f"these links of the description lead nowhere on PyPI: {', '.join(broken)}")
-    findings.add("the metadata is complete, and the description renders without relative links (twine check --strict)")
+        raise ReleaseError(f"these links of the description lead nowhere on PyPI: {', '.join(broken)}")
+    progress.report(
+        "the metadata is complete, and the description renders without relative links (twine check --strict)"
+    )
     return wheel, unpacked
 
 
@@ -185,59 +194,59 @@ def metadata_of(wheel: Path) -> Message:
         return email.message_from_string(archive.read(name).decode())
 
 
-def interpreter(version: str) -> str | None:
+def find_python(version: str) -> str | None:
     """The command of this version of Python, if this machine has it."""
     if version == f"{sys.version_info.major}.{sys.version_info.minor}":
         return sys.executable
     command = f"python{version}"
     try:
         run([command, "--version"])  # pyenv has commands also for versions that are not switched on
-    except Broken:
+    except ReleaseError:
         return None
     return command
 
 
-def try_alone(wheel: Path, python: str, directory: Path, findings: Findings) -> None:
+def check_wheel(wheel: Path, python: str, directory: Path, progress: Progress) -> None:
     """The wheel, and what it cannot do without."""
-    place = Environment(directory, python, str(wheel))
-    packages = place.run("python", "-m", "pip", "list", "--format=freeze", "--disable-pip-version-check").splitlines()
-    findings.add(f"installs into an empty environment, which then has {len(packages)} packages")
-    findings.add(f"{place.run('python', '-c', IMPORT_ZKV).strip()} modules import")
+    venv = Environment(directory, python, str(wheel))
+    packages = venv.run("python", "-m", "pip", "list", "--format=freeze", "--disable-pip-version-check").splitlines()
+    progress.report(f"installs into an empty environment, which then has {len(packages)} packages")
+    progress.report(f"{venv.run('python', '-c', IMPORT_ZKV).strip()} modules import")
 
     version = metadata_of(wheel)["Version"]
     commands = sorted(path.name for path in (directory / "bin").glob("zkv-*"))
     for command in commands:
-        place.run(command, "--help")
-        if version not in place.run(command, "--version"):
-            raise Broken(f"`{command} --version` does not say {version}")
-    findings.add(f"{', '.join(commands)}: --help, --version")
+        venv.run(command, "--help")
+        if version not in venv.run(command, "--version"):
+            raise ReleaseError(f"`{command} --version` does not say {version}")
+    progress.report(f"{', '.join(commands)}: --help, --version")
 
-    place.script(LOCAL_CLUSTER)
-    findings.add("zkv-launch, zkv-client, zkv-admin, zkv-bench: three nodes lose one, and no key")
-    place.script(SERVERS_BY_HAND)
-    findings.add("zkv-manager, zkv-node: two nodes started by hand are a cluster")
-    findings.add(f"python -m zkv.demo: {place.run('python', '-m', 'zkv.demo').splitlines()[-1]}")
+    venv.script(LOCAL_CLUSTER)
+    progress.report("zkv-launch, zkv-client, zkv-admin, zkv-bench: three nodes lose one, and no key")
+    venv.script(MANUAL_CLUSTER)
+    progress.report("zkv-manager, zkv-node: two nodes started by hand are a cluster")
+    progress.report(f"python -m zkv.demo: {venv.run('python', '-m', 'zkv.demo').splitlines()[-1]}")
 
 
-def try_extra(wheel: Path, extra: str, python: str, directory: Path, findings: Findings) -> Environment:
+def check_extra(wheel: Path, extra: str, python: str, directory: Path, progress: Progress) -> Environment:
     """The wheel with one extra; returns the environment that has it."""
     wanted = [line for line in metadata_of(wheel).get_all("Requires-Dist", []) if f'extra == "{extra}"' in line]
     names = [re.split(r"[^\w.-]", line)[0] for line in wanted]
-    place = Environment(directory, python, f"{wheel}[{extra}]")
-    place.run("python", "-c", IMPORT_PACKAGES, *names)
-    findings.add(f"zkv[{extra}] installs, and {', '.join(names)} import")
-    return place
+    venv = Environment(directory, python, f"{wheel}[{extra}]")
+    venv.run("python", "-c", IMPORT_PACKAGES, *names)
+    progress.report(f"zkv[{extra}] installs, and {', '.join(names)} import")
+    return venv
 
 
-def try_tests(place: Environment, sdist: Path, findings: Findings) -> None:
+def check_dev_tools(venv: Environment, sdist: Path, progress: Progress) -> None:
     """What needs the tools of the extra `dev`: the pytest plugin, and the unit tests as the sdist has them."""
-    place.script(PYTEST_PLUGIN)
-    findings.add("the pytest plugin gives a test its cluster")
-    printed = place.run("pytest", "-q", "--numprocesses", "auto", "--dist", "loadfile", "tests/unit", cwd=sdist)
-    findings.add(f"unit tests: {printed.splitlines()[-1].partition(' in ')[0]}")
+    venv.script(PYTEST_PLUGIN)
+    progress.report("the pytest plugin gives a test its cluster")
+    printed = venv.run("pytest", "-q", "--numprocesses", "auto", "--dist", "loadfile", "tests/unit", cwd=sdist)
+    progress.report(f"unit tests: {printed.splitlines()[-1].partition(' in ')[0]}")
 
 
-def unfinished(version: str) -> list[str]:
+def remaining_steps(version: str) -> list[str]:
     """What remains to be done before this version is published."""
     missing = []
     if run(["git", "status", "--porcelain"]):
@@ -247,34 +256,34 @@ def unfinished(version: str) -> list[str]:
     return missing
 
 
-def release(asked: list[str]) -> None:
+def release(versions: list[str]) -> None:
     """Build, then try everything on each of these versions of Python, or on all that the metadata names and this
     machine has."""
-    if missing := [version for version in asked if not interpreter(version)]:
-        raise Broken(f"this machine does not have Python {', '.join(missing)}")
-    findings = Findings()
+    if missing := [version for version in versions if not find_python(version)]:
+        raise ReleaseError(f"this machine does not have Python {', '.join(missing)}")
+    progress = Progress()
     with tempfile.TemporaryDirectory(prefix="zkv-release-") as name:
         work = Path(name)
-        wheel, sdist = build(work, findings)
+        wheel, sdist = build(work, progress)
         metadata = metadata_of(wheel)
-        named = re.findall(r"Python :: (3\.\d+)", "\n".join(metadata.get_all("Classifier", [])))
-        for version in asked or named:
-            python = interpreter(version)
+        supported = re.findall(r"Python :: (3\.\d+)", "\n".join(metadata.get_all("Classifier", [])))
+        for version in versions or supported:
+            python = find_python(version)
             if not python:
                 print(f"\nPython {version} was not tried: this machine does not have it")
                 continue
             print(f"\n{run([python, '--version']).strip()}")
-            try_alone(wheel, python, work / version, findings)
+            check_wheel(wheel, python, work / version, progress)
             for extra in metadata.get_all("Provides-Extra", []):
-                if extra in NOT_TRIED:
+                if extra in SKIPPED_EXTRAS:
                     print(f"zkv[{extra}] was not tried: it would download gigabytes")
                     continue
-                place = try_extra(wheel, extra, python, work / f"{version}-{extra}", findings)
+                venv = check_extra(wheel, extra, python, work / f"{version}-{extra}", progress)
                 if extra == "dev":
-                    try_tests(place, sdist, findings)
+                    check_dev_tools(venv, sdist, progress)
     print(
         f"\ndist/ has zkv {metadata['Version']}.",
-        *(f"Before it is published: {what}." for what in unfinished(metadata["Version"])),
+        *(f"Before it is published: {what}." for what in remaining_steps(metadata["Version"])),
     )
 
 
@@ -282,7 +291,7 @@ if __name__ == "__main__":
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # temporary directories are removed
     try:
         release(sys.argv[1:])
-    except Broken as error:
+    except ReleaseError as error:
         sys.exit(f"\n{error}")
     except KeyboardInterrupt:
         sys.exit(130)

@@ -78,7 +78,7 @@ __all__ = [
     "__version__",
 ]
 
-_HOMES = {
+_MODULES = {
     **dict.fromkeys(
         ("AsyncClient", "Client", "DeleteResult", "Entry", "Event", "Map", "PutResult", "CallReport"), "zkv.client"
     ),
@@ -90,7 +90,7 @@ _HOMES = {
 def __getattr__(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value = getattr(importlib.import_module(_HOMES.get(name, "zkv.errors")), name)
+    value = getattr(importlib.import_module(_MODULES.get(name, "zkv.errors")), name)
     globals()[name] = value
     return value
 

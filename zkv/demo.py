@@ -22,17 +22,17 @@ REPLICAS = 3
 WRITERS = 6
 PUTS_PER_S = 1500
 KILL_AFTER = 1500
-ENOUGH = 5000
+TARGET_WRITES = 5000
 # The load goes on for a while after the kill, however fast the writers are.
 AFTER_KILL_S = 2.0
-GIVE_UP_S = 120.0
+TIMEOUT_S = 120.0
 HOT_KEY = "hot"
 KEYS = [f"key{number}" for number in range(1000)]
 PROGRESS_EVERY_S = 0.5
 
 
 @dataclass(slots=True)
-class Written:
+class WriterRecord:
     """What one writer did. Only its own thread changes it; counts may be read meanwhile."""
 
     newest: dict[str, tuple[int, str]] = field(default_factory=dict)
@@ -46,7 +46,7 @@ class Written:
     errors: list[str] = field(default_factory=list)
 
 
-def write(number: int, manager: str, keys: list[str], written: Written, stop: threading.Event) -> None:
+def write(number: int, manager: str, keys: list[str], record: WriterRecord, stop: threading.Event) -> None:
     """Put unique values, one put per call, at an even pace, until told to stop."""
     interval_s = WRITERS / PUTS_PER_S
     with Client(manager) as kv:
@@ -60,25 +60,25 @@ def write(number: int, manager: str, keys: list[str], written: Written, stop: th
             try:
                 result = kv.put(key, value)
             except ZkvError as error:
-                written.errors.append(str(error))
+                record.errors.append(str(error))
                 if error.outcome_unknown:
-                    written.unknown.setdefault(key, set()).add(value)
+                    record.unknown.setdefault(key, set()).add(value)
                 else:
-                    written.refused += 1
+                    record.refused += 1
                 continue
-            written.acks.append((time.monotonic(), key))
-            if result.version > written.newest.get(key, (0, ""))[0]:
-                written.newest[key] = (result.version, value)
+            record.acks.append((time.monotonic(), key))
+            if result.version > record.newest.get(key, (0, ""))[0]:
+                record.newest[key] = (result.version, value)
 
 
-def read_back(kv: Client, all_written: list[Written]) -> tuple[int, list[str]]:
+def read_back(kv: Client, records: list[WriterRecord]) -> tuple[int, list[str]]:
     """Compare each key with its newest acknowledged write. Returns how many keys were read, and what is wrong."""
     newest: dict[str, tuple[int, str]] = {}
     unknown: dict[str, set[str]] = {}
-    for written in all_written:
-        for key, put in written.newest.items():
+    for record in records:
+        for key, put in record.newest.items():
             newest[key] = max(put, newest.get(key, (0, "")))
-        for key, values in written.unknown.items():
+        for key, values in record.unknown.items():
             unknown.setdefault(key, set()).update(values)
     wrong = []
     for key, (version, value) in newest.items():
@@ -112,11 +112,11 @@ def run() -> int:
             print(f"  {name}, pid {pids[name]}")
         # Looked up before the kill: afterwards these keys have other primaries.
         victim = kv.locate(HOT_KEY)
-        of_victim = {key for key in [HOT_KEY, *KEYS] if kv.locate(key) == victim}
+        victim_keys = {key for key in [HOT_KEY, *KEYS] if kv.locate(key) == victim}
 
         print(f"\nWriting about {PUTS_PER_S} puts/s, one put per call, from {WRITERS} clients:")
         print(f"one writes the key {HOT_KEY!r}, the others write {len(KEYS)} keys\n")
-        all_written = [Written() for _ in range(WRITERS)]
+        records = [WriterRecord() for _ in range(WRITERS)]
         stop = threading.Event()
         writers = [
             threading.Thread(
@@ -125,7 +125,7 @@ def run() -> int:
                     number,
                     cluster.manager,
                     [HOT_KEY] if number == 0 else KEYS[number - 1 :: WRITERS - 1],
-                    all_written[number],
+                    records[number],
                     stop,
                 ),
                 daemon=True,
@@ -136,49 +136,49 @@ def run() -> int:
         for writer in writers:
             writer.start()
         try:
-            killed = load(cluster, started, all_written, victim, pids[victim])
+            killed = kill_under_load(cluster, started, records, victim, pids[victim])
         finally:
             stop.set()
             for writer in writers:
                 writer.join()
-        took_s = max(when for written in all_written for when, _ in written.acks) - started
+        took_s = max(when for record in records for when, _ in record.acks) - started
 
         print("\nReading every key back ...", end=" ", flush=True)
-        read, wrong = read_back(kv, all_written)
+        read, wrong = read_back(kv, records)
         print(f"{read} keys\n")
-    acks = sorted(ack for written in all_written for ack in written.acks)
+    acks = sorted(ack for record in records for ack in record.acks)
     before = [when for when, _ in acks if when < killed]
-    unknown = sum(len(values) for written in all_written for values in written.unknown.values())
-    refused = sum(written.refused for written in all_written)
-    at_victim_ms = longest_gap_ms([when for when, key in acks if key in of_victim])
+    unknown = sum(len(values) for record in records for values in record.unknown.values())
+    refused = sum(record.refused for record in records)
+    at_victim_ms = longest_gap_ms([when for when, key in acks if key in victim_keys])
     print(f"  acknowledged   {len(acks)} puts, {len(acks) / took_s:.0f} puts/s")
     print(f"  interrupted    {at_victim_ms:.0f} ms for keys of {victim}, the killed primary")
     print(f"                 {longest_gap_ms([when for when, _ in acks]):.0f} ms for all keys together")
     print(f"                 ({longest_gap_ms(before):.0f} ms was the longest pause before the kill)")
     print(f"  unanswered     {unknown} puts, {refused} refused")
     print(f"  lost           {len(wrong)}")
-    for error in sorted({error for written in all_written for error in written.errors})[:5]:
+    for error in sorted({error for record in records for error in record.errors})[:5]:
         print(f"  a client said: {error}")
     for line in wrong[:20]:
         print(f"  LOST {line}")
     if wrong:
         print("\nAcknowledged writes were lost. This must not happen: please report it.")
         return 1
-    if len(acks) < ENOUGH:
-        print(f"\nOnly {len(acks)} of {ENOUGH} writes were acknowledged within {GIVE_UP_S:g} s.")
+    if len(acks) < TARGET_WRITES:
+        print(f"\nOnly {len(acks)} of {TARGET_WRITES} writes were acknowledged within {TIMEOUT_S:g} s.")
         return 1
     print("\nNo acknowledged write was lost. All processes are stopped.")
     return 0
 
 
-def load(cluster: LocalCluster, started: float, all_written: list[Written], victim: str, pid: int) -> float:
+def kill_under_load(cluster: LocalCluster, started: float, records: list[WriterRecord], victim: str, pid: int) -> float:
     """Watch the writers, kill the victim under their load, and return when that was; ends when enough was written."""
     killed: float | None = None
     next_line = started + PROGRESS_EVERY_S
     while True:
         time.sleep(0.005)
         now = time.monotonic()
-        acknowledged = sum(len(written.acks) for written in all_written)
+        acknowledged = sum(len(record.acks) for record in records)
         if killed is None and acknowledged >= KILL_AFTER:
             killed = time.monotonic()
             cluster.kill(victim)
@@ -189,9 +189,9 @@ def load(cluster: LocalCluster, started: float, all_written: list[Written], vict
         if now >= next_line:
             next_line += PROGRESS_EVERY_S
             print(f"  {now - started:4.1f} s  {acknowledged:5} acknowledged")
-        if now - started > GIVE_UP_S:
+        if now - started > TIMEOUT_S:
             return killed or now
-        if killed is not None and acknowledged >= ENOUGH and now - killed >= AFTER_KILL_S:
+        if killed is not None and acknowledged >= TARGET_WRITES and now - killed >= AFTER_KILL_S:
             return killed
 
 

@@ -165,15 +165,19 @@ class ManagerUnreachable(Unavailable, ConnectionError):
     certain = False
 
 
-NOBODY: Final = "nothing listens there"
-AGAIN: Final = "; if its nodes still run, start its manager again, on the same --state-dir"
+NOT_LISTENING: Final = "nothing listens there"
+RESTART_ADVICE: Final = "; if its nodes still run, start its manager again, on the same --state-dir"
 """Added to the advice to start a cluster, because this one may have lost only its manager."""
 
 
-def unreachable(endpoint: str, why: str, *, certain: bool = True) -> ManagerUnreachable:
+def unreachable(endpoint: str, reason: str, *, certain: bool = True) -> ManagerUnreachable:
     """The error for an unreachable manager at `endpoint`, with advice if nothing listens there."""
-    advice = f": start a cluster with `zkv-launch start`, or name another manager{AGAIN}" if why == NOBODY else ""
-    error = ManagerUnreachable(f"no manager answers at {endpoint}: {why}{advice}", endpoint=endpoint)
+    advice = (
+        f": start a cluster with `zkv-launch start`, or name another manager{RESTART_ADVICE}"
+        if reason == NOT_LISTENING
+        else ""
+    )
+    error = ManagerUnreachable(f"no manager answers at {endpoint}: {reason}{advice}", endpoint=endpoint)
     error.certain = certain
     return error
 

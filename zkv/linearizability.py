@@ -39,8 +39,8 @@ from typing import Any, NamedTuple
 from zkv.core import operations
 from zkv.core.protocol import wire
 
-STORY_BEFORE = 12
-STORY_AFTER = 6
+CONTEXT_BEFORE = 12
+CONTEXT_AFTER = 6
 """How many operations on the key are printed before and after a violation."""
 OK = "ok"
 UNKNOWN = "unknown"
@@ -48,14 +48,14 @@ MANAGER = "manager"
 EXPIRED, EVICTED = "expired", "evicted"
 """Stand for the client in deletes that no client asked for."""
 NOT_DONE = "not done"
-UNSEEN: Any = ("nothing is said",)
+NOT_REPORTED: Any = ("nothing is said",)
 COUNTER, LOG, EXPIRING, LOADED = "count", "log", "ttl", "load"
 """Prefixes of counters, logs, keys that expire, and keys that are loaded from dumps."""
 EXPIRING_COUNTER = EXPIRING + "-count"
 MAY_EXPIRE = (EXPIRING, LOADED)
-FAST, SLOW = 1.25, 0.85
+MAX_CLOCK_RATE, MIN_CLOCK_RATE = 1.25, 0.85
 """Highest and lowest rate of cluster time at a node, with the clocks and the margin of the simulation."""
-OFF_MS = 700.0
+CLOCK_SKEW_MS = 700.0
 """By how much the cluster time of two nodes may differ."""
 
 
@@ -77,7 +77,7 @@ class Operation:
     """Of a write: whether it changed something. A failed condition and a delete of a missing key did not."""
     stale: bool = False
     """Whether a read may show an old value."""
-    saw: Any = UNSEEN
+    saw: Any = NOT_REPORTED
     """Of a write that says what it replaced: the value (None: nothing), or the version."""
     result: Any = None
     """What incr and append return."""
@@ -85,9 +85,9 @@ class Operation:
     """Of a put, a touch, or an increment that may create the entry: how long the entry lives; 0: for ever."""
     keeps_ttl: bool = False
     """Of a put: whether the entry keeps the expiry of the version that it replaced."""
-    early: tuple[float, int] | None = None
+    early_ack: tuple[float, int] | None = None
     """Of a write that was acknowledged early: when, and its version."""
-    told: bool = False
+    from_watch: bool = False
     """Whether a read is an event of a watch. Its version is committed by then, and may have been replaced."""
 
     def __str__(self) -> str:
@@ -98,20 +98,20 @@ class Operation:
         )
 
 
-def replaced(op: int, operand: int | None, value: Any) -> Any:
+def replaced_value(op: int, operand: int | None, value: Any) -> Any:
     """What a write has replaced, according to its answer: `Operation.saw`."""
-    if operations.TABLE[op].result == operations.FORMER:
+    if operations.TABLE[op].result == operations.PREVIOUS_VALUE:
         return value
     if op == operations.PUT_IF_ABSENT:
         return None
-    return operand if op in operations.COMPARING else UNSEEN
+    return operand if op in operations.COMPARING else NOT_REPORTED
 
 
 class Violation(AssertionError):
     """A promise was broken."""
 
 
-class Told(NamedTuple):
+class WatchEvent(NamedTuple):
     """An event that a watch has reported."""
 
     version: int
@@ -121,15 +121,15 @@ class Told(NamedTuple):
 
 
 @dataclass
-class Watched:
+class WatchSpan:
     """What a watch has reported of one shard since it began, or began anew because the history was gone."""
 
     shard: int
-    begun: int
+    first_token: int
     """The first token."""
-    ended: int
+    last_token: int
     """Last token."""
-    events: list[Told] = field(default_factory=list)
+    events: list[WatchEvent] = field(default_factory=list)
 
 
 @dataclass
@@ -148,9 +148,9 @@ class History:
     operations: dict[str, list[Operation]] = field(default_factory=lambda: defaultdict(list))
     scans: list[Scan] = field(default_factory=list)
     """Walks that were completed."""
-    watches: list[Watched] = field(default_factory=list)
+    watches: list[WatchSpan] = field(default_factory=list)
 
-    def removed(self, key: str, version: int, now_ms: float, *, expired: bool) -> None:
+    def record_removal(self, key: str, version: int, now_ms: float, *, expired: bool) -> None:
         """Note that a primary has decided to expire or evict a key. That may never be committed."""
         client = EXPIRED if expired else EVICTED
         self.operations[key].append(Operation(client, "delete", key, now_ms, outcome=UNKNOWN, version=version))
@@ -175,7 +175,7 @@ class History:
             kinds = {
                 EXPIRING_COUNTER: _ExpiringCounterCheck,
                 COUNTER: _CounterCheck,
-                LOG: _LogCheck,
+                LOG: _AppendCheck,
                 EXPIRING: _ExpiryCheck,
                 LOADED: _ExpiryCheck,
             }
@@ -194,15 +194,15 @@ class History:
                     done[shard_of(key)][one.version or 0] = one
         for watched in self.watches:
             versions = [event.version for event in watched.events]
-            if versions != sorted(set(versions)) or (versions and versions[0] <= watched.begun):
+            if versions != sorted(set(versions)) or (versions and versions[0] <= watched.first_token):
                 raise Violation(f"a watch was told of versions twice, or out of order: {watched}")
-            told = {event.version: event for event in watched.events}
+            delivered = {event.version: event for event in watched.events}
             for version, one in done[watched.shard].items():
-                if not watched.begun < version <= watched.ended:
+                if not watched.first_token < version <= watched.last_token:
                     continue
-                if version not in told:
+                if version not in delivered:
                     raise Violation(f"a watch was not told of {one}: {watched}")
-                event = told[version]
+                event = delivered[version]
                 if event.key != one.key or (one.kind == "put" and event.value != one.value):
                     raise Violation(f"a watch was told {event} of {one}")
                 if (event.kind == wire.PUT_EVENT) == (one.kind == "delete"):
@@ -219,10 +219,10 @@ class History:
         for key, found in self.operations.items():
             if key.startswith(MAY_EXPIRE):
                 continue
-            if key not in scan.seen and self._lives_throughout(found, scan):
+            if key not in scan.seen and self._exists_throughout(found, scan):
                 raise Violation(f"a scan missed {key}: {scan}")
 
-    def _lives_throughout(self, operations: list[Operation], scan: Scan) -> bool:
+    def _exists_throughout(self, operations: list[Operation], scan: Scan) -> bool:
         """Whether a key certainly existed during the whole scan."""
         written = [
             one.version or 0
@@ -260,22 +260,22 @@ class _KeyCheck:
         places = [
             place for place, operation in enumerate(self.operations) if any(operation is one for one in concerned)
         ]
-        first, last = max(0, min(places) - STORY_BEFORE), max(places) + STORY_AFTER
-        story = "\n".join(
+        first, last = max(0, min(places) - CONTEXT_BEFORE), max(places) + CONTEXT_AFTER
+        context = "\n".join(
             f"    {'>' if first + place in places else ' '} {operation}"
             for place, operation in enumerate(self.operations[first:last])
         )
-        raise Violation(f"key {self.operations[0].key}: {text}\n{story}")
+        raise Violation(f"key {self.operations[0].key}: {text}\n{context}")
 
-    def _believe_early(self) -> None:
+    def _confirm_early_acks(self) -> None:
         """A write that was acknowledged early and then read is committed: it counts as done at its acknowledgement."""
         read = {one.version for one in self.operations if one.kind == "get" and one.outcome == OK}
         for one in self.operations:
-            if one.early is not None and one.early[1] in read:
-                (one.end_ms, one.version), one.outcome = one.early, OK
+            if one.early_ack is not None and one.early_ack[1] in read:
+                (one.end_ms, one.version), one.outcome = one.early_ack, OK
 
     def _collect_writes(self) -> None:
-        self._believe_early()
+        self._confirm_early_acks()
         for operation in self.operations:
             if operation.kind != "get" and operation.outcome == OK and operation.existed:
                 assert operation.version is not None
@@ -301,25 +301,25 @@ class _KeyCheck:
             if write.start_ms > read.end_ms:
                 self._fail("a value was read before it was written", read, write)
             version = self.version_of.setdefault(read.value, read.version)
-            if version != read.version and self._life(version) == self._life(read.version):
+            if version != read.version and self._incarnation(version) == self._incarnation(read.version):
                 self._fail("one write took effect under two versions", read, write)
             writer = self.writer_of.setdefault(read.version, write)
             if writer is not write:
                 self._fail("two writes share a version", read, write, writer)
 
-    def _life(self, version: int) -> int:
+    def _incarnation(self, version: int) -> int:
         """How many resets came before a version. After a reset a retry is not recognised, and is done again."""
         return sum(reset is not None and reset <= version for reset in self.resets)
 
     def _check_order(self) -> None:
         """Check rule 3 in the order of starts. `shown`: the newest version of all that had ended by then."""
         done = [operation for operation in self.operations if operation.outcome == OK and not operation.stale]
-        events = [operation for operation in done if operation.told]
+        events = [operation for operation in done if operation.from_watch]
         ends = sorted(done, key=lambda operation: operation.end_ms)
         shown, last, position = 0, None, 0
         effective: dict[int, int] = {id(event): event.version or 0 for event in events}
         for operation in sorted(done, key=lambda operation: operation.start_ms):
-            if operation.told:
+            if operation.from_watch:
                 continue  # an event raises `shown`, and may itself be older
             while position < len(ends) and ends[position].end_ms < operation.start_ms:
                 version = effective[id(ends[position])]
@@ -330,7 +330,7 @@ class _KeyCheck:
             effective[id(operation)] = version
             writes = operation.kind != "get" and operation.existed
             if version < shown or (writes and version == shown):
-                later = (other for other in done if other.start_ms > operation.start_ms and not other.told)
+                later = (other for other in done if other.start_ms > operation.start_ms and not other.from_watch)
                 again = any(other.version == shown for other in later)
                 text = "went back in time" if again else "went back in time, and the newer version was not seen again"
                 self._fail(text, operation, *([last] if last else []))
@@ -368,10 +368,10 @@ class _KeyCheck:
             operation for operation in self.operations if operation.kind == "delete" and operation.outcome == UNKNOWN
         ]
         for write in self.operations:
-            if write.outcome != OK or not write.existed or write.saw is UNSEEN or write.version is None:
+            if write.outcome != OK or not write.existed or write.saw is NOT_REPORTED or write.version is None:
                 continue
             before = [version for version in versions if version < write.version]
-            if not before or self._life(before[-1]) != self._life(write.version):
+            if not before or self._incarnation(before[-1]) != self._incarnation(write.version):
                 continue
             last = self.writer_of[before[-1]]
             if write.saw is None or write.saw == 0:
@@ -409,7 +409,7 @@ class _CounterCheck(_KeyCheck):
                     self._fail("an acknowledged increment is not counted", one)
 
 
-class _LogCheck(_KeyCheck):
+class _AppendCheck(_KeyCheck):
     """A key that words are only appended to, each once."""
 
     def run(self) -> None:
@@ -450,7 +450,7 @@ class _ExpiryCheck(_KeyCheck):
             if one.kind == "put" and one.outcome != NOT_DONE:
                 first_ms[one.value] = min(one.start_ms, first_ms.get(one.value, one.start_ms))
         for read in self.operations:
-            if read.kind != "get" or read.outcome != OK or read.told:
+            if read.kind != "get" or read.outcome != OK or read.from_watch:
                 continue
             if read.value is None:
                 self._check_missing(read)
@@ -460,7 +460,7 @@ class _ExpiryCheck(_KeyCheck):
             writer = self._ttl_setter(self.writer_of.get(read.version or 0))
             if writer is None or read.stale or not writer.ttl_ms:
                 continue
-            if read.start_ms > writer.end_ms + writer.ttl_ms / SLOW + OFF_MS:
+            if read.start_ms > writer.end_ms + writer.ttl_ms / MIN_CLOCK_RATE + CLOCK_SKEW_MS:
                 self._fail("a value was read long after it had expired", read, writer)
 
     def _ttl_setter(self, write: Operation | None) -> Operation | None:
@@ -480,7 +480,9 @@ class _ExpiryCheck(_KeyCheck):
                 continue
             if one is not last and one.outcome == OK and (one.version or 0) <= (last.version or 0):
                 continue
-            if one.kind == "delete" or (one.ttl_ms and one.start_ms + one.ttl_ms / FAST - OFF_MS <= read.end_ms):
+            if one.kind == "delete" or (
+                one.ttl_ms and one.start_ms + one.ttl_ms / MAX_CLOCK_RATE - CLOCK_SKEW_MS <= read.end_ms
+            ):
                 return
         self._fail("an entry is missing that had not expired", read, last)
 
@@ -515,11 +517,11 @@ class _ExpiringCounterCheck(_KeyCheck):
         first = creator.version or 0
         end = min((version for version in expiries if version > first), default=float("inf"))
         for one in self.operations:
-            if one.outcome != OK or one.stale or one.told or one.start_ms <= creator.end_ms:
+            if one.outcome != OK or one.stale or one.from_watch or one.start_ms <= creator.end_ms:
                 continue
             found = one.value is not None if one.kind == "get" else one.existed and one.result > 1
-            if not found and one.end_ms < creator.start_ms + creator.ttl_ms / FAST - OFF_MS:
+            if not found and one.end_ms < creator.start_ms + creator.ttl_ms / MAX_CLOCK_RATE - CLOCK_SKEW_MS:
                 self._fail("a counter is missing that had not expired", one, creator)
-            is_late = one.start_ms > creator.end_ms + creator.ttl_ms / SLOW + OFF_MS
+            is_late = one.start_ms > creator.end_ms + creator.ttl_ms / MIN_CLOCK_RATE + CLOCK_SKEW_MS
             if found and is_late and (one.version or 0) < end:
                 self._fail("a counter was seen long after it had expired", one, creator)

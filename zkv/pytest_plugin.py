@@ -45,7 +45,7 @@ _MARKER: Final = (
 )
 
 
-class _Wanted(NamedTuple):
+class _Options(NamedTuple):
     """What a test asks for."""
 
     cluster: dict[str, Any]
@@ -53,14 +53,14 @@ class _Wanted(NamedTuple):
     shared: bool
 
 
-class _Given(NamedTuple):
+class _TestCluster(NamedTuple):
     """What a test was given."""
 
     cluster: LocalCluster
     client: dict[str, Any]
 
 
-_GIVEN: Final = pytest.StashKey[_Given]()
+_TEST_CLUSTER: Final = pytest.StashKey[_TestCluster]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -89,7 +89,7 @@ def zkv_client_options() -> dict[str, Any]:
 
 @pytest.fixture
 def zkv_cluster(
-    request: pytest.FixtureRequest, zkv_cluster_options: Mapping[str, Any], _zkv_shared: _Shared
+    request: pytest.FixtureRequest, zkv_cluster_options: Mapping[str, Any], _zkv_shared: _SharedClusters
 ) -> Iterator[LocalCluster]:
     """A `zkv.LocalCluster` in which every key is served: `kill`, `pause`, `resume`, `partition`, `reconnect`, `add`, …
 
@@ -98,14 +98,14 @@ def zkv_cluster(
     """
     from zkv import LocalCluster
 
-    wanted = _wanted(request, zkv_cluster_options)
+    wanted = _collect_options(request, zkv_cluster_options)
     if wanted.shared:
-        cluster = _zkv_shared.take(wanted.cluster)
-        request.node.stash[_GIVEN] = _Given(cluster, wanted.client)
+        cluster = _zkv_shared.acquire(wanted.cluster)
+        request.node.stash[_TEST_CLUSTER] = _TestCluster(cluster, wanted.client)
         yield cluster
     else:
         with LocalCluster(**wanted.cluster) as cluster:
-            request.node.stash[_GIVEN] = _Given(cluster, wanted.client)
+            request.node.stash[_TEST_CLUSTER] = _TestCluster(cluster, wanted.client)
             yield cluster
 
 
@@ -114,13 +114,13 @@ def zkv_client(
     request: pytest.FixtureRequest, zkv_cluster: LocalCluster, zkv_client_options: Mapping[str, Any]
 ) -> Iterator[Client]:
     """A `zkv.Client` of `zkv_cluster`."""
-    with zkv_cluster.client(**{**zkv_client_options, **request.node.stash[_GIVEN].client}) as client:
+    with zkv_cluster.client(**{**zkv_client_options, **request.node.stash[_TEST_CLUSTER].client}) as client:
         yield client
 
 
 @pytest.fixture(scope="session")
-def _zkv_shared() -> Iterator[_Shared]:
-    shared = _Shared()
+def _zkv_shared() -> Iterator[_SharedClusters]:
+    shared = _SharedClusters()
     yield shared
     shared.close()
 
@@ -128,9 +128,9 @@ def _zkv_shared() -> Iterator[_Shared]:
 # --- what a test asks for ------------------------------------------------------------------------------------------
 
 
-def _wanted(request: pytest.FixtureRequest, of_fixture: Mapping[str, Any]) -> _Wanted:
-    options = _of_ini(request.config)
-    options |= of_fixture
+def _collect_options(request: pytest.FixtureRequest, fixture_options: Mapping[str, Any]) -> _Options:
+    options = _ini_options(request.config)
+    options |= fixture_options
     client: dict[str, Any] = {}
     for mark in reversed(list(request.node.iter_markers("zkv"))):  # the closest marker last: it overrides the others
         if mark.args:
@@ -143,10 +143,10 @@ def _wanted(request: pytest.FixtureRequest, of_fixture: Mapping[str, Any]) -> _W
     options |= parameter
     client |= options.pop("client", {})
     shared = bool(options.pop("shared", False))
-    return _Wanted(_completed(options), client, shared)
+    return _Options(_with_defaults(options), client, shared)
 
 
-def _of_ini(config: pytest.Config) -> dict[str, Any]:
+def _ini_options(config: pytest.Config) -> dict[str, Any]:
     options = {}
     for line in config.getini("zkv_cluster"):
         name, equals, text = (part.strip() for part in line.partition("="))
@@ -159,30 +159,30 @@ def _of_ini(config: pytest.Config) -> dict[str, Any]:
     return options
 
 
-def _completed(options: dict[str, Any]) -> dict[str, Any]:
+def _with_defaults(options: dict[str, Any]) -> dict[str, Any]:
     """Add the defaults, unless a `shard_map` determines everything. One node can hold only one copy."""
     if "shard_map" in options:
         return options
-    alone = {"replicas": 1} if options.get("nodes") == 1 else {}
-    return {**DEFAULTS, **alone, **options}
+    single_node = {"replicas": 1} if options.get("nodes") == 1 else {}
+    return {**DEFAULTS, **single_node, **options}
 
 
 # --- sharing -------------------------------------------------------------------------------------------------------
 
 
-class _Shared:
+class _SharedClusters:
     """Clusters that several tests use in turn, by their options; the one used last is at the end."""
 
     def __init__(self) -> None:
         self._clusters: dict[str, tuple[LocalCluster, object]] = {}
 
-    def take(self, options: dict[str, Any]) -> LocalCluster:
+    def acquire(self, options: dict[str, Any]) -> LocalCluster:
         """Return an empty, undisturbed cluster with these options."""
         from zkv import LocalCluster
 
         key = repr(sorted(options.items()))
         found = self._clusters.pop(key, None)
-        if found is not None and not _is_as_new(*found):
+        if found is not None and not _reset_if_unchanged(*found):
             found[0].close()
             found = None
         if found is None:
@@ -190,7 +190,7 @@ class _Shared:
                 oldest, _ = self._clusters.pop(next(iter(self._clusters)))
                 oldest.close()
             cluster = LocalCluster(**options)
-            found = (cluster, _likeness(cluster))
+            found = (cluster, _fingerprint(cluster))
         self._clusters[key] = found
         return found[0]
 
@@ -200,17 +200,17 @@ class _Shared:
         self._clusters.clear()
 
 
-def _likeness(cluster: LocalCluster) -> object:
+def _fingerprint(cluster: LocalCluster) -> object:
     """A state that stays the same as long as no node dies, joins, leaves or is suspected."""
     return cluster.status(), cluster.health()["map_version"]
 
 
-def _is_as_new(cluster: LocalCluster, likeness: object) -> bool:
+def _reset_if_unchanged(cluster: LocalCluster, fingerprint: object) -> bool:
     """Whether a used cluster is as it was at its start. If so, all its keys are deleted."""
     from zkv import ZkvError
 
     try:
-        if cluster.disturbed or _likeness(cluster) != likeness:
+        if cluster.disturbed or _fingerprint(cluster) != fingerprint:
             return False
         with cluster.client(timeout_s=30.0) as kv:
             kv._flush_all()
@@ -226,10 +226,10 @@ def _is_as_new(cluster: LocalCluster, likeness: object) -> bool:
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """Add the last lines of the cluster's logs to the report of a failed test."""
     report = yield
-    given = item.stash.get(_GIVEN, None)
-    if report.when == "call" and report.failed and given is not None:
+    used = item.stash.get(_TEST_CLUSTER, None)
+    if report.when == "call" and report.failed and used is not None:
         for name in ("launcher", "manager"):
-            text = _tail(given.cluster.run_dir / f"{name}.log")
+            text = _tail(used.cluster.run_dir / f"{name}.log")
             if text:
                 report.sections.append((f"zkv {name}.log", text))
     return report

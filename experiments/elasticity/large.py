@@ -21,63 +21,63 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.record import experiment, record
-from zkv.core.manager.shards.scheduler import LEISURE_BEATS
-from zkv.core.node.storage.entries import stored
+from zkv.core.manager.shards.scheduler import REBALANCE_TICKS
+from zkv.core.node.storage.entries import pack_entry
 from zkv.core.protocol import wire
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import shards_of
-from zkv.sim.cluster import World
+from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import NodeProcess, Process
 
 LIMIT_MS: Final = 300_000.0
 VALUE: Final = "x" * 100
 
 
-class LargeWorld(World):
+class LargeWorld(SimCluster):
     """A world that does not check its invariants after every turn. The simulator's tests do that, in small clusters."""
 
-    def take_turn(self, process: Process) -> None:
-        process.turn()
+    def step_process(self, process: Process) -> None:
+        process.step()
 
 
-def preload(world: World, keys: int) -> None:
+def preload(world: SimCluster, keys: int) -> None:
     """Put the same entries into the stores of all members of each shard."""
     names = [f"key{number:09d}" for number in range(keys)]
-    assert world.disk is not None
+    assert world.manager_state is not None
     for counter, (key, shard) in enumerate(zip(names, shards_of(names, world.settings.shards), strict=True), start=1):
         version = (1 << wire.COUNTER_BITS) + counter
-        entry = stored(version, VALUE, 0)
-        for boot in world.disk.map.shards[shard].replicas:
-            store = world.by_boot[boot].core.local.store
+        entry = pack_entry(version, VALUE, 0)
+        for boot in world.manager_state.map.shards[shard].replicas:
+            store = world.by_boot[boot].core.state.store
             store.tables[shard][key] = entry
             store.positions[shard] = store.committed[shard] = version
     for process in world.nodes.values():
         process.core.primary.counter = keys
 
 
-def sent(world: World) -> tuple[int, int]:
+def sent(world: SimCluster) -> tuple[int, int]:
     """(entries, bytes) sent to learners so far."""
-    locals_ = [process.core.local for process in world.by_boot.values()]
+    locals_ = [process.core.state for process in world.by_boot.values()]
     return sum(local.fill_keys for local in locals_), sum(local.fill_bytes for local in locals_)
 
 
 def held_by(process: NodeProcess) -> int:
     """Entries that a node holds."""
-    return process.core.local.store.count()
+    return process.core.state.store.count()
 
 
-def settle(world: World) -> float:
+def settle(world: SimCluster) -> float:
     """Run until every shard has its copies and is served, and nothing moves. Returns the virtual time it took, in
     seconds."""
-    began_ms = since_ms = world.clockwork.now_ms
+    began_ms = since_ms = world.clock.now_ms
     version = -1
-    while world.clockwork.now_ms - began_ms < LIMIT_MS:
-        world.run(world.clockwork.now_ms + world.settings.heartbeat_ms)
+    while world.clock.now_ms - began_ms < LIMIT_MS:
+        world.run(world.clock.now_ms + world.settings.heartbeat_ms)
         status = world.manager.core.status()
         whole = status["health"] == "healthy" and not status["moving"]["shards"] and not status["draining"]
-        if not whole or world.manager.core.steering.is_planning or status["map_version"] != version:
-            version, since_ms = status["map_version"], world.clockwork.now_ms
-        elif world.clockwork.now_ms - since_ms >= 2 * LEISURE_BEATS * world.settings.heartbeat_ms:
+        if not whole or world.manager.core.scheduler.is_planning or status["map_version"] != version:
+            version, since_ms = status["map_version"], world.clock.now_ms
+        elif world.clock.now_ms - since_ms >= 2 * REBALANCE_TICKS * world.settings.heartbeat_ms:
             return (since_ms - began_ms) / 1000
     raise TimeoutError(f"not at rest: {status['health']}, {status['moving']}")
 
@@ -119,8 +119,8 @@ def main(nodes: int, shards: int, keys: int, scatter_width: int) -> None:
 
     leaving = world.nodes["server9"]
     least, before = held_by(leaving), sent(world)
-    world.order("drain", name=leaving.name, force=False)
-    world.run(world.clockwork.now_ms + 100.0)
+    world.send_admin("drain", name=leaving.name, force=False)
+    world.run(world.clock.now_ms + 100.0)
     rows.append(row("drain of one", settle(world), world, before, least))
     click.echo(rows[-1])
     record(
@@ -134,7 +134,7 @@ def main(nodes: int, shards: int, keys: int, scatter_width: int) -> None:
     )
 
 
-def row(step: str, took_s: float, world: World, before: tuple[int, int], least: int) -> dict[str, Any]:
+def row(step: str, took_s: float, world: SimCluster, before: tuple[int, int], least: int) -> dict[str, Any]:
     """The figures of one step."""
     after = sent(world)
     return {

@@ -24,7 +24,7 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.record import experiment, record
-from zkv.core.placement.initial import Candidate, form, shares
+from zkv.core.placement.initial import Candidate, initial_placement, shares
 from zkv.core.placement.rearrange import rearrange
 
 SCATTER_WIDTH = 4
@@ -67,7 +67,7 @@ def least(nodes: Sequence[Candidate], current: Sets, replicas: int) -> int:
 def main(nodes: int, shards: int, replicas: int, runs: int) -> None:
     for zones in (False, True):
         before = candidates(nodes, zones=zones)
-        placed: Sets = form(before, shards, replicas, SCATTER_WIDTH)
+        placed: Sets = initial_placement(before, shards, replicas, SCATTER_WIDTH)
         empty: Sets = [()] * shards
         changes: dict[str, tuple[Sequence[Candidate], Sets]] = {
             "from nothing": (before, empty),

@@ -39,7 +39,7 @@ def traffic(nodes: int) -> dict[str, int]:
         return False
 
     settle(world)
-    world.watch = count
+    world.interceptor = count
     for number in range(nodes // 10, nodes):
         world.start_node(f"server{number + 1}")
     grown_ms = round(1000 * settle(world))
@@ -49,14 +49,18 @@ def traffic(nodes: int) -> dict[str, int]:
     for boot in silent:
         world.by_boot[boot].pause()
     while any(not silent.isdisjoint(shard.replicas) for shard in world.map.shards):
-        world.run(world.clockwork.now_ms + 10)
+        world.run(world.clock.now_ms + 10)
     return figures | {"healed_ms": round(1000 * settle(world))}
 
 
 @experiment(__doc__)
 @click.option("--nodes", "sizes", multiple=True, type=click.IntRange(50, 1000), default=(50, 100, 200))
 def main(sizes: tuple[int, ...]) -> None:
-    usual = {"FAN": relay_tree.FAN, "SHORT_BYTES": relay_tree.SHORT_BYTES, "URGENT_BYTES": relay_tree.URGENT_BYTES}
+    usual = {
+        "FAN_OUT": relay_tree.FAN_OUT,
+        "SHORT_BYTES": relay_tree.SHORT_BYTES,
+        "URGENT_BYTES": relay_tree.URGENT_BYTES,
+    }
     for nodes in sizes:
         for side, limits in (("without", dict.fromkeys(usual, 2**40)), ("with", usual)):
             vars(relay_tree).update(limits)

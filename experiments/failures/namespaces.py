@@ -30,7 +30,7 @@ from zkv.core.settings import BOOT_ID_HIGH, BOOT_ID_LOW
 from zkv.errors import TimedOut
 from zkv.launcher.processes import python_command
 from zkv.runtime.client.admin_link import AdminLink
-from zkv.runtime.client.admin_waits import draining, settling
+from zkv.runtime.client.admin_waits import poll_until_drained, poll_until_settled
 from zkv.runtime.parent_process import BOOT_ID_ENV
 from zkv.runtime.transport import sockets
 
@@ -136,12 +136,12 @@ class Network(Closing):
         Sockets that exist stay where they are."""
         with Path("/proc/thread-self/ns/net").open("rb") as before, self.path_of(name).open("rb") as inside:
             _set_namespace(inside.fileno())
-            sockets.begin_context()
+            sockets.reset_context()
             try:
                 yield
             finally:
                 _set_namespace(before.fileno())
-                sockets.begin_context()
+                sockets.reset_context()
 
     def close(self) -> None:
         """Remove all namespaces. May be called again."""
@@ -255,7 +255,7 @@ class NamespacedCluster(Closing):
         """Empty a node, then let it go; with `wait` it returns when that is done."""
         deadline_s = time.monotonic() + timeout_s
         self._link.drain(name)
-        for left in draining(self._link, name) if wait else ():
+        for left in poll_until_drained(self._link, name) if wait else ():
             if time.monotonic() > deadline_s:
                 raise TimedOut(f"{name} still holds {left} copies after {timeout_s:g} s", outcome_unknown=False)
 
@@ -267,7 +267,7 @@ class NamespacedCluster(Closing):
         """Wait until it is healthy, with everything where it should be, as the manager sees it."""
         deadline_s = time.monotonic() + timeout_s
         status: dict[str, Any] = {}
-        for status in settling(self._link, self._known, healthy=True):
+        for status in poll_until_settled(self._link, self._known, healthy=True):
             if time.monotonic() > deadline_s:
                 raise TimedOut(f"{status['health']} and not at rest after {timeout_s:g} s", outcome_unknown=False)
         return status

@@ -33,8 +33,8 @@ sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repositor
 from experiments.shared.measuring import percentile
 from experiments.shared.record import experiment, record
 from experiments.shared.wording import newest, number
-from zkv.core.client.retry_policy import RetryBudget, pause_ms
-from zkv.core.client.sending import TRY_MAX_MS, TRY_MS
+from zkv.core.client.retry_policy import RetryBudget, backoff_ms
+from zkv.core.client.sending import ATTEMPT_MAX_MS, ATTEMPT_MS
 
 NODES: Final = 3
 PER_S: Final = 500.0
@@ -166,7 +166,7 @@ class Model:
         """A new request is due; so will be the next, after a random time."""
         request = Request(self._rng.choice(self._clients), self.now_ms, self._rng.randrange(NODES))
         self.asked[int(self.now_ms / 1000)] += 1
-        request.client.budget.first_try()
+        request.client.budget.on_first_attempt()
         self._send(request)
         next_ms = self.now_ms + self._rng.expovariate(1 / self._interval_ms)
         if next_ms < 1000 * self.seconds:
@@ -175,7 +175,9 @@ class Model:
     def _send(self, request: Request) -> None:
         request.attempt += 1
         self.tries += 1
-        patience_ms = min(TRY_MS * 2 ** (request.attempt - 1), TRY_MAX_MS) if self.retries.pauses else TRY_MS
+        patience_ms = (
+            min(ATTEMPT_MS * 2 ** (request.attempt - 1), ATTEMPT_MAX_MS) if self.retries.pauses else ATTEMPT_MS
+        )
         self._at(self.now_ms + patience_ms, self._time_out, request)
         node = self._nodes[request.node]
         queue = node.again if self.rule.new_first and request.attempt > 1 else node.new
@@ -188,7 +190,7 @@ class Model:
             return
         request.given_up = request.attempt
         request.node = (request.node + 1) % NODES
-        pause = pause_ms(request.attempt, self._rng) if self.retries.pauses else 0.0
+        pause = backoff_ms(request.attempt, self._rng) if self.retries.pauses else 0.0
         self._at(self.now_ms + pause, self._send_again, request)
 
     def _send_again(self, request: Request) -> None:
@@ -229,7 +231,7 @@ class Model:
         if in_time and not request.answered and self.now_ms < request.due_ms + DEADLINE_MS:
             request.answered = True
             self.answered += 1
-            self.fast[int(request.due_ms / 1000)] += self.now_ms < request.due_ms + TRY_MS
+            self.fast[int(request.due_ms / 1000)] += self.now_ms < request.due_ms + ATTEMPT_MS
             if request.due_ms >= 1000 * (self.seconds - LAST_S):
                 self.last_ms.append(self.now_ms - request.due_ms)
         else:

@@ -41,9 +41,9 @@ from zkv import AsyncClient, Client
 from zkv.bench.clients import exact_loop
 from zkv.core.client.client import ClientCore
 from zkv.core.client.links import Link
-from zkv.core.client.replica_selection import Chooser
-from zkv.core.client.routing import Routing
-from zkv.core.client.state import Common
+from zkv.core.client.replica_selection import ReplicaSelector
+from zkv.core.client.routing import Router
+from zkv.core.client.state import ClientState
 from zkv.runtime.client.admin_link import AdminLink
 
 KEYS: Final = 2000
@@ -113,7 +113,7 @@ def _ran_s(pid: int) -> float:
 # --- the client -----------------------------------------------------------------------------------------------------
 
 
-class ByCapacity(Chooser):
+class ByCapacity(ReplicaSelector):
     """Chooses at random, in proportion to weights."""
 
     weights: Final[dict[int, float]] = {}
@@ -123,18 +123,18 @@ class ByCapacity(Chooser):
         return self.rng.choices(replicas, [self.weights.get(boot, 1.0) for boot in replicas])[0]
 
 
-class RoutingByCapacity(Routing):
+class RoutingByCapacity(Router):
     """Routing as in zkv but for the chooser."""
 
-    def __init__(self, common: Common, rng: random.Random, *, sticky: bool) -> None:
-        super().__init__(common, rng, sticky=sticky)
-        self.chooser = ByCapacity(rng, sticky=None)
+    def __init__(self, state: ClientState, rng: random.Random, *, sticky: bool) -> None:
+        super().__init__(state, rng, sticky=sticky)
+        self.selector = ByCapacity(rng, sticky=None)
 
 
 def reader(end: Connection, manager: str, way: str) -> None:
     """A process with one client. It gets (seconds, weights), reads for so long, and sends its figures."""
     if way in ("random", "capacity"):
-        ClientCore.routing_class = RoutingByCapacity
+        ClientCore.router_class = RoutingByCapacity
 
     async def read_always(kv: AsyncClient, until_s: float) -> list[float]:
         took_ms: list[float] = []

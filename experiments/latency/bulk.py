@@ -40,7 +40,7 @@ from experiments.shared.record import experiment, record
 from zkv import AsyncClient, Client, LocalCluster, ZkvError
 from zkv.core.settings import split_endpoint
 from zkv.runtime.client.async_connection import AsyncConnection
-from zkv.runtime.client.shared_connections import connected
+from zkv.runtime.client.shared_connections import open_connection
 
 SMALL_PER_S: Final = 10.0
 P99_MS: Final = 100.0
@@ -54,8 +54,8 @@ class Stranger(AsyncClient):
 
     def _connect(self) -> AsyncConnection:
         loop = asyncio.get_running_loop()
-        connection = connected(AsyncConnection, self.manager, loop=loop, **self._connection_options())
-        connection.admit(self._user)
+        connection = open_connection(AsyncConnection, self.manager, loop=loop, **self._connection_options())
+        connection.add_user(self._user)
         return connection
 
 

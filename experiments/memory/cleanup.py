@@ -35,7 +35,7 @@ from experiments.shared.filling import key_of
 from experiments.shared.measuring import median_of
 from experiments.shared.record import experiment, record
 from zkv.core.node.storage.expiration import INTERVAL_MS, RECLAIMED_AT_ONCE
-from zkv.core.node.storage.timing_wheel import Expiry, Key
+from zkv.core.node.storage.timing_wheel import Key, TimingWheel
 
 KEYS: Final = (10_000, 100_000, 1_000_000)
 WRITES_PER_S: Final = (1_000, 10_000, 100_000)
@@ -55,7 +55,7 @@ class Wheel:
 
     def __init__(self, expiries: dict[Key, int]) -> None:
         self._expiries = expiries
-        self._expiry = Expiry(lambda _, key: expiries.get(key, 0))
+        self._expiry = TimingWheel(lambda _, key: expiries.get(key, 0))
         self.write([(key, 0, expires_ms) for key, expires_ms in expiries.items()])
 
     def write(self, rows: Sequence[Written]) -> None:

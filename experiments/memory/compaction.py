@@ -31,9 +31,9 @@ from zkv import Client, LocalCluster
 from zkv.core.settings import NodeConfig
 from zkv.runtime.clock import now_ms
 from zkv.runtime.node import gc_tuning
-from zkv.runtime.node.bind_address import find_place
-from zkv.runtime.node.server import NodeHost
-from zkv.runtime.wal.compaction import Cleaner
+from zkv.runtime.node.bind_address import wait_for_address
+from zkv.runtime.node.server import NodeServer
+from zkv.runtime.wal.compaction import Compactor
 from zkv.runtime.wal.writer import SEGMENT_BYTES
 
 KEY_BYTES: Final = 16
@@ -67,7 +67,7 @@ def queued_s() -> float:
     return int(Path("/proc/thread-self/schedstat").read_bytes().split()[1]) / 1e9
 
 
-class Timed(Cleaner):
+class Timed(Compactor):
     """Notes how long each step takes, and how long without waits for a free processor."""
 
     def __init__(self, *given: Any) -> None:
@@ -92,14 +92,14 @@ def cleaning(keys: int, size: int, batch: int, seconds: float) -> dict[str, Any]
         options = ["--bind", manager, "--nodes", "1", "--replicas", "1", "--founding", "--in-memory"]
         children.start_listening("manager", [sys.executable, "-m", "zkv.cli.manager", *options], port)
         config = NodeConfig(name="server1", manager=manager, data_dir=home)
-        host = NodeHost(config, find_place(config), context)
+        host = NodeServer(config, wait_for_address(config), context)
         assert host.maintenance is not None
-        timed = host.maintenance.cleaner = Timed(host.log, host.core)
+        timed = host.maintenance.compactor = Timed(host.wal, host.core)
         running = writers(manager, keys, size, batch, seconds)
         try:
             while any(one.is_alive() for one in running):
-                host.turn(host.core.next_wake_ms - now_ms())
-                gc_tuning.rest()
+                host.step(host.core.next_wake_ms - now_ms())
+                gc_tuning.collect_and_freeze()
                 if now_ms() >= look_ms:
                     look_ms = now_ms() + 10
                     with suppress(FileNotFoundError):
@@ -109,7 +109,7 @@ def cleaning(keys: int, size: int, batch: int, seconds: float) -> dict[str, Any]
     return {
         "value_bytes": size,
         "keys": keys,
-        "overwrites_per_s": round((host.core.local.operations - keys) / seconds),
+        "overwrites_per_s": round((host.core.state.operations - keys) / seconds),
         "largest_of_live": round((largest - SEGMENT_BYTES) / (keys * (KEY_BYTES + size)), 2),
         "steps": summary(timed.took_ms),
         "steps_own": summary(timed.own_ms),
@@ -136,7 +136,7 @@ def start(keys: int, batch: int) -> dict[str, Any]:
 @click.option("--keys", default=1_000_000, show_default=True, help="starts: how many.")
 @click.option("--batch", default=1000, show_default=True, help="starts: keys in a call.")
 def main(part: str, seconds: float, keys: int, batch: int) -> None:
-    gc_tuning.begin()
+    gc_tuning.configure()
     for figures in [start(keys, batch)] if part == "starts" else (cleaning(*load, seconds) for load in LOADS):
         click.echo("\n".join(f"{name.replace('_', ' ')}: {figure}" for name, figure in figures.items()) + "\n")
         record("compaction", part=part, **figures)

@@ -49,7 +49,7 @@ from experiments.shared.record import experiment, record
 from tests.support.processes import Children, free_ports
 from zkv import Client, LocalCluster
 from zkv.cli.common.live import progress
-from zkv.core.node.storage.entries import size_of_stored, stored
+from zkv.core.node.storage.entries import pack_entry, size_of_stored
 from zkv.core.node.storage.sizes import ENTRY_BYTES, size_of
 from zkv.launcher.ports import HOST
 from zkv.launcher.processes import python_command
@@ -169,7 +169,7 @@ def evict(skew: float, part: float, settings: Settings) -> dict[str, Any]:
     rng = random.Random(settings.seed)
     accesses = zipfian(keys, skew, settings.accesses, rng)
     batches = [accesses[first : first + BATCH] for first in range(0, len(accesses), BATCH)]
-    limit = round(part * keys * (ENTRY_BYTES + size_of(key_of(0)) + size_of_stored(stored(2**50, value, 0))))
+    limit = round(part * keys * (ENTRY_BYTES + size_of(key_of(0)) + size_of_stored(pack_entry(2**50, value, 0))))
     half, counted, held = len(batches) // 2, 0, []
     first = range(round(0.85 * part * keys))  # the cache is nearly full when it begins
     label = f"s = {skew}, {part:.0%} of the memory"

@@ -28,7 +28,7 @@ class Watch:
     def __init__(self) -> None:
         # Arrays, not lists of tuples, which would make work for the collector that is measured.
         self.generations, self.ms, self.cpu_ms, self.keys = array("b"), array("d"), array("d"), array("q")
-        self.hosts: list[server.NodeHost] = []
+        self.hosts: list[server.NodeServer] = []
         self._began_s = self._began_cpu_s = 0.0
 
     def note(self, phase: str, info: dict[str, int]) -> None:
@@ -39,7 +39,7 @@ class Watch:
         self.cpu_ms.append(1000 * (time.thread_time() - self._began_cpu_s))
         self.ms.append(1000 * (time.perf_counter() - self._began_s))
         self.generations.append(info["generation"])
-        self.keys.append(self.hosts[0].core.local.store.count() if self.hosts else 0)
+        self.keys.append(self.hosts[0].core.state.store.count() if self.hosts else 0)
 
     def write(self, path: Path) -> None:
         """Write all pauses as JSON."""
@@ -58,14 +58,14 @@ def main(arguments: list[str]) -> None:
     arguments.remove("--pauses")
     if "--default-collector" in arguments:
         arguments.remove("--default-collector")
-        gc_tuning.begin = gc_tuning.rest = lambda: None
+        gc_tuning.configure = gc_tuning.collect_and_freeze = lambda: None
 
-    class Host(server.NodeHost):
+    class Host(server.NodeServer):
         def __init__(self, *given: Any) -> None:
             super().__init__(*given)
             watch.hosts.append(self)
 
-    server.NodeHost = Host  # type: ignore[assignment, misc]
+    server.NodeServer = Host  # type: ignore[assignment, misc]
     gc.callbacks.append(watch.note)
     try:
         node_command(arguments)

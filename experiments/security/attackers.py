@@ -27,7 +27,7 @@ from zkv.runtime.clock import now_ms
 from zkv.runtime.descriptors import raise_limit
 from zkv.runtime.transport import sockets
 from zkv.runtime.transport.links import Socket
-from zkv.runtime.transport.secret import CLIENT, READER, Keys, Secret, read_secrets
+from zkv.runtime.transport.secret import CLIENT, READER, CurveKeys, Secret, read_secrets
 
 LET_IN: Final = "let in"
 SOMEBODY: Final = 2**40
@@ -49,8 +49,8 @@ class Target(NamedTuple):
     small: tuple[str, int]
     """Keys of the node with their shards: one has a megabyte. Nobody may change them."""
 
-    def keys(self, role: str = CLIENT) -> Keys:
-        return read_secrets(self.secret)[0].connecting(role)
+    def keys(self, role: str = CLIENT) -> CurveKeys:
+        return read_secrets(self.secret)[0].connector_keys(role)
 
     def frame(self, message: tuple[Any, ...], sender: int = SOMEBODY) -> bytes:
         return messages.encode(message, self.cluster, sender, 0, self.map_version)
@@ -60,7 +60,7 @@ class Target(NamedTuple):
         return self.frame(messages.Request(1, 1, 1, 0, now_ms() + 60_000, op, None, *columns, 0, None, None), sender)
 
 
-def dial(endpoint: str, keys: Keys | None) -> Socket:
+def dial(endpoint: str, keys: CurveKeys | None) -> Socket:
     """A connection that holds up its sender when the other side is slow."""
     dealer = sockets.dealer(sockets.process_context())
     dealer.set(zmq.SNDHWM, 100)
@@ -84,7 +84,7 @@ def pour(dealers: list[Socket], frames: Iterable[bytes], *, may_get: bool = True
 
 def wrong_keys(target: Target) -> None:
     """Handshakes in a loop: without a secret, with another, with only the public key, and as ZeroMQ 2 did them."""
-    other = Secret.new().connecting(CLIENT)
+    other = Secret.new().connector_keys(CLIENT)
     hello = target.frame(messages.Hello(0))
     for keys in cycle((None, other, other._replace(listener=target.keys().listener))):
         for endpoint in (target.node, target.manager):

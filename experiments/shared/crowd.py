@@ -84,15 +84,15 @@ class Crowd:
         before = self.sums["rests"]
         while self.sums["rests"] == before:
             self.step()
-        assert self.manager.survey().health == "healthy"
+        assert self.manager.health().health == "healthy"
         self.manager.check_invariants()
 
     def step(self) -> None:
         """Wait for the manager's next step, and answer it."""
         manager, sums = self.manager, self.sums
         if self.now_ms - self.began_ms > LIMIT_MS:
-            raise TimeoutError(f"not at rest: {manager.survey()}")
-        resting = manager.rest.resting and not self.has_clients
+            raise TimeoutError(f"not at rest: {manager.health()}")
+        resting = manager.idle_mode.is_idle and not self.has_clients
         wake_ms = manager.next_wake_ms if resting else min(manager.next_wake_ms, self._coming[0][0])
         self.now_ms = max(self.now_ms, wake_ms)
         frames = self._arrived(resting)
@@ -114,7 +114,7 @@ class Crowd:
                     sums["sent_bytes"] += len(frame)
                     if int(route) == FIRST_BOOT and not self.node.map.version:
                         self.node.step([(MANAGER, frame)], self.now_ms)
-                        self.node.take_notes()
+                        self.node.take_wal_records()
 
     def _arrived(self, resting: bool) -> list[tuple[bytes, bytes]]:
         frames = [(b"", frame) for frame in self._heartbeats.values()] if resting else []
@@ -148,7 +148,7 @@ class Crowd:
         if self.node.map.version:
             began_s = time.process_time()
             self.node.step([(MANAGER, frame)], self.now_ms)
-            sums["logged_bytes"] += len(self.node.take_notes() or b"")
+            sums["logged_bytes"] += len(self.node.take_wal_records() or b"")
             sums["node_us"] += round(1e6 * (time.process_time() - began_s))
             sums.update(deltas=1, delta_bytes=len(frame))
             assert self.node.map.version == self.manager.map.version

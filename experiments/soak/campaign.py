@@ -22,11 +22,11 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.record import experiment, record
-from zkv.bench.chaos.outages import ALL, CALM
-from zkv.cli.commands.chaos import report, torment
+from zkv.bench.chaos.outages import ALL, BASELINE
+from zkv.cli.commands.chaos import format_report, run_chaos_test
 
 QUICK_MINUTES: Final = 0.5
-QUOTED: Final = {"killed": "kills", "paused": "pauses", "cut_off": "nodes cut off", "calm": CALM, "all": ALL}
+QUOTED: Final = {"killed": "kills", "paused": "pauses", "cut_off": "nodes cut off", "calm": BASELINE, "all": ALL}
 """Word in the names of quotes -> kind of fault."""
 
 
@@ -49,8 +49,8 @@ def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
 @click.option("--seed", type=int, help="Of what is done; a random one if not given.")
 @click.option("--per-s", default=100.0, show_default=True, help="Calls a second; more fill two cores.")
 def main(minutes: float, quick: bool, seed: int | None, per_s: float) -> None:
-    figures = torment(QUICK_MINUTES if quick else minutes, seed, per_s)
-    click.echo(report(figures))
+    figures = run_chaos_test(QUICK_MINUTES if quick else minutes, seed, per_s)
+    click.echo(format_report(figures))
     record("campaign", **figures)
     sys.exit(1 if figures["violations"] else 0)
 

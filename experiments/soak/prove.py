@@ -25,7 +25,7 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.record import ROOT, experiment, record
-from zkv.sim.checks.rule_coverage import SITUATIONS
+from zkv.sim.checks.rule_coverage import RULE_COUNTERS
 
 QUICK_MINUTES: Final = 0.5
 
@@ -56,7 +56,7 @@ def main(minutes: float, quick: bool) -> None:
     figures = json.loads(done.stdout)
     for name in ("seeds", "simulated_hours", "operations", "violations"):
         click.echo(f"{name.replace('_', ' ')}: {figures[name]:,}")
-    click.echo(f"rules exercised: {len(figures['rules'])} of {len(SITUATIONS)}")
+    click.echo(f"rules exercised: {len(figures['rules'])} of {len(RULE_COUNTERS)}")
     record("prove", **figures)
     sys.exit(done.returncode)
 

@@ -16,7 +16,7 @@ import zmq
 
 from experiments.speed.floor import GET, PUT, SHARDS, WAIT_MS, pack, unpack, wait_connected
 from tests.support.processes import Closing
-from zkv.core.client.batches import are_small, cut, picker
+from zkv.core.client.batches import are_small, picker, split_batches
 from zkv.core.client.routing import BATCH_BYTES, BATCH_OPS
 from zkv.core.client.sending import SHARED_WINDOW, WINDOW
 from zkv.core.protocol.wire import pack_u16
@@ -94,7 +94,7 @@ class FloorClient(_Dealers):
             by_node[node].append(position)
         sized = None if values is None or are_small(values, BATCH_BYTES // BATCH_OPS) else values
         waiting = {
-            socket: deque(cut(positions, sized, BATCH_OPS, BATCH_BYTES))
+            socket: deque(split_batches(positions, sized, BATCH_OPS, BATCH_BYTES))
             for socket, positions in zip(self._dealers, by_node, strict=True)
             if positions
         }

@@ -76,7 +76,7 @@ def real_bytes(value: bytes) -> tuple[bytes, bytes]:
         connection = kv._connection
         assert connection is not None
         frames: list[bytes] = []
-        ask, answer = connection.core.ask, connection.core.answer
+        ask, answer = connection.core.send_fast, connection.core.receive_fast
 
         def asking(call: Any, now_ms: float) -> Any:
             asked = ask(call, now_ms)
@@ -88,8 +88,8 @@ def real_bytes(value: bytes) -> tuple[bytes, bytes]:
             frames.append(frame)
             return answer(frame)
 
-        connection.core.ask = asking
-        connection.core.answer = listening
+        connection.core.send_fast = asking
+        connection.core.receive_fast = listening
         assert kv.get(key) == value
     by_kind = {wire.decode_header(frame).kind: frame for frame in frames}
     return by_kind[wire.REQUEST], by_kind[wire.REPLY]

@@ -17,7 +17,7 @@ from tests.support.processes import Children
 from tests.support.services import missing, start_etcd, until
 from zkv import Client
 from zkv.core.manager.state.election import head_of
-from zkv.core.manager.state.pages import Book
+from zkv.core.manager.state.pages import StatePages
 from zkv.core.protocol.wire import pack_u64
 from zkv.core.shardmap import DEAD, Shard
 from zkv.runtime.manager.stores.sqlite import Sqlite
@@ -84,7 +84,7 @@ def check_manager(endpoint, view):
 def test_sqlite_state_of_a_release_opens_exactly_and_again(version, name, tmp_path):
     directory = copy_of(version, name, tmp_path)
     pages = pages_in(directory)
-    stored = Book(pages).stored
+    stored = StatePages(pages).stored
     check_stored(stored, read_json(version, "facts.json")["manager"])
     assert stored.settings.tombstone_ms == 70_000
     assert pages_in(directory) == pages
@@ -130,12 +130,12 @@ def test_migration_keeps_every_column_of_format_4(format4):
 
     pages = pages_in(format4)
 
-    stored = Book(pages).stored
-    assert stored.map.shards[5] == Shard(9, 7, (first,), (second,), (third,), born=4, withheld=False)
+    stored = StatePages(pages).stored
+    assert stored.map.shards[5] == Shard(9, 7, (first,), (second,), (third,), created_epoch=4, withheld=False)
     assert stored.map.shards[6].withheld is True
     assert (stored.map.members[third].state, stored.map.members[third].draining) == (DEAD, True)
     assert (stored.layout, stored.resets, stored.factors) == (meta["layout"], 3, {"server2": 0.5})
-    assert stored.filled == {5: {second}}
+    assert stored.backfilled == {5: {second}}
     assert pages["ports"] == b"4001 4002"
 
 
@@ -147,7 +147,7 @@ def test_migration_of_format_4_without_a_cluster_gives_empty_state(format4):
 def test_migration_of_format_4_before_formation_keeps_the_settings(format4):
     for statement in ("DELETE FROM shards", "DELETE FROM members", "REPLACE INTO meta VALUES ('version', '0')"):
         sql(format4, statement)
-    stored = Book(pages_in(format4)).stored
+    stored = StatePages(pages_in(format4)).stored
     assert (stored.map.version, stored.map.shards, stored.settings.tombstone_ms) == (0, (), 70_000)
 
 
@@ -188,7 +188,7 @@ def test_migration_killed_at_any_statement_leaves_one_whole_format(format4, stat
     assert process.returncode == -signal.SIGKILL
     tables = {name for (name,) in sql(format4, "SELECT name FROM sqlite_master WHERE type = 'table'")}
     assert tables == ({"pages"} if statement == "after the last" else {"meta", "members", "shards", "filled", "events"})
-    check_stored(Book(pages_in(format4)).stored, read_json("6c4b3b7", "facts.json")["manager"])
+    check_stored(StatePages(pages_in(format4)).stored, read_json("6c4b3b7", "facts.json")["manager"])
 
 
 def check_refused(directory, name):
@@ -229,7 +229,7 @@ def test_start_on_newer_manager_state_is_refused_by_name_and_keeps_it(tmp_path):
 @pytest.mark.parametrize("version", versions_with("etcd.json"))
 def test_etcd_keys_of_a_release_read_exactly(version):
     pages = etcd_pages(version)
-    check_stored(Book(pages).stored, read_json(version, "etcd.json")["manager"])
+    check_stored(StatePages(pages).stored, read_json(version, "etcd.json")["manager"])
     assert len(head_of(pages).managers) == 1
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.compat.releases import extract, is_available
 from zkv import LocalCluster
-from zkv.launcher.files.datadir import left_in
+from zkv.launcher.files.datadir import previous_cluster
 from zkv.runtime.transport.secret import Secret, write_secrets
 
 pytestmark = [
@@ -23,14 +23,14 @@ def test_plan_overwritten_by_refused_old_start_is_rebuilt(tmp_path):
     options = {"shards": 8, "zones": ["a", "b"], "weights": [1, 2], "memory_limit": "64MiB", "secret": secret}
     with LocalCluster(2, 2, data_dir=data, **options) as cluster, cluster.client() as kv:
         kv.put("key", 1)
-    before = left_in(str(data))
+    before = previous_cluster(str(data))
     del before["options"], before["is_copy"]
     flags = ["--port=0", f"--run-dir={tmp_path / 'run'}", f"--data-dir={data}"]
     old = os.environ | {"PYTHONPATH": str(extract("af4916d", tmp_path / "old"))}
     command = [sys.executable, "-P", "-m", "zkv.cli.launch", "start", *flags]
     assert subprocess.run(command, env=old, capture_output=True, timeout=60).returncode in (2, 3)
     assert "version" not in (data / "plan.json").read_text()
-    assert left_in(str(data)) == before
+    assert previous_cluster(str(data)) == before
     with LocalCluster(data_dir=data) as cluster, cluster.client() as kv:
         assert (kv.get("key"), cluster.secret) == (1, str(secret))
-    assert left_in(str(data)).items() >= before.items()
+    assert previous_cluster(str(data)).items() >= before.items()

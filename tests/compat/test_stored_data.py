@@ -12,7 +12,7 @@ from tests.compat.releases import RELEASES
 from tests.compat.support import FIXTURES, WAIT_S, cli, cli_json, copy_of, read_json, versions_with
 from zkv import Client, LocalCluster, SettingError, TimedOut
 from zkv.codecs import PickleCodec
-from zkv.launcher.remote.data_locations import Places
+from zkv.launcher.remote.data_locations import DataLocations
 from zkv.launcher.spec import Remote
 from zkv.runtime.transport.secret import read_secrets
 
@@ -130,7 +130,7 @@ def test_client_secret_of_a_release_opens_a_cluster_with_its_member_secret(versi
 
 @pytest.mark.parametrize("version", versions_with("places.json"))
 def test_places_of_a_release_read_exactly(version):
-    places = Places.read(FIXTURES / version)
+    places = DataLocations.read(FIXTURES / version)
     assert places.remote._replace(options=list(places.remote.options)) == Remote(
         "ssh:/etc/zkv/hosts", "/opt/zkv/bin/python", "", "/srv/zkv", ["-i", "key"]
     )

@@ -205,7 +205,7 @@ def test_statuses() -> None:
     statuses = names[names.index("OK") : names.index("BAD_REQUEST")]
     assert {code: row[1] for code, row in rows.items()} == {getattr(wire, name): name for name in statuses}
     assert {code for code, row in rows.items() if row[2] == "definite"} == wire.DEFINITE
-    assert {code for code, row in rows.items() if row[2] == "done"} == wire.ANSWERS
+    assert {code for code, row in rows.items() if row[2] == "done"} == wire.FINAL_STATUSES
 
 
 def test_refusals() -> None:

@@ -13,8 +13,8 @@ from typing import Final
 
 import pytest
 
-from zkv.sim.checks.rule_coverage import SITUATIONS
-from zkv.sim.mutations.catalog import PLANTS
+from zkv.sim.checks.rule_coverage import RULE_COUNTERS
+from zkv.sim.mutations.catalog import MUTATIONS
 
 ROOT: Final = Path(__file__).parents[2]
 FOLDERS: Final = ("docs", "examples", "experiments", "launch", "tests", "zkv")
@@ -80,19 +80,19 @@ def test_tests_and_plants_exist() -> None:
     named = [word for word in CODE if re.fullmatch(r"test_[\w*]+", word)]
     assert len(named) > 50
     assert not [word for word in named if not any(fnmatchcase(name, word) for name in tests)]
-    assert not [word for word in CODE if re.fullmatch(r"rule-\d\d-[a-z-]+", word) and word not in PLANTS]
-    assert not [name for name in PLANTS if f"`{name}`" not in SAFETY and not name.startswith("unseen-")]
+    assert not [word for word in CODE if re.fullmatch(r"rule-\d\d-[a-z-]+", word) and word not in MUTATIONS]
+    assert not [name for name in MUTATIONS if f"`{name}`" not in SAFETY and not name.startswith("unseen-")]
 
 
 def test_every_rule_says_what_goes_wrong_where_it_lives_and_what_shows_it() -> None:
-    assert [*map(int, RULES)] == [*range(1, len(RULES) + 1)] == [*SITUATIONS]
+    assert [*map(int, RULES)] == [*range(1, len(RULES) + 1)] == [*RULE_COUNTERS]
     for number, text in RULES.items():
         for part in ("- *Without it:* ", "- *Where:* `", "- *Test:* `"):
             assert part in text, f"rule {number}"
 
 
 def test_every_rule_that_is_cited_is_there() -> None:
-    cited = {int(name[5:7]) for name in PLANTS if name.startswith("rule-")}
+    cited = {int(name[5:7]) for name in MUTATIONS if name.startswith("rule-")}
     for path in (*PAGES, *PROGRAMS):
         text = path.read_text(encoding="utf-8")
         cited.update(int(number) for numbers in CITED.findall(text) for number in re.findall(r"\d+", numbers))

@@ -24,7 +24,7 @@ from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
 from zkv.core.manager.manager import Manager
-from zkv.core.manager.state.pages import Book
+from zkv.core.manager.state.pages import StatePages
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.sim.processes import ClientProcess, Process
@@ -50,7 +50,7 @@ NUMBERS = [
     float("-inf"),
     True,
 ]
-ODD: list[Any] = [
+ODD_VALUES: list[Any] = [
     *NUMBERS,
     None,
     "",
@@ -72,17 +72,17 @@ ODD: list[Any] = [
 COLUMN = [0, 1, 2**32, 1 << 40, 2 << 40, 3 << 41, 2**63, 2**64 - 1]
 LONGEST = 300_000
 """Longer frames are not changed: they consist almost only of a value."""
-STRANGER = 2**50 + 7
+FOREIGN_BOOT = 2**50 + 7
 
 
-class Mutants:
+class FrameMutator:
     """Changes frames. `seen`: recent frames, whose headers may be used in others."""
 
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
         self.seen: list[bytes] = []
 
-    def of(self, frame: bytes) -> bytes:
+    def mutate(self, frame: bytes) -> bytes:
         """`frame` with a random change."""
         rng, size = self.rng, wire.HEADER.size
         if len(frame) > LONGEST:
@@ -100,7 +100,7 @@ class Mutants:
             case "field":
                 fields = list(wire.HEADER.unpack_from(frame))
                 place = rng.randrange(2, 7)
-                fields[place] = rng.randrange(48) if place == 2 else rng.choice([0, 1, 2**63, 2**64 - 1, STRANGER])
+                fields[place] = rng.randrange(48) if place == 2 else rng.choice([0, 1, 2**63, 2**64 - 1, FOREIGN_BOOT])
                 return wire.HEADER.pack(*fields) + frame[size:]
         return self.with_another_body(frame)
 
@@ -108,7 +108,7 @@ class Mutants:
         """A malformed shard map from a sender that claims to know a newer one than the manager."""
         version = known.version + self.rng.choice((1, 2**30, 2**61, 2**62 - 1 - known.version))
         body = replace(known, version=version).to_wire()
-        return self.with_another_body(wire.encode(wire.MAP, known.cluster, STRANGER, 0, version, body))
+        return self.with_another_body(wire.encode(wire.MAP, known.cluster, FOREIGN_BOOT, 0, version, body))
 
     def with_another_body(self, frame: bytes) -> bytes:
         """`frame`, with fields, items or columns of its body changed."""
@@ -125,14 +125,16 @@ class Mutants:
         rng = self.rng
         if isinstance(item, list) and item and rng.random() < 0.5:
             at = rng.randrange(len(item))
-            return rng.choice((item[:at] + item[at + 1 :], [*item, rng.choice(ODD)], item + item, item[::-1], [item]))
+            return rng.choice(
+                (item[:at] + item[at + 1 :], [*item, rng.choice(ODD_VALUES)], item + item, item[::-1], [item])
+            )
         if isinstance(item, bytes) and len(item) >= 8 and rng.random() < 0.7:
             at = 8 * rng.randrange(len(item) // 8)
             number = struct.pack("<Q", rng.choice(COLUMN))
             return rng.choice((item[:at] + number + item[at + 8 :], item[:at], item[:-1], item + item[:8]))
         if type(item) is int and rng.random() < 0.5:
             return item + rng.choice((-1, 1, 1000, 2**32, 2**40))
-        return rng.choice(NUMBERS if type(item) in (int, float) and rng.random() < 0.7 else ODD)
+        return rng.choice(NUMBERS if type(item) in (int, float) and rng.random() < 0.7 else ODD_VALUES)
 
 
 def body_start(frame: bytes) -> int:
@@ -155,40 +157,40 @@ def places(body: Any) -> list[tuple[Any, ...]]:
     return [(), *((key, *place) for key, item in inner for place in places(item))]
 
 
-class Shaken(Town):
+class FuzzedCluster(Town):
     """A simulated cluster that tries out changed frames before turns. `often`: before which part of the turns."""
 
-    def __init__(self, seed: int, often: float, state: Book | None = None) -> None:
-        self.mutants = Mutants(random.Random(seed))
-        self.often = often
+    def __init__(self, seed: int, probability: float, state: StatePages | None = None) -> None:
+        self.mutants = FrameMutator(random.Random(seed))
+        self.probability = probability
         self.state = state
         """If given, what the copies of the manager decide is also made into pages, which must not fail either."""
         self.tried: Counter[str] = Counter()
         """Number of frames that were tried out, by the kind of process."""
-        self.broken: dict[str, str] = {}
+        self.exceptions: dict[str, str] = {}
         """Where an exception was raised -> its traceback."""
         super().__init__(seed)
 
-    def take_turn(self, process: Process) -> None:
+    def step_process(self, process: Process) -> None:
         if process.inbox:
             self.mutants.seen = [*self.mutants.seen[-300:], *(frame for _, frame in process.inbox)]
-            if self.mutants.rng.random() < self.often:
-                self._try_out(process)
-        super().take_turn(process)
+            if self.mutants.rng.random() < self.probability:
+                self._fuzz_copy(process)
+        super().step_process(process)
 
-    def _try_out(self, process: Process) -> None:
+    def _fuzz_copy(self, process: Process) -> None:
         try:
             core = copy.deepcopy(process.core)  # type: ignore[attr-defined]
         except TypeError:
             return  # it is in the middle of a walk over its keys, which cannot be copied
         kind, rng, now_ms = type(process).__name__, self.mutants.rng, process.now_ms()
         if self.state is not None:
-            self.state.stored = self.disk  # each copy goes on from what the town's manager has made durable
+            self.state.stored = self.manager_state  # each copy goes on from what the town's manager has made durable
         for turn in range(10):
             inbox = list(process.inbox)
             if turn:
                 inbox = [(rng.choice(inbox)[0], rng.choice(self.mutants.seen)) for _ in range(3)]
-            inbox = [(source, self.mutants.of(frame) if rng.random() < 0.6 else frame) for source, frame in inbox]
+            inbox = [(source, self.mutants.mutate(frame) if rng.random() < 0.6 else frame) for source, frame in inbox]
             if isinstance(core, Manager) and core.map.version and rng.random() < 0.3:
                 inbox.append((b"q", self.mutants.newer_map(core.map)))
             self.tried[kind] += len(inbox)
@@ -197,13 +199,13 @@ class Shaken(Town):
             except Exception as error:  # noqa: BLE001  # that none comes is what is tried out
                 ours = [one for one in traceback.extract_tb(error.__traceback__) if "/zkv/" in one.filename]
                 where = f"{kind}: {type(error).__name__} in {ours[-1].filename.split('/zkv/')[-1]}:{ours[-1].lineno}"
-                self.broken.setdefault(where, "".join(traceback.format_exception(error)))
+                self.exceptions.setdefault(where, "".join(traceback.format_exception(error)))
                 return
             now_ms += rng.choice((0.1, 1.0, 30.0, 150.0, 1100.0))
 
 
 def step(
-    core: Any, inbox: list[tuple[Any, bytes]], now_ms: float, rng: random.Random, state: Book | None = None
+    core: Any, inbox: list[tuple[Any, bytes]], now_ms: float, rng: random.Random, state: StatePages | None = None
 ) -> None:
     """Give any core a turn."""
     if isinstance(core, Manager):
@@ -219,13 +221,13 @@ def step(
     core.step(inbox, now_ms)
 
 
-def live_through(town: Shaken) -> None:
+def run_workload(town: FuzzedCluster) -> None:
     """Run a cluster of three nodes through crashes, restarts, fills and every kind of operation."""
     keys = [f"k{number}" for number in range(20)]
     town.form()
     client = town.client()
     town.put(client, dict.fromkeys(keys, "v"))
-    _ask_all(town, client, keys)
+    _submit_all_operations(town, client, keys)
     town.crash_node("server1")
     town.put(client, dict.fromkeys(keys, "w"))
     town.start_node("server1")
@@ -234,13 +236,13 @@ def live_through(town: Shaken) -> None:
     town.crash_manager()
     town.advance(300.0)
     town.start_manager()
-    _ask_all(town, client, [f"other{number}" for number in range(5)])
+    _submit_all_operations(town, client, [f"other{number}" for number in range(5)])
     town.put(client, {"long": "x" * 1_500_000})
     town.advance(1000.0)
     assert town.get(client, keys) == dict.fromkeys(keys, "x")
 
 
-def _ask_all(town: Shaken, client: ClientProcess, keys: list[str]) -> None:
+def _submit_all_operations(town: FuzzedCluster, client: ClientProcess, keys: list[str]) -> None:
     """Submit every kind of operation, and wait for the answers. They are not checked."""
     count, shards = len(keys), list(range(town.settings.shards))
     numbers = [1] * count

@@ -6,16 +6,16 @@ import time
 
 import pytest
 
-from tests.fuzz.mutants import Shaken, live_through
-from zkv.core.manager.state.pages import Book
+from tests.fuzz.mutants import FuzzedCluster, run_workload
+from zkv.core.manager.state.pages import StatePages
 
 LONG_S = 120.0
 
 
-def shake(seed: int, often: float, state: Book | None = None) -> Shaken:
-    town = Shaken(seed, often, state)
-    live_through(town)
-    assert not town.broken, "\n".join(town.broken.values())
+def shake(seed: int, often: float, state: StatePages | None = None) -> FuzzedCluster:
+    town = FuzzedCluster(seed, often, state)
+    run_workload(town)
+    assert not town.exceptions, "\n".join(town.exceptions.values())
     return town
 
 
@@ -28,5 +28,5 @@ def test_no_frame_ends_a_core() -> None:
 def test_no_frame_ends_a_core_for_long() -> None:
     ends_s, seed = time.monotonic() + LONG_S, 1000
     while time.monotonic() < ends_s:
-        shake(seed, 1.0, Book({}))
+        shake(seed, 1.0, StatePages({}))
         seed += 1

@@ -33,7 +33,7 @@ def python(directory: Path, *arguments: str, **extra: str) -> Iterator[subproces
             process.kill()
 
 
-def printed_by(process: subprocess.Popen[str]) -> str:
+def wait_for_output(process: subprocess.Popen[str]) -> str:
     """Wait until it has succeeded."""
     printed, _ = process.communicate(timeout=3 * WAIT_S)
     assert process.returncode == 0

@@ -166,14 +166,14 @@ class Bench:
     def serves(self, pid: str, shard: str) -> bool:
         """Whether a node would answer for `shard` at this moment: active, and leased."""
         node = self.node(pid)
-        former_ms, node.local.now_ms = node.local.now_ms, self.clock_ms(pid)
+        former_ms, node.state.now_ms = node.state.now_ms, self.clock_ms(pid)
         serves = self.processes[pid].alive and node.primary.covers((SHARDS[shard],))
-        node.local.now_ms = former_ms
+        node.state.now_ms = former_ms
         return serves
 
     def held_by(self, pid: str, key: str) -> tuple[int, Any, int] | None:
         """The entry of `key` in a node's store: (version, value, expiry), or None."""
-        return self.node(pid).local.store.opened(shard_of(key, 2)).get(key)
+        return self.node(pid).state.store.unpacked(shard_of(key, 2)).get(key)
 
     # --- the manager by hand --------------------------------------------------------------------------------------
 
@@ -188,9 +188,9 @@ class Bench:
             in_sync, _, learners = replicas.partition("+")
             chosen = tuple(self.boot(pid) for pid in split_names(in_sync))
             filling = tuple(self.boot(pid) for pid in split_names(learners))
-            sets = set(entry.replicas) | (set() if self.reported.get(number) == entry.epoch else set(entry.wait))
+            sets = set(entry.replicas) | (set() if self.reported.get(number) == entry.epoch else set(entry.wait_list))
             waiting = tuple(sorted(boot for boot in sets - set(chosen) if self.boots[boot] not in split_names(dead)))
-            shards[number] = Shard(entry.epoch + 1, version, chosen, filling, waiting, entry.born)
+            shards[number] = Shard(entry.epoch + 1, version, chosen, filling, waiting, entry.created_epoch)
             self.filled.pop("st"[number], None)
         members = dict(old.members)
         for pid in split_names(dead):
@@ -201,7 +201,7 @@ class Bench:
 
     def reborn(self, shard: str) -> None:
         """Change the last decision: it creates `shard` anew, empty (SAFETY 33)."""
-        self._alter(shard, born=self.map.shards[SHARDS[shard]].epoch)
+        self._alter(shard, created_epoch=self.map.shards[SHARDS[shard]].epoch)
 
     def withhold(self, shard: str) -> None:
         """Change the last decision: nobody may serve `shard`, and its members keep the data."""
@@ -413,7 +413,7 @@ class Bench:
             wire.pack_u16(ask.shards or [shard_of(key, 2) for key in ask.keys]),
             ask.keys,
             ask.values,
-            {**wire.ACK_LEVELS, "patient": wire.PATIENT}[ask.ack],
+            {**wire.ACK_LEVELS, "patient": wire.WATCH_IDLE_POLL}[ask.ack],
             None if ask.operands is None else wire.pack_u64(ask.operands),
             None if ask.ttls is None else wire.pack_u64(ask.ttls),
         ]

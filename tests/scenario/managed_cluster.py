@@ -7,15 +7,15 @@ from typing import Any
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
-from zkv.core.manager.effects import Persist, Stored, applied
+from zkv.core.manager.effects import Persist, StoredState, apply_persist
 from zkv.core.node.invariants import check_node
 from zkv.core.node.node import Node
 from zkv.core.settings import ClusterSettings
-from zkv.sim.cluster import World
+from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, NodeProcess, Process
 
 
-class Town(World):
+class Town(SimCluster):
     """A simulated cluster whose manager may be started on an older state. The simulator's own checks forbid that, so
     they are left out; only the invariants of nodes are checked."""
 
@@ -28,47 +28,49 @@ class Town(World):
         super().__init__(seed, ClusterSettings(**chosen), drift=0.0)
 
     def persist(self, effect: Persist) -> None:
-        self.disk = applied(self.disk, effect)
-        self.disks.append(self.disk)
-        self.map = self.disk.map
+        self.manager_state = apply_persist(self.manager_state, effect)
+        self.state_history.append(self.manager_state)
+        self.map = self.manager_state.map
 
     @property
-    def durable(self) -> Stored:
+    def durable(self) -> StoredState:
         """What the manager has made durable."""
-        assert self.disk is not None
-        return self.disk
+        assert self.manager_state is not None
+        return self.manager_state
 
-    def overhear(self, process: NodeProcess, address: int | bytes, frame: bytes) -> None:
+    def check_frame(self, process: NodeProcess, address: int | bytes, frame: bytes) -> None:
         """Frames are not checked."""
 
-    def call_ended(self, process: ClientProcess, call: Call, note: Any) -> None:
+    def call_finished(self, process: ClientProcess, call: Call, context: Any) -> None:
         """Results are not checked here: tests do that."""
-        _, then = note
+        _, then = context
         if then is not None:
             then()
 
-    def take_turn(self, process: Process) -> None:
-        process.turn()
+    def step_process(self, process: Process) -> None:
+        process.step()
         if isinstance(process, NodeProcess) and self.looks_at_nodes:
             check_node(process.core)
 
-    def collect_counts(self, process: NodeProcess) -> None:
-        self.fired.update(process.core.local.fired)
+    def collect_counters(self, process: NodeProcess) -> None:
+        self.counters.update(process.core.state.counters)
 
     def advance(self, ms: float) -> None:
-        self.run(self.clockwork.now_ms + ms)
+        self.run(self.clock.now_ms + ms)
 
     def until(self, what: Any, limit_ms: float = 20_000.0) -> bool:
         """Let time pass until `what()` is true."""
-        end_ms = self.clockwork.now_ms + limit_ms
+        end_ms = self.clock.now_ms + limit_ms
         while not what():
-            if self.clockwork.now_ms >= end_ms:
+            if self.clock.now_ms >= end_ms:
                 return False
             self.advance(20.0)
         return True
 
     def form(self) -> None:
-        assert self.until(lambda: self.disk is not None and self.disk.map.version and self.served()), "it did not form"
+        assert self.until(
+            lambda: self.manager_state is not None and self.manager_state.map.version and self.served()
+        ), "it did not form"
 
     def served(self) -> bool:
         """Whether every shard is active somewhere."""
@@ -114,14 +116,14 @@ class Town(World):
     def alive(self) -> set[str]:
         return {name for name, process in self.nodes.items() if process.alive}
 
-    def restore_manager(self, stored: Stored | None, down_ms: float = 1500.0) -> ManagerProcess:
+    def restore_manager(self, stored: StoredState | None, down_ms: float = 1500.0) -> ManagerProcess:
         """The manager dies, and starts again on another state. Frames that nodes send it meanwhile are held until it
         runs, as in `zkv/runtime/transport/links.py`."""
         self.crash_manager()
         for process in self.nodes.values():
-            self.network.sever((process.pid, MANAGER_PID), hold=True)
+            self.network.partition((process.pid, MANAGER_PID), hold=True)
         self.advance(down_ms)
-        self.disk = stored
+        self.manager_state = stored
         manager = self.start_manager()
         self.network.heal()
         return manager

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from tests.scenario.harness import Bench, S
-from tests.unit.core.manager.harness import CLUSTER, World, boot_of
+from tests.unit.core.manager.harness import CLUSTER, ManagerHarness, boot_of
 from zkv.core import operations
-from zkv.core.limits import OFFENCES
+from zkv.core.limits import BAD_FRAMES_PER_S
 from zkv.core.node.serving import executor, replies
-from zkv.core.node.serving.multi_shard_scan import asked_of
-from zkv.core.node.serving.replies import TURN_ANSWERS_BYTES
+from zkv.core.node.serving.multi_shard_scan import parse_shard_lists
+from zkv.core.node.serving.replies import MAX_STEP_REPLY_BYTES
 from zkv.core.protocol import wire
 from zkv.core.protocol.access import CLIENT_TO_MANAGER
 from zkv.core.protocol.addresses import Address, ClientRoute
@@ -24,33 +24,33 @@ def test_rule_38_only_the_backup_itself_acknowledges() -> None:
     node, backup = bench.node("P"), bench.boot("B")
 
     def commits(source: Address, cluster: int) -> bool:
-        frame = encode(Ack(node.local.outgoing[backup].last_seq, False, ()), cluster, backup, 0, node.map.version)
-        return any(one[3] == wire.REPLY for _, one in node.step([(source, frame)], node.local.now_ms))
+        frame = encode(Ack(node.state.outgoing[backup].last_seq, False, ()), cluster, backup, 0, node.map.version)
+        return any(one[3] == wire.REPLY for _, one in node.step([(source, frame)], node.state.now_ms))
 
     assert not commits(ClientRoute(b"client"), node.map.cluster)
     assert not commits(b"anybody", node.map.cluster)
     assert not commits(backup, 0)
-    assert node.local.load().rejected == {"ACK": 3}
+    assert node.state.load().rejected == {"ACK": 3}
     assert commits(backup, node.map.cluster)
 
 
 @pytest.mark.parametrize("sender", [2**40, boot_of("A")])
 def test_rule_38_a_client_gets_nothing_but_the_map_of_the_manager(sender: int) -> None:
-    world = World()
+    world = ManagerHarness()
     world.step([(ClientRoute(b"q"), wire.encode(kind, CLUSTER, sender, 0, 1, None)) for kind in wire.KIND_NAMES])
     forbidden = wire.KIND_NAMES.keys() - (CLIENT_TO_MANAGER if sender == 2**40 else set())
     assert world.manager.status()["rejected"] == {wire.KIND_NAMES[kind]: 1 for kind in forbidden}
-    assert len(forbidden) > OFFENCES
+    assert len(forbidden) > BAD_FRAMES_PER_S
     assert world.manager.rejections.offenders == {b"q"}
 
 
 @pytest.mark.parametrize("route", [b"q", ClientRoute(b"q")], ids=["without secrets", "with a client's key"])
 def test_rule_38_complaints_of_a_client_move_nothing(route: bytes) -> None:
-    world = World()
+    world = ManagerHarness()
     for _ in range(20):
         world.step([(route, encode(Accuse([boot_of("A")]), CLUSTER, 2**40, 0, 1))])
         world.run(100)
-    assert bool(world.manager.roster.shunned) == (type(route) is bytes)
+    assert bool(world.manager.roster.excluded) == (type(route) is bytes)
 
 
 LARGE = bytes(2**20)
@@ -59,7 +59,7 @@ LARGE = bytes(2**20)
 @pytest.mark.parametrize("op", [operations.GET, operations.GET_STALE, operations.APPEND, operations.TOUCH])
 def test_a_short_request_makes_few_copies_of_a_long_value(op: int, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (replies, executor):
-        monkeypatch.setattr(module, "ANSWER_BYTES", 8000)
+        monkeypatch.setattr(module, "MAX_REPLY_BYTES", 8000)
     bench = Bench(s="P", t="P")
     bench.put("P", S, bytes(1000))
     statuses = bench.op(op, "P", [S] * 50, [b"x"] * 50, ttls=[10**6] * 50).statuses
@@ -73,9 +73,9 @@ def test_one_write_makes_few_answers_to_those_who_wait_for_it() -> None:
     token = bench.put("P", S, "short").version
     watches = [bench.watch("P", {"s": token}) for _ in range(100)]
     bench.put("P", S, LARGE)
-    assert sum(one.status == "BUSY" for one in watches) == 100 - TURN_ANSWERS_BYTES // len(LARGE)
+    assert sum(one.status == "BUSY" for one in watches) == 100 - MAX_STEP_REPLY_BYTES // len(LARGE)
 
 
 def test_a_survey_names_no_shard_a_thousand_times() -> None:
     with pytest.raises(wire.Malformed):
-        asked_of([wire.SCAN_KEYS], [wire.pack_u16([0] * 1000)], 2)
+        parse_shard_lists([wire.SCAN_KEYS], [wire.pack_u16([0] * 1000)], 2)

@@ -6,7 +6,7 @@ import pytest
 
 from tests.scenario.harness import S2, Bench, S
 from tests.scenario.parts import Fault
-from zkv.core.node.serving.deferred import PARKED_MS
+from zkv.core.node.serving.deferred import MAX_WAIT_MS
 
 
 def test_rule_27_an_early_acknowledgement_waits_for_nobody_and_its_readers_do() -> None:
@@ -124,7 +124,7 @@ def test_rule_27_where_a_read_lease_does_not_come_back_a_write_waits_for_all() -
     _read_at_a_backup(bench)
     recalls, slow = bench.hold("P", "B", "READ_RECALL"), bench.hold("P", "B", "BATCH")
     write = bench.put("P", S, "new", ack="primary")
-    bench.advance(PARKED_MS + 1)
+    bench.advance(MAX_WAIT_MS + 1)
     assert write.status == "UNANSWERED"
     assert bench.get_any("B", S).value == "old", "nobody was told of the new one"
     bench.heal(slow)

@@ -143,11 +143,11 @@ class Schedule:
         assert primary
         # Around a change of the map a backup may keep a tombstone that the others have dropped.
         tables = {
-            pid: {key: row for key, row in bench.node(pid).local.store.opened(0).items() if row[1] is not None}
+            pid: {key: row for key, row in bench.node(pid).state.store.unpacked(0).items() if row[1] is not None}
             for pid in self.members
         }
         for pid in self.members:
-            store = bench.node(pid).local.store
+            store = bench.node(pid).state.store
             assert tables[pid] == tables[primary], f"{pid} holds something else than {primary}"
             assert store.bytes == sum(
                 store.size_of_entry(key, entry) for table in store.tables for key, entry in table.items()
@@ -155,7 +155,7 @@ class Schedule:
             assert store.expiry.count == sum(
                 expires_ms_of(entry) > 0 for table in store.tables for entry in table.values()
             )
-            assert bench.node(pid).local.fired["malformed frames"] == 0
+            assert bench.node(pid).state.counters["malformed frames"] == 0
         assert tables[primary] == self.table, "the events tell another story"
         assert all(not until or until > bench.cluster_ms for _, _, until in self.table.values())
         assert self.told > 10
@@ -176,4 +176,4 @@ def test_and_so_it_is_where_entries_have_to_make_room(seed: int, eviction: str) 
     schedule = Schedule(seed, eviction=eviction, memory_limit_bytes=1700)
     schedule.run(120)
     schedule.check()
-    assert sum(schedule.bench.node(pid).local.evicted for pid in "PBCD") > 0
+    assert sum(schedule.bench.node(pid).state.evicted for pid in "PBCD") > 0

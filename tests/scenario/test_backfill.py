@@ -27,7 +27,7 @@ def filled(bench: Bench, shard: str = "s", *, learners: str = "L") -> bool:
 
 
 def entries(bench: Bench, pid: str) -> dict[Any, tuple[int, Any, int]]:
-    return bench.node(pid).local.store.opened(0)
+    return bench.node(pid).state.store.unpacked(0)
 
 
 def test_rule_20_to_22_a_learner_is_filled_and_takes_over() -> None:
@@ -48,15 +48,15 @@ def test_a_new_copy_counts_when_it_is_on_the_disk() -> None:
     bench = Bench(s="PB", t="BP")
     assert bench.put("P", S, "one").status == "OK"
     bench.start("L")
-    local = bench.node("L").local
-    local.notes = []
+    local = bench.node("L").state
+    local.wal_records = []
     bench.change(s="PB+L")
     bench.advance(500)
     assert bench.held_by("L", S) == bench.held_by("P", S)
     assert local.must_sync
     assert not bench.filled
-    bench.node("L").take_notes()
-    local.kept = local.noted
+    bench.node("L").take_wal_records()
+    local.wal_synced = local.wal_appends
     bench.advance(50)
     assert bench.filled == {"s": {"L"}}
 
@@ -148,7 +148,7 @@ def test_rule_20_a_tail_from_a_former_membership_is_not_offered() -> None:
     bench.change(s="L", t="L", dead="B")
     bench.advance(50)
     assert lost.status == "UNANSWERED"
-    assert bench.node("L").local.tails.collect((0,), lambda shard: 0)[0] == []
+    assert bench.node("L").state.tails.collect((0,), lambda shard: 0)[0] == []
     assert bench.get("L", S).value is None
 
 
@@ -181,10 +181,14 @@ def test_rule_21_a_chunk_never_overwrites_what_is_newer() -> None:
 
 
 def test_rule_21_a_chunk_that_was_made_before_a_write_and_comes_after_it() -> None:
-    store = Bench(s="PB", t="BP").node("P").local.store
+    store = Bench(s="PB", t="BP").node("P").state.store
     store.apply((0, 0), ("a", "b"), (7, 8), ("new", None))
-    store.fill(0, ["a", "b", "c"], [3, 4, 5], ["old", "old", "kept"], [0, 0, 0])
-    assert {key: store.opened(0)[key] for key in "abc"} == {"a": (7, "new", 0), "b": (8, None, 0), "c": (5, "kept", 0)}
+    store.apply_chunk(0, ["a", "b", "c"], [3, 4, 5], ["old", "old", "kept"], [0, 0, 0])
+    assert {key: store.unpacked(0)[key] for key in "abc"} == {
+        "a": (7, "new", 0),
+        "b": (8, None, 0),
+        "c": (5, "kept", 0),
+    }
 
 
 def test_rule_22_a_report_counts_for_its_epoch_alone_and_is_repeated() -> None:
@@ -333,9 +337,9 @@ def test_a_withheld_shard_keeps_its_data_and_serves_nobody() -> None:
 def bench_with_much(**settings: Any) -> Bench:
     """P, the primary of s, holds 300 values of a thousand bytes. L is not a learner yet."""
     bench = Bench(s="PB", t="BP", others="L", **settings)
-    store = bench.node("P").local.store
+    store = bench.node("P").state.store
     keys = [f"k{number}" for number in range(300)]
-    store.fill(0, keys, [1] * 300, ["x" * 1000] * 300, [0] * 300)
+    store.apply_chunk(0, keys, [1] * 300, ["x" * 1000] * 300, [0] * 300)
     return bench
 
 
@@ -350,7 +354,7 @@ def test_fills_keep_to_their_bandwidth() -> None:
     bench = bench_with_much(fill_bytes_per_s=100_000)
     bench.change(s="PB+L")
     bench.advance(1000)
-    assert 50_000 < bench.node("P").local.fill_bytes < 200_000, "a second's worth, and a chunk"
+    assert 50_000 < bench.node("P").state.fill_bytes < 200_000, "a second's worth, and a chunk"
     assert not bench.filled
     bench.advance(3000)
     assert bench.filled == {"s": {"L"}}
@@ -362,7 +366,7 @@ def test_few_chunks_are_under_way_at_once() -> None:
     held = bench.hold("L", "P", "ACK")
     bench.change(s="PB+L")
     bench.advance(50)
-    assert bench.node("P").local.fired["chunks sent"] == 4
+    assert bench.node("P").state.counters["chunks sent"] == 4
     bench.heal(held)
     bench.advance(200)
     assert bench.filled == {"s": {"L"}}
@@ -380,7 +384,7 @@ def test_fills_yield_to_clients_while_chunks_come_late(late: bool) -> None:
         bench.advance(10)
         if acks is not None:
             bench.release(acks)
-    sent = bench.node("P").local.fill_bytes
+    sent = bench.node("P").state.fill_bytes
     # In 0.6 s, 1/32 of the bandwidth is 150 kB. A chunk of a busy node has 16 kB.
     assert sent < 180_000 if late else sent > 180_000
 
@@ -416,7 +420,7 @@ def test_rule_23_sessions_of_one_client_travel_in_pieces() -> None:
     writes = [bench.put("P", S, f"v{number}", client="x") for number in range(20)]
     bench.change(s="PB+L")
     assert filled(bench)
-    pieces = bench.node("P").local.fired["chunks sent"]
+    pieces = bench.node("P").state.counters["chunks sent"]
     assert pieces >= 20, "one remembered operation a piece, as CHUNK_ENTRIES is 1"
     bench.change(s="LPB")
     bench.advance(50)

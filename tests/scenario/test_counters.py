@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from tests.scenario.harness import S2, Bench, S, T
 from zkv.core import operations
-from zkv.core.epochs import COUNTER_LIMIT, COUNTER_WORN
+from zkv.core.epochs import COUNTER_LIMIT, COUNTER_RENEW_AT
 from zkv.core.protocol import wire
 
 
@@ -19,7 +19,7 @@ def test_a_primary_whose_counter_is_used_up_goes_on_under_a_higher_epoch() -> No
     three = bench.put("P", S, "three")
     assert bench.get("P", S).results == ["three"]
     assert three.version > two.version
-    assert three.version & wire.COUNTER_MASK < COUNTER_WORN, "there is room again"
+    assert three.version & wire.COUNTER_MASK < COUNTER_RENEW_AT, "there is room again"
     epochs = [shard.epoch for shard in bench.map.shards]
     bench.advance(3000)
     assert [shard.epoch for shard in bench.map.shards] == epochs, "it has not asked again"

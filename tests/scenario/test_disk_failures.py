@@ -6,7 +6,7 @@ import pytest
 
 from tests.scenario.managed_cluster import Town
 from zkv.core import operations
-from zkv.core.manager.shards.disk_rejoin import TERM_MS
+from zkv.core.manager.shards.disk_rejoin import REJOIN_WAIT_MS
 from zkv.core.protocol import wire
 
 KEYS = [f"key{number}" for number in range(12)]
@@ -43,10 +43,10 @@ def test_stale_wal_that_returns_first_waits_for_the_complete_one(seed) -> None:
     town, client = formed(seed)
     town.drives["server1"].is_failing = True
     town.put(client, NEW)
-    assert town.nodes["server1"].core.local.disk_trouble == "failed"
+    assert town.nodes["server1"].core.state.disk_trouble == "failed"
     stop_all(town)
     town.start_node("server1")
-    town.advance(3 * TERM_MS)
+    town.advance(3 * REJOIN_WAIT_MS)
     assert not town.nodes["server1"].core.primary.active
     town.start_node("server2")
     assert town.until(town.served)
@@ -112,7 +112,7 @@ def test_wal_that_cannot_be_marked_is_disqualified_by_the_map(seed) -> None:
     assert all(boot in shard.replicas for shard in town.map.shards)
     stop_all(town)
     town.start_node("server1")
-    town.advance(3 * TERM_MS)
+    town.advance(3 * REJOIN_WAIT_MS)
     assert not town.nodes["server1"].core.primary.active
     town.start_node("server2")
     assert town.until(town.served)

@@ -14,7 +14,7 @@ import pytest
 from tests.scenario.harness import Bench, S
 from tests.scenario.managed_cluster import Town
 from zkv.core import operations
-from zkv.sim.bandwidth import Narrow
+from zkv.sim.bandwidth import ThrottledNetwork
 
 FAR = {"round_trip_ms": 500, "suspect_ms": 1000, "dead_ms": 2500, "lease_ms": 1500}
 """The settings that docs/OPERATIONS.md recommends for round trips of half a second."""
@@ -33,7 +33,7 @@ def narrow(mbit: float) -> Town:
     """One node behind a network of `mbit` Mbit/s."""
     town = Town(nodes=1, replicas=1, scatter_width=0)
     town.form()
-    town.network = Narrow(town.clockwork, town.rng, town._deliver)
+    town.network = ThrottledNetwork(town.clock, town.rng, town._deliver)
     town.network.bytes_per_ms = mbit * 125.0
     return town
 
@@ -47,8 +47,8 @@ def events(town: Town) -> set[str]:
 
 def copies(town: Town) -> list[int]:
     """The number of copies of each shard."""
-    assert town.disk is not None
-    return [len(shard.replicas) for shard in town.disk.map.shards]
+    assert town.manager_state is not None
+    return [len(shard.replicas) for shard in town.manager_state.map.shards]
 
 
 # --- members that are far apart --------------------------------------------------------------------------------------

@@ -15,12 +15,12 @@ import pytest
 from tests.scenario.harness import Bench, S
 from tests.scenario.test_at_random import KEYS, Schedule
 from zkv.core import operations
-from zkv.core.node.fast_path import Alone
+from zkv.core.node.fast_path import FastPath
 from zkv.core.node.node import Node
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Request, read
 
-APART = frozenset(("fired", "must_tend", "seen", "arrivals", "timed", "_taken_bytes"))
+APART = frozenset(("counters", "tick_due", "seen", "arrivals", "timing", "_unflushed_bytes"))
 """Attributes in which the ways may differ: counters of rare paths, whether the periodic tasks run earlier, notes that
 are needed only while a reply is made or timed, and how much of a turn is used up, which small requests never do."""
 
@@ -69,7 +69,7 @@ OPS = sorted(operations.EVALUATIONS.keys() - {operations.APPEND} - operations.CO
 
 
 def test_both_ways_lead_to_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
-    short, stepping = Alone.take, Node.step
+    short, stepping = FastPath.try_handle, Node.step
     compared: Counter[str] = Counter()
     turns: list[Node] = []
 
@@ -77,7 +77,7 @@ def test_both_ways_lead_to_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
         turns.append(self)
         return stepping(self, *rest)
 
-    def take(self: Alone, source: Any, frame: bytes) -> bool:
+    def take(self: FastPath, source: Any, frame: bytes) -> bool:
         node, kind = turns[-1], frame[3]
         if kind not in (wire.REQUEST, wire.BATCH, wire.ACK):
             return short(self, source, frame)
@@ -85,9 +85,9 @@ def test_both_ways_lead_to_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
         if kind == wire.REQUEST:
             op = read(Request, frame).op
             what = operations.TABLE[op].name if isinstance(op, int) else "pipeline"
-        if compared[what] >= ENOUGH or node.fills.running:  # a fill cannot be copied
+        if compared[what] >= ENOUGH or node.backfills.running:  # a fill cannot be copied
             return short(self, source, frame)
-        other = copy.deepcopy(node, {id(same): same for same in (node.map, node.local.settings)})
+        other = copy.deepcopy(node, {id(same): same for same in (node.map, node.state.settings)})
         taken = short(self, source, frame)
         if taken:
             other._receive(source, frame)
@@ -95,7 +95,7 @@ def test_both_ways_lead_to_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
             compared[what] += 1
         return taken
 
-    monkeypatch.setattr(Alone, "take", take)
+    monkeypatch.setattr(FastPath, "try_handle", take)
     monkeypatch.setattr(Node, "step", step)
     for seed in range(1, 7):
         schedule = Singles(seed)

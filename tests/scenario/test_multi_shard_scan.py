@@ -104,7 +104,7 @@ def test_a_survey_of_shards_that_are_taken_over_waits_for_that() -> None:
 
 
 def test_a_shard_that_holds_much_is_left_to_walks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(multi_shard_scan, "LITTLE", 20)
+    monkeypatch.setattr(multi_shard_scan, "SMALL_SCAN_KEYS", 20)
     monkeypatch.setattr("zkv.core.node.serving.scan.SORTED_AT_ONCE", 100)
     bench = Bench(s="PB", t="PB")
     of_s = [key for key in OTHERS if shard_of(key, 2) == 0]
@@ -134,7 +134,7 @@ def test_a_little_survey_gives_way_to_nobody_and_a_larger_one_does(monkeypatch: 
     bench = Bench(s="PB", t="PB")
     bench.put("P", OTHERS[:20], ["v"] * 20, client="y")
     assert [survey(bench, "P").status for _ in range(3)] == ["OK"] * 3
-    monkeypatch.setattr(multi_shard_scan, "LITTLE", 10)
+    monkeypatch.setattr(multi_shard_scan, "SMALL_SCAN_KEYS", 10)
     asks = [survey(bench, "P") for _ in range(2)]
     assert [ask.status for ask in asks] == ["OK", "UNANSWERED"]
     bench.advance(deferred.SCAN_MS + 1)

@@ -275,12 +275,12 @@ def test_a_request_that_makes_no_sense_is_refused_as_a_whole(
 def getdel() -> Iterator[int]:
     """A new operation, which takes one function and one call of `operations.add`."""
 
-    def take(version: int, value: Any, expires_ms: int, asked: operations.Asked) -> operations.Outcome:
-        return operations.UNMET if value is None else operations.BURIED._replace(result=value)
+    def take(version: int, value: Any, expires_ms: int, asked: operations.Arguments) -> operations.Outcome:
+        return operations.UNMET if value is None else operations.DELETED._replace(result=value)
 
     tables: list[Any] = [value for value in vars(operations).values() if type(value) in (dict, set)]
     former = [table.copy() for table in tables]
-    yield operations.add(200, "getdel", take, effect="delete", result=operations.FORMER)
+    yield operations.add(200, "getdel", take, effect="delete", result=operations.PREVIOUS_VALUE)
     for table, before in zip(tables, former, strict=True):
         table.clear()
         table.update(before)

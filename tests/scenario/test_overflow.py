@@ -7,7 +7,7 @@ import pytest
 from tests.scenario.harness import S2, S3, Ask, Bench, S, T
 from zkv.core import operations
 from zkv.core.node.node import Node
-from zkv.core.node.storage.entries import Place
+from zkv.core.node.storage.entries import WalLocation
 from zkv.core.node.storage.wal_records import entries_in
 from zkv.core.protocol import wire
 
@@ -20,41 +20,41 @@ class Disk:
     def __init__(self, bench: Bench, pid: str = "P") -> None:
         self.bench = bench
         self.node = bench.node(pid)
-        self.node.local.notes, self.node.local.has_log = [], True
-        self.node.local.set_limit(None)
+        self.node.state.wal_records, self.node.state.has_wal = [], True
+        self.node.state.set_limit(None)
         self.segments: dict[int, bytes] = {}
         self.number = 0
 
     def write(self) -> None:
         """Write the notes of the last turns as a segment of their own."""
-        if notes := self.node.take_notes():
+        if notes := self.node.take_wal_records():
             self.number += 1
             self.segments[self.number] = b"head" + notes
-            self.node.noted((self.number, 4))
+            self.node.on_wal_appended((self.number, 4))
 
     def clean(self, number: int) -> None:
         """Write again what is still needed of a segment, and drop it."""
         for entries in entries_in([self.segments[number][4:]]):
-            self.node.salvage(entries)
+            self.node.compact(entries)
         self.write()
         del self.segments[number]
-        self.node.local.overflow.oldest = number + 1
+        self.node.state.overflow.oldest_segment = number + 1
 
     def read(self) -> int:
         """Read all that is wanted. Returns how many values that were."""
-        wanted = self.node.local.overflow.take_wanted()
-        self.node.found([(name, self._at(place)) for name, place in wanted])
+        wanted = self.node.state.overflow.take_reads()
+        self.node.on_values_read([(name, self._at(place)) for name, place in wanted])
         self.bench.advance(0.1)
         return len(wanted)
 
-    def _at(self, place: Place) -> bytes | None:
+    def _at(self, place: WalLocation) -> bytes | None:
         segment = self.segments.get(place.segment)
         return None if segment is None else segment[place.begin : place.begin + place.length]
 
     @property
     def away(self) -> int:
         """Values that are not in memory."""
-        return self.node.local.store.away_bytes // len(LONG)
+        return self.node.state.store.spilled_bytes // len(LONG)
 
 
 @pytest.fixture
@@ -66,7 +66,7 @@ def bench() -> Bench:
 def disk(bench: Bench) -> Disk:
     """All long values leave as soon as they are written down."""
     disk = Disk(bench)
-    disk.node.local.overflow.most_bytes = 1
+    disk.node.state.overflow.max_bytes = 1
     for number, key in enumerate((S, S2, S3, T)):
         assert bench.put("P", key, f"{number}{LONG}").status == "OK"
         disk.write()
@@ -86,7 +86,7 @@ def test_a_get_waits_for_the_disk_and_holds_up_nobody(bench: Bench, disk: Disk) 
     assert bench.put("P", S2, "other").status == "OK"
     assert disk.read() == 1
     assert slow.value == f"0{LONG}"
-    assert disk.node.local.overflow.fetched == 1
+    assert disk.node.state.overflow.fetched == 1
 
 
 def test_several_requests_for_a_value_read_it_once(bench: Bench, disk: Disk) -> None:
@@ -99,7 +99,7 @@ def test_operations_read_only_the_values_that_they_need(bench: Bench, disk: Disk
     version = bench.exists("P", S).version
     assert bench.exists("P", S).value is True
     assert bench.op(operations.PUT_IF_ABSENT, "P", [S], ["new"]).status == "UNMET"
-    assert bench.ttl("P", S).value == operations.FOR_EVER
+    assert bench.ttl("P", S).value == operations.NO_EXPIRY
     assert bench.op(operations.PUT_IF_VERSION, "P", [S], ["new"], operands=[version]).status == "OK"
     assert bench.delete("P", S2).status == "OK"
     assert disk.read() == 0
@@ -127,7 +127,7 @@ def test_a_pipeline_waits_as_a_whole_and_keeps_its_order(bench: Bench, disk: Dis
 
 def test_values_that_clients_use_stay_in_memory(bench: Bench, disk: Disk) -> None:
     used = bench.get("P", S)
-    disk.node.local.overflow.most_bytes = disk.node.local.used_bytes + 5 * len(LONG)
+    disk.node.state.overflow.max_bytes = disk.node.state.used_bytes + 5 * len(LONG)
     disk.read()
     assert used.status == "OK"
     for number in range(20):
@@ -169,7 +169,7 @@ def test_a_value_that_moves_while_it_is_read_is_read_again(bench: Bench, disk: D
     disk.clean(1)
     assert disk.read() == 1
     assert waits(slow)
-    assert disk.node.local.overflow.damage is None
+    assert disk.node.state.overflow.damage is None
     assert disk.read() == 1
     assert slow.value == f"0{LONG}"
     disk.write()
@@ -183,9 +183,9 @@ def test_a_value_that_moves_while_it_is_read_is_read_again(bench: Bench, disk: D
 @pytest.mark.parametrize("what", [None, b"\xda\x03\xe9" + b"0" * 1001])
 def test_a_value_that_the_disk_has_lost_ends_the_node(bench: Bench, disk: Disk, what: bytes | None) -> None:
     slow = bench.get("P", S)
-    ((name, place),) = disk.node.local.overflow.take_wanted()
-    disk.node.found([(name, what)])
-    assert disk.node.local.overflow.damage == place
+    ((name, place),) = disk.node.state.overflow.take_reads()
+    disk.node.on_values_read([(name, what)])
+    assert disk.node.state.overflow.damage == place
     assert waits(slow)
 
 
@@ -204,22 +204,22 @@ def test_a_new_copy_gets_values_from_the_disk(disk: Disk) -> None:
 def test_the_next_start_finds_values_where_they_are(disk: Disk) -> None:
     again = Node("P", 99, "tcp://P:2", disk=True)
     summary = disk.number + 1
-    disk.segments[summary] = b"head" + disk.node.summary()
-    again.recall([(1, 4, disk.node.summary())] + [(n, 4, body[4:]) for n, body in disk.segments.items()], 0.0)
-    store, overflow = again.local.store, again.local.overflow
-    assert store.away_bytes == 0
-    overflow.most_bytes = 1
-    overflow.shrink()
-    assert store.away_bytes == disk.node.local.store.away_bytes
-    assert store.tables == disk.node.local.store.tables
+    disk.segments[summary] = b"head" + disk.node.segment_header()
+    again.recover([(1, 4, disk.node.segment_header())] + [(n, 4, body[4:]) for n, body in disk.segments.items()], 0.0)
+    store, overflow = again.state.store, again.state.overflow
+    assert store.spilled_bytes == 0
+    overflow.max_bytes = 1
+    overflow.spill()
+    assert store.spilled_bytes == disk.node.state.store.spilled_bytes
+    assert store.tables == disk.node.state.store.tables
 
 
 def test_tiny_memory_still_serves_requests_for_many_values(bench: Bench, disk: Disk) -> None:
     """None of the values leaves before all that the request needs are there."""
     ask = bench.get("P", [S, S2, S3, T])
-    wanted = disk.node.local.overflow.take_wanted()
+    wanted = disk.node.state.overflow.take_reads()
     for name, place in wanted:
-        disk.node.found([(name, disk._at(place))])
+        disk.node.on_values_read([(name, disk._at(place))])
         bench.advance(0.1)
     assert ask.results == [f"{number}{LONG}" for number in range(4)]
     disk.write()

@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 
 from tests.scenario.managed_cluster import Town
-from zkv.core.epochs import COUNTER_WORN
-from zkv.core.manager.effects import Persist, Send, Stored, applied
+from zkv.core.epochs import COUNTER_RENEW_AT
+from zkv.core.manager.effects import Persist, Send, StoredState, apply_persist
 from zkv.core.manager.membership.foreign_nodes import CLAIM_MS
-from zkv.core.manager.state.map_recovery import NEWER_MS, SPOKE_MS, Recovery
+from zkv.core.manager.state.map_recovery import NEWER_MAP_SILENCE_MS, NEWER_MAP_WAIT_MS, MapRecovery
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
-from zkv.core.shardmap import DEAD, DOWN, LINE_STEP, UP, Member, Shard, ShardMap
+from zkv.core.shardmap import DEAD, DOWN, TIMELINE_GAP, UP, Member, Shard, ShardMap
 from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, Process
 
 KEYS = {f"key{number}": number for number in range(40)}
@@ -41,7 +41,7 @@ def test_a_backup_is_restored_after_every_node_was_replaced() -> None:
         town.start_node(name)
     town.advance(1000)
     for name in ("server1", "server2", "server3"):
-        town.order("drain", name=name, force=False)
+        town.send_admin("drain", name=name, force=False)
         assert town.until(lambda name=name: name not in town.alive())
     town.restore_manager(copy)
     town.advance(3000)
@@ -59,12 +59,12 @@ def test_a_backup_is_restored_and_those_who_know_better_are_late(late_ms: float)
         town.start_node(name)
     town.advance(1000)
     for name in ("server1", "server2", "server3"):
-        town.order("drain", name=name, force=False)
+        town.send_admin("drain", name=name, force=False)
         assert town.until(lambda name=name: name not in town.alive())
     town.crash_manager()
     for name in ("server4", "server5"):
         town.nodes[name].pause()
-    town.disk = copy
+    town.manager_state = copy
     town.start_manager()
     town.advance(late_ms)
     for name in ("server4", "server5"):
@@ -87,8 +87,8 @@ def test_versions_and_epochs_go_on_well_above_what_members_know() -> None:
     known = town.durable.map
     town.restore_manager(copy, down_ms=200.0)
     town.advance(1000)
-    assert town.durable.map.since == known.version
-    assert town.durable.map.version >= known.version + LINE_STEP
+    assert town.durable.map.fork_version == known.version
+    assert town.durable.map.version >= known.version + TIMELINE_GAP
     for before, after in zip(known.shards, town.durable.map.shards, strict=True):
         assert after.epoch > before.epoch + 100
         assert after.replicas == before.replicas
@@ -138,11 +138,11 @@ def test_another_clusters_manager_gets_the_port_for_a_while() -> None:
     own = town.durable
     other = Town(seed=2)
     other.form()
-    town.restore_manager(other.disk)
+    town.restore_manager(other.manager_state)
     town.advance(5000)
     assert town.alive() == {"server1", "server2", "server3"}
     assert town.get(client, list(KEYS)) == KEYS
-    assert "waits for its own" in (town.nodes["server1"].core.contact.trouble or "")
+    assert "waits for its own" in (town.nodes["server1"].core.manager_link.trouble or "")
     assert "holds data of cluster" in str(town.manager.core.log.after(0, 100))
     waiting = town.manager.core.status()["visitors"]
     assert [(one["name"], one["cluster"]) for one in waiting] == [
@@ -150,7 +150,7 @@ def test_another_clusters_manager_gets_the_port_for_a_while() -> None:
     ]
     town.restore_manager(own)
     town.advance(2000)
-    assert town.nodes["server1"].core.contact.trouble is None
+    assert town.nodes["server1"].core.manager_link.trouble is None
     assert town.manager.core.status()["visitors"] == []
     assert town.get(client, list(KEYS)) == KEYS
 
@@ -162,7 +162,7 @@ def test_a_member_that_nobody_waited_for_knows_a_change_that_was_lost() -> None:
     silent.pause()
     assert town.until(lambda: town.durable.map.members[silent.boot].state == DOWN)
     before = town.durable
-    town.network.sever((MANAGER_PID, other.pid), hold=False)
+    town.network.partition((MANAGER_PID, other.pid), hold=False)
     silent.resume()
     assert town.until(lambda: silent.core.map.version > before.map.version)
     assert other.core.map.version == before.map.version
@@ -171,7 +171,7 @@ def test_a_member_that_nobody_waited_for_knows_a_change_that_was_lost() -> None:
     assert town.until(lambda: town.durable.map.version > before.map.version)
     silent.resume()
     assert town.until(lambda: silent.core.map.version == town.durable.map.version)
-    assert silent.core.contact.trouble is None
+    assert silent.core.manager_link.trouble is None
     assert town.get(client, list(KEYS)) == KEYS
 
 
@@ -183,8 +183,8 @@ def test_a_member_back_from_a_change_that_was_lost_takes_copies_again() -> None:
     assert town.until(lambda: town.durable.map.members[silent.boot].state == DOWN)
     assert town.until(lambda: all(len(shard.replicas) == 2 for shard in town.durable.map.shards))
     before = town.durable
-    town.network.sever((MANAGER_PID, town.nodes["server2"].pid), hold=False)
-    town.network.sever((MANAGER_PID, town.nodes["server3"].pid), hold=False)
+    town.network.partition((MANAGER_PID, town.nodes["server2"].pid), hold=False)
+    town.network.partition((MANAGER_PID, town.nodes["server3"].pid), hold=False)
     silent.resume()
     assert town.until(lambda: silent.core.map.version > before.map.version)
     silent.pause()
@@ -196,7 +196,7 @@ def test_a_member_back_from_a_change_that_was_lost_takes_copies_again() -> None:
     for value in range(5):
         town.put(client, dict.fromkeys(KEYS, value))
         for number, shard in enumerate(town.durable.map.shards):
-            one, other = (town.by_boot[boot].core.local.store.opened(number) for boot in shard.replicas)
+            one, other = (town.by_boot[boot].core.state.store.unpacked(number) for boot in shard.replicas)
             assert one == other, "what is acknowledged is on all copies"
 
 
@@ -206,13 +206,13 @@ def test_a_node_that_holds_nothing_finds_back_from_another_cluster() -> None:
     own = town.durable
     other = Town(seed=2)
     other.form()
-    town.restore_manager(other.disk)
+    town.restore_manager(other.manager_state)
     town.start_node("server4")
     node = town.nodes["server4"]
     assert town.until(lambda: node.core.map.cluster == other.durable.map.cluster and node.core.map.version)
     town.restore_manager(own)
     assert town.until(lambda: node.boot in town.durable.map.members)
-    assert node.core.contact.trouble is None
+    assert node.core.manager_link.trouble is None
     _survives_a_death(town, client, "server2")
 
 
@@ -226,21 +226,21 @@ def test_nodes_that_hold_nothing_are_not_lost_to_a_visitor(stays_ms: float) -> N
     assert len(idle) == 3
     other = Town(seed=2)
     other.form()
-    town.restore_manager(other.disk)
+    town.restore_manager(other.manager_state)
     town.advance(stays_ms)
     strayed = {boot for boot in idle if town.by_boot[boot].core.map.cluster != own.map.cluster}
     assert strayed == (idle if stays_ms > 10_000 else set())
     town.restore_manager(own)
     for name in ("server6", "server7"):
         town.start_node(name)
-    assert town.until(lambda: town.manager.core.recovery.over)
+    assert town.until(lambda: town.manager.core.recovery.is_done)
     _survives_a_death(town, client, town.by_boot[own.map.shards[0].primary].name)
 
 
 def test_a_manager_without_a_state_does_not_choose_between_two_clusters() -> None:
     town, client = _town()
     town.crash_manager()
-    town.disk, town.cluster = None, town.cluster + 1
+    town.manager_state, town.cluster = None, town.cluster + 1
     manager = town.start_manager()
     body = {"name": "server9", "endpoint": "tcp://server9:1", "member": True, "settings": town.settings.to_wire()}
     for cluster in (7, 8):
@@ -256,7 +256,7 @@ def test_a_new_cluster_is_not_formed_beside_living_data() -> None:
     town, client = _town()
     town.cluster += 1
     town.crash_manager()
-    town.disk = None
+    town.manager_state = None
     town.start_manager()
     for number in (4, 5, 6):
         town.start_node(f"server{number}")
@@ -270,10 +270,10 @@ def test_a_manager_without_its_state_that_starts_twice_forms_no_cluster_beside_l
     that have data are silent for a moment."""
     town, client = _town()
     town.crash_manager()
-    town.disk, town.cluster = None, town.cluster + 1
+    town.manager_state, town.cluster = None, town.cluster + 1
     links = [(process.pid, MANAGER_PID) for process in town.nodes.values()]
     for link in links:
-        town.network.sever(link, hold=True)
+        town.network.partition(link, hold=True)
     town.start_manager()
     town.advance(100.0)
     town.crash_manager()
@@ -293,14 +293,14 @@ def test_the_last_transaction_is_lost_and_a_join_comes_first() -> None:
     reconnected."""
     town, client = _town(shards=1)
     first = town.durable.map.shards[0].replicas
-    town.order("drain", name=town.by_boot[first[1]].name, force=False)
+    town.send_admin("drain", name=town.by_boot[first[1]].name, force=False)
     assert town.until(lambda: first[1] not in town.durable.map.shards[0].replicas), "no copy moved"
     town.advance(15.0)  # the broadcast arrives
     known = town.durable.map
     town.crash_manager()
-    town.disk = [disk for disk in town.disks if disk.map.version == known.version - 1][-1]
+    town.manager_state = [disk for disk in town.state_history if disk.map.version == known.version - 1][-1]
     for pid in [process.pid for process in town.nodes.values() if process.alive]:  # they connect after up to a second
-        town.network.sever((pid, MANAGER_PID), hold=True)
+        town.network.partition((pid, MANAGER_PID), hold=True)
     town.advance(300.0)
     town.start_manager()
     town.start_node("server9")
@@ -318,17 +318,17 @@ def test_what_waited_for_the_manager_does_not_tell_it_which_map_is_the_newest() 
     town, client = _town()
     before = town.durable
     for process in town.nodes.values():
-        town.network.sever((process.pid, MANAGER_PID), hold=True)
+        town.network.partition((process.pid, MANAGER_PID), hold=True)
     town.advance(150.0)
     town.manager.core.roster.drain(town.nodes["server2"].boot, True)
     assert town.until(lambda: town.nodes["server1"].core.map.version > before.map.version)
     known = town.durable.map.version
     town.crash_manager()
-    town.disk = before
+    town.manager_state = before
     town.start_manager()
     town.network.heal()
     town.advance(3000.0)
-    assert town.durable.map.since == known
+    assert town.durable.map.fork_version == known
     assert town.get(client, list(KEYS)) == KEYS
 
 
@@ -357,7 +357,7 @@ def test_a_node_whose_death_was_proven_wrongly_is_taken_back() -> None:
     """It held the only copy of some shards, and nobody else can serve them."""
     town, client = _town(replicas=1, scatter_width=0)
     node = town.nodes["server2"]
-    town.manager.core.roster.bury(node.boot, "somebody said so")
+    town.manager.core.roster.mark_dead(node.boot, "somebody said so")
     town.manager.wake_in(0.0)
     assert town.until(lambda: town.durable.map.members[node.boot].state == DEAD)
     assert town.until(lambda: town.durable.map.members[node.boot].state == UP)
@@ -368,19 +368,19 @@ def test_a_node_whose_death_was_proven_wrongly_is_taken_back() -> None:
 class _StrayManager(ManagerProcess):
     """A second manager on a copy of the state, at another address. No node talks to it."""
 
-    def __init__(self, world: Town, copy: Stored) -> None:
-        former, world.disk = world.disk, copy
+    def __init__(self, world: Town, copy: StoredState) -> None:
+        former, world.manager_state = world.manager_state, copy
         super().__init__(world)
-        world.disk = former
+        world.manager_state = former
         self.pid, self.copy = "stray", copy
 
-    def turn(self) -> None:
+    def step(self) -> None:
         frames = [(source if isinstance(source, bytes) else b"", frame) for source, frame in self.drain()]
         for effect in self.core.step(frames, self.now_ms(), [], self.wall_ms):
             if isinstance(effect, Persist):
-                self.copy = applied(self.copy, effect)
+                self.copy = apply_persist(self.copy, effect)
             elif isinstance(effect, Send):
-                self.world.network.send(self.pid, effect.route.decode(), (MANAGER, effect.frame))
+                self.sim.network.send(self.pid, effect.route.decode(), (MANAGER, effect.frame))
         self.wake_at(self.core.next_wake_ms)
 
 
@@ -389,11 +389,11 @@ class _StrayClient(ClientProcess):
 
 
 class _Towns(Town):
-    def _dial(self, process: Process, address: int, frame: bytes) -> None:
+    def _send_to_peer(self, process: Process, address: int, frame: bytes) -> None:
         if address == MANAGER and isinstance(process, _StrayClient):
             self.network.send(process.pid, "stray", (process.pid.encode(), frame))
         else:
-            super()._dial(process, address, frame)
+            super()._send_to_peer(process, address, frame)
 
 
 def test_a_manager_on_a_copy_changes_nothing_and_stops_nobody() -> None:
@@ -423,13 +423,13 @@ def test_a_node_that_leaves_a_cluster_forgets_its_time() -> None:
     town.cluster += 1
     town.restore_manager(None).wall_ms += 10**7
     for process in list(town.nodes.values()):
-        town.network.sever((process.pid, MANAGER_PID), hold=False)
+        town.network.partition((process.pid, MANAGER_PID), hold=False)
     town.start_node("server4")
     town.advance(CLAIM_MS + 1000.0)
-    assert town.nodes["server4"].core.local.cluster_ms, "nobody has let it in"
+    assert town.nodes["server4"].core.state.cluster_ms, "nobody has let it in"
     town.restore_manager(own)
     town.advance(2000.0)
-    times = [process.core.local.clock.at(process.now_ms()) for process in town.nodes.values()]
+    times = [process.core.state.clock.at(process.now_ms()) for process in town.nodes.values()]
     assert max(times) - min(times) < 1000, times
 
 
@@ -440,18 +440,18 @@ def test_a_node_finds_back_from_another_manager_while_the_map_changes_all_the_ti
     node, own = town.nodes["server2"], town.manager.core
     town.start_rival(node)
     town.advance(1500.0)
-    assert node.core.contact.manager_boot != own.boot, "it has not met the other one"
-    town.end_rival()
+    assert node.core.manager_link.manager_boot != own.boot, "it has not met the other one"
+    town.stop_rival()
     for _ in range(10):
         for process in town.nodes.values():  # each asks for new epochs
-            frame = wire.encode(wire.RENEW, town.cluster, process.boot, own.boot, own.map.version, [COUNTER_WORN])
+            frame = wire.encode(wire.RENEW, town.cluster, process.boot, own.boot, own.map.version, [COUNTER_RENEW_AT])
             town.manager.receive(process.pid.encode(), frame)
         town.advance(500.0)
-    assert node.core.contact.manager_boot == own.boot
+    assert node.core.manager_link.manager_boot == own.boot
     assert node.core.map.version == town.durable.map.version
-    subscription = node.core.contact.subscription
+    subscription = node.core.manager_link.subscription
     town.advance(5000.0)
-    assert node.core.contact.subscription == subscription, "it hears its manager, and looks for it"
+    assert node.core.manager_link.subscription == subscription, "it hears its manager, and looks for it"
     assert town.get(client, list(KEYS)) == KEYS
 
 
@@ -460,14 +460,14 @@ def test_a_manager_without_its_state_does_not_tell_the_time() -> None:
     seconds, or drop entries as expired."""
     town, _ = _town()
     town.crash_manager()
-    town.disk, town.cluster = None, town.cluster + 1
+    town.manager_state, town.cluster = None, town.cluster + 1
     manager = town.start_manager()
     manager.wall_ms += 10**7
     town.advance(5.0)
     assert manager.core.clock.at(manager.now_ms()) == 0
     town.advance(3000.0)
     known = town.nodes["server1"]
-    assert abs(manager.core.clock.at(manager.now_ms()) - known.core.local.clock.at(known.now_ms())) < 1000
+    assert abs(manager.core.clock.at(manager.now_ms()) - known.core.state.clock.at(known.now_ms())) < 1000
 
 
 def test_a_manager_on_an_old_state_in_which_nobody_is_up_listens_first() -> None:
@@ -495,19 +495,19 @@ def test_a_newer_map_is_awaited_while_its_owner_speaks_but_not_for_ever() -> Non
     """On a slow link it takes a while. A manager that went on meanwhile gave a shard to a node that had dropped it.
     (Found by the simulator.)"""
     member = Member(2**32 + 1, "a", "tcp://a:1", "", 1.0, UP)
-    recovery = Recovery(ShardMap(1, 5, {member.boot: member}, (Shard(5, 5, (member.boot,)),)), adopted=False)
-    recovery.heard(member.boot)
+    recovery = MapRecovery(ShardMap(1, 5, {member.boot: member}, (Shard(5, 5, (member.boot,)),)), adopted=False)
+    recovery.record_known_map(member.boot)
     for awake_ms in (0.0, 500.0):
-        recovery.ahead(member.boot, awake_ms)
-        assert not recovery.judge({member.boot: member}, awake_ms + SPOKE_MS - 1)
-    assert longest_ms(recovery, member) == NEWER_MS
+        recovery.record_newer_map(member.boot, awake_ms)
+        assert not recovery.try_finish({member.boot: member}, awake_ms + NEWER_MAP_SILENCE_MS - 1)
+    assert longest_ms(recovery, member) == NEWER_MAP_WAIT_MS
 
 
-def longest_ms(recovery: Recovery, member: Member) -> float:
+def longest_ms(recovery: MapRecovery, member: Member) -> float:
     """How long a process that never sends the map it claims to have can stop the manager."""
     awake_ms = 0.0
     while True:
-        recovery.ahead(member.boot + int(awake_ms), awake_ms)  # each time by another name
-        if recovery.judge({member.boot: member}, awake_ms):
+        recovery.record_newer_map(member.boot + int(awake_ms), awake_ms)  # each time by another name
+        if recovery.try_finish({member.boot: member}, awake_ms):
             return awake_ms
         awake_ms += 100.0

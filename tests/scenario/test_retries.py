@@ -210,7 +210,7 @@ def test_rule_24_sessions_outlive_every_deadline() -> None:
     bench.advance(790)
     assert bench.again(first, "P").version == first.version
     bench.advance(2500)
-    assert len(bench.node("P").local.sessions) == 0
+    assert len(bench.node("P").state.sessions) == 0
     assert bench.again(first, "P").status == "LATE"
     assert bench.get("P", S, timeout_ms=100).value == "two"
 
@@ -262,7 +262,7 @@ def test_rule_26_deadlines_are_told_in_the_nodes_clock() -> None:
 
 
 def test_rule_25_a_refusal_that_nobody_remembers_is_not_definite(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sessions, "TURNED_AWAY_LIMIT", 0)
+    monkeypatch.setattr(sessions, "MAX_REFUSED_ATTEMPTS", 0)
     monkeypatch.setattr(sessions, "RECORDS_LIMIT", 2)
     bench = Bench(s="PB", t="PB")
     assert [bench.put("P", key, "one").status for key in (S, S2)] == ["OK", "OK"]

@@ -188,7 +188,7 @@ def test_a_scan_gives_way_to_the_requests_of_others() -> None:
     assert [ask.status for ask in asks] == ["OK", "UNANSWERED"], "in the order in which they came, one at a time"
     bench.advance(deferred.SCAN_MS + 1)
     assert {ask.status for ask in asks} == {"OK"}
-    assert bench.node("P").local.fired["scans paced"] == 2
+    assert bench.node("P").state.counters["scans paced"] == 2
 
 
 def test_a_scan_does_not_wait_for_its_own_client() -> None:

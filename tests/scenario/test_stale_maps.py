@@ -180,7 +180,7 @@ class Schedule:
         if status in ("OK", "UNMET"):
             operation.existed = status == "OK"
             if ask.ack == "primary" and operation.kind != "get":
-                operation.early = (ended, ask.versions[place]) if operation.existed else None
+                operation.early_ack = (ended, ask.versions[place]) if operation.existed else None
                 return
             operation.outcome, operation.end_ms, operation.version = OK, ended, ask.versions[place]
             if operation.kind == "get" and ask.results:
@@ -283,5 +283,5 @@ class Schedule:
 
 @pytest.mark.parametrize("seed", [*range(8), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(8, 300))])
 def test_whoever_learns_late_breaks_nothing(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(read_leases, "EARLY_MS", seed % 2 * 1000.0)
+    monkeypatch.setattr(read_leases, "EARLY_ACK_PAUSE_MS", seed % 2 * 1000.0)
     Schedule(seed).run()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.scenario.harness import S2, S3, T2, Bench, S, T
-from zkv.core.node.serving.deferred import PARKED_MS
+from zkv.core.node.serving.deferred import MAX_WAIT_MS
 from zkv.core.protocol import wire
 
 
@@ -162,10 +162,10 @@ def test_rule_17_activation_commits_and_members_record_it() -> None:
     bench = bench_with_a_tail(reached="C")
     bench.change(s="BC", t="CB", dead="P")
     bench.advance(50)
-    position = bench.node("B").local.store.positions[0]
+    position = bench.node("B").state.store.positions[0]
     for pid in "BC":
-        assert bench.node(pid).local.store.committed[0] == position
-        assert bench.node(pid).local.tails.collect({0}, lambda shard: 0) == {0: []}
+        assert bench.node(pid).state.store.committed[0] == position
+        assert bench.node(pid).state.tails.collect({0}, lambda shard: 0) == {0: []}
 
 
 def test_rule_17_an_entry_half_refused_stays_in_the_tail_of_who_applied_it() -> None:
@@ -295,17 +295,17 @@ def test_a_request_that_meets_a_takeover_waits_for_it() -> None:
 
 
 def test_and_is_refused_when_that_takes_too_long() -> None:
-    """A request that waits for a takeover is refused after `PARKED_MS`."""
+    """A request that waits for a takeover is refused after `MAX_WAIT_MS`."""
     bench = Bench(s="PBC", t="PBC")
     bench.hold("B", "P", "TAILS")
     bench.change(s="PB")
     asked = bench.put("P", S, "one")
-    bench.advance(PARKED_MS + 1)
+    bench.advance(MAX_WAIT_MS + 1)
     assert asked.status == "NOT_READY"
 
 
 def test_the_requests_that_wait_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zkv.core.node.serving.deferred.PARKED_BYTES", 100)
+    monkeypatch.setattr("zkv.core.node.serving.deferred.MAX_DEFERRED_BYTES", 100)
     bench = Bench(s="PBC", t="PBC")
     bench.hold("B", "P", "TAILS")
     bench.change(s="PB")

@@ -13,8 +13,8 @@ from tests.scenario.workload import Workload
 from zkv.core.client import routing
 from zkv.core.node.serving import fair_queue
 from zkv.core.protocol import wire
-from zkv.sim.bandwidth import Narrow
-from zkv.sim.cpu_model import Outgoing, Processors, ToilingNode
+from zkv.sim.bandwidth import ThrottledNetwork
+from zkv.sim.cpu_model import BufferedNetwork, CpuScheduler, TimedNode
 from zkv.sim.processes import ClientProcess, Process
 
 SLOWNESS = 64
@@ -25,19 +25,19 @@ less to simulate."""
 class BusyTown(Town):
     """Nodes and manager share two processors; clients have their own."""
 
-    node_class = ToilingNode
+    node_class = TimedNode
 
     def __init__(self, **settings: Any) -> None:
-        self.processors: Processors | None = None
+        self.processors: CpuScheduler | None = None
         super().__init__(**settings)
-        self.network = Outgoing(self.clockwork, self.rng, self._deliver)
-        self.processors = Processors(2, self.clockwork, self.network, super().take_turn, SLOWNESS)
+        self.network = BufferedNetwork(self.clock, self.rng, self._deliver)
+        self.processors = CpuScheduler(2, self.clock, self.network, super().step_process, SLOWNESS)
 
-    def take_turn(self, process: Process) -> None:
+    def step_process(self, process: Process) -> None:
         if self.processors is None or isinstance(process, ClientProcess):
-            super().take_turn(process)
+            super().step_process(process)
         else:
-            self.processors.want(process)
+            self.processors.request_step(process)
 
 
 @pytest.mark.parametrize("clients", [24, *(pytest.param(more, marks=pytest.mark.slow) for more in (64, 200))])
@@ -67,12 +67,12 @@ def test_clients_of_large_batches_harm_nobody(clients: int, monkeypatch: pytest.
 
 def test_writes_alone_cost_no_copies_on_a_narrow_network(monkeypatch: pytest.MonkeyPatch) -> None:
     """More is written than the nodes' network cards (10 Mbit/s) can pass on. Leases must not queue behind batches."""
-    monkeypatch.setattr(Narrow, "bytes_per_ms", 1250.0)
+    monkeypatch.setattr(ThrottledNetwork, "bytes_per_ms", 1250.0)
     town = Town(nodes=5, replicas=3, shards=16, scatter_width=4)
     monkeypatch.setattr(town, "record", lambda *_: None)
     town.form()
     before = town.manager.core.map
-    town.network = Narrow(town.clockwork, town.rng, town._deliver)
+    town.network = ThrottledNetwork(town.clock, town.rng, town._deliver)
     writes = Workload(town, duration_ms=1500.0)
     for number in range(80):
         writes.put(town.client(f"client{number}"), [f"k{number}"], bytes(20_000))
@@ -90,7 +90,7 @@ def test_rule_25_what_there_is_no_room_for_is_refused_for_certain() -> None:
     assert requests.held
     copy = requests.held[0]
     with pytest.MonkeyPatch.context() as full:
-        full.setattr(fair_queue, "TURN_MS", float("-inf"))
+        full.setattr(fair_queue, "STEP_MS", float("-inf"))
         full.setattr(fair_queue, "WAITING_BYTES", 0)
         bench.heal(requests)
     assert refused.status == "BUSY"

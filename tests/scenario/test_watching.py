@@ -217,7 +217,7 @@ def test_after_a_crash_the_watch_goes_on_at_the_new_primary_without_gap_or_dupli
     bench.faults.clear()
     bench.change(s="BC", t="CB", dead="P")
     bench.advance(50)
-    assert bench.node("B").local.fired["tails adopted"]
+    assert bench.node("B").state.counters["tails adopted"]
     assert watcher.read("B") == [("put", S, 3)]
     bench.put("B", S2, 4)
     bench.change(s="CB")
@@ -439,7 +439,7 @@ def test_shards_that_nobody_watches_cost_nothing() -> None:
     bench = Bench(s="PB", t="PB")
     for shard in "st":
         Watcher(bench, "P", shard).read("P")
-    tracks = bench.node("P").local.history.tracks
+    tracks = bench.node("P").state.history.tracks
     assert set(tracks) == {0, 1}
     bench.advance(watch.IDLE_MS + 1000)
     assert set(tracks) == set()
@@ -496,11 +496,11 @@ def test_a_watch_at_once_tells_all_or_is_refused() -> None:
 
 def test_a_patient_watch_waits_long_and_does_not_keep_its_node_awake() -> None:
     bench = Bench(s="PB", t="BP")
-    watcher, contact = Watcher(bench, "P"), bench.node("P").contact
-    wanted_ms = contact.wanted_ms
+    watcher, contact = Watcher(bench, "P"), bench.node("P").manager_link
+    wanted_ms = contact.last_request_ms
     bench.advance(10)
     ask = bench.watch("P", {"s": watcher.token}, ack="patient")
-    bench.advance(wire.PATIENT_MS - 1000)
-    assert (ask.status, contact.wanted_ms) == ("UNANSWERED", wanted_ms)
+    bench.advance(wire.IDLE_POLL_MS - 1000)
+    assert (ask.status, contact.last_request_ms) == ("UNANSWERED", wanted_ms)
     bench.put("P", S, "new")
     assert watcher.take(ask) == [("put", S, "new")]

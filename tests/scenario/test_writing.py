@@ -23,7 +23,7 @@ def test_rule_02_a_frame_for_an_earlier_start_is_refused() -> None:
     ask = bench.put("P", S, "one")
     bench.advance(50)
     assert ask.status == "UNANSWERED"
-    assert bench.node("B'").local.incoming == {}
+    assert bench.node("B'").state.incoming == {}
     assert "B' -> P REFUSED" in bench.trace
 
 
@@ -281,7 +281,7 @@ def test_rule_07_a_batch_that_comes_twice_is_applied_once() -> None:
 def test_rule_07_streams_go_on_after_a_visit_to_another_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     """N holds nothing when another cluster's manager has the port for a moment. B remembers how far N's stream had
     come, and would take new batches with old numbers for known ones, and acknowledge them."""
-    monkeypatch.setattr(manager_link, "LOYAL_MS", 0.0)
+    monkeypatch.setattr(manager_link, "FOREIGN_MANAGER_WAIT_MS", 0.0)
     bench = Bench(s="NB", t="NB", others="P")
     for value in range(3):
         assert bench.put("N", S, value).status == "OK"
@@ -414,7 +414,7 @@ def test_a_backup_does_not_vouch_for_what_it_lacks_nor_ends() -> None:
     """Its primary says that a version is committed which it has never sent. No correct primary does that."""
     bench = Bench(s="PB", t="BP")
     bench.put("P", S, "one")
-    primary, shard = bench.node("P").local, shard_of(S, 2)
+    primary, shard = bench.node("P").state, shard_of(S, 2)
     entry = bench.map.shards[shard]
     claim = ActivePart([shard], [entry.epoch], [(entry.epoch << 40) + 2**30])
     primary.send_batch(bench.boot("B"), packed_parts([claim]))

@@ -17,7 +17,7 @@ class Workload:
 
     def __init__(self, town: Town, duration_ms: float, timeout_ms: float = 60_000.0) -> None:
         self.town = town
-        self.end_ms = town.clockwork.now_ms + duration_ms
+        self.end_ms = town.clock.now_ms + duration_ms
         self.timeout_ms = timeout_ms
         self.counts: Counter[str] = Counter()
         """How many calls are "done" and how many "failed"."""
@@ -31,12 +31,12 @@ class Workload:
     def get(self, client: ClientProcess, key: str, every_ms: float) -> None:
         """Get a key at a steady pace, whether the calls before have ended or not."""
         if self._begin(client, operations.GET, [key], None, lambda: None):
-            self.town.clockwork.after(every_ms, lambda: self.get(client, key, every_ms))
+            self.town.clock.after(every_ms, lambda: self.get(client, key, every_ms))
 
     def _begin(
         self, client: ClientProcess, op: int, keys: list[str], values: list[Any] | None, then: Callable[[], None]
     ) -> bool:
-        clockwork = self.town.clockwork
+        clockwork = self.town.clock
         began_ms, now_ms = clockwork.now_ms, client.now_ms()
         if began_ms >= self.end_ms:
             return False
@@ -55,5 +55,5 @@ class Workload:
 
     def finish(self) -> None:
         """Let time pass until the last call has ended."""
-        limit_ms = self.end_ms + 2 * self.timeout_ms - self.town.clockwork.now_ms
+        limit_ms = self.end_ms + 2 * self.timeout_ms - self.town.clock.now_ms
         assert self.town.until(lambda: not self.under_way, limit_ms), "calls that never end"

@@ -24,7 +24,7 @@ def digest_of(seed, headers_only):
     send = Network.send
 
     def record(network, sender, receiver, message):
-        digest.update(repr((network.clockwork.now_ms, sender, receiver, content(message, headers_only))).encode())
+        digest.update(repr((network.clock.now_ms, sender, receiver, content(message, headers_only))).encode())
         send(network, sender, receiver, message)
 
     with patch.object(Network, "send", record):

@@ -10,7 +10,7 @@ import pytest
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WritesPart
 from zkv.linearizability import OK, UNKNOWN, History, Operation, Violation
-from zkv.sim.checks.write_ledger import Ledger, Picture
+from zkv.sim.checks.write_ledger import DumpedShard, WriteLedger
 
 OLD, NEW = 1 << wire.COUNTER_BITS, 2 << wire.COUNTER_BITS
 """The versions of two epochs are counted from here."""
@@ -32,14 +32,14 @@ C1 = (OLD + 5, "c1", 900)
 
 def check(position: int, rows: dict[str, Any], *, began_ms: float = 0.0, cluster_ms: int = 100) -> None:
     """Check a picture begun at `began_ms`. The write of "a2" was acknowledged at 5 ms, that of "lost" never."""
-    ledger, history = Ledger(), History()
+    ledger, history = WriteLedger(), History()
     for version, key, value, expires_ms in MADE:
-        ledger.note(WritesPart(7, 1, 1, None, [0], [version], [key], [value], None, [expires_ms]), 1.0)
+        ledger.record_applied(WritesPart(7, 1, 1, None, [0], [version], [key], [value], None, [expires_ms]), 1.0)
     history.operations["a"] = [
         Operation("c", "put", "a", 3.0, "a2", 5.0, OK, OLD + 3),
         Operation("c", "put", "a", 6.0, "lost", 9.0, UNKNOWN),
     ]
-    ledger.check([Picture(0, position, began_ms, began_ms + 1, cluster_ms, rows)], history, lambda key: 0)
+    ledger.check([DumpedShard(0, position, began_ms, began_ms + 1, cluster_ms, rows)], history, lambda key: 0)
 
 
 GOOD: dict[str, Callable[[], None]] = {
@@ -79,30 +79,30 @@ def test_rejects(name: str) -> None:
 
 def test_what_was_before_a_reset_is_gone() -> None:
     """Also for a picture that was asked for before the reset, and made after it."""
-    ledger, history = Ledger(), History()
-    ledger.note(WritesPart(7, 1, 1, None, [0], [OLD + 1], ["a"], ["a1"]), 1.0)
+    ledger, history = WriteLedger(), History()
+    ledger.record_applied(WritesPart(7, 1, 1, None, [0], [OLD + 1], ["a"], ["a1"]), 1.0)
     history.operations["a"] = [Operation("c", "put", "a", 1.0, "a1", 2.0, OK, OLD + 1)]
     ledger.reset(0, NEW, 10.0)
-    ledger.note(WritesPart(7, 1, 1, None, [0], [NEW + 1], ["b"], ["b2"]), 12.0)
+    ledger.record_applied(WritesPart(7, 1, 1, None, [0], [NEW + 1], ["b"], ["b2"]), 12.0)
     for position, rows, began_ms in (
         (NEW + 1, {"b": B2}, 9.0),
         (NEW + 1, {"b": B2}, 11.0),
         (0, {}, 9.0),
         (0, {}, 11.0),
     ):
-        ledger.check([Picture(0, position, began_ms, 13.0, 0, rows)], history, lambda key: 0)
+        ledger.check([DumpedShard(0, position, began_ms, 13.0, 0, rows)], history, lambda key: 0)
     for position, rows, began_ms, ended_ms in (
         (NEW + 1, {"a": A1, "b": B2}, 11.0, 13.0),
         (OLD + 1, {"a": A1}, 11.0, 13.0),
         (0, {}, 9.0, 9.5),
     ):
         with pytest.raises(Violation):
-            ledger.check([Picture(0, position, began_ms, ended_ms, 0, rows)], history, lambda key: 0)
+            ledger.check([DumpedShard(0, position, began_ms, ended_ms, 0, rows)], history, lambda key: 0)
 
 
 def test_nodes_agree_on_what_a_version_is() -> None:
-    ledger = Ledger()
-    ledger.note(WritesPart(7, 1, 1, None, [0], [OLD], ["a"], ["one"]), 1.0)
-    ledger.note(WritesPart(7, 1, 1, None, [0], [OLD], ["a"], ["one"]), 2.0)
+    ledger = WriteLedger()
+    ledger.record_applied(WritesPart(7, 1, 1, None, [0], [OLD], ["a"], ["one"]), 1.0)
+    ledger.record_applied(WritesPart(7, 1, 1, None, [0], [OLD], ["a"], ["one"]), 2.0)
     with pytest.raises(Violation):
-        ledger.note(WritesPart(7, 1, 1, None, [0], [OLD], ["a"], ["two"]), 3.0)
+        ledger.record_applied(WritesPart(7, 1, 1, None, [0], [OLD], ["a"], ["two"]), 3.0)

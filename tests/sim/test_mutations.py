@@ -18,7 +18,7 @@ import pytest
 
 from tests.scenario import test_retries
 from zkv.sim.__main__ import run_seed
-from zkv.sim.mutations.blind_catalog import PLANTS
+from zkv.sim.mutations.blind_catalog import MUTATIONS
 from zkv.sim.mutations.catalog import Patch
 
 CATCHES = {
@@ -160,7 +160,7 @@ DIRECTED = {
 def by_rule() -> Iterator[Any]:
     """All plants for random walks. Those that are not the first of their rule are slow tests."""
     rules: set[str] = set()
-    for name in sorted(PLANTS.keys() - DIRECTED.keys()):
+    for name in sorted(MUTATIONS.keys() - DIRECTED.keys()):
         rule = name[: len("rule-00")] if name.startswith("rule-") else name.partition("-")[0]
         yield pytest.param(name, marks=[pytest.mark.slow] if rule in rules else [])
         rules.add(rule)
@@ -186,19 +186,19 @@ def test_plant_is_caught_by_a_random_walk(pinned: dict[str, bool], name: str) ->
 def test_plant_is_caught_by_its_scenario(name: str) -> None:
     patch = Patch()
     try:
-        PLANTS[name](patch)
+        MUTATIONS[name](patch)
         with pytest.raises(AssertionError):
             DIRECTED[name]()
     finally:
         patch.undo()
 
 
-@pytest.mark.parametrize("name", PLANTS)
+@pytest.mark.parametrize("name", MUTATIONS)
 def test_a_plant_takes_the_arguments_of_what_it_replaces(name: str) -> None:
     """A plant that fails in some other way than its bug would be caught for the wrong reason, or break the run."""
     patch = Patch()
     try:
-        PLANTS[name](patch)
+        MUTATIONS[name](patch)
         replaced = {(owner, method): former for owner, method, former in reversed(patch.replaced)}
         for (owner, method), former in replaced.items():
             if inspect.isfunction(former):

@@ -14,7 +14,7 @@ import pytest
 from tests.scenario.managed_cluster import Town
 from zkv.core import operations
 from zkv.runtime.wal.writer import SYNC_S
-from zkv.sim.processes import Drive
+from zkv.sim.processes import SimDisk
 
 KEYS = [f"key{number}" for number in range(12)]
 UNSYNCED_MS = {"process": 1000 * SYNC_S, "disk": 0.0}
@@ -32,20 +32,20 @@ def black_out(seed: int, durability: str) -> int:
     client, drives, is_calm = town.client(), town.drives, rng.random() < 0.3
     assert drives is not None
     written: list[tuple[float, str, int]] = []
-    past: list[tuple[float, dict[str, Drive]]] = []
+    past: list[tuple[float, dict[str, SimDisk]]] = []
     for number in range(1, rng.randrange(20, 60)):
         key = rng.choice(KEYS)
         if not town.ask(client, operations.PUT, [key], [number]).failures:
-            written.append((town.clockwork.now_ms, key, number))
+            written.append((town.clock.now_ms, key, number))
         if not is_calm and rng.random() < 0.08:
             name = f"server{rng.randrange(1, 6)}"
             if name in town.nodes:
                 town.crash_node(name)
             town.start_node(name)
         town.advance(rng.uniform(1.0, 120.0))
-        past.append((town.clockwork.now_ms, copy.deepcopy(drives)))
+        past.append((town.clock.now_ms, copy.deepcopy(drives)))
 
-    safe_ms = town.clockwork.now_ms - UNSYNCED_MS[durability]
+    safe_ms = town.clock.now_ms - UNSYNCED_MS[durability]
     town.crash_manager()
     for name, process in list(town.nodes.items()):
         town.crash_node(name)
@@ -67,7 +67,7 @@ def black_out(seed: int, durability: str) -> int:
     for when_ms, key, number in written:
         assert when_ms > safe_ms or (found[key] or 0) >= number, replay
     for shard, entry in enumerate(town.map.shards):
-        first, *others = (town.by_boot[boot].core.local.store.opened(shard) for boot in entry.replicas)
+        first, *others = (town.by_boot[boot].core.state.store.unpacked(shard) for boot in entry.replicas)
         assert others == [first], replay
     return len({key for _, key, number in written if (found[key] or 0) < number})
 

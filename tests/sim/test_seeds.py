@@ -13,16 +13,16 @@ from itertools import count
 
 from tests.process.support import eventually
 from zkv.sim.__main__ import (
-    DISKS_MUST_FIRE,
-    DUMPS_MUST_FIRE,
-    LIMITERS_MUST_FIRE,
-    MUST_FIRE,
-    STANDBYS_MUST_FIRE,
-    never_fired,
+    DISK_COUNTERS,
+    DUMP_COUNTERS,
+    LIMITER_COUNTERS,
+    REQUIRED_COUNTERS,
+    STANDBY_COUNTERS,
+    missing_counters,
     run_seed,
     run_seeds,
 )
-from zkv.sim.checks.rule_coverage import SITUATIONS, exercised
+from zkv.sim.checks.rule_coverage import RULE_COUNTERS, exercised_rules
 
 SEEDS = (*range(1, 20), 33, 58, 99)
 """Together they meet every rare situation. If a change of the simulator ends that, more seeds are run until nothing is
@@ -48,39 +48,39 @@ def fired_in(seeds: Sequence[int], kinds: Sequence[str], **mix: int) -> Counter[
                 f"seed {outcome.seed}: {outcome.failure}\n"
                 f"replay: python -m zkv.sim{outcome.options} --seed {outcome.seed}"
             )
-            fired.update(outcome.fired)
-        if not never_fired(fired, kinds):
+            fired.update(outcome.counters)
+        if not missing_counters(fired, kinds):
             return fired
-    raise AssertionError(f"{never_fired(fired, kinds)} never fired: {fired}")
+    raise AssertionError(f"{missing_counters(fired, kinds)} never fired: {fired}")
 
 
 def test_many_seeds() -> None:
-    fired = fired_in(SEEDS, MUST_FIRE)
+    fired = fired_in(SEEDS, REQUIRED_COUNTERS)
     assert fired["operations"] > 500 * len(SEEDS)
-    assert exercised(fired) == [rule for rule in SITUATIONS if rule not in (*OF_DISKS, *OF_STANDBYS)]
+    assert exercised_rules(fired) == [rule for rule in RULE_COUNTERS if rule not in (*OF_DISKS, *OF_STANDBYS)]
 
 
 def test_many_seeds_with_dumps_and_loads() -> None:
-    fired_in(DUMPS_SEEDS, DUMPS_MUST_FIRE, dumps=True)
+    fired_in(DUMPS_SEEDS, DUMP_COUNTERS, dumps=True)
 
 
 def test_many_seeds_in_which_everything_ends_and_comes_back() -> None:
-    fired = fired_in(DISKS_SEEDS, DISKS_MUST_FIRE, disks=1)
-    assert set(OF_DISKS) <= set(exercised(fired))
+    fired = fired_in(DISKS_SEEDS, DISK_COUNTERS, disks=1)
+    assert set(OF_DISKS) <= set(exercised_rules(fired))
 
 
 def test_many_seeds_with_several_managers() -> None:
-    assert set(OF_STANDBYS) <= set(exercised(fired_in(range(1, 7), STANDBYS_MUST_FIRE, standbys=1)))
+    assert set(OF_STANDBYS) <= set(exercised_rules(fired_in(range(1, 7), STANDBY_COUNTERS, standbys=1)))
 
 
 def test_many_seeds_with_counters_that_expire() -> None:
-    fired_in(range(1, 5), LIMITERS_MUST_FIRE, limiters=1)
+    fired_in(range(1, 5), LIMITER_COUNTERS, limiters=1)
 
 
 def test_a_seed_is_one_run() -> None:
     """The same seed gives the same run, to the last event."""
     one, other = run_seed(2), run_seed(2)
-    assert (one.fired, one.operations) == (other.fired, other.operations)
+    assert (one.counters, one.operations) == (other.counters, other.operations)
 
 
 def test_a_run_that_is_stopped_ends_at_once_and_leaves_no_process() -> None:

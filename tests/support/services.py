@@ -1,6 +1,6 @@
 """Real etcd, sshd and Slurm for experiments and tests, with all their files in a temporary directory.
 
-The machines of `Site` are network namespaces, so their daemons listen on the usual ports, and nobody else reaches them.
+The machines of `ClusterRecords` are network namespaces, so their daemons listen on the usual ports, and nobody else reaches them.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing import Any, Final
 from experiments.failures import namespaces
 from tests.support.processes import Children, Closing, free_ports
 from zkv.launcher.processes import child_environment
-from zkv.runtime.manager.stores import Unanswered
+from zkv.runtime.manager.stores import StoreUnavailable
 from zkv.runtime.manager.stores.etcd import Etcd
 
 PACKAGES: Final = {"etcd": "etcd-server", "sshd": "openssh-server", "slurmd": "slurm-wlm munge"}
@@ -79,7 +79,7 @@ def start_etcd(
     url = f"{scheme.replace('http', 'etcd')}://{','.join(f'{host}:{port}' for port in ports)}/test"
 
     def answers() -> bool:
-        with suppress(Unanswered), closing(Etcd(url)) as register:
+        with suppress(StoreUnavailable), closing(Etcd(url)) as register:
             return bool(register.read())
         return False
 

@@ -8,7 +8,7 @@ import pytest
 
 import zkv
 from zkv import errors
-from zkv.cli.common.options import failure_of
+from zkv.cli.common.options import single_write_failure
 
 
 def test_the_tree() -> None:
@@ -21,10 +21,12 @@ def test_the_tree() -> None:
 
 
 def test_where_nobody_listens_both_ways_out_are_named() -> None:
-    text = str(errors.unreachable("tcp://127.0.0.1:1", errors.NOBODY))
+    text = str(errors.unreachable("tcp://127.0.0.1:1", errors.NOT_LISTENING))
     assert "start a cluster" in text
     assert "start its manager again, on the same --state-dir" in text
-    assert "start its manager again" in str(failure_of(errors.unreachable("tcp://127.0.0.1:1", errors.NOBODY)))
+    assert "start its manager again" in str(
+        single_write_failure(errors.unreachable("tcp://127.0.0.1:1", errors.NOT_LISTENING))
+    )
 
 
 @pytest.mark.parametrize("name", errors.__all__)

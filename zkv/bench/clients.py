@@ -108,11 +108,11 @@ def run(plan: Plan, show: Show) -> Tally:
         for end in ends:
             if not end.poll(READY_S):
                 raise ChildProcessError(f"a client process was not ready after {READY_S:g} s")
-            _received(end)
+            _receive(end)
         began_ns = time.monotonic_ns() + HEAD_START_NS
         for end in ends:
             end.send(began_ns)
-        return _gathered(ends, show)
+        return _gather(ends, show)
     finally:
         for process in processes:
             process.kill()  # those that have sent their tally are done
@@ -122,14 +122,14 @@ def run(plan: Plan, show: Show) -> Tally:
             end.close()
 
 
-def _gathered(ends: list[Connection], show: Show) -> Tally:
+def _gather(ends: list[Connection], show: Show) -> Tally:
     whole = Tally()
     done = dict.fromkeys(ends, 0)
     working = set(ends)
     while working:
         for end in wait(list(working), timeout=SLEEP_S):
             assert isinstance(end, Connection)
-            message = _received(end)
+            message = _receive(end)
             if isinstance(message, Tally):
                 whole.add(message)
                 working.remove(end)
@@ -140,7 +140,7 @@ def _gathered(ends: list[Connection], show: Show) -> Tally:
     return whole
 
 
-def _received(end: Connection) -> Any:
+def _receive(end: Connection) -> Any:
     try:
         message = end.recv()
     except EOFError:
@@ -159,7 +159,7 @@ def _client(end: Connection, plan: Plan, number: int) -> None:
     try:
         if plan.mode == "asyncio":
             with asyncio.Runner(loop_factory=exact_loop) as runner:
-                tally = runner.run(_Awaiting(end, plan, number).run())
+                tally = runner.run(_Async(end, plan, number).run())
         else:
             tally = _Blocking(end, plan, number).run()
         end.send(tally)
@@ -184,7 +184,7 @@ class _Load:
         self.choices = Choices(plan.workload, number)
         self._end = end
         self._number = number
-        self._told_ns = 0
+        self._reported_ns = 0
 
     def begin(self) -> Pace:
         """Wait for the start; return the calls to make."""
@@ -201,15 +201,15 @@ class _Load:
             shift=self._number / plan.clients,
         )
 
-    def tell(self) -> int:
+    def report_progress(self) -> int:
         """Tell the parent now and then how much is done. Return the time, which calls need anyway."""
         now_ns = time.monotonic_ns()
-        if now_ns - self._told_ns > TELL_NS:
-            self._told_ns = now_ns
+        if now_ns - self._reported_ns > TELL_NS:
+            self._reported_ns = now_ns
             self._end.send(self.tally.operations + self.tally.failures)
         return now_ns
 
-    def over(self, pace: Pace) -> Tally:
+    def finish(self, pace: Pace) -> Tally:
         """Complete and return the tally."""
         self.tally.skipped = pace.skipped
         self.tally.ended_ns = time.monotonic_ns()
@@ -233,10 +233,10 @@ class _Blocking(_Load):
             for due in pace:
                 self._wait(due)
                 call(kv, due)
-            return self.over(pace)
+            return self.finish(pace)
 
     def _wait(self, due: Due) -> None:
-        while (left_ns := due.at_ns - self.tell()) > 0:
+        while (left_ns := due.at_ns - self.report_progress()) > 0:
             time.sleep(min(left_ns / SECOND_NS, SLEEP_S))
 
     def _one(self, kv: Client, due: Due) -> None:
@@ -278,7 +278,7 @@ class _Blocking(_Load):
             self.tally.took(kind, [one for one, read in zip(results, reads, strict=True) if read is wanted], took_ns)
 
 
-class _Awaiting(_Load):
+class _Async(_Load):
     """Many coroutines on one client, each with one operation under way."""
 
     async def run(self) -> Tally:
@@ -290,10 +290,10 @@ class _Awaiting(_Load):
             async with asyncio.TaskGroup() as group:
                 for _ in range(plan.batch):
                     group.create_task(self._coroutine(kv, pace))
-            return self.over(pace)
+            return self.finish(pace)
 
     async def _wait(self, due: Due) -> None:
-        while (left_ns := due.at_ns - self.tell()) > 0:
+        while (left_ns := due.at_ns - self.report_progress()) > 0:
             await asyncio.sleep(min(left_ns / SECOND_NS, SLEEP_S))
 
     async def _coroutine(self, kv: AsyncClient, pace: Pace) -> None:

@@ -22,13 +22,13 @@ from zkv.cli.common.options import (
     EXIT_UNAVAILABLE,
     MANAGER_HELP,
     SECRET_OPTION,
-    Commands,
-    ask_first,
-    manager_of,
+    CommandGroup,
+    confirm_or_exit,
+    resolve_manager,
     yes_option,
 )
 from zkv.cli.common.output import echo
-from zkv.cli.common.partial_work import Report, announce, report_of, reporting
+from zkv.cli.common.partial_work import Report, describe_tally, print_result, report_on_failure
 from zkv.core.locations import parse_location
 from zkv.dump.tally import Tally
 from zkv.errors import ManagerUnreachable, SettingError, Unavailable, UsageError
@@ -61,21 +61,21 @@ refuses; 3 no manager answered; 77 the secret is missing, wrong, or a client's; 
 """
 EVENTS_SHOWN: Final = 8
 """Number of events that `status --watch` shows on a terminal."""
-FOLLOW_S: Final = 0.5
-ABSENT_S: Final = 2.0
+FOLLOW_INTERVAL_S: Final = 0.5
+CONNECT_RETRY_S: Final = 2.0
 """How long to try if nothing listens at the manager's endpoint: it may be restarting. Else --timeout is the limit."""
 _SHARDS = re.compile(r"(\d{1,6})(?:-(\d{1,6}))?", re.ASCII)
 
 
-def _use_url_timeout(ctx: click.Context, _: click.Parameter, named: str | None) -> str | None:
+def _use_url_timeout(ctx: click.Context, _: click.Parameter, url: str | None) -> str | None:
     """Make `timeout_s` in the URL the default of --timeout."""
-    with suppress(SettingError):  # `manager_of` reports it, if the command needs a cluster
-        if named and (timeout_s := parse_location(named).timeout_s) is not None:
+    with suppress(SettingError):  # `resolve_manager` reports it, if the command needs a cluster
+        if url and (timeout_s := parse_location(url).timeout_s) is not None:
             ctx.default_map = {"timeout": timeout_s}
-    return named
+    return url
 
 
-def _common(command: Any, *, timeout_s: float = 5.0) -> Any:
+def admin_options(command: Any, *, timeout_s: float = 5.0) -> Any:
     for option in (
         click.option("--json", "json_", is_flag=True, help="Print JSON."),
         click.option(
@@ -103,19 +103,19 @@ def _common(command: Any, *, timeout_s: float = 5.0) -> Any:
     return command
 
 
-def _patient(command: Any) -> Any:
-    """`_common` with a longer default timeout, for commands that may take long."""
-    return _common(command, timeout_s=30.0)
+def slow_admin_options(command: Any) -> Any:
+    """`admin_options` with a longer default timeout, for commands that may take long."""
+    return admin_options(command, timeout_s=30.0)
 
 
-def _link(manager: str | None, timeout_s: float) -> AdminLink:
-    manager = manager_of(manager)
+def open_admin_link(manager: str | None, timeout_s: float) -> AdminLink:
+    manager = resolve_manager(manager)
     from zkv.runtime.client.admin_link import AdminLink  # after the check, which needs no ZeroMQ
 
-    return AdminLink(manager, timeout_s=timeout_s, absent_s=ABSENT_S)
+    return AdminLink(manager, timeout_s=timeout_s, absent_s=CONNECT_RETRY_S)
 
 
-@click.group(cls=Commands, epilog=EPILOG, context_settings=CONTEXT)
+@click.group(cls=CommandGroup, epilog=EPILOG, context_settings=CONTEXT)
 @click.version_option(__version__, prog_name="zkv-admin")
 def main() -> None:
     """Look at a zkv cluster, and change what it is made of."""
@@ -153,32 +153,32 @@ Examples:
     metavar="SECONDS",
     help="With --watch: how often.",
 )
-@_common
+@admin_options
 def status(manager: str | None, timeout: float, json_: bool, watch: bool, interval_s: float) -> None:
     """Print the cluster's health and its nodes."""
-    with _link(manager, timeout) as link:
+    with open_admin_link(manager, timeout) as link:
         if watch:
             _watch(link, interval_s, json_)
             return
-        answer = link.status()
-        answer["standbys"] = link.standbys(answer)
+        reply = link.status()
+        reply["standbys"] = link.standbys(reply)
     if json_:
-        echo(as_json(answer))
+        echo(as_json(reply))
     else:
         from zkv.text.cluster import status_text
 
-        echo(status_text(answer))
+        echo(status_text(reply))
 
 
 @main.command(
     epilog="Example:\n\n  until zkv-admin ready server3; do sleep 1; done     before the next machine is rebooted\n"
 )
-@_common
+@admin_options
 @click.argument("name", required=False)
 @click.option("--ignore-disks", is_flag=True, help="Succeed if full or failed disks are the cluster's only trouble.")
 def ready(manager: str | None, timeout: float, json_: bool, name: str | None, ignore_disks: bool) -> None:
     """For probes: succeed if the cluster is healthy, and the node NAME is up and stays; else exit status 3."""
-    with _link(manager, timeout) as link:
+    with open_admin_link(manager, timeout) as link:
         found = link.status()
     only_disks = found["health"] == "degraded" and not found["short_shards"]
     why = "" if found["health"] == "healthy" or (ignore_disks and only_disks) else f"the cluster is {found['health']}"
@@ -199,11 +199,11 @@ Examples:
   zkv-admin slow --json | jq '.[0].key'
 """
 )
-@_common
+@admin_options
 @click.option("--limit", type=click.IntRange(min=1), default=10, show_default=True, help="Each node knows ten.")
 def slow(manager: str | None, timeout: float, json_: bool, limit: int) -> None:
     """Print the slowest requests of the last five minutes, as the nodes have timed them."""
-    with _link(manager, timeout) as link:
+    with open_admin_link(manager, timeout) as link:
         found = link.status()
         reports = link.timings(found)
     names = {node["boot"]: node["name"] for node in found["nodes"] if node["state"] == "up"}
@@ -240,7 +240,7 @@ Examples:
   zkv-admin drill --by 'kubectl delete pod --force --grace-period 0 {name}'
 """
 )
-@_patient
+@slow_admin_options
 @click.argument("name", required=False)
 @click.option("--fault", type=click.Choice(("kill", "pause")), default="kill", show_default=True, help="What it does.")
 @click.option("--by", metavar="COMMAND", help="Run this instead, with the node's {name} and {host} put in.")
@@ -249,21 +249,21 @@ def drill(
     manager: str | None, timeout: float, json_: bool, name: str | None, fault: str, by: str | None, yes: bool
 ) -> None:
     """Kill or pause the node NAME under a small load, and print what that has cost."""
-    from zkv.cli.commands.drill import Steps, receipt_text, run, victim_of
+    from zkv.cli.commands.drill import DrillProgress, choose_target, format_result, run_drill
 
-    manager = manager_of(manager)
-    with _link(manager, timeout) as link:
-        node = victim_of(link.status(), name, by)
+    manager = resolve_manager(manager)
+    with open_admin_link(manager, timeout) as link:
+        node = choose_target(link.status(), name, by)
         what = f"{fault} {node['name']} of the cluster at {manager}"
         if not (yes or sys.stdin.isatty()):
             raise click.UsageError(f"this would {what}: say --yes")
-        ask_first(f"Really {what}? Writes of others wait for a moment, too.", yes=yes)
+        confirm_or_exit(f"Really {what}? Writes of others wait for a moment, too.", yes=yes)
         if not json_:
             echo(f"drill: {what}, and wait until it has healed")
-        steps = Steps(node["name"])
-        with reporting(steps.report, json=json_, about=[{"node": node["name"]}]):
-            receipt = run(link, manager, node, fault, by, steps)
-    announce(as_json(receipt) if json_ else receipt_text(receipt))
+        steps = DrillProgress(node["name"])
+        with report_on_failure(steps.report, json=json_, about=[{"node": node["name"]}]):
+            receipt = run_drill(link, manager, node, fault, by, steps)
+    print_result(as_json(receipt) if json_ else format_result(receipt))
     raise click.exceptions.Exit(int(any(receipt[kind] for kind in ("errors", "lost", "doubled", "vanished"))))
 
 
@@ -275,7 +275,7 @@ def _watch(link: AdminLink, interval_s: float, json_: bool) -> None:
         screen = Screen()
     try:
         with screen as shown:
-            show = _shower(link, shown, json_)
+            show = _status_printer(link, shown, json_)
             while True:
                 try:
                     show()
@@ -286,20 +286,20 @@ def _watch(link: AdminLink, interval_s: float, json_: bool) -> None:
         return
 
 
-def _shower(link: AdminLink, screen: Screen | None, json_: bool) -> Callable[[], None]:
+def _status_printer(link: AdminLink, screen: Screen | None, json_: bool) -> Callable[[], None]:
     """Return a function that asks for the status once, and shows it."""
-    from zkv.cli.common.progress_bars import Meters
+    from zkv.cli.common.progress_bars import ProgressTracker
     from zkv.text.cluster import local_time, status_text
 
-    meters = Meters()
+    tracker = ProgressTracker()
     events: deque[dict[str, Any]] = deque(maxlen=EVENTS_SHOWN)
 
     def show() -> None:
-        answer = link.status()
+        reply = link.status()
         if json_:
-            echo(as_json(answer))
+            echo(as_json(reply))
         elif screen is None:
-            echo(f"{local_time(int(time.time() * 1000))}  {status_text(answer)}\n")
+            echo(f"{local_time(int(time.time() * 1000))}  {status_text(reply)}\n")
         else:
             last = link.events(limit=0)[1]
             shown = events[-1]["number"] if events else 0
@@ -307,7 +307,7 @@ def _shower(link: AdminLink, screen: Screen | None, json_: bool) -> Callable[[],
                 events.clear()
                 shown = 0
             events.extend(link.events(max(shown, last - EVENTS_SHOWN))[0])
-            screen.show(answer, meters.update(answer), list(events))
+            screen.show(reply, tracker.update(reply), list(events))
 
     return show
 
@@ -324,10 +324,10 @@ Examples:
   zkv-admin map --json | jq '.shards[] | select(.learners != [])'
 """,
 )
-@_common
+@admin_options
 def map_(manager: str | None, timeout: float, json_: bool) -> None:
     """Print which nodes hold which shards, the primary first."""
-    with _link(manager, timeout) as link:
+    with open_admin_link(manager, timeout) as link:
         current = link.map()
     from zkv.text.cluster import map_json, map_text
 
@@ -359,18 +359,18 @@ Examples:
     help="How many; with --follow, how many of those that are there already.",
 )
 @click.option("--follow", is_flag=True, help="Go on with what happens, until Ctrl-C.")
-@_common
+@admin_options
 def events(manager: str | None, timeout: float, json_: bool, after: int | None, limit: int, follow: bool) -> None:
     """Print what happened: joins, deaths with their evidence, takeovers, fills, resets.
 
     With --json one object a line.
     """
-    with _link(manager, timeout) as link:
+    with open_admin_link(manager, timeout) as link:
         try:
             start = max(0, link.events(limit=0)[1] - limit) if after is None else after
             newest = _print_events(link, start, limit, json_, follow=follow)
             while follow:
-                time.sleep(FOLLOW_S)
+                time.sleep(FOLLOW_INTERVAL_S)
                 try:
                     newest = _print_events(link, newest, sys.maxsize, json_, follow=True)
                 except ManagerUnreachable as error:  # the manager may be restarting
@@ -417,42 +417,42 @@ Examples:
 @click.argument("name")
 @click.option("--force", is_flag=True, help="Even if too few nodes or too little memory remain.")
 @click.option("--wait/--no-wait", default=True, show_default=True, help="Return when the node has left.")
-@_common
+@admin_options
 def drain(manager: str | None, timeout: float, json_: bool, name: str, force: bool, wait: bool) -> None:
     """Empty the node NAME, then let it go."""
-    manager = manager_of(manager)
+    manager = resolve_manager(manager)
     tally = Tally(1)
 
     def report() -> Report:
-        text, fields = report_of(tally, "drain", "begun")
+        text, fields = describe_tally(tally, "drain", "begun")
         if tally.counts.done:
             text = f"the drain of {name} has begun: `zkv-admin status --watch` shows it"
             text += f", and `zkv-admin join {name}` cancels it"
         return Report(text, fields)
 
-    with reporting(report, json=json_, about=[{"name": name}]), _link(manager, timeout) as link:
+    with report_on_failure(report, json=json_, about=[{"name": name}]), open_admin_link(manager, timeout) as link:
         with tally.atomically(1):
-            answer = link.drain(name, force=force)
+            reply = link.drain(name, force=force)
         if not json_:
-            held = f"{counted(answer['shards'], 'copy', 'copies')}, {byte_count(answer['bytes'])}"
+            held = f"{counted(reply['shards'], 'copy', 'copies')}, {byte_count(reply['bytes'])}"
             echo(f"{name} of the cluster at {manager} is being drained: it holds {held}")
         if wait:
-            _await_drain(link, name, answer["boot"], answer["shards"], quiet=json_)
+            _wait_for_drain(link, name, reply["boot"], reply["shards"], quiet=json_)
     if json_:
-        announce(as_json({**answer, "drained": wait}))
+        print_result(as_json({**reply, "drained": wait}))
     elif wait:
-        announce(f"{name} has left")
+        print_result(f"{name} has left")
 
 
-def _await_drain(link: AdminLink, name: str, boot: str | None, total: int, *, quiet: bool) -> None:
+def _wait_for_drain(link: AdminLink, name: str, boot: str | None, total: int, *, quiet: bool) -> None:
     from zkv.cli.common.live import progress
-    from zkv.runtime.client.admin_waits import draining
+    from zkv.runtime.client.admin_waits import poll_until_drained
 
     if quiet:
-        deque(draining(link, name, boot), maxlen=0)
+        deque(poll_until_drained(link, name, boot), maxlen=0)
         return
     with progress(f"{name} emptied", "copies") as show:
-        for left in draining(link, name, boot):
+        for left in poll_until_drained(link, name, boot):
             show(max(0, total - left), total)
         show(total, total)
 
@@ -482,28 +482,28 @@ Examples:
     metavar="SECONDS",
     help="How long to wait for copies to move.",
 )
-@_common
+@admin_options
 def prepare_stop(manager: str | None, timeout: float, json_: bool, name: str, max_wait_s: float) -> None:
     """Wait until the node NAME can be stopped, without a full drain."""
-    from zkv.runtime.client.admin_waits import preparing_stop
+    from zkv.runtime.client.admin_waits import poll_until_stoppable
 
     deadline_s = time.monotonic() + max_wait_s
-    with _link(manager, timeout) as link:
-        for needing in preparing_stop(link, name):
+    with open_admin_link(manager, timeout) as link:
+        for shard_count in poll_until_stoppable(link, name):
             if time.monotonic() >= deadline_s:
                 raise Unavailable(
-                    f"{name} is still needed by {counted(needing, 'shard')} after {max_wait_s:g} s. Its drain goes on: "
+                    f"{name} is still needed by {counted(shard_count, 'shard')} after {max_wait_s:g} s. Its drain goes on: "
                     f"repeat this command, or cancel the drain with `zkv-admin join {name}`"
                 )
-    announce(as_json({"name": name, "can_stop": True}) if json_ else f"{name} can be stopped")
+    print_result(as_json({"name": name, "can_stop": True}) if json_ else f"{name} can be stopped")
 
 
 @contextmanager
-def _changing(number: int, noun: str, verb: str, json_: bool) -> Iterator[None]:
+def reporting_change(number: int, noun: str, verb: str, json_: bool) -> Iterator[None]:
     """Report the outcome if the block, which changes `number` things with one request, ends early."""
     tally = Tally(number)
-    report = partial(report_of, tally, noun, verb, "`zkv-admin events` shows what happened")
-    with reporting(report, json=json_), tally.atomically(number):
+    report = partial(describe_tally, tally, noun, verb, "`zkv-admin events` shows what happened")
+    with report_on_failure(report, json=json_), tally.atomically(number):
         yield
 
 
@@ -517,12 +517,12 @@ A new node joins by itself: zkv-launch add, or zkv-node --name NAME --manager EN
 """
 )
 @click.argument("name")
-@_common
+@admin_options
 def join(manager: str | None, timeout: float, json_: bool, name: str) -> None:
     """Take the drain of the node NAME back."""
-    with _link(manager, timeout) as link, _changing(1, "drain", "cancelled", json_):
-        answer = link.join(name)
-    announce(as_json(answer) if json_ else f"{name} stays")
+    with open_admin_link(manager, timeout) as link, reporting_change(1, "drain", "cancelled", json_):
+        reply = link.join(name)
+    print_result(as_json(reply) if json_ else f"{name} stays")
 
 
 @main.command(
@@ -537,18 +537,21 @@ Examples:
 """
 )
 @click.option("--dry-run", is_flag=True, help="Only say what would move.")
-@_patient
+@slow_admin_options
 def rebalance(manager: str | None, timeout: float, json_: bool, dry_run: bool) -> None:
     """Move shards until each node has its share."""
-    with _link(manager, timeout) as link, nullcontext() if dry_run else _changing(1, "rebalance", "begun", json_):
-        answer = link.plan() if dry_run else link.rebalance()
-    show = echo if dry_run else announce
+    with (
+        open_admin_link(manager, timeout) as link,
+        nullcontext() if dry_run else reporting_change(1, "rebalance", "begun", json_),
+    ):
+        reply = link.plan() if dry_run else link.rebalance()
+    show = echo if dry_run else print_result
     if json_:
-        show(as_json(answer))
+        show(as_json(reply))
     else:
-        from zkv.text.cluster import plan_text
+        from zkv.text.cluster import rebalance_text
 
-        show(plan_text(answer, begun=not dry_run))
+        show(rebalance_text(reply, begun=not dry_run))
 
 
 @main.command(
@@ -562,17 +565,17 @@ Examples:
   zkv-admin advise --json | jq -r .advice      add, drain or none
 """
 )
-@_common
+@admin_options
 def advise(manager: str | None, timeout: float, json_: bool) -> None:
     """Say whether nodes should be added, or can be drained."""
-    with _link(manager, timeout) as link:
-        answer = link.advise()
+    with open_admin_link(manager, timeout) as link:
+        reply = link.advise()
     if json_:
-        echo(as_json(answer))
+        echo(as_json(reply))
     else:
         from zkv.text.cluster import advice_text
 
-        echo(advice_text(answer))
+        echo(advice_text(reply))
 
 
 @main.command(
@@ -593,7 +596,7 @@ Examples:
 @click.argument("shards", nargs=-1, metavar="[SHARD...]")
 @click.option("--all-lost", is_flag=True, help="All shards that are lost at present.")
 @yes_option
-@_common
+@admin_options
 def reset_shards(
     manager: str | None, timeout: float, json_: bool, shards: tuple[str, ...], all_lost: bool, yes: bool
 ) -> None:
@@ -602,14 +605,14 @@ def reset_shards(
         raise UsageError("name the shards (17, 20-23), or say --all-lost")
     from zkv.text.cluster import loss_text, lost_shards, spans
 
-    manager = manager_of(manager)
+    manager = resolve_manager(manager)
     where = f"the cluster at {manager}"
-    with _link(manager, timeout) as link:
+    with open_admin_link(manager, timeout) as link:
         current = link.map()
-        numbers = lost_shards(current) if all_lost else _numbers(shards)
-        beyond = [number for number in numbers if number >= len(current.shards)]
-        if beyond:
-            raise UsageError(f"there is no shard {beyond[0]}: there are 0 to {len(current.shards) - 1}")
+        numbers = lost_shards(current) if all_lost else _parse_shards(shards)
+        out_of_range = [number for number in numbers if number >= len(current.shards)]
+        if out_of_range:
+            raise UsageError(f"there is no shard {out_of_range[0]}: there are 0 to {len(current.shards) - 1}")
         if not numbers:
             raise UsageError("no shard is lost")
         served = sorted(set(numbers).difference(lost_shards(current)))
@@ -619,17 +622,17 @@ def reset_shards(
             echo(loss_text(current, numbers))
         if not yes and (json_ or not sys.stdin.isatty()):
             raise UsageError(f"nobody can be asked here: repeat it with --yes to give up this data of {where}")
-        ask_first(f"Give up this data of {where}?", yes=yes)
+        confirm_or_exit(f"Give up this data of {where}?", yes=yes)
         # Only the shards that were shown, not those lost since then.
-        with _changing(len(numbers), "shard", "reset", json_):
+        with reporting_change(len(numbers), "shard", "reset", json_):
             done = link.reset(numbers)
     if json_:
-        announce(as_json({"reset": done}))
+        print_result(as_json({"reset": done}))
     else:
-        announce(f"{counted(len(done), 'shard')} created anew, empty: {spans(done)}")
+        print_result(f"{counted(len(done), 'shard')} created anew, empty: {spans(done)}")
 
 
-def _numbers(words: tuple[str, ...]) -> list[int]:
+def _parse_shards(words: tuple[str, ...]) -> list[int]:
     """`17 20-23` -> [17, 20, 21, 22, 23]. Raises UsageError."""
     found: set[int] = set()
     for word in words:
@@ -660,33 +663,33 @@ Examples:
 )
 @click.argument("nodes", nargs=-1, required=True, metavar="NAME|BOOT...")
 @yes_option
-@_common
+@admin_options
 def declare_dead(manager: str | None, timeout: float, json_: bool, nodes: tuple[str, ...], yes: bool) -> None:
     """Say that silent nodes have ended for good."""
-    from zkv.text.cluster import death_text, silent_members
+    from zkv.text.cluster import declare_dead_text, resolve_members
 
-    manager = manager_of(manager)
+    manager = resolve_manager(manager)
     where = f"the cluster at {manager}"
-    with _link(manager, timeout) as link:
+    with open_admin_link(manager, timeout) as link:
         current = link.map()
-        meant = silent_members(current, nodes)
+        members = resolve_members(current, nodes)
         if not json_:
-            echo(death_text(current, meant))
+            echo(declare_dead_text(current, members))
         if not yes and (json_ or not sys.stdin.isatty()):
             raise UsageError(f"nobody can be asked here: repeat it with --yes to declare this dead in {where}")
-        ask_first(f"Have these processes ended for good, in {where}?", yes=yes)
-        with _changing(len(meant), "node", "declared dead", json_):
-            answer = link.declare_dead([member.boot for member in meant])
+        confirm_or_exit(f"Have these processes ended for good, in {where}?", yes=yes)
+        with reporting_change(len(members), "node", "declared dead", json_):
+            reply = link.declare_dead([member.boot for member in members])
     if json_:
-        announce(as_json({"dead": answer}))
+        print_result(as_json({"dead": reply}))
     else:
-        announce(f"declared dead: {', '.join(one['name'] for one in answer)}")
+        print_result(f"declared dead: {', '.join(one['name'] for one in reply)}")
 
 
 # --- saving -------------------------------------------------------------------------------------------------------
 
-main.add_command(_patient(dump))
-main.add_command(_patient(load))
+main.add_command(slow_admin_options(dump))
+main.add_command(slow_admin_options(load))
 
 main.add_command(secret)
 main.add_command(verify)

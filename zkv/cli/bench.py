@@ -17,10 +17,10 @@ import click
 
 from zkv import __version__
 from zkv.cli.commands.chaos import campaign
-from zkv.cli.common.client_context import Session, common_options, read_option
-from zkv.cli.common.options import CONTEXT, EXIT_TIMED_OUT, EXIT_UNAVAILABLE, Commands, Failure, cause_of
+from zkv.cli.common.client_context import ClientContext, common_options, read_option
+from zkv.cli.common.options import CONTEXT, EXIT_TIMED_OUT, EXIT_UNAVAILABLE, CommandGroup, Failure, to_failure
 from zkv.cli.common.output import echo
-from zkv.cli.common.signals import ended_by_signals
+from zkv.cli.common.signals import exit_on_signal
 from zkv.errors import AccessDenied, TooLarge, WrongType, ZkvError
 from zkv.text.render import as_json, counted
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from zkv.bench.workload import Workload
     from zkv.client import Client
 
-SECONDS: Final = 10.0
+DEFAULT_SECONDS: Final = 10.0
 VALUE_LIMIT: Final = 15 * 2**20
 KEYS_LIMIT: Final = 10_000_000
 
@@ -64,10 +64,10 @@ succeeded; 4 all of them ran into their deadline; 130 interrupted, 143 by SIGTER
 """
 
 
-@click.group(cls=Commands, invoke_without_command=True, epilog=EPILOG, context_settings=CONTEXT)
+@click.group(cls=CommandGroup, invoke_without_command=True, epilog=EPILOG, context_settings=CONTEXT)
 @click.option("--clients", type=click.IntRange(1, 8), default=1, show_default=True, help="Client processes.")
 @click.option(
-    "--seconds", type=click.FloatRange(0.1, 86400), metavar="SECONDS", help=f"How long.  [default: {SECONDS:g}]"
+    "--seconds", type=click.FloatRange(0.1, 86400), metavar="SECONDS", help=f"How long.  [default: {DEFAULT_SECONDS:g}]"
 )
 @click.option("--operations", type=click.IntRange(min=1), metavar="N", help="How many operations, instead of how long.")
 @click.option(
@@ -157,38 +157,38 @@ def main(
         raise click.UsageError("--prefix is empty: the keys would not be told from those of others")
     if operations is not None and operations < clients:
         raise click.UsageError(f"--operations {operations} is less than one for each of {clients} clients")
-    session = Session(ctx, options)
+    context = ClientContext(ctx, options)
     # Imported only now, so that --help and usage errors are fast.
     from zkv.bench.clients import MODES, Plan, fill, run
     from zkv.bench.workload import Workload
 
     workload = Workload(keys, value_bytes, reads_percent, zipf, prefix, seed)
     plan = Plan(
-        manager=session.manager,
+        manager=context.manager,
         mode=mode,
         batch=batch or MODES[mode],
         clients=clients,
-        seconds=seconds if seconds or operations else SECONDS,
+        seconds=seconds if seconds or operations else DEFAULT_SECONDS,
         operations=operations,
         per_s=per_s,
         read=read or "primary",
-        timeout_s=session.timeout_s,
+        timeout_s=context.timeout_s,
         workload=workload,
     )
-    with ended_by_signals(), _many_writes(), session.client() as kv:
+    with exit_on_signal(), _multi_write_errors(), context.client() as kv:
         kv.mget([workload.key(0)])  # fails if the cluster cannot be reached
         try:
-            with _shown("filling", "keys", session.json) as show:
+            with _progress_bar("filling", "keys", context.json) as show:
                 fill(kv, workload, show)
-            with _shown("measuring", "operations" if operations else "s", session.json) as show:
-                tally = run(plan, _progress_of(plan, show))
+            with _progress_bar("measuring", "operations" if operations else "s", context.json) as show:
+                tally = run(plan, _run_progress(plan, show))
         finally:
             if not keep:
-                _clear(kv, workload, session.json)
-    if session.json:
+                _delete_keys(kv, workload, context.json)
+    if context.json:
         echo(as_json(_settings(plan) | tally.figures()))
     else:
-        echo(_text(plan, tally))
+        echo(_format_result(plan, tally))
     if not tally.operations:
         names = {name for errors in tally.errors.values() for name in errors}
         timed_out = bool(names) and all(name.startswith("TimedOut") for name in names)
@@ -206,16 +206,16 @@ main.add_command(campaign)
 
 
 @contextmanager
-def _many_writes() -> Iterator[None]:
+def _multi_write_errors() -> Iterator[None]:
     """Report a refused value without the claim that nothing was changed: other keys may have been written."""
     try:
         yield
     except (TooLarge, WrongType) as error:
-        raise cause_of(error) from None
+        raise to_failure(error) from None
 
 
 @contextmanager
-def _shown(label: str, unit: str, quiet: bool) -> Iterator[Show]:
+def _progress_bar(label: str, unit: str, quiet: bool) -> Iterator[Show]:
     """A progress bar, or nothing if `quiet`."""
     if quiet:
         yield lambda done, total: None
@@ -226,22 +226,22 @@ def _shown(label: str, unit: str, quiet: bool) -> Iterator[Show]:
         yield show
 
 
-def _progress_of(plan: Plan, show: Show) -> Show:
+def _run_progress(plan: Plan, show: Show) -> Show:
     """Return a function that shows the progress of a run: in operations if their number is given, else in seconds."""
-    began_s = time.monotonic()
+    started_s = time.monotonic()
     if plan.operations is not None:
         total = plan.operations
         return lambda done, _: show(done, total)
-    whole_s = math.ceil(plan.seconds or 0)
-    return lambda done, _: show(min(whole_s, int(time.monotonic() - began_s)) if done else 0, whole_s)
+    total_s = math.ceil(plan.seconds or 0)
+    return lambda done, _: show(min(total_s, int(time.monotonic() - started_s)) if done else 0, total_s)
 
 
-def _clear(kv: Client, workload: Workload, quiet: bool) -> None:
+def _delete_keys(kv: Client, workload: Workload, quiet: bool) -> None:
     """Delete the keys. If that fails, only a message says so, and the results are shown all the same."""
     from zkv.bench.clients import clear
 
     try:
-        with _shown("deleting", "keys", quiet) as show:
+        with _progress_bar("deleting", "keys", quiet) as show:
             clear(kv, workload, show)
     except AccessDenied:
         pass  # so none was written
@@ -271,7 +271,7 @@ def _settings(plan: Plan) -> dict[str, Any]:
     }
 
 
-_SENT: Final = {
+_MODE_TEXT: Final = {
     "one": "one operation at a time",
     "pipeline": "pipelines of {:,} operations",
     "batch": "calls of {:,} operations",
@@ -279,14 +279,14 @@ _SENT: Final = {
 }
 
 
-def _text(plan: Plan, tally: Tally) -> str:
+def _format_result(plan: Plan, tally: Tally) -> str:
     """The result as text: the load, the table, and notes on them."""
     from zkv.bench.tally import table_of
 
     figures, work = tally.figures(), plan.workload
     loop = f"open loop at {plan.per_s:,g} operations a second" if plan.per_s else "closed loop"
     lines = [
-        f"{counted(plan.clients, 'client')}, {_SENT[plan.mode].format(plan.batch)}, {loop}, {tally.seconds:.1f} s",
+        f"{counted(plan.clients, 'client')}, {_MODE_TEXT[plan.mode].format(plan.batch)}, {loop}, {tally.seconds:.1f} s",
         f"{work.reads_percent:g} % gets (--read {plan.read}), {work.keys:,} keys"
         f"{f' by Zipf ({work.zipf:g})' if work.zipf else ''}, values of {work.value_bytes:,} bytes",
         "",

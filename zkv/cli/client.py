@@ -14,8 +14,15 @@ import click
 from zkv import __version__
 from zkv.cli.commands import keys as keycommands
 from zkv.cli.commands import scans
-from zkv.cli.common.client_context import REQUEST_LIMIT_S, Session, common_options, operation, with_exact_numbers, word
-from zkv.cli.common.options import CONTEXT, EXIT_LOCK_LOST, EXIT_NOT_LOCKED, Commands, Failure
+from zkv.cli.common.client_context import (
+    REQUEST_LIMIT_S,
+    ClientContext,
+    common_options,
+    decode_argument,
+    operation,
+    with_string_numbers,
+)
+from zkv.cli.common.options import CONTEXT, EXIT_LOCK_LOST, EXIT_NOT_LOCKED, CommandGroup, Failure
 from zkv.cli.common.output import echo
 from zkv.errors import TooLarge, UsageError, ZkvError
 from zkv.text.render import as_json
@@ -54,7 +61,7 @@ and those that its --help names. When mput, mdelete or flush fails, it says how 
 _REDIS_NAMES: Final = {"set": "put KEY VALUE [--ttl SECONDS]", "expire": "touch KEY --ttl SECONDS"}
 
 
-class _Operations(Commands):
+class _Operations(CommandGroup):
     """Points from the names of Redis commands to those of zkv."""
 
     def resolve_command(
@@ -81,10 +88,10 @@ def main(ctx: click.Context, /, **options: Any) -> None:
 @click.argument("keys", nargs=-1, required=True, metavar="KEY...")
 def wait(ctx: click.Context, /, keys: tuple[str, ...], **options: Any) -> None:
     """Wait until all KEYs exist; prints OK as soon as the last of them is put."""
-    session, names = Session(ctx, options), list(map(word, keys))
-    with session.client(limit_s=REQUEST_LIMIT_S, subscribe=True, keys=names) as kv:
-        kv.wait(names, timeout_s=session.timeout_s)
-    session.show("OK", keys=names, ok=True)
+    context, names = ClientContext(ctx, options), list(map(decode_argument, keys))
+    with context.client(limit_s=REQUEST_LIMIT_S, subscribe=True, keys=names) as kv:
+        kv.wait(names, timeout_s=context.timeout_s)
+    context.show("OK", keys=names, ok=True)
 
 
 @operation("""\
@@ -125,39 +132,39 @@ def lock(
     ctx: click.Context, /, name: str, command: tuple[str, ...], ttl_s: float, wait_s: float | None, **options: Any
 ) -> None:
     """Run COMMAND while holding the lock NAME."""
-    from zkv.cli.common.partial_work import announce, error_fields
+    from zkv.cli.common.partial_work import error_fields, print_result
 
-    session = Session(ctx, options)
-    with session.client(limit_s=REQUEST_LIMIT_S, subscribe=True, lock=name) as kv:
+    context = ClientContext(ctx, options)
+    with context.client(limit_s=REQUEST_LIMIT_S, subscribe=True, lock=name) as kv:
         held = kv.lock(name, ttl_s)
         try:
-            held.acquire(session.timeout_s if wait_s is None else wait_s)
+            held.acquire(context.timeout_s if wait_s is None else wait_s)
             if not held.held:  # the answer took longer than the lock's lifetime
                 held.renew()
         except ZkvError as error:
             if isinstance(error, UsageError) and not isinstance(error, TooLarge):
                 raise
-            session.show_error(error, lock=name, ran=False)
-            doubt = f"; the lock may have been taken, and then expires in {ttl_s:g} s" if error.outcome_unknown else ""
-            raise Failure(f"{error}: the command was not run{doubt}", EXIT_NOT_LOCKED) from None
+            context.show_error(error, lock=name, ran=False)
+            caveat = f"; the lock may have been taken, and then expires in {ttl_s:g} s" if error.outcome_unknown else ""
+            raise Failure(f"{error}: the command was not run{caveat}", EXIT_NOT_LOCKED) from None
         except KeyboardInterrupt as error:
-            if session.json:
+            if context.json:
                 echo(as_json({"lock": name, **error_fields(error), "outcome_unknown": True, "ran": False}))
             echo("interrupted: the command was not run", err=True)
             raise
         from zkv.cli.commands.lock import run_locked  # only now: a command that does not get the lock should end fast
 
         try:
-            outcome = run_locked(kv, held, command, session.environment())
+            outcome = run_locked(kv, held, command, context.environment())
         except Failure as error:
-            if session.json:
+            if context.json:
                 echo(as_json({"lock": name, **error_fields(error), "outcome_unknown": False, "ran": False}))
             raise
-    if session.json:
+    if context.json:
         fields = {"lock": name, "ok": not outcome.lost, "token": outcome.token, "status": outcome.status}
         fields |= {"ran": True, "released": outcome.released}
         fields |= {"error": "LockLost", "message": outcome.lost} if outcome.lost else {}
-        announce(as_json(with_exact_numbers(fields)))
+        print_result(as_json(with_string_numbers(fields)))
     raise click.exceptions.Exit(EXIT_LOCK_LOST if outcome.lost else outcome.status)
 
 

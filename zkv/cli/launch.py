@@ -13,24 +13,32 @@ from zkv import __version__
 from zkv.cli.commands.start import start
 from zkv.cli.commands.upgrade import upgrade
 from zkv.cli.common.launcher_context import (
-    ask_launcher,
+    call_launcher,
     export_lines,
+    launcher_secret,
     process_table,
-    run_dir_of,
+    resolve_run_dir,
     run_dir_option,
-    secret_of,
 )
-from zkv.cli.common.options import EXIT_INTERRUPTED, Commands, Failure, Size, ask_first, held_by, yes_option
+from zkv.cli.common.options import (
+    EXIT_INTERRUPTED,
+    CommandGroup,
+    Failure,
+    Size,
+    confirm_or_exit,
+    describe_key_count,
+    yes_option,
+)
 from zkv.cli.common.output import echo
 from zkv.errors import LaunchError, NoAnswer, ZkvError
 from zkv.launcher.spec import MANAGER
 from zkv.text.render import as_json, counted
 
-_QUEUE_S: Final = 86_400.0
+_QUEUE_TIMEOUT_S: Final = 86_400.0
 """How long `add` waits for a machine."""
-_START_S: Final = 600.0
+_START_TIMEOUT_S: Final = 600.0
 """How long `add` and `restart` wait for a node to listen, which takes long on an overloaded machine."""
-_STOP_S: Final = 60.0
+_STOP_TIMEOUT_S: Final = 60.0
 
 EPILOG = """\
 Examples:
@@ -54,7 +62,7 @@ one run directory); 3 no cluster runs, or the cluster could not be started.
 """
 
 
-@click.group(cls=Commands, epilog=EPILOG, context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(cls=CommandGroup, epilog=EPILOG, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(__version__, prog_name="zkv-launch")
 def main() -> None:
     """Start, watch, disturb and stop a cluster of processes, on this machine or on others."""
@@ -82,23 +90,23 @@ def status(json_: bool, run_dir: Path | None) -> None:
 
     This is about processes. What the cluster itself says (health, who serves what): zkv-admin status.
     """
-    answer = ask_launcher(run_dir, do="status")
+    reply = call_launcher(run_dir, do="status")
     if json_:
-        echo(as_json(answer["status"]))
+        echo(as_json(reply["status"]))
         return
-    if answer["phase"] != "running":
-        echo(f"The cluster is {answer['phase']}.\n")
-    echo(process_table(answer["status"], with_state=True))
+    if reply["phase"] != "running":
+        echo(f"The cluster is {reply['phase']}.\n")
+    echo(process_table(reply["status"], with_state=True))
 
 
 @main.command(epilog='Example:\n\n  (eval "$(zkv-launch env)"; srun python train.py)\n')
 @run_dir_option
 def env(run_dir: Path | None) -> None:
     """Print the variables by which clients find the cluster, as commands for a shell."""
-    found = ask_launcher(run_dir, do="status")["status"]
+    found = call_launcher(run_dir, do="status")["status"]
     if not found["manager"]["endpoint"]:
         raise Failure("the cluster still waits for its machines", 3)
-    echo("\n".join(export_lines(found["manager"]["endpoint"], found.get("client_secret") or secret_of(run_dir))))
+    echo("\n".join(export_lines(found["manager"]["endpoint"], found.get("client_secret") or launcher_secret(run_dir))))
 
 
 @main.command(
@@ -135,13 +143,18 @@ def add(
     """Start N further nodes."""
     if count is not None and count_ is not None:
         raise click.UsageError("say N or --count N, not both")
-    wish: dict[str, Any] = {"zone": zone, "weight": weight, "memory_limit_bytes": memory_limit, "timeout_s": _START_S}
-    if run_dir_of(run_dir).read().get("on"):
-        wish["timeout_s"] = _QUEUE_S
+    request: dict[str, Any] = {
+        "zone": zone,
+        "weight": weight,
+        "memory_limit_bytes": memory_limit,
+        "timeout_s": _START_TIMEOUT_S,
+    }
+    if resolve_run_dir(run_dir).read().get("on"):
+        request["timeout_s"] = _QUEUE_TIMEOUT_S
         if not json_:
             echo("asking for machines; that goes on after Ctrl-C, as `zkv-launch status` shows")
     try:
-        nodes = ask_launcher(run_dir, do="add", count=count or count_ or 1, **wish)["nodes"]
+        nodes = call_launcher(run_dir, do="add", count=count or count_ or 1, **request)["nodes"]
     except Failure as error:
         if json_ and isinstance(error.__cause__, LaunchError) and error.__cause__.nodes:
             _print_nodes(error.__cause__.nodes)
@@ -152,7 +165,7 @@ def add(
             echo(f"{node['name']} listens on {node['endpoint']} (pid {node['pid']})")
     try:
         if wait:
-            health = _await_rest(run_dir, names, quiet=json_)
+            health = _wait_for_rebalance(run_dir, names, quiet=json_)
             if not json_:
                 echo(f"Everything is where it should be; the cluster is {health}.")
     except (ZkvError, Failure) as error:
@@ -170,26 +183,26 @@ def _print_nodes(nodes: list[dict[str, Any]]) -> None:
     echo(as_json({"nodes": nodes}))
 
 
-def _await_rest(run_dir: Path | None, names: list[str], *, quiet: bool) -> str:
+def _wait_for_rebalance(run_dir: Path | None, names: list[str], *, quiet: bool) -> str:
     """Wait until the nodes called `names` have their share; returns the health of the cluster."""
     from contextlib import nullcontext
 
     from zkv.cli.common.live import progress
     from zkv.runtime.client.admin_link import AdminLink
-    from zkv.runtime.client.admin_waits import settling
-    from zkv.text.cluster import shares
+    from zkv.runtime.client.admin_waits import poll_until_settled
+    from zkv.text.cluster import target_copies
 
     def launched() -> Any:
-        return ask_launcher(run_dir, do="status", timeout_s=_START_S)["status"]
+        return call_launcher(run_dir, do="status", timeout_s=_START_TIMEOUT_S)["status"]
 
     manager = launched()["manager"]["endpoint"]
     label = f"{', '.join(names)} given {'its' if len(names) == 1 else 'their'} share"
     bar = nullcontext(lambda done, total: None) if quiet else progress(label, "copies")
     health, total = "", 0
     try:
-        with AdminLink(manager, timeout_s=30.0, secret=secret_of(run_dir)) as link, bar as show:
-            for status in settling(link, lambda: launched()["nodes"]):
-                share = {} if status["layout"] else shares(status)
+        with AdminLink(manager, timeout_s=30.0, secret=launcher_secret(run_dir)) as link, bar as show:
+            for status in poll_until_settled(link, lambda: launched()["nodes"]):
+                share = {} if status["layout"] else target_copies(status)
                 held = {node["name"]: node["primaries"] + node["backups"] for node in status["nodes"]}
                 total = round(sum(share.get(name, 0) for name in names))
                 if total:
@@ -214,17 +227,17 @@ def stop(yes: bool, run_dir: Path | None) -> None:
     """
     from zkv.launcher.files.data_check import has_node_data
 
-    where = f"the cluster in {run_dir_of(run_dir)}"
-    data_dir, on, phase = map(run_dir_of(run_dir).read().get, ("data_dir", "on", "phase"))
-    if on and not ask_launcher(run_dir, do="status")["status"]["data"]:
+    where = f"the cluster in {resolve_run_dir(run_dir)}"
+    data_dir, on, phase = map(resolve_run_dir(run_dir).read().get, ("data_dir", "on", "phase"))
+    if on and not call_launcher(run_dir, do="status")["status"]["data"]:
         data_dir = None
     if not yes and data_dir is None and sys.stdin.isatty():
-        answer = ask_launcher(run_dir, do="status")
-        if answer["phase"] == "running" and (
-            held := held_by(answer["status"]["manager"]["endpoint"], secret_of(run_dir))
+        reply = call_launcher(run_dir, do="status")
+        if reply["phase"] == "running" and (
+            held := describe_key_count(reply["status"]["manager"]["endpoint"], launcher_secret(run_dir))
         ):
-            ask_first(f"Stop {where}, which holds {held}?", yes=yes)
-    outcome = ask_launcher(run_dir, do="stop", until_gone=True, timeout_s=_STOP_S)
+            confirm_or_exit(f"Stop {where}, which holds {held}?", yes=yes)
+    outcome = call_launcher(run_dir, do="stop", until_gone=True, timeout_s=_STOP_TIMEOUT_S)
     unreached = outcome.get("unreached")
     if outcome.get("killed"):
         echo(f"Warning: killed because they did not end in time: {', '.join(outcome['killed'])}", err=True)
@@ -236,7 +249,7 @@ def stop(yes: bool, run_dir: Path | None) -> None:
     if unreached:
         text = f"what runs on {', '.join(unreached)} is out of reach: start and stop once more when that is back"
         echo(f"Warning: {text}", err=True)
-    if not on and data_dir not in (None, str(run_dir_of(run_dir).path / "data")):
+    if not on and data_dir not in (None, str(resolve_run_dir(run_dir).path / "data")):
         start += f" --data-dir {shlex.quote(str(data_dir))}"
     state = f"is stopped except on {', '.join(unreached)}" if unreached else "is stopped"
     if not_saved := outcome.get("not_saved"):
@@ -260,8 +273,8 @@ def restart(what: str, run_dir: Path | None) -> None:
     A manager that runs is ended first. A node comes back with the data on its disk, which is used if no other node has
     them; else the others fill it.
     """
-    answer = ask_launcher(run_dir, do="restart", name=what, timeout_s=_START_S)
-    started = answer if what == MANAGER else answer["nodes"][0]
+    reply = call_launcher(run_dir, do="restart", name=what, timeout_s=_START_TIMEOUT_S)
+    started = reply if what == MANAGER else reply["nodes"][0]
     echo(f"{what} listens on {started['endpoint']} (pid {started['pid']})")
 
 
@@ -300,19 +313,19 @@ def kill(names: tuple[str, ...], signal_name: str, after_s: float, yes: bool, ru
     Several are signalled in the same instant. With KILL it returns when they are dead. On a terminal it asks first, if
     they are so many that keys are lost.
     """
-    signal_name, directory = signal_name.upper(), run_dir_of(run_dir)
+    signal_name, directory = signal_name.upper(), resolve_run_dir(run_dir)
     copies = directory.read().get("replicas")
     nodes = {name for name in names if not name.startswith(MANAGER)}
     if signal_name == "KILL" and copies and len(nodes) >= copies:
         lost = f"It has {counted(copies, 'copy', 'copies')} of each key, so keys may be lost."
-        ask_first(f"Kill {counted(len(nodes), 'node')} of the cluster in {directory}? {lost}", yes=yes)
+        confirm_or_exit(f"Kill {counted(len(nodes), 'node')} of the cluster in {directory}? {lost}", yes=yes)
     try:
-        answer = ask_launcher(run_dir, do="kill", names=list(dict.fromkeys(names)), signal=signal_name, after_s=after_s)
+        reply = call_launcher(run_dir, do="kill", names=list(dict.fromkeys(names)), signal=signal_name, after_s=after_s)
     except Failure as error:
         if not isinstance(error.__cause__, NoAnswer):
             raise
         raise Failure(f"{error}, so some of {', '.join(names)} may be signalled: see `zkv-launch status`", 3) from None
-    for name, pid in answer["pids"].items():
+    for name, pid in reply["pids"].items():
         when = f"will be sent SIG{signal_name} in {after_s:g} s" if after_s else f"was sent SIG{signal_name}"
         echo(f"{name} (pid {pid or 'none yet'}) of the cluster in {directory} {when}")
 

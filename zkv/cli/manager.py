@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from zkv import __version__
-from zkv.cli.common.options import CONTEXT, Command, chosen, setting_options
+from zkv.cli.common.options import CONTEXT, Command, select_settings, setting_options
 from zkv.cli.common.output import start_logging
 from zkv.core.settings import ClusterSettings, ManagerConfig
 
@@ -42,8 +42,8 @@ def main(**options: Any) -> None:
 
     It is not on the path of a read or write: a cluster goes on without its manager until a node fails.
     """
-    cluster = ClusterSettings(**chosen(ClusterSettings, options))
-    config = ManagerConfig(**chosen(ManagerConfig, options), cluster=cluster)
+    cluster = ClusterSettings(**select_settings(ClusterSettings, options))
+    config = ManagerConfig(**select_settings(ManagerConfig, options), cluster=cluster)
 
     from zkv.runtime.manager.server import run  # after the checks: `--help` and usage errors need no ZeroMQ
 

@@ -13,7 +13,15 @@ from typing import Any
 import click
 
 from zkv import __version__
-from zkv.cli.common.options import CONTEXT, MANAGER_HELP, Command, chosen, location_of, manager_of, setting_options
+from zkv.cli.common.options import (
+    CONTEXT,
+    MANAGER_HELP,
+    Command,
+    resolve_location,
+    resolve_manager,
+    select_settings,
+    setting_options,
+)
 from zkv.cli.common.output import echo, start_logging
 from zkv.core.settings import NodeConfig
 
@@ -47,13 +55,13 @@ def main(**options: Any) -> None:
     """Run one storage node."""
     if options["boot_id"] is not None:  # accepted for old scripts; a reused boot id would break SAFETY 2
         echo("Warning: --boot-id is ignored, because each start of a node needs a new id: remove it", err=True)
-    location = location_of(options["manager"])
+    location = resolve_location(options["manager"])
     if location.timeout_s is not None:
         echo("Warning: timeout_s in the manager's URL is ignored, because a node waits for its manager", err=True)
-    options["manager"] = manager_of(options["manager"])
+    options["manager"] = resolve_manager(options["manager"])
     if options["secret"] is None and location.secret:
         options["secret"] = os.path.expanduser(location.secret)
-    config = NodeConfig(**chosen(NodeConfig, options))
+    config = NodeConfig(**select_settings(NodeConfig, options))
 
     from zkv.runtime.node.server import run  # after the checks: `--help` and usage errors need no ZeroMQ
 

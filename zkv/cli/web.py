@@ -11,11 +11,11 @@ from pathlib import Path
 import click
 
 from zkv import __version__
-from zkv.cli.common.options import CONTEXT, MANAGER_HELP, SECRET_OPTION, Command, location_of
+from zkv.cli.common.options import CONTEXT, MANAGER_HELP, SECRET_OPTION, Command, resolve_location
 from zkv.cli.common.output import echo
 from zkv.core.settings import WILDCARDS, is_loopback, join_endpoint
 from zkv.errors import SettingError
-from zkv.runtime.client.discovery import find_secret, is_launched, usual_run_dir
+from zkv.runtime.client.discovery import default_run_dir, find_secret, is_launched
 from zkv.runtime.transport.resolver import wait_for_addresses
 from zkv.web import PORT, check_installed
 
@@ -59,19 +59,19 @@ def main(
     """Serve a live page of a cluster, and /metrics for Prometheus."""
     check_installed()
     from zkv.launcher.files.rundir import RunDir
-    from zkv.web.access import address_of, token_of
+    from zkv.web.access import derive_token, page_url
 
     host = host.removeprefix("[").removesuffix("]")
-    location, run_dir = location_of(manager), RunDir(Path(usual_run_dir()))
+    location, run_dir = resolve_location(manager), RunDir(Path(default_run_dir()))
     manager, timeout_s = location.managers, 5.0 if location.timeout_s is None else location.timeout_s
     secret = find_secret(manager)
-    token = token_of(secret)
+    token = derive_token(secret)
     if not (token or insecure or is_loopback(join_endpoint(host, port))):
         raise SettingError(f"whoever reaches {host} could read every key: close the cluster, or say --insecure")
     if allow_faults and not is_launched(manager):
         raise SettingError(f"--allow-faults needs this cluster's launcher, and finds none in {run_dir} (ZKV_RUN_DIR)")
     listener = _listen(host, port) if listen_fd is None else socket.socket(fileno=listen_fd)
-    address = address_of(socket.gethostname() if host in WILDCARDS else host, listener.getsockname()[1], token)
+    address = page_url(socket.gethostname() if host in WILDCARDS else host, listener.getsockname()[1], token)
     echo(f"The cluster at {manager} is shown at {address}")
     if location.namespace is not None:
         echo(f"Only keys of the namespace {location.namespace} are listed; all else shows the whole cluster.")
@@ -83,21 +83,21 @@ def main(
     from zkv.client import Client
     from zkv.monitor.observer import Observer
     from zkv.runtime.client.admin_link import AdminLink
-    from zkv.web.faults import Saboteur
-    from zkv.web.keys import undecoding
+    from zkv.web.faults import FaultInjector
+    from zkv.web.keys import without_decoding
     from zkv.web.server import serve
 
     observer = Observer(AdminLink(manager, secret=secret))
     with (
         Client(manager, timeout_s, secret=secret) as kv,
-        undecoding(Client(manager, timeout_s, secret=secret, namespace=location.namespace)) as browser,
+        without_decoding(Client(manager, timeout_s, secret=secret, namespace=location.namespace)) as browser,
     ):
-        saboteur = Saboteur(run_dir, kv, secret, observer) if allow_faults else None
+        injector = FaultInjector(run_dir, kv, secret, observer) if allow_faults else None
         serve(
             listener,
             observer,
             browser,
-            saboteur,
+            injector,
             token=token,
             any_name=insecure or bool(token),
             allow_changes=allow_changes,

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 __all__ = ["AsyncClient", "CallReport", "Client", "DeleteResult", "Entry", "Event", "Map", "PutResult"]
 
-_HOMES = {
+_MODULES = {
     "AsyncClient": "zkv.client.async_client",
     "Client": "zkv.client.sync_client",
     "Event": "zkv.client.events",
@@ -47,4 +47,4 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     import importlib  # imports only what the program uses: asyncio alone takes as long as all of zkv
 
-    return getattr(importlib.import_module(_HOMES.get(name, "zkv.client.results")), name)
+    return getattr(importlib.import_module(_MODULES.get(name, "zkv.client.results")), name)

@@ -13,7 +13,7 @@ from zkv.core import operations
 from zkv.core.durations import Duration, seconds
 from zkv.core.namespaces import MARKER, is_reserved
 from zkv.core.protocol import wire
-from zkv.core.settings import KEY_BYTES_MOST
+from zkv.core.settings import MAX_KEY_BYTES
 from zkv.errors import UsageError
 from zkv.values import check_keys
 from zkv.values.codes import short
@@ -39,11 +39,11 @@ def ack_level(ack: str | None) -> int:
     return wire.ACK_LEVELS[ack]
 
 
-def checked(key: Key) -> Key:
+def checked_key(key: Key) -> Key:
     """Return the key. Raises UsageError if it is invalid."""
-    if type(key) is not str or not key.isascii() or len(key) > KEY_BYTES_MOST or key < "\1":
+    if type(key) is not str or not key.isascii() or len(key) > MAX_KEY_BYTES or key < "\1":
         key = check_keys((key,))[0]
-        _refuse_reserved(key)
+        _reject_reserved(key)
     return key
 
 
@@ -56,11 +56,11 @@ def checked_keys(keys: Sequence[Key]) -> Sequence[Key]:
         if not keys or ((lowest := min(keys)) and ord(lowest[:1])):  # no key begins with NUL, as the marker does
             return keys
     for key in keys:
-        _refuse_reserved(key)
+        _reject_reserved(key)
     return keys
 
 
-def _refuse_reserved(key: Key) -> None:
+def _reject_reserved(key: Key) -> None:
     if is_reserved(key):
         raise UsageError(
             f"the key {short(key)} begins with {MARKER!r}, which is reserved for the stored keys of namespaces: open "
@@ -68,7 +68,7 @@ def _refuse_reserved(key: Key) -> None:
         )
 
 
-def warn_of_pattern(prefix: Key) -> None:
+def warn_if_pattern(prefix: Key) -> None:
     """Warn that a prefix such as `user:*` is no pattern. This is no error, because a key may contain a *."""
     text = prefix if isinstance(prefix, str) else prefix.decode("latin-1")
     before, star, _ = text.partition("*")
@@ -85,7 +85,7 @@ def warn_of_pattern(prefix: Key) -> None:
     )
 
 
-def lifetime_ms(ttl_s: Duration | None, *, required: bool = False) -> int:
+def checked_ttl_ms(ttl_s: Duration | None, *, required: bool = False) -> int:
     """Return a time to live in milliseconds; 0: for ever. Raises UsageError."""
     if ttl_s is None and not required:
         return 0
@@ -105,7 +105,7 @@ def checked_version(version: Any) -> int:
     return version
 
 
-def condition_of(if_absent: bool, if_present: bool, if_version: int | None) -> tuple[int, int | None]:
+def put_condition(if_absent: bool, if_present: bool, if_version: int | None) -> tuple[int, int | None]:
     """Return the operation and the operand of a put with a condition. Raises UsageError for more than one condition."""
     given = bool(if_absent) + bool(if_present) + (if_version is not None)
     if given > 1:

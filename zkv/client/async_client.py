@@ -12,17 +12,17 @@ from collections.abc import AsyncIterator, Callable, Generator, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, overload
 
-from zkv.client.arguments import checked
+from zkv.client.arguments import checked_key
 from zkv.client.namespaces import in_namespace
 from zkv.client.operations import Operations
-from zkv.client.options import Configured, documented
+from zkv.client.options import ClientBase, client_docstring
 from zkv.client.pipelines import AsyncPipeline
-from zkv.client.plans import AnyOf, Awaiting, Begin, GiveUp, LearnMap, Many, One, Pause, run_with
-from zkv.client.recipes.locks import PARTING_S, AsyncLock
+from zkv.client.plans import Awaiting, Begin, Cancel, FetchMap, Many, One, Pause, WaitAny, bind_operations
+from zkv.client.recipes.locks import CLEANUP_S, AsyncLock
 from zkv.client.recipes.update import UpdateOperations
 from zkv.client.recipes.waits import WaitOperations
 from zkv.client.results import DeleteResult, Entry, Key, PutResult
-from zkv.client.scan import ScanOperations, Walk
+from zkv.client.scan import Scan, ScanOperations
 from zkv.client.translate import call_of, outcome_of
 from zkv.client.watch import AsyncWatch
 from zkv.core.durations import Duration, seconds
@@ -31,7 +31,7 @@ from zkv.core.shardmap import ShardMap
 from zkv.errors import ClosedError, Unavailable
 from zkv.runtime import timers
 from zkv.runtime.client.async_connection import AsyncConnection
-from zkv.runtime.client.shared_connections import Retired, enter
+from zkv.runtime.client.shared_connections import ConnectionRetired, acquire_connection
 from zkv.runtime.clock import now_ms
 
 if TYPE_CHECKING:
@@ -43,8 +43,8 @@ if TYPE_CHECKING:
     from zkv.client.recipes.queues import AsyncWorkQueue
 
 
-class AsyncClient(Configured, Operations, ScanOperations, UpdateOperations, WaitOperations, Awaiting):
-    __doc__ = documented(
+class AsyncClient(ClientBase, Operations, ScanOperations, UpdateOperations, WaitOperations, Awaiting):
+    __doc__ = client_docstring(
         """\
         A client of one cluster whose calls are awaited; the methods are those of `Client`.
 
@@ -131,11 +131,11 @@ class AsyncClient(Configured, Operations, ScanOperations, UpdateOperations, Wait
         >>> asyncio.run(fruits())
         [('fruit:apple', 1), ('fruit:pear', 2)]
         """
-        return self._scan(Walk(wire.SCAN_ENTRIES, checked(prefix), timeout_s))
+        return self._scan(Scan(wire.SCAN_ENTRIES, checked_key(prefix), timeout_s))
 
-    async def _scan(self, walk: Walk) -> AsyncIterator[Entry]:
-        while not walk.over:
-            for page in await self._walk_on(walk):
+    async def _scan(self, scan: Scan) -> AsyncIterator[Entry]:
+        while not scan.done:
+            for page in await self._next_pages(scan):
                 for entry in self._entries(page):
                     yield entry
 
@@ -239,7 +239,7 @@ class AsyncClient(Configured, Operations, ScanOperations, UpdateOperations, Wait
         >>> asyncio.run(count())
         3
         """
-        return self._sent(self._live().core)
+        return self._collect_stats(self._get_connection().core)
 
     # --- life ------------------------------------------------------------------------------------------------------
 
@@ -256,9 +256,9 @@ class AsyncClient(Configured, Operations, ScanOperations, UpdateOperations, Wait
         zkv.errors.ClosedError: this client is closed
         """
         loop = asyncio.get_running_loop()
-        if releasing := [one for one in self._releasing if one.get_loop() is loop]:
-            await timers.wait_first({asyncio.gather(*releasing, return_exceptions=True)}, 2 * PARTING_S)
-        self._leave()
+        if releasing := [one for one in self._lock_releases if one.get_loop() is loop]:
+            await timers.wait_first({asyncio.gather(*releasing, return_exceptions=True)}, 2 * CLEANUP_S)
+        self._disconnect()
 
     async def __aenter__(self) -> Self:
         return self
@@ -273,29 +273,29 @@ class AsyncClient(Configured, Operations, ScanOperations, UpdateOperations, Wait
     def _connect(self) -> AsyncConnection:
         """Return the connection that this client shares with similar ones in the same loop."""
         loop = asyncio.get_running_loop()
-        return enter(self._user, AsyncConnection, self.manager, loop=loop, **self._connection_options())
+        return acquire_connection(self._user, AsyncConnection, self.manager, loop=loop, **self._connection_options())
 
-    def _live(self) -> AsyncConnection:
+    def _get_connection(self) -> AsyncConnection:
         """Return the connection; a new one after a fork, an error during a turn, or the end of its cluster or loop."""
         if self._user.closed:
             raise ClosedError("this client is closed")
         connection = self._connection
         if connection is None or not self._is_usable(connection):
-            self._look_for_cluster()
+            self._discover_cluster()
             connection = self._connection = self._connect()
-            self._former = connection.core.counts.copy()
+            self._stats_baseline = connection.core.counts.copy()
         return connection
 
     async def _run(self, plan: Any) -> Any:
         """Run a plan to its end."""
         kind = type(plan)
-        if kind is LearnMap and (known := self._live().fresh_map) is not None:
+        if kind is FetchMap and (known := self._get_connection().fresh_map) is not None:
             return known
-        if kind is One or kind is Many or kind is LearnMap:
+        if kind is One or kind is Many or kind is FetchMap:
             timeout_ms = self._timeout_ms(plan.timeout_s)
             start_ms = now_ms()
             while True:
-                connection = self._live()  # first, because it may find the namespace in ZKV_MANAGER
+                connection = self._get_connection()  # first, because it may find the namespace in ZKV_MANAGER
                 sent = plan if self.namespace is None else in_namespace(self.namespace, plan)
                 call = call_of(sent, start_ms, timeout_ms)
                 try:
@@ -304,32 +304,32 @@ class AsyncClient(Configured, Operations, ScanOperations, UpdateOperations, Wait
                         with self._reporting(call):
                             return outcome_of(sent, call, connection.map, self.manager)
                     return outcome_of(sent, call, connection.map, self.manager)
-                except Retired:
+                except ConnectionRetired:
                     if now_ms() >= call.deadline_ms:
                         raise
         if kind is Pause:
             return await timers.sleep(plan.seconds)
-        if kind is AnyOf:
-            return await self._any_of(plan)
+        if kind is WaitAny:
+            return await self._wait_any(plan)
         if kind is Begin:
-            connection = self._live()
+            connection = self._get_connection()
             sent = plan.plan if self.namespace is None else in_namespace(self.namespace, plan.plan)
             call = call_of(sent, now_ms(), self._timeout_ms(sent.timeout_s))
             return connection.begin(call, self._user)
-        if kind is GiveUp:
-            for one in plan.standing:
-                one.home.give_up((one,))
+        if kind is Cancel:
+            for one in plan.pending:
+                one.connection.give_up((one,))
             return None
-        return await self._walk(plan)
+        return await self._run_procedure(plan)
 
-    async def _any_of(self, plan: AnyOf) -> ShardMap:
-        connection = self._live()
-        if any(one.home is not connection for one in plan.standing):
+    async def _wait_any(self, plan: WaitAny) -> ShardMap:
+        connection = self._get_connection()
+        if any(one.connection is not connection for one in plan.pending):
             raise Unavailable("the connection of these calls is no more")
-        await connection.wait_any(plan.standing, 1000 * plan.seconds, self._user)
+        await connection.wait_any(plan.pending, 1000 * plan.seconds, self._user)
         return connection.core.map
 
-    async def _walk(self, steps: Generator[Any, Any, Any]) -> Any:
+    async def _run_procedure(self, steps: Generator[Any, Any, Any]) -> Any:
         """Run a procedure: after each step it is sent the outcome."""
         try:
             step = next(steps)
@@ -346,5 +346,5 @@ class AsyncClient(Configured, Operations, ScanOperations, UpdateOperations, Wait
             steps.close()  # at once, and not whenever it is garbage-collected
 
 
-run_with(AsyncClient, AsyncClient._run)
+bind_operations(AsyncClient, AsyncClient._run)
 __all__ = ["AsyncClient"]

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
-from zkv.client.namespaces import visible
+from zkv.client.namespaces import strip_namespace
 from zkv.client.operations import call_error
 from zkv.client.plans import Many
 from zkv.client.results import Key
@@ -66,11 +66,11 @@ def tokens_plan(
 def events_of(value: Any, prefix: Key = "") -> Sequence[tuple[int, int, Key, Any]]:
     """Return (version, kind, key, encoded value) of each event found for a stored prefix. Raises ProtocolError."""
     try:
-        packed, kinds, keys, values, _ = messages.News(*value)
+        packed, kinds, keys, values, _ = messages.WatchEvents(*value)
         versions = wire.unpack_u64(packed)
         if not set(kinds) <= KINDS.keys() or any(late <= early for early, late in pairwise(versions)):
             raise ProtocolError("a node sent events of an unknown kind, or out of order")
-        keys, *columns = visible(prefix, keys, versions, kinds, values)
+        keys, *columns = strip_namespace(prefix, keys, versions, kinds, values)
         return list(zip(columns[0], columns[1], keys, columns[2], strict=True))
     except (TypeError, ValueError, AttributeError, IndexError) as error:
         raise ProtocolError(f"a node sent events that cannot be read: {error}") from error

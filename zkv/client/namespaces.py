@@ -12,10 +12,10 @@ from typing import Any
 
 from zkv.client.plans import Many, One
 from zkv.client.results import Key
-from zkv.core.client.calls import Answer, Call
+from zkv.core.client.calls import Call, OpResult
 from zkv.core.namespaces import hidden_from, prefix_of, split
 from zkv.core.protocol import wire
-from zkv.core.settings import KEY_BYTES_MOST
+from zkv.core.settings import MAX_KEY_BYTES
 from zkv.core.shardmap import ShardMap
 from zkv.values import check_keys
 
@@ -32,26 +32,26 @@ def in_namespace(namespace: str, plan: Any) -> Any:
     """Return a copy of the plan with stored keys. Raises TooLarge if the prefix makes a key too long."""
     prefix = prefix_of(namespace)
     if type(plan) is One:
-        return _one(prefix, plan)
-    return _many(prefix, plan) if type(plan) is Many and not plan.stored else plan
+        return _prefix_one(prefix, plan)
+    return _prefix_many(prefix, plan) if type(plan) is Many and not plan.stored else plan
 
 
-def visible(prefix: Key, keys: Sequence[Any], *columns: Sequence[Any]) -> list[Any]:
+def strip_namespace(prefix: Key, keys: Sequence[Any], *columns: Sequence[Any]) -> list[Any]:
     """Return the keys that a node sent for a stored prefix as the program names them, followed by their other columns.
 
     Nodes of zkv 0.1 also send the keys of namespaces to a client without one. Those rows are removed.
     """
-    if cut := len(prefix) - len(split(prefix)[1]):
-        return [[key[cut:] for key in keys], *columns]
+    if prefix_length := len(prefix) - len(split(prefix)[1]):
+        return [[key[prefix_length:] for key in keys], *columns]
     if hidden := hidden_from(prefix):
-        places = [place for place, key in enumerate(keys) if not key.startswith(hidden)]
-        if len(places) < len(keys):
-            return [column and [column[place] for place in places] for column in (keys, *columns)]
+        indexes = [index for index, key in enumerate(keys) if not key.startswith(hidden)]
+        if len(indexes) < len(keys):
+            return [column and [column[index] for index in indexes] for column in (keys, *columns)]
     return [keys, *columns]
 
 
-def _one(prefix: str, plan: One[Any]) -> One[Any]:
-    def finish(answer: Answer, shard_map: ShardMap) -> Any:
+def _prefix_one(prefix: str, plan: One[Any]) -> One[Any]:
+    def finish(answer: OpResult, shard_map: ShardMap) -> Any:
         if answer.status == wire.TOO_LARGE:
             _add_prefix_length(answer.value, prefix)
         return plan.finish(answer, shard_map)
@@ -69,13 +69,13 @@ def _one(prefix: str, plan: One[Any]) -> One[Any]:
     )
 
 
-def _many(prefix: str, plan: Many[Any]) -> Many[Any]:
+def _prefix_many(prefix: str, plan: Many[Any]) -> Many[Any]:
     def finish(call: Call, shard_map: ShardMap) -> Any:
         _, values, statuses, _ = call.columns()
         if wire.TOO_LARGE in statuses:
-            for figures, status in zip(values, statuses, strict=True):
+            for limits, status in zip(values, statuses, strict=True):
                 if status == wire.TOO_LARGE:
-                    _add_prefix_length(figures, prefix)
+                    _add_prefix_length(limits, prefix)
         return plan.finish(call, shard_map)
 
     stored = copy(plan)
@@ -84,8 +84,8 @@ def _many(prefix: str, plan: Many[Any]) -> Many[Any]:
 
 
 def _prefixed(prefix: str, keys: Sequence[Key]) -> list[Key]:
-    if 4 * max(map(len, keys), default=0) + len(prefix) > KEY_BYTES_MOST:
-        check_keys(keys, KEY_BYTES_MOST - len(prefix))  # a longer key would make the node refuse the whole request
+    if 4 * max(map(len, keys), default=0) + len(prefix) > MAX_KEY_BYTES:
+        check_keys(keys, MAX_KEY_BYTES - len(prefix))  # a longer key would make the node refuse the whole request
     binary = prefix.encode()
     return [prefix + key if isinstance(key, str) else binary + key for key in keys]
 

@@ -11,15 +11,15 @@ from typing import Any, Final
 
 from zkv.runtime.clock import now_ms
 
-ROWS: Final = 20
-DRAW_S: Final = 0.3
+MAX_ROWS: Final = 20
+REDRAW_S: Final = 0.3
 """What is done sooner gets no bar."""
 
 
 def table(caption: str, head: Sequence[str], rows: Iterable[Sequence[object]], link: str | None = None) -> str:
     cells = ["".join(f"<td>{escape(str(cell))}</td>" for cell in row) for row in rows]
-    more = f"… and {len(cells) - ROWS:,} more" * (len(cells) > ROWS)
-    lines = ["".join(f"<th>{name}</th>" for name in head), *cells[:ROWS]] if cells else []
+    more = f"… and {len(cells) - MAX_ROWS:,} more" * (len(cells) > MAX_ROWS)
+    lines = ["".join(f"<th>{name}</th>" for name in head), *cells[:MAX_ROWS]] if cells else []
     page = f' · <a href="{escape(link)}" target="_blank">See it live</a>' if link else ""
     return (
         f"<div><b>{escape(caption)}</b>{page}<table>{''.join(f'<tr>{line}</tr>' for line in lines)}</table>{more}</div>"
@@ -32,25 +32,25 @@ def brief(value: Any) -> str:
     return short.repr(value)
 
 
-def of_status(status: Mapping[str, Any], link: str | None) -> str:
+def status_table(status: Mapping[str, Any], link: str | None) -> str:
     from zkv.text.cluster import headline, node_table
 
     return table(headline(status), *node_table(status), link)
 
 
 @contextmanager
-def bar(label: str) -> Iterator[Callable[[int], None]]:
+def progress_bar(label: str) -> Iterator[Callable[[int], None]]:
     """The block says how much is left. Outside of a notebook nothing is shown."""
     shell = sys.modules["IPython"].get_ipython() if "IPython" in sys.modules else None
     handle: Any = None
-    most, drawn_s = 1, now_ms() / 1000
+    total, drawn_s = 1, now_ms() / 1000
 
     def show(left: int) -> None:
-        nonlocal handle, most, drawn_s
-        most = max(most, left)
-        if hasattr(shell, "kernel") and now_ms() / 1000 - drawn_s >= DRAW_S:
+        nonlocal handle, total, drawn_s
+        total = max(total, left)
+        if hasattr(shell, "kernel") and now_ms() / 1000 - drawn_s >= REDRAW_S:
             drawn_s, display = now_ms() / 1000, sys.modules["IPython.display"]
-            drawn = display.HTML(f'<progress max="{most}" value="{most - left}"></progress> {escape(label)}')
+            drawn = display.HTML(f'<progress max="{total}" value="{total - left}"></progress> {escape(label)}')
             handle = handle or display.display(drawn, display_id=True)
             handle.update(drawn)
 

@@ -12,13 +12,21 @@ from itertools import repeat
 from math import inf, isfinite
 from typing import TYPE_CHECKING, Any, Final
 
-from zkv.client.arguments import ack_level, checked, checked_keys, checked_version, condition_of, lifetime_ms, read_op
+from zkv.client.arguments import (
+    ack_level,
+    checked_key,
+    checked_keys,
+    checked_ttl_ms,
+    checked_version,
+    put_condition,
+    read_op,
+)
 from zkv.client.namespaces import stored_key
-from zkv.client.plans import LearnMap, Many, One, Operation, Step, operation
+from zkv.client.plans import FetchMap, Many, One, Operation, Step, operation
 from zkv.client.results import DeleteResult, Entry, Key, PutResult
-from zkv.client.translate import check_status, error_of, refusal_of
+from zkv.client.translate import check_status, error_of, rejection_of
 from zkv.core import operations
-from zkv.core.client.calls import Answer, Call
+from zkv.core.client.calls import Call, OpResult
 from zkv.core.durations import Duration
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap, shard_of
@@ -26,7 +34,7 @@ from zkv.errors import UsageError, WrongType, ZkvError
 from zkv.values import Encoding, plain
 
 
-class _OtherName:
+class _MisnamedMethod:
     """A method that other stores have and zkv calls differently. Looking it up raises an AttributeError with advice.
 
     Unlike `__getattr__`, a descriptor does not slow down the lookup of other attributes.
@@ -42,7 +50,7 @@ class _OtherName:
     def __set_name__(self, owner: type, name: str) -> None:
         self._name = name
 
-    def __get__(self, instance: object, owner: type) -> _OtherName:
+    def __get__(self, instance: object, owner: type) -> _MisnamedMethod:
         if instance is None:
             return self  # tools look up every name that dir() lists for a class
         # With name=None, Python does not add its own suggestion ("Did you mean: 'get'?").
@@ -51,19 +59,19 @@ class _OtherName:
         )
 
 
-class _OtherNames:
+class _MethodHints:
     """Points users of other stores to the methods of zkv."""
 
     if not TYPE_CHECKING:
-        set = _OtherName("put(key, value, ttl_s=…)")
-        expire = _OtherName("touch(key, ttl_s)")
+        set = _MisnamedMethod("put(key, value, ttl_s=…)")
+        expire = _MisnamedMethod("touch(key, ttl_s)")
 
     def __dir__(self) -> list[str]:
         names = super().__dir__()
-        return [name for name in names if not isinstance(getattr(type(self), name, None), _OtherName)]
+        return [name for name in names if not isinstance(getattr(type(self), name, None), _MisnamedMethod)]
 
 
-class KeyOperations(_OtherNames):
+class KeyOperations(_MethodHints):
     """Operations on one key, of clients and pipelines."""
 
     _codec: Encoding
@@ -84,10 +92,10 @@ class KeyOperations(_OtherNames):
         """
         decode = self._codec.decode
 
-        def finish(answer: Answer, _: ShardMap) -> Any:
+        def finish(answer: OpResult, _: ShardMap) -> Any:
             return decode(answer.value, default)
 
-        return One(self._read if read is None else read_op(read), checked(key), finish, timeout_s=timeout_s)
+        return One(self._read if read is None else read_op(read), checked_key(key), finish, timeout_s=timeout_s)
 
     @operation
     def entry(self, key: Key, *, read: str | None = None, timeout_s: Duration | None = None) -> One[Entry | None]:
@@ -101,12 +109,12 @@ class KeyOperations(_OtherNames):
         """
         decode = self._codec.decode
 
-        def finish(answer: Answer, shard_map: ShardMap) -> Entry | None:
+        def finish(answer: OpResult, shard_map: ShardMap) -> Entry | None:
             if answer.value is None:
                 return None
             return Entry(key, decode(answer.value), answer.version, shard_map.name_of(answer.source))
 
-        return One(self._read if read is None else read_op(read), checked(key), finish, timeout_s=timeout_s)
+        return One(self._read if read is None else read_op(read), checked_key(key), finish, timeout_s=timeout_s)
 
     @operation
     def exists(self, key: Key, *, timeout_s: Duration | None = None) -> One[bool]:
@@ -117,10 +125,10 @@ class KeyOperations(_OtherNames):
         (True, False)
         """
 
-        def finish(answer: Answer, _: ShardMap) -> bool:
+        def finish(answer: OpResult, _: ShardMap) -> bool:
             return bool(answer.value)
 
-        return One(operations.EXISTS, checked(key), finish, timeout_s=timeout_s)
+        return One(operations.EXISTS, checked_key(key), finish, timeout_s=timeout_s)
 
     def _put(
         self,
@@ -154,21 +162,21 @@ class KeyOperations(_OtherNames):
         >>> kv.put("session", "ada", ttl_s=60).version == kv.entry("session").version, 59 < kv.ttl("session") <= 60
         (True, True)
         """
-        op, operand = condition_of(if_absent, if_present, if_version)
+        op, operand = put_condition(if_absent, if_present, if_version)
 
-        def finish(answer: Answer, shard_map: ShardMap) -> PutResult | None:
-            return _written(answer, key, shard_map)
+        def finish(answer: OpResult, shard_map: ShardMap) -> PutResult | None:
+            return _write_result(answer, key, shard_map)
 
         wire_value = self._codec.encode(value)
         return One(
             op,
-            checked(key),
+            checked_key(key),
             finish,
             value=wire_value,
             operand=operand,
             timeout_s=timeout_s,
-            ack=self._level(ack),
-            ttl_ms=lifetime_ms(ttl_s),
+            ack=self._ack_level(ack),
+            ttl_ms=checked_ttl_ms(ttl_s),
         )
 
     put = operation(_put)
@@ -215,7 +223,7 @@ class KeyOperations(_OtherNames):
         """
         decode = self._codec.decode
 
-        def finish(answer: Answer, shard_map: ShardMap) -> Any:
+        def finish(answer: OpResult, shard_map: ShardMap) -> Any:
             check_status(answer, key, shard_map)
             try:
                 return decode(answer.value, default)
@@ -228,12 +236,12 @@ class KeyOperations(_OtherNames):
         wire_value = self._codec.encode(value)
         return One(
             operations.GETSET,
-            checked(key),
+            checked_key(key),
             finish,
             value=wire_value,
             timeout_s=timeout_s,
-            ack=self._level(ack),
-            ttl_ms=lifetime_ms(ttl_s),
+            ack=self._ack_level(ack),
+            ttl_ms=checked_ttl_ms(ttl_s),
         )
 
     def _delete(
@@ -254,7 +262,7 @@ class KeyOperations(_OtherNames):
         """
         conditional = if_version is not None
 
-        def finish(answer: Answer, shard_map: ShardMap) -> DeleteResult | None:
+        def finish(answer: OpResult, shard_map: ShardMap) -> DeleteResult | None:
             if answer.status and conditional:
                 return None
             return DeleteResult(not answer.status, answer.version, shard_map.name_of(answer.source))
@@ -262,7 +270,7 @@ class KeyOperations(_OtherNames):
         op, operand = operations.DELETE, None
         if conditional:
             op, operand = operations.DELETE_IF_VERSION, checked_version(if_version)
-        return One(op, checked(key), finish, operand=operand, timeout_s=timeout_s, ack=self._level(ack))
+        return One(op, checked_key(key), finish, operand=operand, timeout_s=timeout_s, ack=self._ack_level(ack))
 
     delete = operation(_delete)
 
@@ -305,7 +313,7 @@ class KeyOperations(_OtherNames):
                 raise UsageError("choose one of ttl_s and if_present: ttl_s applies only to a key that incr creates")
             op = operations.INCR_WITH_TTL
 
-        def finish(answer: Answer, shard_map: ShardMap) -> Any:
+        def finish(answer: OpResult, shard_map: ShardMap) -> Any:
             if answer.status == wire.WRONG_TYPE:  # an int beyond 64 bits is stored, too, and nodes cannot read it
                 what = "no number that incr can add to: an int of 64 bits, or a float"
                 raise WrongType(f"the value under {key!r} is {what}")
@@ -313,7 +321,13 @@ class KeyOperations(_OtherNames):
             return answer.value
 
         return One(
-            op, checked(key), finish, value=value, timeout_s=timeout_s, ack=self._level(ack), ttl_ms=lifetime_ms(ttl_s)
+            op,
+            checked_key(key),
+            finish,
+            value=value,
+            timeout_s=timeout_s,
+            ack=self._ack_level(ack),
+            ttl_ms=checked_ttl_ms(ttl_s),
         )
 
     @operation
@@ -331,12 +345,14 @@ class KeyOperations(_OtherNames):
         if not isinstance(piece, str | bytes):
             raise UsageError(f"a piece must be str or bytes, not {type(piece).__name__}")
 
-        def finish(answer: Answer, shard_map: ShardMap) -> int:
+        def finish(answer: OpResult, shard_map: ShardMap) -> int:
             check_status(answer, key, shard_map)
             return int(answer.value)
 
         value = self._codec.encode(plain(piece))
-        return One(operations.APPEND, checked(key), finish, value=value, timeout_s=timeout_s, ack=self._level(ack))
+        return One(
+            operations.APPEND, checked_key(key), finish, value=value, timeout_s=timeout_s, ack=self._ack_level(ack)
+        )
 
     @operation
     def touch(
@@ -352,7 +368,7 @@ class KeyOperations(_OtherNames):
         >>> kv.touch("no such key", 600) is None
         True
         """
-        return self._touch(key, lifetime_ms(ttl_s, required=True), timeout_s, ack)
+        return self._touch(key, checked_ttl_ms(ttl_s, required=True), timeout_s, ack)
 
     @operation
     def persist(self, key: Key, *, timeout_s: Duration | None = None, ack: str | None = None) -> One[PutResult | None]:
@@ -373,23 +389,25 @@ class KeyOperations(_OtherNames):
         (True, inf, None)
         """
 
-        def finish(answer: Answer, _: ShardMap) -> float | None:
+        def finish(answer: OpResult, _: ShardMap) -> float | None:
             left_ms = answer.value
             return None if left_ms is None else inf if left_ms < 0 else left_ms / 1000
 
-        return One(operations.TTL, checked(key), finish, timeout_s=timeout_s)
+        return One(operations.TTL, checked_key(key), finish, timeout_s=timeout_s)
 
     # --- inside ----------------------------------------------------------------------------------------------------
 
     _numbers: Encoding
 
     def _touch(self, key: Key, ttl_ms: int, timeout_s: Duration | None, ack: str | None) -> One[PutResult | None]:
-        def finish(answer: Answer, shard_map: ShardMap) -> PutResult | None:
-            return _written(answer, key, shard_map)
+        def finish(answer: OpResult, shard_map: ShardMap) -> PutResult | None:
+            return _write_result(answer, key, shard_map)
 
-        return One(operations.TOUCH, checked(key), finish, timeout_s=timeout_s, ack=self._level(ack), ttl_ms=ttl_ms)
+        return One(
+            operations.TOUCH, checked_key(key), finish, timeout_s=timeout_s, ack=self._ack_level(ack), ttl_ms=ttl_ms
+        )
 
-    def _level(self, ack: str | None) -> int:
+    def _ack_level(self, ack: str | None) -> int:
         return self._ack if ack is None else ack_level(ack)
 
 
@@ -421,16 +439,16 @@ class Operations(KeyOperations):
         if not isinstance(items, Mapping):
             raise UsageError(f"items are a mapping from keys to values, not {type(items).__name__}")
         keys: list[Key] = list(items)
-        ttl_ms = lifetime_ms(ttl_s)
+        ttl_ms = checked_ttl_ms(ttl_s)
 
         def finish(call: Call, shard_map: ShardMap) -> list[PutResult]:
-            self._check(call, return_exceptions)
+            self._raise_first_failure(call, return_exceptions)
             versions, _, statuses, sources = call.columns()
-            names = _names(sources, shard_map)
+            names = _server_names(sources, shard_map)
             results: list[Any] = list(map(_put_result, repeat(PutResult), zip(versions, names, strict=True)))
             if any(statuses):
-                _refuse(results, keys, call, shard_map, return_exceptions)
-            return self._complete(call, results)
+                _apply_rejections(results, keys, call, shard_map, return_exceptions)
+            return self._insert_failures(call, results)
 
         return Many(
             operations.PUT,
@@ -438,7 +456,7 @@ class Operations(KeyOperations):
             finish,
             values=self._codec.encode_column(list(items.values())),
             timeout_s=timeout_s,
-            ack=self._level(ack),
+            ack=self._ack_level(ack),
             ttls=[ttl_ms] * len(keys) if ttl_ms else None,
         )
 
@@ -463,10 +481,10 @@ class Operations(KeyOperations):
         codec, decode_column = self._codec, self._codec.decode_column
 
         def finish(call: Call, _: ShardMap) -> list[Any]:
-            self._check(call, return_exceptions)
+            self._raise_first_failure(call, return_exceptions)
             values = call.columns()[1]
-            decoded = _each_decoded(values, default, codec) if return_exceptions else decode_column(values, default)
-            return self._complete(call, decoded)
+            decoded = _decode_each(values, default, codec) if return_exceptions else decode_column(values, default)
+            return self._insert_failures(call, decoded)
 
         return Many(self._read if read is None else read_op(read), checked_keys(keys), finish, timeout_s=timeout_s)
 
@@ -487,13 +505,13 @@ class Operations(KeyOperations):
         """
 
         def finish(call: Call, shard_map: ShardMap) -> list[DeleteResult]:
-            self._check(call, return_exceptions)
+            self._raise_first_failure(call, return_exceptions)
             versions, _, statuses, sources = call.columns()
-            rows = zip(statuses, versions, _names(sources, shard_map), strict=True)
+            rows = zip(statuses, versions, _server_names(sources, shard_map), strict=True)
             results = [DeleteResult(not status, version, name) for status, version, name in rows]
-            return self._complete(call, results)
+            return self._insert_failures(call, results)
 
-        return Many(operations.DELETE, checked_keys(keys), finish, timeout_s=timeout_s, ack=self._level(ack))
+        return Many(operations.DELETE, checked_keys(keys), finish, timeout_s=timeout_s, ack=self._ack_level(ack))
 
     @operation
     def locate(self, key: Key, *, timeout_s: Duration | None = None) -> Generator[Step, Any, str]:
@@ -504,10 +522,10 @@ class Operations(KeyOperations):
         >>> kv.locate("color") == kv.put("color", "green").server
         True
         """
-        key = checked(key)
+        key = checked_key(key)
 
         def steps() -> Generator[Step, Any, str]:
-            shard_map: ShardMap = yield LearnMap(timeout_s)
+            shard_map: ShardMap = yield FetchMap(timeout_s)
             shard = shard_of(stored_key(self.namespace, key), len(shard_map.shards))
             return shard_map.name_of(shard_map.shards[shard].primary)
 
@@ -515,15 +533,15 @@ class Operations(KeyOperations):
 
     # --- inside ----------------------------------------------------------------------------------------------------
 
-    def _check(self, call: Call, return_exceptions: bool) -> None:
+    def _raise_first_failure(self, call: Call, return_exceptions: bool) -> None:
         """Raise the first error, unless errors are to be returned. Called before any answer is decoded."""
         if call.failures and not return_exceptions:
             raise call_error(call, self.manager)
 
-    def _complete(self, call: Call, results: list[Any]) -> list[Any]:
+    def _insert_failures(self, call: Call, results: list[Any]) -> list[Any]:
         """Put the errors into their places in `results`."""
-        for place, failure in call.failures.items():
-            results[place] = error_of(failure, self.manager)
+        for index, failure in call.failures.items():
+            results[index] = error_of(failure, self.manager)
         return results
 
 
@@ -540,22 +558,22 @@ def call_error(call: Call, manager: str) -> ZkvError:
     return error
 
 
-def _each_decoded(values: Sequence[Any], default: Any, codec: Encoding) -> list[Any]:
+def _decode_each(values: Sequence[Any], default: Any, codec: Encoding) -> list[Any]:
     """Decode the values. One that cannot be decoded is replaced by its error."""
     try:
         return list(codec.decode_column(values, default))
     except ZkvError:
-        return [_decoded(value, default, codec) for value in values]
+        return [_decode_or_error(value, default, codec) for value in values]
 
 
-def _decoded(value: Any, default: Any, codec: Encoding) -> Any:
+def _decode_or_error(value: Any, default: Any, codec: Encoding) -> Any:
     try:
         return codec.decode(value, default)
     except ZkvError as error:
         return error
 
 
-def _written(answer: Answer, key: Key, shard_map: ShardMap) -> PutResult | None:
+def _write_result(answer: OpResult, key: Key, shard_map: ShardMap) -> PutResult | None:
     """Return the result of a write; None if its condition did not hold."""
     if answer.status:
         check_status(answer, key, shard_map)
@@ -563,23 +581,25 @@ def _written(answer: Answer, key: Key, shard_map: ShardMap) -> PutResult | None:
     return wire.new_tuple(PutResult, (answer.version, shard_map.name_of(answer.source)))
 
 
-def _refuse(results: list[Any], keys: Sequence[Key], call: Call, shard_map: ShardMap, return_exceptions: bool) -> None:
+def _apply_rejections(
+    results: list[Any], keys: Sequence[Key], call: Call, shard_map: ShardMap, return_exceptions: bool
+) -> None:
     """Replace the result of each refused write (too large, no memory) by its error, or raise the first."""
     _, values, statuses, sources = call.columns()
-    refused = [place for place, status in enumerate(statuses) if status]
-    for place in refused:
-        error = refusal_of(statuses[place], values[place], sources[place], keys[place], shard_map)
+    rejected = [index for index, status in enumerate(statuses) if status]
+    for index in rejected:
+        error = rejection_of(statuses[index], values[index], sources[index], keys[index], shard_map)
         assert error is not None
         if not return_exceptions:
-            if len(refused) < len(results):
+            if len(rejected) < len(results):
                 # The error is that of the whole call, of which other operations may have been done.
                 error.outcome_unknown = True
-                error.add_note(f"{len(refused)} of {len(results)} operations were refused")
+                error.add_note(f"{len(rejected)} of {len(results)} operations were refused")
             raise error
-        results[place] = error
+        results[index] = error
 
 
-def _names(sources: Sequence[int], shard_map: ShardMap) -> Any:
+def _server_names(sources: Sequence[int], shard_map: ShardMap) -> Any:
     """Return the name of the node that answered each operation; "" for failed ones."""
     names = {boot: shard_map.name_of(boot) if boot else "" for boot in set(sources)}
     return repeat(names[sources[0]], len(sources)) if len(names) == 1 else map(names.__getitem__, sources)

@@ -24,7 +24,7 @@ from zkv.core.settings import DEFAULT_MANAGER, ClusterSettings, managers_in, spl
 from zkv.core.shardmap import STATE_NAMES
 from zkv.errors import SettingError, UsageError, ZkvError
 from zkv.runtime.client.discovery import find_manager, find_secret
-from zkv.runtime.client.shared_connections import ClientHost, User
+from zkv.runtime.client.shared_connections import BaseConnection, ConnectionUser
 from zkv.runtime.clock import now_ms
 from zkv.runtime.transport.secret import CLIENT, READER, checked_secret, read_secrets
 from zkv.values import RAW, TYPED, Encoding, Typed, encoding_of
@@ -32,7 +32,7 @@ from zkv.values import RAW, TYPED, Encoding, Typed, encoding_of
 if TYPE_CHECKING:
     from zkv.codecs import Codec
 
-COUNTED: Final = ("requests", "operations", "retries", "hedges", "hedged operations")
+STAT_NAMES: Final = ("requests", "operations", "retries", "hedges", "hedged operations")
 """The result of `stats`."""
 DEFAULT_TIMEOUT_S: Final = 5.0
 """Compared by identity, to tell the default from a timeout that the caller gave."""
@@ -40,7 +40,7 @@ TIMEOUT_LIMIT_S: Final = 120.0
 """Longest timeout of a call. Replicas remember a write for longer than that (`session_ttl_ms`)."""
 
 
-class Configured:
+class ClientBase:
     """The options of a client.
 
     Args:
@@ -102,16 +102,16 @@ class Configured:
         self._on_call = on_call
         location = Location("") if manager is None else _location_of(manager)
         self.namespace = None if namespace is None else checked_namespace(namespace)
-        self._join(location.namespace, "the URL")
-        self._is_named = bool(location.managers)
+        self._adopt_namespace(location.namespace, "the URL")
+        self._has_explicit_manager = bool(location.managers)
         self.manager = location.managers or DEFAULT_MANAGER
-        if not self._is_named:
-            usual = Location("")
+        if not self._has_explicit_manager:
+            default = Location("")
             with suppress(UsageError):  # the first call reports a malformed ZKV_MANAGER
-                usual = _location_in_environment()
-            self._join(usual.namespace, "ZKV_MANAGER")
+                default = _location_in_environment()
+            self._adopt_namespace(default.namespace, "ZKV_MANAGER")
             if location.timeout_s is None:
-                location = location._replace(timeout_s=usual.timeout_s)
+                location = location._replace(timeout_s=default.timeout_s)
         if timeout_s is DEFAULT_TIMEOUT_S and location.timeout_s is not None:
             timeout_s = location.timeout_s
         secret = location.secret if secret is None else secret
@@ -123,15 +123,15 @@ class Configured:
         self._hedge, self._sticky, self._subscribe = bool(hedge), bool(sticky), bool(subscribe)
         self._codec, self._given_codec = _encoding(raw, codec), codec
         self._numbers: Encoding = TYPED
-        self._user = User()
-        self._origin: Any = None
+        self._user = ConnectionUser()
+        self._local_cluster: Any = None
         """Kept alive as long as this client: the `LocalCluster` that made it."""
-        self._releasing: set[Any] = set()
+        self._lock_releases: set[Any] = set()
         """Futures of locks that are being given back: `AsyncClient.close` waits for them."""
-        self._former: Counter[str] = Counter()
+        self._stats_baseline: Counter[str] = Counter()
         """What the connection had sent before this client used it."""
 
-    def _join(self, namespace: str | None, source: str) -> None:
+    def _adopt_namespace(self, namespace: str | None, source: str) -> None:
         """Use the namespace that `source` names, if any. Raises SettingError if the client has another one."""
         if namespace is not None and self.namespace not in (None, namespace):
             raise SettingError(
@@ -149,40 +149,40 @@ class Configured:
             "role": role,
         }
 
-    def _is_usable(self, connection: ClientHost) -> bool:
+    def _is_usable(self, connection: BaseConnection) -> bool:
         """Whether this client can keep its connection."""
-        if connection.condemned:
+        if connection.is_unusable:
             return False
-        return bool(connection.map.version) or not self._look_for_cluster()
+        return bool(connection.map.version) or not self._discover_cluster()
 
-    def _look_for_cluster(self) -> bool:
+    def _discover_cluster(self) -> bool:
         """Look again for manager and secret if the program named none: a cluster may have been started since. Returns
         whether it is another one. Raises UsageError, ManagerUnreachable."""
-        former = self.manager, self._secret
-        if not self._is_named:
-            usual = _location_in_environment()
-            self._join(usual.namespace, "ZKV_MANAGER")
-            self.manager = usual.managers or find_manager()
+        previous = self.manager, self._secret
+        if not self._has_explicit_manager:
+            default = _location_in_environment()
+            self._adopt_namespace(default.namespace, "ZKV_MANAGER")
+            self.manager = default.managers or find_manager()
         if self._given_secret is None:
             self._secret = find_secret(self.manager) or self._secret  # it never goes on with an open cluster
-        return (self.manager, self._secret) != former
+        return (self.manager, self._secret) != previous
 
     def _may_have_old_nodes(self) -> bool:
         """Whether the cluster may have a node of zkv 0.1: it has not confirmed a feature that all later nodes have."""
-        return any(INCR_WITH_TTL in host.core.common.gate.closed_ops for host in self._user.hosts[-1:])
+        return any(INCR_WITH_TTL in host.core.state.gate.closed_ops for host in self._user.connections[-1:])
 
-    def _leave(self) -> None:
+    def _disconnect(self) -> None:
         self._user.leave()
-        self._origin = None
+        self._local_cluster = None
 
-    def _sent(self, core: ClientCore) -> dict[str, int]:
+    def _collect_stats(self, core: ClientCore) -> dict[str, int]:
         """The result of `stats`."""
-        return {name: core.counts[name] - self._former[name] for name in COUNTED}
+        return {name: core.counts[name] - self._stats_baseline[name] for name in STAT_NAMES}
 
     @contextmanager
     def _reporting(self, call: Call) -> Iterator[None]:
         """Tell `on_call` of a finished call, whose outcome the block makes."""
-        retries = max([1, *(batch.attempt for batch in call.batches)]) - 1
+        retries = max([1, *(batch.attempts for batch in call.batches)]) - 1
         error = next((failure.kind.replace(" ", "_") for failure in call.failures.values()), "")
         try:
             yield
@@ -198,10 +198,10 @@ class Configured:
         op = call.op if isinstance(call.op, int) else call.op[0] * (len(set(call.op)) == 1)
         try:
             self._on_call(CallReport(label_of(op), call.count, (now_ms() - call.started_ms) / 1000, retries, error))
-        except Exception as mistake:  # noqa: BLE001  # a write that was done must not look as if it had failed
-            warnings.warn(f"on_call has raised {mistake!r}", RuntimeWarning, stacklevel=6)
+        except Exception as callback_error:  # noqa: BLE001  # a write that was done must not look as if it had failed
+            warnings.warn(f"on_call has raised {callback_error!r}", RuntimeWarning, stacklevel=6)
 
-    def __reduce__(self) -> tuple[Callable[[], Configured], tuple[()]]:
+    def __reduce__(self) -> tuple[Callable[[], ClientBase], tuple[()]]:
         """Pickle the client's options: another process gets a client like this one, with its own connection."""
         options: dict[str, Any] = {
             "namespace": self.namespace,
@@ -219,9 +219,9 @@ class Configured:
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         """A client that was not closed leaves its connection here, with a ResourceWarning."""
         user = vars(self).get("_user")  # missing if the options were refused
-        if user is not None and user.hosts and not is_finalizing():
+        if user is not None and user.connections and not is_finalizing():
             name = repr(self)
-            user.forgotten()
+            user.leave_soon()
             warnings.warn(f"unclosed {name}", ResourceWarning, source=self, stacklevel=2)
 
     def _timeout_ms(self, timeout_s: Duration | None) -> float:
@@ -233,10 +233,10 @@ class Configured:
 
         rows = [
             (member.name, STATE_NAMES[member.state], member.endpoint, len(host.map.by_primary.get(member.boot, ())))
-            for host in self._user.hosts[-1:]
+            for host in self._user.connections[-1:]
             for member in host.map.members.values()
         ]
-        link = getattr(self._origin, "dashboard", None)
+        link = getattr(self._local_cluster, "dashboard", None)
         return table(repr(self), ("node", "at the last call", "endpoint", "primaries"), sorted(rows), link)
 
     def __repr__(self) -> str:
@@ -258,9 +258,9 @@ def _encoding(raw: bool, codec: Codec | None) -> Encoding:
     return encoding_of(Typed(codec))
 
 
-def documented(intro: str) -> str:
+def client_docstring(intro: str) -> str:
     """Return the docstring of a face: `intro`, then what both faces share."""
-    shared = (Configured.__doc__ or "").partition("\n")[2]
+    shared = (ClientBase.__doc__ or "").partition("\n")[2]
     return "\n\n".join(dedent(text).strip() for text in (intro, shared))
 
 
@@ -286,4 +286,4 @@ def checked_timeout(timeout_s: Duration) -> float:
     return float(timeout_s)
 
 
-__all__ = ["COUNTED", "TIMEOUT_LIMIT_S", "Configured", "checked_timeout", "documented"]
+__all__ = ["STAT_NAMES", "TIMEOUT_LIMIT_S", "ClientBase", "checked_timeout", "client_docstring"]

@@ -12,17 +12,17 @@ from typing import Any, Self, cast
 
 from zkv.client.arguments import ack_level
 from zkv.client.operations import KeyOperations
-from zkv.client.plans import Handle, Many, One, Queueing, run_with
+from zkv.client.plans import Handle, Many, One, Queueing, bind_operations
 from zkv.client.translate import error_of
 from zkv.core import operations
-from zkv.core.client.calls import Answer, Call
+from zkv.core.client.calls import Call, OpResult
 from zkv.core.durations import Duration
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.errors import UsageError, ZkvError
 
 
-class Queue(KeyOperations, Queueing):
+class PipelineOperations(KeyOperations, Queueing):
     """The queue of a pipeline. Its methods are those of a client on single keys, without `timeout_s` and `ack`; each
     returns a `Handle`."""
 
@@ -53,22 +53,22 @@ class Queue(KeyOperations, Queueing):
         self._queued.append((one, handle))
         return handle
 
-    def _plan(self) -> Many[list[Any]]:
+    def _take_plan(self) -> Many[list[Any]]:
         """Make one call of all queued operations, and empty the queue."""
         queued, self._queued = self._queued, []
 
         def finish(call: Call, shard_map: ShardMap) -> list[Any]:
             return self._finish(call, shard_map, queued)
 
-        ones = [one for one, _ in queued]
-        ttls = [one.ttl_ms for one in ones]
-        conditions = any(one.operand is not None for one in ones)
+        plans = [one for one, _ in queued]
+        ttls = [one.ttl_ms for one in plans]
+        conditions = any(one.operand is not None for one in plans)
         return Many(
-            bytes(one.op for one in ones),
-            [one.key for one in ones],
+            bytes(one.op for one in plans),
+            [one.key for one in plans],
             finish,
-            values=[one.value for one in ones],
-            operands=[one.operand or 0 for one in ones] if conditions else None,
+            values=[one.value for one in plans],
+            operands=[one.operand or 0 for one in plans] if conditions else None,
             timeout_s=self._timeout_s,
             ack=self._pipeline_ack,
             ttls=ttls if any(ttls) else None,
@@ -78,13 +78,13 @@ class Queue(KeyOperations, Queueing):
         """Give each handle its result or error. Raises the first error, unless errors are to be returned."""
         self.results = results = []
         first: ZkvError | None = None
-        for place, (answer, (one, handle)) in enumerate(zip(zip(*call.columns(), strict=True), queued, strict=True)):
-            failure = call.failures.get(place)
+        for index, (answer, (one, handle)) in enumerate(zip(zip(*call.columns(), strict=True), queued, strict=True)):
+            failure = call.failures.get(index)
             try:
                 if failure is not None:
                     raise error_of(failure, self._client.manager)
                 version, value, status, source = answer
-                handle._result = one.finish(Answer(status, version, value, source), shard_map)
+                handle._result = one.finish(OpResult(status, version, value, source), shard_map)
                 results.append(handle._result)
             except ZkvError as error:
                 handle._error = error
@@ -96,7 +96,7 @@ class Queue(KeyOperations, Queueing):
         return results
 
 
-class Pipeline(Queue):
+class Pipeline(PipelineOperations):
     """A pipeline of a blocking client: sent at the end of its `with` block, or by `execute`.
 
     A block that is left by an exception sends nothing. `results`: the results of the operations sent last, in their
@@ -119,7 +119,7 @@ class Pipeline(Queue):
         >>> len(p), [result.version > 0 for result in p.execute()], len(p)
         (2, [True, True], 0)
         """
-        return cast("list[Any]", self._client._run(self._plan())) if self._queued else []
+        return cast("list[Any]", self._client._run(self._take_plan())) if self._queued else []
 
     def __enter__(self) -> Self:
         return self
@@ -131,7 +131,7 @@ class Pipeline(Queue):
             self.execute()
 
 
-class AsyncPipeline(Queue):
+class AsyncPipeline(PipelineOperations):
     """A pipeline of an asynchronous client: sent at the end of its `async with` block, or by `await execute()`.
 
     >>> async def load():
@@ -158,7 +158,7 @@ class AsyncPipeline(Queue):
         return self._execute()
 
     async def _execute(self) -> list[Any]:
-        return cast("list[Any]", await self._client._run(self._plan())) if self._queued else []
+        return cast("list[Any]", await self._client._run(self._take_plan())) if self._queued else []
 
     async def __aenter__(self) -> Self:
         return self
@@ -171,4 +171,4 @@ class AsyncPipeline(Queue):
 
 
 for _face in (Pipeline, AsyncPipeline):
-    run_with(_face, Queue._enqueue)
+    bind_operations(_face, PipelineOperations._enqueue)

@@ -18,7 +18,7 @@ from zkv.core.protocol import wire
 from zkv.errors import UsageError, ZkvError
 
 if TYPE_CHECKING:
-    from zkv.core.client.calls import Answer, Call
+    from zkv.core.client.calls import Call, OpResult
     from zkv.core.shardmap import ShardMap
 
 P = ParamSpec("P")
@@ -75,7 +75,7 @@ class One(Generic[T_co]):
         self,
         op: int,
         key: str | bytes,
-        finish: Callable[[Answer, ShardMap], T_co],
+        finish: Callable[[OpResult, ShardMap], T_co],
         *,
         value: Any = None,
         operand: int | None = None,
@@ -132,7 +132,7 @@ class Many(Generic[T_co]):
         """Whether `keys` are as the nodes store them, so that the client's namespace does not apply."""
 
 
-class LearnMap:
+class FetchMap:
     """A step of a procedure: fetch the shard map, unless it is known. Its outcome is the map."""
 
     __slots__ = ("ack", "timeout_s")
@@ -161,27 +161,27 @@ class Begin:
         self.plan = plan
 
 
-class AnyOf:
+class WaitAny:
     """A step of a procedure: wait until one of these standing calls is done or given up, or `seconds` have passed. Its
     outcome is the map. Raises Unavailable if their connection has ended: the calls are lost then."""
 
-    __slots__ = ("seconds", "standing")
+    __slots__ = ("pending", "seconds")
 
-    def __init__(self, standing: Sequence[Any], seconds: float) -> None:
-        self.standing = standing
+    def __init__(self, pending: Sequence[Any], seconds: float) -> None:
+        self.pending = pending
         self.seconds = seconds
 
 
-class GiveUp:
+class Cancel:
     """A step of a procedure: abandon these standing calls, and end every wait for them."""
 
-    __slots__ = ("standing",)
+    __slots__ = ("pending",)
 
-    def __init__(self, standing: Sequence[Any]) -> None:
-        self.standing = standing
+    def __init__(self, pending: Sequence[Any]) -> None:
+        self.pending = pending
 
 
-Step = One[Any] | Many[Any] | LearnMap | Pause | Begin | AnyOf | GiveUp | Generator[Any, Any, Any]
+Step = One[Any] | Many[Any] | FetchMap | Pause | Begin | WaitAny | Cancel | Generator[Any, Any, Any]
 """A step of a procedure, or another procedure."""
 Procedure = Generator[Step, Any, T]
 """The third kind of plan: a generator of steps, which is sent the outcome of each."""
@@ -207,25 +207,25 @@ class Queueing:
 
 
 class Operation(Generic[P, T_co]):
-    """An operation as a class attribute: holds the function that returns the plan. In each face `run_with` replaces it
+    """An operation as a class attribute: holds the function that returns the plan. In each face `bind_operations` replaces it
     by a method."""
 
     def __init__(self, plan: Callable[Concatenate[Any, P], Plan[T_co]]) -> None:
         self.plan = plan
         self.__doc__ = plan.__doc__
         # `help()` shall show what callers get, not the plan. (It looks at the plan's function, which the methods wrap.)
-        plan.__annotations__["return"] = _result_of(plan.__annotations__.get("return", ""))
+        plan.__annotations__["return"] = _result_annotation(plan.__annotations__.get("return", ""))
 
     @overload
-    def __get__(self, face: None, owner: Any) -> Operation[P, T_co]: ...
+    def __get__(self, front_end: None, owner: Any) -> Operation[P, T_co]: ...
     @overload
-    def __get__(self, face: Blocking, owner: Any) -> Callable[P, T_co]: ...
+    def __get__(self, front_end: Blocking, owner: Any) -> Callable[P, T_co]: ...
     @overload
-    def __get__(self, face: Awaiting, owner: Any) -> Callable[P, Coroutine[Any, Any, T_co]]: ...
+    def __get__(self, front_end: Awaiting, owner: Any) -> Callable[P, Coroutine[Any, Any, T_co]]: ...
     @overload
-    def __get__(self, face: Queueing, owner: Any) -> Callable[P, Handle[T_co]]: ...
-    def __get__(self, face: Any, owner: Any) -> Any:
-        if face is None:
+    def __get__(self, front_end: Queueing, owner: Any) -> Callable[P, Handle[T_co]]: ...
+    def __get__(self, front_end: Any, owner: Any) -> Any:
+        if front_end is None:
             return self
         raise TypeError("this class of operations is not a face: Client, AsyncClient and Pipeline are")
 
@@ -235,16 +235,16 @@ def operation(plan: Callable[Concatenate[Any, P], Plan[T]]) -> Operation[P, T]:
     return Operation(plan)
 
 
-def run_with(face: type, runner: Callable[[Any, Any], Any]) -> None:
+def bind_operations(front_end: type, runner: Callable[[Any, Any], Any]) -> None:
     """Replace the operations of the class `face` by methods, which pass their plans to `runner`."""
-    for name in dir(face):
-        found = next((vars(base)[name] for base in face.__mro__ if name in vars(base)), None)
+    for name in dir(front_end):
+        found = next((vars(base)[name] for base in front_end.__mro__ if name in vars(base)), None)
         if isinstance(found, Operation):
-            setattr(face, name, _method(found, runner, f"{face.__qualname__}.{name}"))
+            setattr(front_end, name, _make_method(found, runner, f"{front_end.__qualname__}.{name}"))
 
 
-def _method(one: Operation[..., Any], runner: Callable[[Any, Any], Any], name: str) -> Callable[..., Any]:
-    plan = _renamed(one.plan, name)
+def _make_method(one: Operation[..., Any], runner: Callable[[Any, Any], Any], name: str) -> Callable[..., Any]:
+    plan = _copy_with_name(one.plan, name)
 
     @wraps(plan)
     def method(self: Any, /, *arguments: Any, **options: Any) -> Any:
@@ -262,7 +262,7 @@ def _method(one: Operation[..., Any], runner: Callable[[Any, Any], Any], name: s
     return method
 
 
-def _renamed(plan: Callable[..., Any], name: str) -> FunctionType:
+def _copy_with_name(plan: Callable[..., Any], name: str) -> FunctionType:
     """Return a copy of the function with this `name`, which Python shows if the arguments are wrong."""
     assert isinstance(plan, FunctionType)
     copy = FunctionType(plan.__code__, plan.__globals__, name, plan.__defaults__, plan.__closure__)
@@ -270,7 +270,7 @@ def _renamed(plan: Callable[..., Any], name: str) -> FunctionType:
     return copy
 
 
-def _result_of(annotation: Any) -> Any:
+def _result_annotation(annotation: Any) -> Any:
     """Return `"Entry"` for `"One[Entry]"` or `"Generator[Step, Any, Entry]"`: the type that documentation shows."""
     text = str(annotation)
     for kind in ("One[", "Many[", "Generator[Step, Any, "):

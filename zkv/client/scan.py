@@ -13,10 +13,10 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from itertools import repeat, zip_longest
 from typing import Any, Final, NamedTuple
 
-from zkv.client.arguments import checked, warn_of_pattern
-from zkv.client.namespaces import visible
+from zkv.client.arguments import checked_key, warn_if_pattern
+from zkv.client.namespaces import strip_namespace
 from zkv.client.operations import call_error
-from zkv.client.plans import LearnMap, Many, Step, operation
+from zkv.client.plans import FetchMap, Many, Step, operation
 from zkv.client.results import Entry, Key
 from zkv.core import operations
 from zkv.core.client.calls import Call
@@ -30,7 +30,7 @@ from zkv.values import Encoding
 SHARDS_AT_ONCE: Final = 16
 """Shards whose pages are requested together. A node looks at a bounded number of keys for each request: with more
 shards most pages would be empty."""
-WALK_BITS: Final = 40
+SCAN_ID_BITS: Final = 40
 ALL_PREFIXES: Final[tuple[Key, ...]] = ("", b"", MARKER, MARKER_BYTES)
 """The stored prefixes that together select every key once."""
 
@@ -80,12 +80,12 @@ class ScanOperations:
         >>> kv.keys(b"")
         [b'fruit:lime']
         """
-        prefix = checked(prefix)
+        prefix = checked_key(prefix)
 
         def steps() -> Generator[Step, Any, list[Key]]:
             found: list[Key] = []
-            walk = Walk(wire.SCAN_KEYS, prefix, timeout_s)
-            while not walk.over:
+            walk = Scan(wire.SCAN_KEYS, prefix, timeout_s)
+            while not walk.done:
                 for page in (yield from walk.steps(self.manager)):
                     found += page.keys
             return found
@@ -102,7 +102,7 @@ class ScanOperations:
         >>> kv.count("fruit:"), kv.count(), kv.count(b"")
         (2, 3, 1)
         """
-        return self._count_steps(checked(prefix), timeout_s)
+        return self._count_steps(checked_key(prefix), timeout_s)
 
     @operation
     def flush(
@@ -123,7 +123,7 @@ class ScanOperations:
         2
         (2, ['tool:saw'])
         """
-        return self._flush_steps(checked(prefix), progress, timeout_s)
+        return self._flush_steps(checked_key(prefix), progress, timeout_s)
 
     @operation
     def _count_all(self) -> Generator[Step, Any, int]:
@@ -147,30 +147,30 @@ class ScanOperations:
         total = 0
         mode = wire.SCAN_COUNT
         if hidden_from(prefix) and (stored or self.namespace is None):
-            yield LearnMap(timeout_s)
+            yield FetchMap(timeout_s)
             if self._may_have_old_nodes():
                 mode = wire.SCAN_KEYS  # they would count the keys of namespaces, which the client removes from pages
-        walk = Walk(mode, prefix, timeout_s, stored=stored)
-        while not walk.over:
-            total += sum(page.total or len(page.keys) for page in (yield from walk.steps(self.manager)))
+        scan = Scan(mode, prefix, timeout_s, stored=stored)
+        while not scan.done:
+            total += sum(page.total or len(page.keys) for page in (yield from scan.steps(self.manager)))
         return total
 
     def _flush_steps(
         self, prefix: Key, progress: Callable[[int], Any] | None, timeout_s: Duration | None, *, stored: bool = False
     ) -> Generator[Step, Any, int]:
         deleted = 0
-        walk = Walk(wire.SCAN_KEYS, prefix, timeout_s, stored=stored)
-        while not walk.over:
-            keys = [key for page in (yield from walk.steps(self.manager)) for key in page.keys]
+        scan = Scan(wire.SCAN_KEYS, prefix, timeout_s, stored=stored)
+        while not scan.done:
+            keys = [key for page in (yield from scan.steps(self.manager)) for key in page.keys]
             if keys:
-                deleted += yield Many(operations.DELETE, keys, self._deleted, timeout_s=timeout_s, stored=stored)
+                deleted += yield Many(operations.DELETE, keys, self._count_deleted, timeout_s=timeout_s, stored=stored)
                 if progress is not None:
                     progress(deleted)
         return deleted
 
     @operation
     def _scan_page(
-        self, mode: int, prefix: Key, position: Position, walk: int, *, timeout_s: Duration | None = None
+        self, mode: int, prefix: Key, position: Position, scan_id: int, *, timeout_s: Duration | None = None
     ) -> Many[dict[int, ShardPage]]:
         """Fetch a page of each shard in `position` (at most 64), from its cursor on; 0 is the beginning.
 
@@ -178,57 +178,57 @@ class ScanOperations:
         a frozen shard show the same snapshot. A shard for which there was no time or no room has no keys, version 0,
         and its own cursor as `next`: ask again.
         """
-        return page_plan(self.manager, mode, prefix, position, walk, timeout_s)
+        return page_plan(self.manager, mode, prefix, position, scan_id, timeout_s)
 
     @operation
-    def _walk_on(self, walk: Walk) -> Generator[Step, Any, list[ShardPage]]:
+    def _next_pages(self, scan: Scan) -> Generator[Step, Any, list[ShardPage]]:
         """Fetch the next pages of a walk."""
-        return walk.steps(self.manager)
+        return scan.steps(self.manager)
 
     def _entries(self, page: ShardPage) -> list[Entry]:
         values = self._codec.decode_column(page.values, None)
         rows = zip(page.keys, values, page.versions, repeat(page.server, len(values)), strict=True)
         return list(map(wire.new_tuple, repeat(Entry), rows))
 
-    def _deleted(self, call: Call, _: ShardMap) -> int:
+    def _count_deleted(self, call: Call, _: ShardMap) -> int:
         if call.failures:
             raise call_error(call, self.manager)
         return sum(status == wire.OK for status in call.columns()[2])
 
 
-class Walk:
+class Scan:
     """A scan of all shards, some at a time."""
 
     def __init__(self, mode: int, prefix: Key, timeout_s: Duration | None = None, *, stored: bool = False) -> None:
-        warn_of_pattern(prefix)
+        warn_if_pattern(prefix)
         self.stored = stored
         """Whether the client's namespace does not apply to `prefix`."""
         self.mode = mode
         self.prefix = prefix
         self.timeout_s = timeout_s
-        self.unseen: Iterable[int] | None = None
+        self.unscanned: Iterable[int] | None = None
         """Shards that are still to be surveyed; None: all."""
         self.position: Position | None = None
         """The shards that are left to scan page by page, in their order; None: the surveys are not done."""
-        self.number = random.getrandbits(WALK_BITS)
+        self.scan_id = random.getrandbits(SCAN_ID_BITS)
         self._cluster = 0
         """The cluster that is scanned; 0: not begun."""
 
     @property
-    def over(self) -> bool:
+    def done(self) -> bool:
         """Whether all shards were scanned to their end."""
         return self.position is not None and not self.position
 
     def steps(self, manager: str) -> Generator[Step, Any, list[ShardPage]]:
         """Fetch the next pages. After a failure the walk stays where it is, and can be continued."""
-        shard_map: ShardMap = yield LearnMap(self.timeout_s)
+        shard_map: ShardMap = yield FetchMap(self.timeout_s)
         if self._cluster not in (0, shard_map.cluster):
             raise Unavailable("the cluster is gone, and another is in its place: what was seen is not there any more")
         self._cluster = shard_map.cluster
         if self.position is None:
-            return (yield from self._survey_steps(manager, shard_map))
+            return (yield from self._multi_shard_steps(manager, shard_map))
         position = dict(list(self.position.items())[:SHARDS_AT_ONCE])
-        plan = page_plan(manager, self.mode, self.prefix, position, self.number, self.timeout_s)
+        plan = page_plan(manager, self.mode, self.prefix, position, self.scan_id, self.timeout_s)
         plan.stored = self.stored
         pages: dict[int, ShardPage] = yield plan
         for shard, page in pages.items():
@@ -238,19 +238,19 @@ class Walk:
                 self.position[shard] = page.next
         return list(pages.values())
 
-    def _survey_steps(self, manager: str, shard_map: ShardMap) -> Generator[Step, Any, list[ShardPage]]:
+    def _multi_shard_steps(self, manager: str, shard_map: ShardMap) -> Generator[Step, Any, list[ShardPage]]:
         """Ask each node for the whole content of its shards, and again for those that the answer leaves out. The shards
         that are left in the end are too large for this, or just moving: they are scanned page by page."""
-        asked = _by_primary(shard_map, self.unseen)
-        plan = survey_plan(manager, self.mode, self.prefix, asked, self.timeout_s)
+        shard_groups = _by_primary(shard_map, self.unscanned)
+        plan = multi_shard_plan(manager, self.mode, self.prefix, shard_groups, self.timeout_s)
         plan.stored = self.stored
         pages, left = yield plan
         if not left:
             self.position = {}
-        elif len(left) < sum(map(len, asked)):
-            self.unseen = left
+        elif len(left) < sum(map(len, shard_groups)):
+            self.unscanned = left
         else:
-            self.position = dict.fromkeys(_in_turn(asked), 0)
+            self.position = dict.fromkeys(_interleave(shard_groups), 0)
         return list(pages)
 
 
@@ -263,13 +263,13 @@ def _by_primary(shard_map: ShardMap, chosen: Iterable[int] | None) -> list[Seque
     return [shards for shards in found if shards]
 
 
-def _in_turn(by_primary: Iterable[Iterable[int]]) -> list[int]:
+def _interleave(by_primary: Iterable[Iterable[int]]) -> list[int]:
     """Order the shards so that those of one call belong to as many nodes as possible."""
     return [number for several in zip_longest(*by_primary) for number in several if number is not None]
 
 
-def survey_plan(
-    manager: str, mode: int, prefix: Key, asked: Sequence[Sequence[int]], timeout_s: Duration | None
+def multi_shard_plan(
+    manager: str, mode: int, prefix: Key, shard_groups: Sequence[Sequence[int]], timeout_s: Duration | None
 ) -> Many[tuple[list[ShardPage], list[int]]]:
     """The plan of a call with a survey for each list of shards. Its result: (pages, shards that were left out)."""
 
@@ -280,25 +280,25 @@ def survey_plan(
         pages: list[ShardPage] = []
         left: list[int] = []
         for value, source in zip(values, sources, strict=True):
-            page = _page_of(0, value, shard_map.name_of(source), call.keys[0])
-            lacking = page.next  # the shards that were left out
-            left += [] if lacking is None else wire.unpack_u16(lacking)
+            page = _parse_page(0, value, shard_map.name_of(source), call.keys[0])
+            omitted = page.next  # the shards that were left out
+            left += [] if omitted is None else wire.unpack_u16(omitted)
             pages.append(page._replace(next=None))
         return pages, left
 
     return Many(
         operations.SURVEY,
-        [prefix] * len(asked),
+        [prefix] * len(shard_groups),
         finish,
-        values=list(map(wire.pack_u16, asked)),
-        operands=[mode] * len(asked),
+        values=list(map(wire.pack_u16, shard_groups)),
+        operands=[mode] * len(shard_groups),
         timeout_s=timeout_s,
-        shards=[shards[0] for shards in asked],
+        shards=[shards[0] for shards in shard_groups],
     )
 
 
 def page_plan(
-    manager: str, mode: int, prefix: Key, position: Position, walk: int, timeout_s: Duration | None
+    manager: str, mode: int, prefix: Key, position: Position, scan_id: int, timeout_s: Duration | None
 ) -> Many[dict[int, ShardPage]]:
     """The plan of a call for pages."""
     shards = list(position)
@@ -310,36 +310,37 @@ def page_plan(
         rows = zip(shards, versions, values, sources, strict=True)
         stored = None if mode == wire.SCAN_FROZEN and not call.keys[0] else call.keys[0]
         return {
-            shard: _page_of(version, value, shard_map.name_of(source), stored) for shard, version, value, source in rows
+            shard: _parse_page(version, value, shard_map.name_of(source), stored)
+            for shard, version, value, source in rows
         }
 
     return Many(
         operations.SCAN,
         [prefix] * len(shards),
         finish,
-        values=[walk << wire.SCAN_MODE_BITS | mode] * len(shards),
+        values=[scan_id << wire.SCAN_MODE_BITS | mode] * len(shards),
         operands=list(position.values()),
         timeout_s=timeout_s,
         shards=shards,
     )
 
 
-def _page_of(version: int, value: Any, server: str, prefix: Key | None) -> ShardPage:
+def _parse_page(version: int, value: Any, server: str, prefix: Key | None) -> ShardPage:
     """Read the page that was received for a stored prefix; None stands for all stored keys. Raises ProtocolError."""
     try:
-        came = messages.Page(*value)
-        keys, values = list(came.keys or ()), list(came.values or ())
-        versions, expiries = _numbers(came.versions), _numbers(came.expiries)
+        raw = messages.Page(*value)
+        keys, values = list(raw.keys or ()), list(raw.values or ())
+        versions, expiries = _unpack_numbers(raw.versions), _unpack_numbers(raw.expiries)
         if prefix is not None:
-            keys, versions, values, expiries = visible(prefix, keys, versions, values, expiries)
-        page = ShardPage(version, keys, versions, values, expiries, came.next, came.count or 0, server)
+            keys, versions, values, expiries = strip_namespace(prefix, keys, versions, values, expiries)
+        page = ShardPage(version, keys, versions, values, expiries, raw.next, raw.count or 0, server)
     except (TypeError, ValueError, AttributeError, IndexError) as error:
         raise ProtocolError(f"{server} answered with a page that cannot be read: {error}") from error
     return page
 
 
-def _numbers(packed: Any) -> list[int]:
+def _unpack_numbers(packed: Any) -> list[int]:
     return [] if packed is None else wire.unpack_u64(packed)
 
 
-__all__: Sequence[str] = ["Position", "ScanOperations", "ShardPage", "Walk"]
+__all__: Sequence[str] = ["Position", "ScanOperations", "ShardPage", "Scan"]

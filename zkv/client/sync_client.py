@@ -13,24 +13,24 @@ from collections.abc import Callable, Generator, Iterator, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, overload
 
-from zkv.client.arguments import checked
+from zkv.client.arguments import checked_key
 from zkv.client.namespaces import in_namespace
 from zkv.client.operations import Operations
-from zkv.client.options import Configured, documented
+from zkv.client.options import ClientBase, client_docstring
 from zkv.client.pipelines import Pipeline
-from zkv.client.plans import AnyOf, Begin, Blocking, GiveUp, LearnMap, Many, One, Pause, run_with
+from zkv.client.plans import Begin, Blocking, Cancel, FetchMap, Many, One, Pause, WaitAny, bind_operations
 from zkv.client.recipes.locks import Lock
 from zkv.client.recipes.update import UpdateOperations
 from zkv.client.recipes.waits import WaitOperations
 from zkv.client.results import DeleteResult, Entry, Key, PutResult
-from zkv.client.scan import ScanOperations, Walk
+from zkv.client.scan import Scan, ScanOperations
 from zkv.client.translate import call_of, outcome_of
 from zkv.client.watch import Watch
 from zkv.core.durations import Duration, seconds
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.errors import ClosedError, Unavailable
-from zkv.runtime.client.shared_connections import Retired, enter
+from zkv.runtime.client.shared_connections import ConnectionRetired, acquire_connection
 from zkv.runtime.client.sync_connection import Connection
 from zkv.runtime.clock import now_ms
 
@@ -40,8 +40,8 @@ if TYPE_CHECKING:
     from zkv.client.recipes.queues import WorkQueue
 
 
-class Client(Configured, Operations, ScanOperations, UpdateOperations, WaitOperations, Blocking):
-    __doc__ = documented(
+class Client(ClientBase, Operations, ScanOperations, UpdateOperations, WaitOperations, Blocking):
+    __doc__ = client_docstring(
         """\
         A client of one cluster whose calls block.
 
@@ -124,11 +124,11 @@ class Client(Configured, Operations, ScanOperations, UpdateOperations, WaitOpera
         >>> sorted((entry.key, entry.value) for entry in kv.scan("fruit:"))
         [('fruit:apple', 1), ('fruit:pear', 2)]
         """
-        return self._scan(Walk(wire.SCAN_ENTRIES, checked(prefix), timeout_s))
+        return self._scan(Scan(wire.SCAN_ENTRIES, checked_key(prefix), timeout_s))
 
-    def _scan(self, walk: Walk) -> Iterator[Entry]:
-        while not walk.over:
-            for page in self._walk_on(walk):
+    def _scan(self, scan: Scan) -> Iterator[Entry]:
+        while not scan.done:
+            for page in self._next_pages(scan):
                 yield from self._entries(page)
 
     def watch(self, prefix: Key = "", *, since: Mapping[str, Any] | None = None) -> Watch:
@@ -222,7 +222,7 @@ class Client(Configured, Operations, ScanOperations, UpdateOperations, WaitOpera
         ...     client.stats()["operations"]
         3
         """
-        return self._sent(self._live().core)
+        return self._collect_stats(self._get_connection().core)
 
     # --- life ------------------------------------------------------------------------------------------------------
 
@@ -235,7 +235,7 @@ class Client(Configured, Operations, ScanOperations, UpdateOperations, WaitOpera
         Traceback (most recent call last):
         zkv.errors.ClosedError: this client is closed
         """
-        self._leave()
+        self._disconnect()
 
     def __enter__(self) -> Self:
         return self
@@ -249,9 +249,9 @@ class Client(Configured, Operations, ScanOperations, UpdateOperations, WaitOpera
 
     def _connect(self, *, aside: int = 0) -> Connection:
         """Return the connection that this client shares with similar ones; `aside`: a further one, by its number."""
-        return enter(self._user, Connection, self.manager, **self._connection_options(), aside=aside)
+        return acquire_connection(self._user, Connection, self.manager, **self._connection_options(), aside=aside)
 
-    def _live(self) -> Connection:
+    def _get_connection(self) -> Connection:
         """Return the connection; a new one after a fork, an interrupt during a turn, or the end of its cluster."""
         if self._user.closed:
             raise ClosedError("this client is closed")
@@ -259,14 +259,14 @@ class Client(Configured, Operations, ScanOperations, UpdateOperations, WaitOpera
             raise ClosedError("the interpreter is ending: call at its exit from `atexit`, not from a finalizer")
         connection = self._connection
         if connection is None or (
-            (connection.condemned or not connection.map.version) and not self._is_usable(connection)
+            (connection.is_unusable or not connection.map.version) and not self._is_usable(connection)
         ):
-            self._look_for_cluster()
+            self._discover_cluster()
             connection = self._connection = self._connect()
-            self._former = connection.core.counts.copy()
+            self._stats_baseline = connection.core.counts.copy()
         aside = 0
         # A signal handler or a finalizer may have interrupted a turn of this thread.
-        while connection.leader and connection.is_busy_here():
+        while connection.leader and connection.is_reentered():
             aside += 1
             connection = self._connect(aside=aside)
         return connection
@@ -274,13 +274,13 @@ class Client(Configured, Operations, ScanOperations, UpdateOperations, WaitOpera
     def _run(self, plan: Any) -> Any:
         """Run a plan to its end, in this thread."""
         kind = type(plan)
-        if kind is LearnMap and (known := self._live().fresh_map) is not None:
+        if kind is FetchMap and (known := self._get_connection().fresh_map) is not None:
             return known
-        if kind is One or kind is Many or kind is LearnMap:
+        if kind is One or kind is Many or kind is FetchMap:
             timeout_ms = self._timeout_ms(plan.timeout_s)
             start_ms = now_ms()
             while True:
-                connection = self._live()  # first, because it may find the namespace in ZKV_MANAGER
+                connection = self._get_connection()  # first, because it may find the namespace in ZKV_MANAGER
                 sent = plan if self.namespace is None else in_namespace(self.namespace, plan)
                 call = call_of(sent, start_ms, timeout_ms)
                 try:
@@ -289,32 +289,32 @@ class Client(Configured, Operations, ScanOperations, UpdateOperations, WaitOpera
                         with self._reporting(call):
                             return outcome_of(sent, call, connection.map, self.manager)
                     return outcome_of(sent, call, connection.map, self.manager)
-                except Retired:
+                except ConnectionRetired:
                     if now_ms() >= call.deadline_ms:
                         raise
         if kind is Pause:
             return time.sleep(plan.seconds)
-        if kind is AnyOf:
-            return self._any_of(plan)
+        if kind is WaitAny:
+            return self._wait_any(plan)
         if kind is Begin:
-            connection = self._live()
+            connection = self._get_connection()
             sent = plan.plan if self.namespace is None else in_namespace(self.namespace, plan.plan)
             call = call_of(sent, now_ms(), self._timeout_ms(sent.timeout_s))
             return connection.begin(call, self._user)
-        if kind is GiveUp:
-            for one in plan.standing:
-                one.home.give_up((one,))
+        if kind is Cancel:
+            for one in plan.pending:
+                one.connection.give_up((one,))
             return None
-        return self._walk(plan)
+        return self._run_procedure(plan)
 
-    def _any_of(self, plan: AnyOf) -> ShardMap:
-        connection = self._live()
-        if any(one.home is not connection for one in plan.standing):
+    def _wait_any(self, plan: WaitAny) -> ShardMap:
+        connection = self._get_connection()
+        if any(one.connection is not connection for one in plan.pending):
             raise Unavailable("the connection of these calls is no more")
-        connection.wait_any(plan.standing, 1000 * plan.seconds, self._user)
+        connection.wait_any(plan.pending, 1000 * plan.seconds, self._user)
         return connection.core.map
 
-    def _walk(self, steps: Generator[Any, Any, Any]) -> Any:
+    def _run_procedure(self, steps: Generator[Any, Any, Any]) -> Any:
         """Run a procedure: after each step it is sent the outcome."""
         try:
             step = next(steps)
@@ -331,5 +331,5 @@ class Client(Configured, Operations, ScanOperations, UpdateOperations, WaitOpera
             steps.close()  # at once, and not whenever it is garbage-collected
 
 
-run_with(Client, Client._run)
+bind_operations(Client, Client._run)
 __all__: list[Literal["Client"]] = ["Client"]

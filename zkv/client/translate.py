@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from typing import Any
 
-from zkv.client.plans import LearnMap, Many, One
+from zkv.client.plans import FetchMap, Many, One
 from zkv.core import operations
 from zkv.core.client.calls import (
     ABSENT,
     DENIED,
     GONE,
-    HELPLESS,
     NOT_FORMED,
+    OUT_OF_DESCRIPTORS,
     REFUSED,
     UNAVAILABLE,
     UNREACHABLE,
     UNSUPPORTED,
-    Answer,
     Call,
     Failure,
+    OpResult,
 )
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
@@ -43,16 +43,16 @@ from zkv.values.codes import short
 
 def error_of(failure: Failure, manager: str) -> ZkvError:
     """Return the exception for an operation that has no answer."""
-    doubt = failure.unknown
+    unknown = failure.unknown
     where = {"endpoint": failure.endpoint or None, "shard": failure.shard, "tries": failure.tries}
     if failure.kind in (ABSENT, UNREACHABLE):
         return unreachable(manager, failure.text, certain=failure.kind == ABSENT)
     if failure.kind == GONE:
-        return ManagerUnreachable(failure.text, outcome_unknown=doubt, endpoint=manager)
+        return ManagerUnreachable(failure.text, outcome_unknown=unknown, endpoint=manager)
     if failure.kind == NOT_FORMED:
         return NotFormed(f"{failure.text}: the manager at {manager} still waits for nodes to join", endpoint=manager)
     kind: type[ZkvError] = TimedOut
-    if failure.kind == HELPLESS:
+    if failure.kind == OUT_OF_DESCRIPTORS:
         kind = Unavailable
     elif failure.kind == UNAVAILABLE:
         kind = ShardUnavailable
@@ -62,7 +62,7 @@ def error_of(failure: Failure, manager: str) -> ZkvError:
         kind = Unsupported
     elif failure.kind == REFUSED:
         kind = UsageError
-    return kind(failure.text, outcome_unknown=doubt, **where)  # type: ignore[arg-type]
+    return kind(failure.text, outcome_unknown=unknown, **where)  # type: ignore[arg-type]
 
 
 def call_of(plan: Any, now_ms: float, timeout_ms: float) -> Call:
@@ -96,31 +96,31 @@ def outcome_of(plan: Any, call: Call, shard_map: ShardMap, manager: str) -> Any:
             call.batches.clear()  # they refer to the call: without this cycle it is freed at once
     if call.failures:
         raise error_of(call.failures[0], manager)
-    if type(plan) is LearnMap:
+    if type(plan) is FetchMap:
         return shard_map
-    return plan.finish(call.answers[0] if call.answers else call.answer(), shard_map)
+    return plan.finish(call.results[0] if call.results else call.single_result(), shard_map)
 
 
-def check_status(answer: Answer, key: str | bytes, shard_map: ShardMap) -> None:
+def check_status(answer: OpResult, key: str | bytes, shard_map: ShardMap) -> None:
     """Raise WrongType, TooLarge or OutOfMemory if the node refused the write."""
     if answer.status:
-        error = refusal_of(answer.status, answer.value, answer.source, key, shard_map)
+        error = rejection_of(answer.status, answer.value, answer.source, key, shard_map)
         if error is not None:
             raise error
 
 
-def refusal_of(status: int, figures: Any, source: int, key: str | bytes, shard_map: ShardMap) -> ZkvError | None:
+def rejection_of(status: int, details: Any, source: int, key: str | bytes, shard_map: ShardMap) -> ZkvError | None:
     """Return the exception for a write that a node refused for its type, its size or lack of memory; None for other
     statuses."""
     if status == wire.WRONG_TYPE:
         return WrongType(f"the value under {key!r} is of another type than this operation works on")
     if status == wire.TOO_LARGE:
-        return _too_large(figures, key)
-    return out_of_memory(figures, source, shard_map) if status == wire.NO_ROOM else None
+        return _too_large(details, key)
+    return out_of_memory(details, source, shard_map) if status == wire.NO_ROOM else None
 
 
-def _too_large(figures: Any, key: str | bytes) -> TooLarge:
-    key_limit, value_limit, prefix_bytes = [*(figures if isinstance(figures, list) else ()), 0, 0, 0][:3]
+def _too_large(details: Any, key: str | bytes) -> TooLarge:
+    key_limit, value_limit, prefix_bytes = [*(details if isinstance(details, list) else ()), 0, 0, 0][:3]
     length = len(key.encode() if isinstance(key, str) else key)
     if length + prefix_bytes > key_limit:
         return TooLarge(
@@ -133,13 +133,13 @@ def _too_large(figures: Any, key: str | bytes) -> TooLarge:
     )
 
 
-def out_of_memory(figures: Any, source: int, shard_map: ShardMap) -> OutOfMemory:
+def out_of_memory(details: Any, source: int, shard_map: ShardMap) -> OutOfMemory:
     """Return the exception for a write that was refused for lack of memory, with the figures of the node that refused
     it."""
-    if figures == []:
+    if details == []:
         text = f"the disk of {shard_map.name_of(source)} is nearly full or has failed, so it takes no writes"
         return OutOfMemory(text, used_bytes=0, limit_bytes=0, endpoint=shard_map.endpoint_of(source))
-    used, limit = figures if isinstance(figures, list) and len(figures) == 2 else (0, 0)
+    used, limit = details if isinstance(details, list) and len(details) == 2 else (0, 0)
     return OutOfMemory(
         f"{shard_map.name_of(source)} has no room for this write: its entries take {used:,} bytes, {limit:,} is its "
         "limit; delete something, add a node, or raise --memory-limit (see `zkv-admin status`)",

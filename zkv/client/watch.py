@@ -19,10 +19,21 @@ from collections.abc import Callable, Generator, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Self
 
-from zkv.client.arguments import checked, warn_of_pattern
+from zkv.client.arguments import checked_key, warn_if_pattern
 from zkv.client.events import KINDS, Event, events_of, tokens_plan, watch_plan
 from zkv.client.namespaces import stored_key
-from zkv.client.plans import AnyOf, Awaiting, Begin, Blocking, GiveUp, LearnMap, Pause, Step, operation, run_with
+from zkv.client.plans import (
+    Awaiting,
+    Begin,
+    Blocking,
+    Cancel,
+    FetchMap,
+    Pause,
+    Step,
+    WaitAny,
+    bind_operations,
+    operation,
+)
 from zkv.client.results import Key
 from zkv.client.translate import error_of
 from zkv.core.client.calls import REFUSED, Call
@@ -32,27 +43,27 @@ from zkv.core.shardmap import ShardMap
 from zkv.errors import ClosedError, ManagerUnreachable, TimedOut, Unavailable, UsageError, WatchLost
 from zkv.runtime.clock import now_ms
 
-POLL_S: Final = 2.0
+POLL_TIMEOUT_S: Final = 2.0
 """Timeout of one request."""
 SHARDS_AT_ONCE: Final = 1024
 """Shards in one request."""
-PAUSE_S: Final = 0.05
-PAUSE_MAX_S: Final = 0.25
+BACKOFF_S: Final = 0.05
+MAX_BACKOFF_S: Final = 0.25
 """Pause before a shard that gave no answer is asked again; doubled each time."""
-LOOK_S: Final = 0.05
+CHECK_S: Final = 0.05
 """Interval at which requests are checked that were answered in part."""
 
 
 class _Poll(NamedTuple):
     """A request under way."""
 
-    standing: Any
+    pending: Any
     shards: Sequence[int]
-    begun_s: float
-    is_patient: bool
+    started_s: float
+    is_idle_poll: bool
 
 
-class _Answer(NamedTuple):
+class _ShardReply(NamedTuple):
     """The answer for one shard."""
 
     version: int
@@ -60,7 +71,7 @@ class _Answer(NamedTuple):
     status: int
 
 
-class _Mark:
+class _Waiter:
     """Exists as long as a caller waits."""
 
     __slots__ = ("__weakref__",)
@@ -79,37 +90,37 @@ class WatchOperations:
     """The methods of a watch, for both faces."""
 
     def __init__(self, client: Any, prefix: Key, since: Mapping[str, Any] | None) -> None:
-        prefix = checked(prefix)
-        warn_of_pattern(prefix)
+        prefix = checked_key(prefix)
+        warn_if_pattern(prefix)
         self._client = client
         self.prefix = prefix
         self._since = None if since is None else _checked_position(since)
         self._cluster = 0
         self._tokens: list[int] = []
         """By shard, the version up to which events were fetched. Empty: not begun."""
-        self._reached: list[int] = []
+        self._delivered_up_to: list[int] = []
         """By shard, the version up to which events were delivered."""
         self._ready: deque[_Fetched] = deque()
         self._polls: dict[tuple[int, bool, int], _Poll] = {}
         """(primary, whether its shards gave no answer before, group of shards) -> request under way."""
-        self._idle: set[int] = set()
+        self._unpolled: set[int] = set()
         """Shards without a request under way."""
-        self._trouble: dict[int, tuple[int, float]] = {}
+        self._backoff: dict[int, tuple[int, float]] = {}
         """Shard -> (how often in a row it gave no answer, when it may be asked again)."""
         self._map: ShardMap | None = None
-        self._lost: int | None = None
+        self._lost_shard: int | None = None
         """A shard whose history is lost."""
-        self._waiting: Callable[[], _Mark | None] = lambda: None
-        self._may_rest = False
+        self._waiter: Callable[[], _Waiter | None] = lambda: None
+        self._allow_idle_polls = False
         """Whether requests become patient when nothing happens. Tokens grow old then, so the watch is lost sooner."""
         self._quiet: set[int] = set()
         """Primaries whose last answer had no events."""
         self._closed = False
 
     @property
-    def _busy(self) -> bool:
+    def _has_waiter(self) -> bool:
         """Whether a caller waits for the next event. One whose procedure has ended, for any reason, does not count."""
-        return self._waiting() is not None
+        return self._waiter() is not None
 
     @property
     def position(self) -> dict[str, Any]:
@@ -128,7 +139,7 @@ class WatchOperations:
         'blue'
         """
         if self._tokens:
-            return _position(f"{self._cluster:016x}", self._reached, self._client.namespace)
+            return _position(f"{self._cluster:016x}", self._delivered_up_to, self._client.namespace)
         if self._since is None:
             raise UsageError("this watch has not begun: enter it with `async with`, or take a step")
         return self._since
@@ -165,7 +176,7 @@ class WatchOperations:
         return self._begin_steps()
 
     @operation
-    def _step(self) -> Generator[Step, Any, Event | None]:
+    def _next_event(self) -> Generator[Step, Any, Event | None]:
         """The next event; None: the watch was closed."""
         return self._next_steps(float("inf"))
 
@@ -176,27 +187,27 @@ class WatchOperations:
         return event
 
     def _next_steps(self, until_s: float) -> Generator[Step, Any, Event | None]:
-        if self._busy:
+        if self._has_waiter:
             raise UsageError("somebody else waits for this watch's events: make one for each")
-        mark: _Mark | None = None
+        waiter: _Waiter | None = None
         try:
-            mark = _Mark()
-            self._waiting = weakref.ref(mark)
-            event, looked = self._delivered(), False
+            waiter = _Waiter()
+            self._waiter = weakref.ref(waiter)
+            event, fetched = self._pop_event(), False
             while event is None and not self._closed:
                 left_s = until_s - now_ms() / 1000
-                if left_s <= 0 and looked:
+                if left_s <= 0 and fetched:
                     return None
                 yield from self._fetch_steps(max(0.0, left_s))
-                looked = True
-                event = self._delivered()
+                fetched = True
+                event = self._pop_event()
             return event
         finally:
-            mark = None
+            waiter = None
 
     def _close_steps(self) -> Generator[Step, Any, None]:
         self._closed = True
-        yield GiveUp([poll.standing for poll in self._polls.values()])
+        yield Cancel([poll.pending for poll in self._polls.values()])
 
     # --- the beginning ---------------------------------------------------------------------------------------------
 
@@ -204,13 +215,13 @@ class WatchOperations:
         """Find out where to begin: after `since`, or now. Raises WatchLost for a position of another cluster."""
         if self._tokens:
             return
-        shard_map: ShardMap = yield LearnMap(None)
+        shard_map: ShardMap = yield FetchMap(None)
         count = len(shard_map.shards)
         if self._client.namespace is not None:
             # A subclass selects shards by the hashes of keys, which the prefix of a namespace changes.
-            self._watched = range  # type: ignore[method-assign,assignment]
+            self._watched_shards = range  # type: ignore[method-assign,assignment]
         if self._since is None:
-            shards = self._watched(count)
+            shards = self._watched_shards(count)
             tokens = [0] * count
             tokens[shards.start :: shards.step] = yield tokens_plan(
                 self._client.manager, [self.prefix] * len(shards), shards
@@ -225,134 +236,140 @@ class WatchOperations:
             if self._since["cluster"] != f"{shard_map.cluster:016x}" or len(tokens) != count:
                 raise WatchLost("this position is one of another cluster, or of one that is gone: watch without since=")
         self._cluster, self._map = shard_map.cluster, shard_map
-        self._idle = set(self._watched(count))
-        self._reached = list(tokens)
+        self._unpolled = set(self._watched_shards(count))
+        self._delivered_up_to = list(tokens)
         self._tokens = tokens
 
-    def _watched(self, shards: int) -> range:
+    def _watched_shards(self, shards: int) -> range:
         return range(shards)
 
     # --- fetching --------------------------------------------------------------------------------------------------
 
-    def _fetch_steps(self, left_s: float, beside: Sequence[WatchOperations] = ()) -> Generator[Step, Any, None]:
+    def _fetch_steps(self, left_s: float, other_watches: Sequence[WatchOperations] = ()) -> Generator[Step, Any, None]:
         """Ask the nodes that have no request, and wait for an answer; or for one to a watch `beside` this."""
-        if self._lost is not None:
+        if self._lost_shard is not None:
             raise WatchLost(
-                f"the history of shard {self._lost} does not reach back to where this watch is: it was away for too "
+                f"the history of shard {self._lost_shard} does not reach back to where this watch is: it was away for too "
                 "long, or too slow; read what there is, and watch anew",
-                shard=self._lost,
+                shard=self._lost_shard,
             )
         if not self._tokens:
             yield from self._begin_steps()
         try:
             if self._map is None or not self._map.version:
-                self._map = yield LearnMap(min(self._client.timeout_s, max(left_s, PAUSE_S)))
+                self._map = yield FetchMap(min(self._client.timeout_s, max(left_s, BACKOFF_S)))
             if self._map.cluster != self._cluster:
                 raise WatchLost("the cluster that was watched is gone, and another is in its place: watch anew")
-            yield from self._ask_steps(self._map)
-            polls = [poll.standing for watch in (self, *beside) for poll in watch._polls.values()]
-            self._map = yield AnyOf(polls, min(left_s, *(watch._rest_s() for watch in (self, *beside))))
+            yield from self._send_polls_steps(self._map)
+            polls = [poll.pending for watch in (self, *other_watches) for poll in watch._polls.values()]
+            self._map = yield WaitAny(polls, min(left_s, *(watch._max_wait_s() for watch in (self, *other_watches))))
         except (Unavailable, TimedOut) as error:
             # No node is there, or the connection has ended (a fork, an interrupt elsewhere), and the requests with it.
             self._polls.clear()
-            self._idle = set(self._watched(len(self._tokens)))
+            self._unpolled = set(self._watched_shards(len(self._tokens)))
             self._map = None
             if isinstance(error, ManagerUnreachable) and error.certain:
                 raise  # the next call goes on from here, if the cluster is still there
-            yield Pause(min(PAUSE_S, left_s))
+            yield Pause(min(BACKOFF_S, left_s))
             return
         if not self._closed:
-            yield from self._take_steps()
+            yield from self._collect_steps()
 
-    def _ask_steps(self, shard_map: ShardMap) -> Generator[Step, Any, None]:
+    def _send_polls_steps(self, shard_map: ShardMap) -> Generator[Step, Any, None]:
         """Send a request for idle shards to each primary that has none under way. The shards of other primaries wait
         for its answer: else there would be ever more requests, each for fewer shards."""
         now_s = now_ms() / 1000
         groups: dict[tuple[int, bool, int], list[int]] = {}
-        for shard in sorted(self._idle):
-            trouble = self._trouble.get(shard)
-            if trouble is None or trouble[1] <= now_s:
+        for shard in sorted(self._unpolled):
+            backoff = self._backoff.get(shard)
+            if backoff is None or backoff[1] <= now_s:
                 # Shards that gave no answer get a request of their own: they must not delay the others.
-                group = shard_map.shards[shard].primary, trouble is not None, shard // SHARDS_AT_ONCE
+                group = shard_map.shards[shard].primary, backoff is not None, shard // SHARDS_AT_ONCE
                 groups.setdefault(group, []).append(shard)
         for group, shards in groups.items():
-            if (former := self._polls.get(group)) is not None and former.is_patient:
-                shards.extend(set(former.shards).difference(shards))
-                self._idle.update(former.shards)
+            if (previous := self._polls.get(group)) is not None and previous.is_idle_poll:
+                shards.extend(set(previous.shards).difference(shards))
+                self._unpolled.update(previous.shards)
                 del self._polls[group]
                 self._quiet.discard(group[0])
-                yield GiveUp([former.standing])
+                yield Cancel([previous.pending])
             if group not in self._polls:
                 tokens = [self._tokens[shard] for shard in shards]
-                plan = watch_plan([self.prefix] * len(shards), tokens, shards, _as_it_is, POLL_S)
-                if is_patient := self._may_rest and group[0] in self._quiet and not self._trouble:
-                    plan.ack, plan.timeout_s = wire.PATIENT, POLL_S + wire.PATIENT_MS / 1000
+                plan = watch_plan([self.prefix] * len(shards), tokens, shards, _return_call, POLL_TIMEOUT_S)
+                if is_idle_poll := self._allow_idle_polls and group[0] in self._quiet and not self._backoff:
+                    plan.ack, plan.timeout_s = wire.WATCH_IDLE_POLL, POLL_TIMEOUT_S + wire.IDLE_POLL_MS / 1000
                 self._quiet.discard(group[0])
-                self._polls[group] = _Poll((yield Begin(plan)), shards, now_s, is_patient)
-                self._idle.difference_update(shards)
+                self._polls[group] = _Poll((yield Begin(plan)), shards, now_s, is_idle_poll)
+                self._unpolled.difference_update(shards)
 
-    def _rest_s(self) -> float:
+    def _max_wait_s(self) -> float:
         """How long there is nothing to do unless an answer comes."""
-        if not self._trouble:
-            return LOOK_S
+        if not self._backoff:
+            return CHECK_S
         now_s = now_ms() / 1000
-        rests = [self._trouble[shard][1] - now_s for shard in self._idle if shard in self._trouble]
-        return max(0.001, min(rests, default=LOOK_S))
+        delays = [self._backoff[shard][1] - now_s for shard in self._unpolled if shard in self._backoff]
+        return max(0.001, min(delays, default=CHECK_S))
 
-    def _take_steps(self) -> Generator[Step, Any, None]:
+    def _collect_steps(self) -> Generator[Step, Any, None]:
         """Take the answers that have arrived. If a part is missing, its shards have moved, or no node serves them: from
         then on they get a request of their own."""
         for group, poll in list(self._polls.items()):
-            call: Call = poll.standing.call
-            if call.done and self._take_quiet(poll, call):
+            call: Call = poll.pending.call
+            if call.done and self._handle_empty_reply(poll, call):
                 self._quiet.add(group[0])
-                self._idle.update(poll.shards)
+                self._unpolled.update(poll.shards)
                 del self._polls[group]
                 continue
-            answers = _settled(call)
-            if call.done or answers:
-                self._take_answer(poll, call, answers)
-                self._idle.update(poll.shards)
+            replies = _shard_replies(call)
+            if call.done or replies:
+                self._handle_reply(poll, call, replies)
+                self._unpolled.update(poll.shards)
                 del self._polls[group]
                 if not call.done:
-                    yield GiveUp([poll.standing])
+                    yield Cancel([poll.pending])
 
-    def _take_quiet(self, poll: _Poll, call: Call) -> bool:
+    def _handle_empty_reply(self, poll: _Poll, call: Call) -> bool:
         """Take an answer without events, as most are; False if it is not one."""
         versions, values, statuses, _ = call.columns()
-        if call.failures or self._trouble or any(statuses) or any(values) or now_ms() / 1000 - poll.begun_s < PAUSE_S:
+        if (
+            call.failures
+            or self._backoff
+            or any(statuses)
+            or any(values)
+            or now_ms() / 1000 - poll.started_s < BACKOFF_S
+        ):
             return False
         for shard, version in zip(poll.shards, versions, strict=True):
             if version > self._tokens[shard]:
-                self._take_events(shard, version, None)
+                self._enqueue_events(shard, version, None)
         return True
 
-    def _take_answer(self, poll: _Poll, call: Call, answers: Mapping[int, _Answer]) -> None:
+    def _handle_reply(self, poll: _Poll, call: Call, replies: Mapping[int, _ShardReply]) -> None:
         now_s = now_ms() / 1000
         # A node without events waits before it answers, unless it has too many watches, or is being replaced.
-        turned_away = now_s - poll.begun_s < PAUSE_S and not any(one.value for one in answers.values())
+        returned_early = now_s - poll.started_s < BACKOFF_S and not any(one.value for one in replies.values())
         for place, shard in enumerate(poll.shards):
             failure = call.failures.get(place)
-            answer = answers.get(place)
-            if failure is not None or answer is None:
+            reply = replies.get(place)
+            if failure is not None or reply is None:
                 if failure is not None and failure.kind == REFUSED:
-                    if not poll.is_patient:
+                    if not poll.is_idle_poll:
                         raise error_of(failure, self._client.manager)
-                    self._may_rest = False  # this cluster allows no such timeout
-                times = self._trouble.get(shard, (0, 0.0))[0]
-                pause_s = min(PAUSE_S * 2.0 ** min(times, 10), PAUSE_MAX_S)
-                self._trouble[shard] = times + 1, now_s + pause_s
+                    self._allow_idle_polls = False  # this cluster allows no such timeout
+                times = self._backoff.get(shard, (0, 0.0))[0]
+                pause_s = min(BACKOFF_S * 2.0 ** min(times, 10), MAX_BACKOFF_S)
+                self._backoff[shard] = times + 1, now_s + pause_s
                 continue
-            if turned_away:
-                self._trouble[shard] = 0, now_s + PAUSE_S
+            if returned_early:
+                self._backoff[shard] = 0, now_s + BACKOFF_S
             else:
-                self._trouble.pop(shard, None)
-            if answer.status == wire.GONE:
-                self._lost = shard
+                self._backoff.pop(shard, None)
+            if reply.status == wire.GONE:
+                self._lost_shard = shard
             else:
-                self._take_events(shard, answer.version, answer.value)
+                self._enqueue_events(shard, reply.version, reply.value)
 
-    def _take_events(self, shard: int, version: int, value: Any) -> None:
+    def _enqueue_events(self, shard: int, version: int, value: Any) -> None:
         """Take the events of one shard. Raises ProtocolError."""
         token = self._tokens[shard]
         if value is None:
@@ -361,7 +378,7 @@ class WatchOperations:
                 if self._ready:
                     self._ready.append(_Fetched(shard, version, None))
                 else:
-                    self._reached[shard] = version
+                    self._delivered_up_to[shard] = version
                 self._tokens[shard] = version
             return
         events = events_of(value, stored_key(self._client.namespace, self.prefix))
@@ -372,9 +389,9 @@ class WatchOperations:
 
     # --- delivering ------------------------------------------------------------------------------------------------
 
-    def _delivered(self) -> Event | None:
+    def _pop_event(self) -> Event | None:
         """Return the next fetched event, if there is one."""
-        ready, reached = self._ready, self._reached
+        ready, reached = self._ready, self._delivered_up_to
         while ready and not self._closed:
             shard, version, event = ready.popleft()
             if event is None:
@@ -389,18 +406,18 @@ class WatchOperations:
         return f"{type(self).__name__}({self._client!r}, {self.prefix!r}{', closed' if self._closed else ''})"
 
 
-def _settled(call: Call) -> dict[int, _Answer]:
+def _shard_replies(call: Call) -> dict[int, _ShardReply]:
     """Place -> answer, for those operations of a call that have one."""
     return {
-        place: _Answer(batch.versions[index], batch.values[index], batch.statuses[index])
+        place: _ShardReply(batch.versions[index], batch.values[index], batch.statuses[index])
         for batch in call.batches
-        if batch.left is not None
-        for index, place in enumerate(batch.places)
-        if index not in batch.left
+        if batch.remaining is not None
+        for index, place in enumerate(batch.positions)
+        if index not in batch.remaining
     }
 
 
-def _as_it_is(call: Call, _: ShardMap) -> Call:
+def _return_call(call: Call, _: ShardMap) -> Call:
     return call
 
 
@@ -437,8 +454,8 @@ class Watch(WatchOperations, Blocking):
         return self
 
     def __next__(self) -> Event:
-        event = None if self._busy else self._delivered()
-        if event is None and (event := self._step()) is None:
+        event = None if self._has_waiter else self._pop_event()
+        if event is None and (event := self._next_event()) is None:
             raise StopIteration
         return event
 
@@ -470,8 +487,8 @@ class AsyncWatch(WatchOperations, Awaiting):
         return self
 
     async def __anext__(self) -> Event:
-        event = None if self._busy else self._delivered()
-        if event is None and (event := await self._step()) is None:
+        event = None if self._has_waiter else self._pop_event()
+        if event is None and (event := await self._next_event()) is None:
             raise StopAsyncIteration
         return event
 
@@ -485,7 +502,7 @@ class AsyncWatch(WatchOperations, Awaiting):
         await self.close()
 
 
-run_with(Watch, lambda watch, plan: watch._client._run(plan))
-run_with(AsyncWatch, lambda watch, plan: watch._client._run(plan))
+bind_operations(Watch, lambda watch, plan: watch._client._run(plan))
+bind_operations(AsyncWatch, lambda watch, plan: watch._client._run(plan))
 
 __all__ = ["AsyncWatch", "Watch"]

@@ -25,7 +25,7 @@ WRITES_PER_MS_BITS: Final = 16
 """Counter values for each millisecond, in bits. No node makes more versions than that."""
 COUNTER_LIMIT: Final = COUNTER_MASK - 2**32
 """From here on a primary takes no writes. The rest is for deletes of expired and evicted entries."""
-COUNTER_WORN: Final = COUNTER_LIMIT - 2**36
+COUNTER_RENEW_AT: Final = COUNTER_LIMIT - 2**36
 """From here on a primary asks for new epochs: 19 hours before it needs them, at a million writes a second."""
 
 
@@ -39,4 +39,4 @@ def first_counter(cluster_ms: int) -> int:
     return max(0, cluster_ms - ORIGIN_MS) % MINUTE_MS << WRITES_PER_MS_BITS
 
 
-__all__ = ["COUNTER_LIMIT", "COUNTER_WORN", "first_counter", "first_epoch"]
+__all__ = ["COUNTER_LIMIT", "COUNTER_RENEW_AT", "first_counter", "first_epoch"]

@@ -27,19 +27,19 @@ class Location(NamedTuple):
 
 def parse_location(text: str, name: str = "manager") -> Location:
     """Parse the name of a cluster. Raises SettingError, whose message calls the text `name`."""
-    wrong = SettingError(
+    invalid = SettingError(
         f"{name} is {text!r}: write zkv://HOST:PORT, tcp://HOST:PORT or HOST:PORT, for example 127.0.0.1:5550; "
         "separate several managers with commas"
     )
     if not isinstance(text, str):
-        raise wrong
+        raise invalid
     if "@" in text.partition("?")[0]:  # the text is not quoted, because it may contain a password
         raise SettingError(f"{name} has a user name or a password: zkv takes a secret file instead, as ?secret=FILE")
     place, _, query = text.strip().partition("?")
     hosts, _, path = _SCHEMES.sub(r"\1", place).partition("/")
     addresses = [one.strip() for one in hosts.split(",")] if hosts or not place.lower().startswith("zkv://") else []
     if not all((found := _ADDRESS.fullmatch(one)) and int(found["port"]) <= 65535 for one in addresses):
-        raise wrong
+        raise invalid
     namespace = path.removesuffix("/")
     location = Location(
         ",".join(f"tcp://{one}" for one in addresses), checked_namespace(namespace) if namespace else None

@@ -45,8 +45,8 @@ __all__ = [
 ]
 
 DEFAULT_MANAGER: Final = "tcp://127.0.0.1:5550"
-KEY_BYTES_MOST: Final = 64 * 2**10
-VALUE_BYTES_MOST: Final = 64 * 2**20
+MAX_KEY_BYTES: Final = 64 * 2**10
+MAX_VALUE_BYTES: Final = 64 * 2**20
 """The highest `key_limit_bytes` and `value_limit_bytes` that a cluster may have. Nodes that copy values of twice this
 length are busy for so long that they lose their leases."""
 BOOT_ID_LOW: Final = 2**32
@@ -93,7 +93,7 @@ class Setting(NamedTuple):
             return
         # bool is an int to isinstance(), yet `--shards true` would be a mistake.
         if type(value) is not self.kind and not (self.kind is float and type(value) is int):
-            raise SettingError(f"{self.name} must be {_A[self.kind]}, not {value!r}")
+            raise SettingError(f"{self.name} must be {_TYPE_NAMES[self.kind]}, not {value!r}")
         if self.choices and value not in self.choices:
             raise SettingError(f"{self.name} is {value!r}, it must be one of {', '.join(self.choices)}")
         if isinstance(value, int | float) and self.kind is not bool:
@@ -101,18 +101,18 @@ class Setting(NamedTuple):
                 raise SettingError(f"{self.name} must be a finite number, not {value}")
             if self.low is not None and value < self.low:
                 raise SettingError(
-                    f"{self.name} is {value}, it must be at least {_number(self.low)} {self.unit}".rstrip()
+                    f"{self.name} is {value}, it must be at least {_format_number(self.low)} {self.unit}".rstrip()
                 )
             if self.high is not None and value > self.high:
                 raise SettingError(
-                    f"{self.name} is {value}, it must be at most {_number(self.high)} {self.unit}".rstrip()
+                    f"{self.name} is {value}, it must be at most {_format_number(self.high)} {self.unit}".rstrip()
                 )
 
 
-_A: Final[dict[type, str]] = {int: "an integer", float: "a number", str: "a string", bool: "true or false"}
+_TYPE_NAMES: Final[dict[type, str]] = {int: "an integer", float: "a number", str: "a string", bool: "true or false"}
 
 
-def _number(value: float) -> str:
+def _format_number(value: float) -> str:
     return str(int(value)) if value == int(value) else str(value)
 
 
@@ -129,8 +129,8 @@ def _setting(
 ) -> Any:
     """A dataclass field with its metadata. `env`: "" for ZKV_ and the field's name, None for no variable; `flag`: ""
     for the field's name."""
-    about = {"help": help, "unit": unit, "low": low, "high": high, "env": env, "choices": choices, "flag": flag}
-    return field(default=default, metadata=about)
+    metadata = {"help": help, "unit": unit, "low": low, "high": high, "env": env, "choices": choices, "flag": flag}
+    return field(default=default, metadata=metadata)
 
 
 def settings_of(cls: type) -> Iterator[Setting]:
@@ -176,78 +176,78 @@ def is_loopback(endpoint: str) -> bool:
     return re.fullmatch(r"tcp://(127(\.\d+){3}|localhost|\[::1\]):\d+", endpoint) is not None
 
 
-class _Relation(NamedTuple):
+class _Constraint(NamedTuple):
     """A relation that must hold between settings: `text` over their names, why, and the test."""
 
     text: str
     names: tuple[str, ...]
-    why: str
+    reason: str
     holds: Callable[[ClusterSettings], bool]
 
 
-_RELATIONS: Final = (
-    _Relation(
+_CONSTRAINTS: Final = (
+    _Constraint(
         "replicas <= nodes",
         ("replicas", "nodes"),
         "two copies on one node would die together",
         lambda s: s.replicas <= s.nodes,
     ),
-    _Relation(
+    _Constraint(
         "min_in_sync <= replicas",
         ("min_in_sync", "replicas"),
         "no write could ever be taken",
         lambda s: s.min_in_sync <= s.replicas,
     ),
-    _Relation(
+    _Constraint(
         "scatter_width >= replicas - 1",
         ("scatter_width", "replicas"),
         "a primary needs that many peers for one shard alone",
         lambda s: s.scatter_width >= s.replicas - 1,
     ),
-    _Relation(
+    _Constraint(
         "2 * heartbeat_ms < suspect_ms",
         ("heartbeat_ms", "suspect_ms"),
         "one lost heartbeat must not make a suspect",
         lambda s: 2 * s.heartbeat_ms < s.suspect_ms,
     ),
-    _Relation(
+    _Constraint(
         "suspect_ms < dead_ms",
         ("suspect_ms", "dead_ms"),
         "a node is suspected before it is given up",
         lambda s: s.suspect_ms < s.dead_ms,
     ),
-    _Relation(
+    _Constraint(
         "lease_ms >= 3 * heartbeat_ms",
         ("lease_ms", "heartbeat_ms"),
         "a lease must outlive two lost renewals, which go out at the heartbeat's pace",
         lambda s: s.lease_ms >= 3 * s.heartbeat_ms,
     ),
-    _Relation(
+    _Constraint(
         "suspect_ms > heartbeat_ms + round_trip_ms",
         ("suspect_ms", "heartbeat_ms", "round_trip_ms"),
         "what the way to a member and back takes is no silence",
         lambda s: s.suspect_ms > s.heartbeat_ms + s.round_trip_ms,
     ),
-    _Relation(
+    _Constraint(
         "dead_ms >= 5 * round_trip_ms",
         ("dead_ms", "round_trip_ms"),
         "a connection that broke takes four round trips until there is an answer again",
         lambda s: s.dead_ms >= 5 * s.round_trip_ms,
     ),
-    _Relation(
+    _Constraint(
         "lease_ms >= 2 * round_trip_ms",
         ("lease_ms", "round_trip_ms"),
         "a lease counts from its request: it must not be used up when it comes, nor end with one that is lost",
         lambda s: s.lease_ms >= 2 * s.round_trip_ms,
     ),
-    _Relation(
+    _Constraint(
         "lease_ms * (1 + drift_margin) <= dead_ms",
         ("lease_ms", "drift_margin", "dead_ms"),
         "by the time a silent node is given up its lease should have run out",
         # The margin is for rounding: in floats 600 * (1 + 0.1) is 660.0000000000001, and 660 is allowed.
         lambda s: s.lease_ms * (1 + s.drift_margin) <= s.dead_ms + 1e-6,
     ),
-    _Relation(
+    _Constraint(
         "session_ttl_ms > 2 * timeout_limit_ms * (1 + drift_margin)",
         ("session_ttl_ms", "timeout_limit_ms", "drift_margin"),
         "a write must be remembered for longer than any client retries it",
@@ -306,9 +306,9 @@ class ClusterSettings:
     timeout_limit_ms: int = _setting(
         "Longest deadline that a request may carry.", 120_000, unit="ms", low=100, high=3_600_000
     )
-    key_limit_bytes: int = _setting("Longest key, encoded as UTF-8.", 4096, unit="bytes", low=16, high=KEY_BYTES_MOST)
+    key_limit_bytes: int = _setting("Longest key, encoded as UTF-8.", 4096, unit="bytes", low=16, high=MAX_KEY_BYTES)
     value_limit_bytes: int = _setting(
-        "Largest value, as encoded for the wire.", 16 * 2**20, unit="bytes", low=1024, high=VALUE_BYTES_MOST
+        "Largest value, as encoded for the wire.", 16 * 2**20, unit="bytes", low=1024, high=MAX_VALUE_BYTES
     )
 
     ack: str = _setting(
@@ -376,10 +376,10 @@ class ClusterSettings:
     def check(self) -> None:
         """Raise SettingError if a bound or a relation does not hold."""
         _check_bounds(self)
-        for relation in _RELATIONS:
-            if not relation.holds(self):
-                values = ", ".join(f"{name} is {_number(getattr(self, name))}" for name in relation.names)
-                raise SettingError(f"{values}, but {relation.text} must hold: {relation.why}")
+        for constraint in _CONSTRAINTS:
+            if not constraint.holds(self):
+                values = ", ".join(f"{name} is {_format_number(getattr(self, name))}" for name in constraint.names)
+                raise SettingError(f"{values}, but {constraint.text} must hold: {constraint.reason}")
 
     def amended(self, others: ClusterSettings) -> ClusterSettings:
         """These settings, with those of `others` that may change. Raises SettingError."""
@@ -608,7 +608,7 @@ def to_markdown() -> str:
         "Each setting is a flag and an environment variable; the flag wins. All are checked at start, each",
         "against its bounds and against the others. Sizes are plain numbers of bytes, or have a unit: `512MiB`, `2GB`.",
     ]
-    for title, cls, about in (
+    for title, cls, introduction in (
         (
             "The cluster",
             ClusterSettings,
@@ -617,21 +617,21 @@ def to_markdown() -> str:
         ("The manager", ManagerConfig, "Flags of `zkv-manager`."),
         ("A node", NodeConfig, "Flags of `zkv-node`."),
     ):
-        lines += ["", f"## {title}", "", about, ""]
+        lines += ["", f"## {title}", "", introduction, ""]
         lines += ["| flag | environment | default | bounds | what it is |", "|---|---|---|---|---|"]
         for entry in settings_of(cls):
             bounds = ""
             if entry.choices:
                 bounds = ", ".join(f"`{choice}`" for choice in entry.choices)
             elif entry.low is not None and entry.kind is not bool:
-                show = _size if entry.unit == "bytes" else _number
+                show = _format_size if entry.unit == "bytes" else _format_number
                 bounds = f"{show(entry.low)} …" + (f" {show(entry.high)}" if entry.high is not None else "")
-            default = "required" if entry.default is ... else _shown(entry)
+            default = "required" if entry.default is ... else _format_default(entry)
             unit = f" {entry.unit}" if entry.unit not in ("", "bytes") else ""
             env = f"`{entry.env}`" if entry.env else ""
             lines.append(f"| `{entry.flag}` | {env} | {default}{unit} | {bounds} | {entry.help} |")
     lines += ["", "## What must hold between them", "", "| relation | why |", "|---|---|"]
-    lines += [f"| `{relation.text}` | {relation.why} |" for relation in _RELATIONS]
+    lines += [f"| `{constraint.text}` | {constraint.reason} |" for constraint in _CONSTRAINTS]
     lines += [
         "",
         "## What a peer may cost",
@@ -643,21 +643,25 @@ def to_markdown() -> str:
         "|---|---|---|",
     ]
     for limit in limits.TABLE:
-        most = _size(limit.most) if limit.unit == "bytes" else f"{_number(limit.most)} {limit.unit}".strip()
-        lines.append(f"| {limit.what} | {most} | {limit.beyond} |")
+        maximum = (
+            _format_size(limit.maximum)
+            if limit.unit == "bytes"
+            else f"{_format_number(limit.maximum)} {limit.unit}".strip()
+        )
+        lines.append(f"| {limit.description} | {maximum} | {limit.when_exceeded} |")
     return "\n".join(lines) + "\n"
 
 
-def _shown(entry: Setting) -> str:
+def _format_default(entry: Setting) -> str:
     default = entry.default
     if default is None or default == "" or default is False:
         return ""
     if entry.unit == "bytes":
-        return _size(default)
+        return _format_size(default)
     return f"`{default}`" if isinstance(default, str) else str(default)
 
 
-def _size(value: float) -> str:
+def _format_size(value: float) -> str:
     return exact_size(int(value))
 
 

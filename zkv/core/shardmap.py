@@ -33,20 +33,20 @@ DEAD: Final = 2
 
 STATE_NAMES: Final = ("up", "down", "dead")
 
-VERSION_MOST: Final = 2**62
+MAX_MAP_VERSION: Final = 2**62
 """Highest version of a map: the manager's state holds 63 bits."""
-TAKEN_MOST: Final = VERSION_MOST // 2
+MAX_ADOPTED_VERSION: Final = MAX_MAP_VERSION // 2
 """Highest version that a manager takes over. Its own lines begin above it, however often it is started."""
-LINES_LIMIT: Final = 2 * 256 + 1
+TIMELINES_LIMIT: Final = 2 * 256 + 1
 """Most versions in the `line` of a map."""
-LINE_STEP: Final = 2**20
+TIMELINE_GAP: Final = 2**20
 """A new line begins at least this far above the former. How far depends on the manager's boot id, so that two lines
 which go on from the same version differ."""
 LARGE: Final = 32 * 1024
 """Nodes times shards: see `is_large`."""
 
 
-LONG_BYTES: Final = 1024
+COMPRESS_ABOVE_BYTES: Final = 1024
 """A longer column is sent compressed. Its values repeat, so a map of a thousand shards fits into the first packets of a
 connection, and arrives a round trip earlier."""
 DEFLATED: Final = 1
@@ -65,7 +65,7 @@ class Member(NamedTuple):
     state: int
     draining: bool = False
     """Asked to leave: it gets no new shards, and leaves once others hold those that it has."""
-    bound: bool = False
+    owns_port: bool = False
     """Whether the process itself has bound the port of `endpoint`. Otherwise the port may be a forwarder's, which can
     end without the node."""
     stack: int = 0
@@ -73,7 +73,7 @@ class Member(NamedTuple):
     process, the process that had bound it is dead (SAFETY 32)."""
     disk: bool = False
     """Whether a later start of it has its data."""
-    formers: tuple[int, ...] = ()
+    former_boots: tuple[int, ...] = ()
     """Earlier members whose data it had when it joined (SAFETY 35)."""
     host: str = ""
     """The machine that it runs on; "": not known."""
@@ -86,10 +86,10 @@ class Shard(NamedTuple):
     changed: int
     replicas: tuple[int, ...]
     learners: tuple[int, ...] = ()
-    wait: tuple[int, ...] = ()
+    wait_list: tuple[int, ...] = ()
     """Members of all sets since the last activation that a primary reported, without those of the present set (SAFETY
     1)."""
-    born: int = 1
+    created_epoch: int = 1
     """Epoch at which the shard was last created empty: at formation, or by a reset (SAFETY 33). A node that last knew
     an earlier epoch deletes its data of the shard."""
     withheld: bool = False
@@ -131,7 +131,7 @@ class ShardMap:
     version: int
     members: Mapping[int, Member]
     shards: tuple[Shard, ...]
-    line: tuple[int, ...] = (1,)
+    timelines: tuple[int, ...] = (1,)
     """First and last version of each line that led to the present one, then the first version of the present one."""
     _by_primary: dict[int, array[int]] = field(default_factory=dict, init=False, repr=False, compare=False)
 
@@ -156,40 +156,40 @@ class ShardMap:
         if not all(0 < boot < 2**63 and member.stack < 2**63 for boot, member in self.members.items()):
             raise Malformed("a member of the map has an impossible identity")
         shards = self.shards if delta is None or delta.removed else delta.shards.values()
-        sound: set[tuple[Any, ...]] = set()
+        checked: set[tuple[Any, ...]] = set()
         """Holders that were checked already."""
         for shard in shards:
-            holders = shard.replicas, shard.learners, shard.wait
-            if holders not in sound:
-                holding = (*shard.replicas, *shard.learners)
-                if not self.members.keys() >= set(holding) or len(set(holding)) < len(holding):
+            roles = shard.replicas, shard.learners, shard.wait_list
+            if roles not in checked:
+                copies = (*shard.replicas, *shard.learners)
+                if not self.members.keys() >= set(copies) or len(set(copies)) < len(copies):
                     raise Malformed("a shard of the map is held by somebody who is no member, or twice by one")
-                if not set(shard.replicas).isdisjoint(shard.wait):
+                if not set(shard.replicas).isdisjoint(shard.wait_list):
                     raise Malformed("a shard of the map waits for its own members")
-                sound.add(holders)
+                checked.add(roles)
             if (
-                not 1 <= shard.born <= shard.epoch
+                not 1 <= shard.created_epoch <= shard.epoch
                 or shard.changed > self.version
                 or (shard.withheld and shard.learners)
             ):
                 raise Malformed("a shard of the map has epochs or versions that cannot be")
 
-    def has_passed(self, version: int) -> bool:
+    def descends_from(self, version: int) -> bool:
         """Whether this map descends from `version`."""
-        if version >= self.line[-1]:
+        if version >= self.timelines[-1]:
             return version <= self.version
-        place = bisect_right(self.line, version)
+        position = bisect_right(self.timelines, version)
         # True if `version` is in a line, its first and last version included, or older than all known lines.
-        return place == 0 or place % 2 == 1 or self.line[place - 1] == version
+        return position == 0 or position % 2 == 1 or self.timelines[position - 1] == version
 
     @property
-    def since(self) -> int:
+    def fork_version(self) -> int:
         """The last version of the line before this one; 0 if there is none."""
-        return self.line[-2] if len(self.line) > 1 else 0
+        return self.timelines[-2] if len(self.timelines) > 1 else 0
 
     def follows(self, other: ShardMap) -> bool:
         """Whether this map is newer than `other`, and descends from it."""
-        return self.version > other.version and self.has_passed(other.version)
+        return self.version > other.version and self.descends_from(other.version)
 
     @property
     def living(self) -> set[int]:
@@ -220,26 +220,28 @@ class ShardMap:
         else:
             for number, shard in delta.shards.items():
                 shards[number] = shard
-        begins = delta.version != delta.base + 1
-        line = (*self.line, delta.base, delta.version)[-LINES_LIMIT:] if begins else self.line
-        return ShardMap(self.cluster, delta.version, members, tuple(shards), line)
+        is_new_timeline = delta.version != delta.base + 1
+        timelines = (
+            (*self.timelines, delta.base, delta.version)[-TIMELINES_LIMIT:] if is_new_timeline else self.timelines
+        )
+        return ShardMap(self.cluster, delta.version, members, tuple(shards), timelines)
 
     def to_wire(self) -> list[Any]:
         """As a MessagePack body. Sets repeat (placement uses few), so shards name them by position in a table."""
-        members = _members_out(self.members.values())
-        return [self.cluster, self.version, pack_u64(self.line), members, *_shards_out(self.shards)]
+        members = _encode_members(self.members.values())
+        return [self.cluster, self.version, pack_u64(self.timelines), members, *_encode_shards(self.shards)]
 
     @classmethod
     def from_wire(cls, body: Any) -> ShardMap:
         """The inverse of `to_wire`; raises `Malformed`."""
         try:
-            cluster, version, line, members, *columns = body
-            table = {member.boot: member for member in _members_in(members)}
-            way = tuple(unpack_u64(line))
-            if len(way) % 2 == 0 or list(way) != sorted(way):
+            cluster, version, packed_timelines, members, *columns = body
+            table = {member.boot: member for member in _decode_members(members)}
+            timelines = tuple(unpack_u64(packed_timelines))
+            if len(timelines) % 2 == 0 or list(timelines) != sorted(timelines):
                 raise Malformed("the way to a map begins and ends with the first version of a line")
-            wire.number(version, VERSION_MOST)
-            return cls(wire.number(cluster), version, table, tuple(_shards_in(*columns)), way)
+            wire.number(version, MAX_MAP_VERSION)
+            return cls(wire.number(cluster), version, table, tuple(_decode_shards(*columns)), timelines)
         except (TypeError, ValueError, IndexError, OverflowError) as error:
             raise Malformed(f"a shard map does not parse: {error}") from error
 
@@ -263,10 +265,10 @@ class Delta:
             self.cluster,
             self.base,
             self.version,
-            _members_out(self.members),
+            _encode_members(self.members),
             list(self.removed),
             pack_u64(numbers),
-            *_shards_out([self.shards[number] for number in numbers]),
+            *_encode_shards([self.shards[number] for number in numbers]),
         ]
 
     @classmethod
@@ -274,61 +276,67 @@ class Delta:
         """The inverse of `to_wire`; raises `Malformed`."""
         try:
             cluster, base, version, members, removed, numbers, *columns = body
-            shards = dict(zip(unpack_u64(numbers), _shards_in(*columns), strict=True))
+            shards = dict(zip(unpack_u64(numbers), _decode_shards(*columns), strict=True))
             cluster, base, version = map(wire.number, (cluster, base, version))
-            return cls(cluster, base, version, shards, tuple(_members_in(members)), tuple(map(wire.number, removed)))
+            return cls(
+                cluster, base, version, shards, tuple(_decode_members(members)), tuple(map(wire.number, removed))
+            )
         except (TypeError, ValueError, IndexError, OverflowError) as error:
             raise Malformed(f"a map delta does not parse: {error}") from error
 
 
-_OF_MEMORY: Final = Member._fields.index("disk")
+_MEMORY_MEMBER_FIELDS: Final = Member._fields.index("disk")
 """How many fields are sent of a member that keeps its data in memory only, and names no host."""
-_OF_DISK: Final = Member._fields.index("host")
-_PLAIN: Final = Shard(0, 0, ())[3:]
+_DISK_MEMBER_FIELDS: Final = Member._fields.index("host")
+_DEFAULT_EXTRAS: Final = Shard(0, 0, ())[3:]
 """The usual learners, wait list, birth and withholding of an entry. They are not sent."""
 
 
-def _members_out(members: Iterable[Member]) -> list[list[Any]]:
-    return [list(one if one.host else one[: _OF_DISK if one.disk else _OF_MEMORY]) for one in members]
+def _encode_members(members: Iterable[Member]) -> list[list[Any]]:
+    return [
+        list(one if one.host else one[: _DISK_MEMBER_FIELDS if one.disk else _MEMORY_MEMBER_FIELDS]) for one in members
+    ]
 
 
-def _members_in(rows: Any) -> list[Member]:
+def _decode_members(rows: Any) -> list[Member]:
     members = []
-    for boot, name, endpoint, zone, weight, state, draining, bound, stack, *kept in rows:
-        about = wire.text(name), wire.text(endpoint), wire.text(zone), wire.real(weight), wire.number(state, DEAD)
-        member = Member(wire.number(boot), *about, bool(draining), bool(bound), wire.number(stack))
-        if kept:
-            disk, formers, host = kept if len(kept) > 2 else (*kept, "")
-            member = member._replace(disk=bool(disk), formers=tuple(map(wire.number, formers)), host=wire.text(host))
+    for boot, name, endpoint, zone, weight, state, draining, owns_port, stack, *optional in rows:
+        fields = wire.text(name), wire.text(endpoint), wire.text(zone), wire.real(weight), wire.number(state, DEAD)
+        member = Member(wire.number(boot), *fields, bool(draining), bool(owns_port), wire.number(stack))
+        if optional:
+            disk, former_boots, host = optional if len(optional) > 2 else (*optional, "")
+            member = member._replace(
+                disk=bool(disk), former_boots=tuple(map(wire.number, former_boots)), host=wire.text(host)
+            )
         members.append(member)
     return members
 
 
-def _shards_out(shards: Iterable[Shard]) -> list[Any]:
+def _encode_shards(shards: Iterable[Shard]) -> list[Any]:
     """Columns: epochs, map versions of the last change, index into the table of sets, the table, rare extras."""
     shards = list(shards)
     table: dict[tuple[int, ...], int] = {}
     chosen = [table.setdefault(shard.replicas, len(table)) for shard in shards]
     extras = [
-        [position, list(shard.learners), list(shard.wait), shard.born, shard.withheld]
+        [position, list(shard.learners), list(shard.wait_list), shard.created_epoch, shard.withheld]
         for position, shard in enumerate(shards)
-        if shard[3:] != _PLAIN
+        if shard[3:] != _DEFAULT_EXTRAS
     ]
     return [
-        _column_out([shard.epoch for shard in shards]),
-        _column_out([shard.changed for shard in shards]),
-        _column_out(chosen),
+        _encode_column([shard.epoch for shard in shards]),
+        _encode_column([shard.changed for shard in shards]),
+        _encode_column(chosen),
         [pack_u64(replicas) for replicas in table],
         extras,
     ]
 
 
-def _column_out(values: Sequence[int]) -> bytes | ExtType:
+def _encode_column(values: Sequence[int]) -> bytes | ExtType:
     packed = pack_u64(values)
-    return packed if len(packed) <= LONG_BYTES else ExtType(DEFLATED, zlib.compress(packed, 1))
+    return packed if len(packed) <= COMPRESS_ABOVE_BYTES else ExtType(DEFLATED, zlib.compress(packed, 1))
 
 
-def _column_in(packed: object) -> list[int]:
+def _decode_column(packed: object) -> list[int]:
     """Raises `Malformed`."""
     if isinstance(packed, ExtType) and packed.code == DEFLATED:
         try:
@@ -338,16 +346,16 @@ def _column_in(packed: object) -> list[int]:
     return unpack_u64(packed)
 
 
-def _shards_in(epochs: object, changed: object, chosen: object, table: Any, extras: Any) -> list[Shard]:
+def _decode_shards(epochs: object, changed: object, chosen: object, table: Any, extras: Any) -> list[Shard]:
     sets = [tuple(unpack_u64(row)) for row in table]
     if not all(sets):
         raise Malformed("a shard without replicas")
-    columns = _column_in(epochs), _column_in(changed), _column_in(chosen)
-    wire.number(max(columns[0], default=0), wire.EPOCH_MOST)
+    columns = _decode_column(epochs), _decode_column(changed), _decode_column(chosen)
+    wire.number(max(columns[0], default=0), wire.MAX_EPOCH)
     shards = [Shard(epoch, version, sets[position]) for epoch, version, position in zip(*columns, strict=True)]
-    for position, learners, wait, born, withheld in extras:
+    for position, learners, wait, created_epoch, withheld in extras:
         epoch, version, replicas = shards[wire.number(position)][:3]
-        filling, waiting = tuple(map(wire.number, learners)), tuple(map(wire.number, wait))
-        wire.number(born, wire.EPOCH_MOST)
-        shards[position] = Shard(epoch, version, replicas, filling, waiting, born, bool(withheld))
+        learner_boots, wait_list = tuple(map(wire.number, learners)), tuple(map(wire.number, wait))
+        wire.number(created_epoch, wire.MAX_EPOCH)
+        shards[position] = Shard(epoch, version, replicas, learner_boots, wait_list, created_epoch, bool(withheld))
     return shards

@@ -24,10 +24,10 @@ from zkv.runtime.files.lock import LocksUnsupported, open_locked
 from zkv.runtime.system import sync_file
 
 SUFFIX: Final = ".partial"
-_ENDING: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_EXIT_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
-class WholeFile:
+class AtomicFile:
     """Writes FILE, as a context manager. `keep` makes FILE appear; a block that ends without it leaves nothing.
 
     Raises UsageError if FILE is no plain file, or another process writes it; OSError.
@@ -36,7 +36,7 @@ class WholeFile:
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self.path = Path(os.path.realpath(path))  # of a symbolic link the target is replaced, not the link
         self.partial = self.path.with_name(self.path.name + SUFFIX)
-        self.kept = False
+        self.committed = False
         """Whether it has appeared."""
         self._fd = -1
         self._stream: BufferedWriter | None = None
@@ -45,8 +45,8 @@ class WholeFile:
         if self.path.exists() and not self.path.is_file():
             raise UsageError(f"{self.path} is no plain file: name another")
         try:
-            with _undisturbed():
-                self._fd = self._locked()
+            with _signals_blocked():
+                self._fd = self._open_locked()
             self._stream = BufferedWriter(FileIO(self._fd, "wb", closefd=False), 2**20)
         except BaseException:  # for example from a signal that waited
             self._discard()
@@ -58,14 +58,14 @@ class WholeFile:
         assert self._stream is not None
         self._stream.write(data)
 
-    def keep(self) -> None:
+    def commit(self) -> None:
         """Bring all that was written to the disk, and rename it to FILE."""
         assert self._stream is not None
         self._stream.flush()
         sync_file(self._fd)
-        with _undisturbed():
+        with _signals_blocked():
             os.replace(self.partial, self.path)
-            self.kept = True
+            self.committed = True
             self._close()
         sync_path(self.path.parent)  # or a crash of the machine may bring the former FILE back
 
@@ -75,12 +75,12 @@ class WholeFile:
         self._discard()
 
     def _discard(self) -> None:
-        with _undisturbed():
+        with _signals_blocked():
             if self._fd >= 0:
                 self.partial.unlink(missing_ok=True)  # while it is locked: later it may be another writer's
                 self._close()
 
-    def _locked(self) -> int:
+    def _open_locked(self) -> int:
         """Open FILE.partial, locked and empty."""
         while True:
             try:
@@ -122,12 +122,12 @@ def _is_at(fd: int, path: Path) -> bool:
 
 
 @contextmanager
-def _undisturbed() -> Iterator[Any]:
+def _signals_blocked() -> Iterator[Any]:
     """Hold back signals that end a program until the block is over, so that it is done completely."""
     if threading.current_thread() is not threading.main_thread():
         yield  # handlers run in the main thread only
         return
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, _ENDING)
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, _EXIT_SIGNALS)
     try:
         yield
     finally:

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any
 
 from zkv import __version__
 from zkv.client.operations import call_error
-from zkv.client.plans import LearnMap, Many
+from zkv.client.plans import FetchMap, Many
 from zkv.core import operations
 from zkv.core.durations import Duration
 from zkv.dump.format import Head, Sink
-from zkv.dump.snapshots import ATTEMPTS, Dumped, Pictures
+from zkv.dump.snapshots import ATTEMPTS, Dumped, SnapshotWriter
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -46,22 +46,22 @@ def dump(
         call.batches.clear()  # calls and batches refer to each other: pages would wait for the garbage collector
         return versions, pages
 
-    shard_map: ShardMap = kv._run(LearnMap(timeout_s))
+    shard_map: ShardMap = kv._run(FetchMap(timeout_s))
     head = Head(shard_map.cluster, len(shard_map.shards), cluster_ms, f"zkv {__version__}")
-    pictures = Pictures(sink, head, random.getrandbits, attempts=ATTEMPTS)
-    show(pictures.state)
-    while not pictures.over:
-        asked = pictures.ask()
+    snapshots = SnapshotWriter(sink, head, random.getrandbits, attempts=ATTEMPTS)
+    show(snapshots.state)
+    while not snapshots.done:
+        request = snapshots.next_request()
         plan = Many(
             operations.SCAN,
-            asked.prefixes,
+            request.prefixes,
             finish,
-            values=asked.values,
-            operands=asked.operands,
-            shards=asked.shards,
+            values=request.values,
+            operands=request.operands,
+            shards=request.shards,
             timeout_s=timeout_s,
             stored=True,
         )
-        pictures.take(*kv._run(plan))
-        show(pictures.state)
-    return pictures.state
+        snapshots.write_pages(*kv._run(plan))
+        show(snapshots.state)
+    return snapshots.state

@@ -22,7 +22,7 @@ import xxhash
 from msgpack import ExtType, Timestamp
 
 from zkv.core.protocol import wire
-from zkv.core.settings import VALUE_BYTES_MOST
+from zkv.core.settings import MAX_VALUE_BYTES
 from zkv.errors import UsageError
 from zkv.values import check_keys
 
@@ -35,7 +35,7 @@ START: Final = struct.Struct("<8sI")
 """Signature, format version."""
 BLOCK: Final = struct.Struct("<IIQ")
 """Kind, bytes of the body, checksum."""
-_SUMMED: Final = struct.Struct("<II")
+_CHECKSUMMED_HEADER: Final = struct.Struct("<II")
 """What the checksum covers of a block's head: kind and length."""
 
 HEAD: Final = 1
@@ -45,7 +45,7 @@ FOOT: Final = 4
 
 BLOCK_BYTES: Final = 2**20
 """A block with several entries is not larger."""
-BODY_LIMIT_BYTES: Final = VALUE_BYTES_MOST + 2**20
+BODY_LIMIT_BYTES: Final = MAX_VALUE_BYTES + 2**20
 """No block is larger, so a damaged length does not make a reader allocate too much memory."""
 
 _WIRE_TYPES: Final = frozenset({bytes, str, int, float, bool, ExtType, Timestamp})
@@ -111,7 +111,7 @@ class Foot(NamedTuple):
 
 
 Content = Head | Entries | End | Foot
-_MAKERS: Final[dict[int, type[Head] | type[Entries] | type[End] | type[Foot]]] = {
+_BLOCK_TYPES: Final[dict[int, type[Head] | type[Entries] | type[End] | type[Foot]]] = {
     HEAD: Head,
     ENTRIES: Entries,
     END: End,
@@ -150,45 +150,45 @@ class Writer:
         """Written so far."""
         start = START.pack(SIGNATURE, FORMAT)
         self._checksum = xxhash.xxh3_64_intdigest(start)
-        self._put(start)
-        self._ledger = _Ledger()
+        self._write(start)
+        self._tracker = _BlockTracker()
 
     @property
     def records(self) -> int:
         """How many entries count, of shards that have ended."""
-        return self._ledger.records
+        return self._tracker.records
 
     def head(self, head: Head) -> None:
         """Write the head."""
-        self._ledger.head(head)
-        self._block(HEAD, list(head))
+        self._tracker.head(head)
+        self._write_block(HEAD, list(head))
 
     def entries(self, entries: Entries) -> None:
         """Write entries of a shard. Its earlier attempts are void from here on."""
-        self._ledger.entries(entries)
-        self._entries(entries)
+        self._tracker.entries(entries)
+        self._write_entries(entries)
 
     def end(self, shard: int, attempt: int, position: int) -> None:
         """Write the end of a shard."""
-        end = End(shard, attempt, position, self._ledger.records_of(shard, attempt))
-        self._ledger.end(end)
-        self._block(END, list(end))
+        end = End(shard, attempt, position, self._tracker.records_of(shard, attempt))
+        self._tracker.end(end)
+        self._write_block(END, list(end))
 
     def foot(self) -> Foot:
         """Write the last block. All shards must have ended."""
-        foot = self._ledger.foot()
-        self._block(FOOT, list(foot))
+        foot = self._tracker.foot()
+        self._write_block(FOOT, list(foot))
         return foot
 
-    def _entries(self, entries: Entries) -> None:
+    def _write_entries(self, entries: Entries) -> None:
         body = wire.pack(list(entries))
         count = len(entries.keys)
         if len(body) <= BLOCK_BYTES or count == 1:
-            self._packed(ENTRIES, body)
+            self._write_packed(ENTRIES, body)
             return
         for part in (slice(0, count // 2), slice(count // 2, count)):
             packed = slice(8 * part.start, 8 * part.stop)
-            self._entries(
+            self._write_entries(
                 Entries(
                     entries.shard,
                     entries.attempt,
@@ -199,22 +199,22 @@ class Writer:
                 )
             )
 
-    def _block(self, kind: int, fields: list[Any]) -> None:
-        self._packed(kind, wire.pack(fields))
+    def _write_block(self, kind: int, fields: list[Any]) -> None:
+        self._write_packed(kind, wire.pack(fields))
 
-    def _packed(self, kind: int, body: bytes) -> None:
+    def _write_packed(self, kind: int, body: bytes) -> None:
         self._checksum = _checksum(self._checksum, kind, body)
-        self._put(BLOCK.pack(kind, len(body), self._checksum))
-        self._put(body)
+        self._write(BLOCK.pack(kind, len(body), self._checksum))
+        self._write(body)
 
-    def _put(self, data: bytes) -> None:
+    def _write(self, data: bytes) -> None:
         self._sink.write(data)
         self.bytes += len(data)
 
 
 def _checksum(before: int, kind: int, body: bytes) -> int:
     """xxh3-64 of a block, seeded with the checksum of the one before."""
-    digest = xxhash.xxh3_64(_SUMMED.pack(kind, len(body)), before)
+    digest = xxhash.xxh3_64(_CHECKSUMMED_HEADER.pack(kind, len(body)), before)
     digest.update(body)
     return digest.intdigest()
 
@@ -248,13 +248,13 @@ class Reader:
         self.offset = START.size
 
     def __iter__(self) -> Iterator[Block]:
-        ledger = _Ledger()
-        while not ledger.closed:
+        tracker = _BlockTracker()
+        while not tracker.closed:
             offset = self.offset
             kind, body = self._read()
             try:
-                content = _content(kind, wire.decode_body(body, 0))
-                ledger.check(content)
+                content = _parse_block(kind, wire.decode_body(body, 0))
+                tracker.check(content)
             except wire.UNPARSABLE as error:  # intact, but not made by a Writer
                 raise BadDump(f"the block at byte {offset} contradicts the format: {error}", offset) from None
             yield Block(offset, content)
@@ -268,13 +268,13 @@ class Reader:
         if not head:
             raise BadDump(f"the dump was cut short: it ends at byte {offset}, without its footer", offset)
         if len(head) < BLOCK.size:
-            raise _cut_short(offset)
+            raise _truncated(offset)
         kind, length, checksum = BLOCK.unpack(head)
         if length > BODY_LIMIT_BYTES:
             raise _damaged("the block", offset)
         body = self._source.read(length)
         if len(body) < length:
-            raise _cut_short(offset)
+            raise _truncated(offset)
         self._checksum = _checksum(self._checksum, kind, body)
         if checksum != self._checksum:
             raise _damaged("the block", offset)
@@ -286,13 +286,13 @@ def _damaged(what: str, offset: int) -> BadDump:
     return BadDump(f"the dump is damaged: {what} at byte {offset} is not what was written", offset)
 
 
-def _cut_short(offset: int) -> BadDump:
+def _truncated(offset: int) -> BadDump:
     return BadDump(f"the dump was cut short, or is damaged: it ends within the block at byte {offset}", offset)
 
 
-def _content(kind: int, fields: Any) -> Content:
+def _parse_block(kind: int, fields: Any) -> Content:
     """Convert the body of a block. Raises one of `wire.UNPARSABLE`."""
-    make = _MAKERS.get(kind)
+    make = _BLOCK_TYPES.get(kind)
     if make is None:
         raise wire.Malformed(f"blocks of kind {kind} are not known")
     if not isinstance(fields, list) or len(fields) < len(make._fields):
@@ -326,7 +326,7 @@ def _check_columns(entries: Entries) -> None:
         raise wire.Malformed("a value is none that a client stores")
 
 
-class _Ledger:
+class _BlockTracker:
     """Counts the blocks that were written or read so far: which attempts count, how many entries they have, and whether
     the next block is allowed.
 
@@ -336,7 +336,7 @@ class _Ledger:
     def __init__(self) -> None:
         self._shards = -1
         """How many there are; -1 before the head."""
-        self._under_way: dict[int, tuple[int, int]] = {}
+        self._in_progress: dict[int, tuple[int, int]] = {}
         """Shard -> its latest attempt, and how many entries that has."""
         self._ended: set[int] = set()
         self.records = 0
@@ -367,11 +367,11 @@ class _Ledger:
         if attempt > latest:
             self._void += records
             records = 0
-        self._under_way[shard] = attempt, records + len(entries.keys)
+        self._in_progress[shard] = attempt, records + len(entries.keys)
 
     def records_of(self, shard: int, attempt: int) -> int:
         """How many entries an attempt has."""
-        latest, records = self._under_way.get(shard, (0, 0))
+        latest, records = self._in_progress.get(shard, (0, 0))
         return records if attempt == latest else 0
 
     def end(self, end: End) -> None:
@@ -382,7 +382,7 @@ class _Ledger:
         self._void += records - counted
         self.records += counted
         self._ended.add(end.shard)
-        self._under_way.pop(end.shard, None)
+        self._in_progress.pop(end.shard, None)
 
     def foot(self) -> Foot:
         if len(self._ended) != self._shards:
@@ -395,4 +395,4 @@ class _Ledger:
             raise wire.Malformed(f"shard {shard} of {self._shards}")
         if shard in self._ended:
             raise wire.Malformed(f"shard {shard} has ended already")
-        return self._under_way.get(shard, (0, 0))
+        return self._in_progress.get(shard, (0, 0))

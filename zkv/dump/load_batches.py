@@ -17,7 +17,7 @@ BATCH_KEYS: Final = 4096
 BATCH_BYTES: Final = 4 * 2**20
 """A batch ends with the block that brings it to this size."""
 
-Show = Callable[[int, int], object]
+OnProgress = Callable[[int, int], object]
 """(done, total)"""
 
 
@@ -33,11 +33,11 @@ class Contents(NamedTuple):
     bytes: int
 
 
-def ignore(done: int, total: int) -> None:
+def ignore_progress(done: int, total: int) -> None:
     """Show no progress."""
 
 
-def verify(source: Source, *, size: int = 0, show: Show = ignore) -> Contents:
+def verify(source: Source, *, size: int = 0, show: OnProgress = ignore_progress) -> Contents:
     """Read a dump to its end, and return what it holds. Raises BadDump.
 
     `size`: its total size in bytes, for `show`.
@@ -86,14 +86,14 @@ class Batches:
         contents: Contents,
         prefix: str | bytes = "",
         *,
-        most_keys: int = BATCH_KEYS,
-        most_bytes: int = BATCH_BYTES,
+        max_keys: int = BATCH_KEYS,
+        max_bytes: int = BATCH_BYTES,
     ) -> None:
         self._source = source
         self._attempts = contents.attempts
         self._prefix = prefix
-        self._most_keys = most_keys
-        self._most_bytes = most_bytes
+        self._max_keys = max_keys
+        self._max_bytes = max_bytes
         self.left_out = 0
 
     def __iter__(self) -> Iterator[Batch]:
@@ -102,31 +102,31 @@ class Batches:
         for offset, content in Reader(self._source):
             # The size of a block is known only when the next one begins.
             size, last = size + offset - last, offset
-            if len(batch.keys) >= self._most_keys or size >= self._most_bytes:
+            if len(batch.keys) >= self._max_keys or size >= self._max_bytes:
                 yield batch
                 batch, size = Batch([], [], []), 0
-            if isinstance(content, Entries) and self._counts(content):
+            if isinstance(content, Entries) and self._is_final_attempt(content):
                 self._add(batch, content)
         if batch.keys:
             yield batch
 
-    def _counts(self, entries: Entries) -> bool:
+    def _is_final_attempt(self, entries: Entries) -> bool:
         """Whether entries are of the attempt that counts."""
         return self._attempts.get(entries.shard) == entries.attempt
 
     def _add(self, batch: Batch, entries: Entries) -> None:
         keys, values, expiries = entries.keys, entries.values, wire.unpack_u64(entries.expiries)
         if self._prefix:
-            places = [place for place, key in enumerate(keys) if self._begins(key)]
-            self.left_out += len(keys) - len(places)
-            keys = [keys[place] for place in places]
-            values = [values[place] for place in places]
-            expiries = [expiries[place] for place in places]
+            indexes = [index for index, key in enumerate(keys) if self._has_prefix(key)]
+            self.left_out += len(keys) - len(indexes)
+            keys = [keys[index] for index in indexes]
+            values = [values[index] for index in indexes]
+            expiries = [expiries[index] for index in indexes]
         batch.keys.extend(keys)
         batch.values.extend(values)
         batch.expiries.extend(expiries)
 
-    def _begins(self, key: str | bytes) -> bool:
+    def _has_prefix(self, key: str | bytes) -> bool:
         start = self._prefix
         if isinstance(key, str):
             return isinstance(start, str) and key.startswith(start)
@@ -145,29 +145,29 @@ class Put(NamedTuple):
     """How many entries have expired, and are not put."""
 
 
-def put_of(batch: Batch, now_ms: int) -> Put:
+def prepare_put(batch: Batch, now_ms: int) -> Put:
     """What to put of `batch` when it is `now_ms` in cluster time."""
     keys, values, expiries = batch
-    expired = gone(expiries, now_ms)
+    expired = count_expired(expiries, now_ms)
     if expired:
         rows = [row for row in zip(*batch, strict=True) if not 0 < row[2] <= now_ms]
         if not rows:
             return Put([], [], None, expired)
         keys, values, expiries = (list(column) for column in zip(*rows, strict=True))
-    return Put(keys, values, lifetimes(expiries, now_ms), expired)
+    return Put(keys, values, remaining_ttls(expiries, now_ms), expired)
 
 
-def lifetimes(expiries: list[int], now_ms: int) -> list[int] | None:
+def remaining_ttls(expiries: list[int], now_ms: int) -> list[int] | None:
     """The times to live that are left, 0: for ever; None if nothing expires."""
     return [expiry - now_ms if expiry else 0 for expiry in expiries] if any(expiries) else None
 
 
-def gone(expiries: list[int], now_ms: int) -> int:
+def count_expired(expiries: list[int], now_ms: int) -> int:
     """How many have expired."""
     return sum(0 < expiry <= now_ms for expiry in expiries)
 
 
-class CountedTime:
+class OffsetClock:
     """A cluster's time: begins at `cluster_ms`, and goes on with `clock_ms`, a clock here that is never set."""
 
     def __init__(self, cluster_ms: int, clock_ms: Callable[[], int]) -> None:

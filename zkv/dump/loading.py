@@ -16,13 +16,24 @@ from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple
 from msgpack import ExtType
 
 from zkv.client.plans import Many
-from zkv.client.translate import error_of, refusal_of
+from zkv.client.translate import error_of, rejection_of
 from zkv.core import operations
 from zkv.core.durations import Duration
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.dump.format import Source
-from zkv.dump.load_batches import BATCH_KEYS, Batch, Batches, Contents, CountedTime, Show, gone, ignore, put_of, verify
+from zkv.dump.load_batches import (
+    BATCH_KEYS,
+    Batch,
+    Batches,
+    Contents,
+    OffsetClock,
+    OnProgress,
+    count_expired,
+    ignore_progress,
+    prepare_put,
+    verify,
+)
 from zkv.dump.tally import Counts, Tally, main_error
 from zkv.errors import ProtocolError, TooLarge, ZkvError
 from zkv.runtime import clock
@@ -35,7 +46,7 @@ if TYPE_CHECKING:
 
 __all__ = ["BATCH_KEYS", "ClusterTime", "Contents", "Loaded", "Spool", "check_limits", "count", "load", "verify"]
 
-CALLS_AT_ONCE: Final = 3
+CONCURRENT_CALLS: Final = 3
 
 
 class Loaded(NamedTuple):
@@ -64,7 +75,7 @@ class Spool:
         self.file.write(data)
         return data
 
-    def again(self) -> IO[bytes]:
+    def rewind(self) -> IO[bytes]:
         """Return all that was read, from its beginning."""
         self.file.seek(0)
         return self.file
@@ -76,15 +87,17 @@ class Spool:
         self.file.close()
 
 
-def count(source: Source, contents: Contents, *, prefix: str | bytes = "", show: Show = ignore) -> Loaded:
+def count(
+    source: Source, contents: Contents, *, prefix: str | bytes = "", show: OnProgress = ignore_progress
+) -> Loaded:
     """Count what `load` would do with a verified dump, without a cluster. So it is not known which keys exist there,
     and this machine's clock decides what has expired."""
     batches = Batches(source, contents, prefix)
     keys = expired = 0
     for batch in batches:
-        over = gone(batch.expiries, time.time_ns() // 1_000_000)
-        expired += over
-        keys += len(batch.keys) - over
+        batch_expired = count_expired(batch.expiries, time.time_ns() // 1_000_000)
+        expired += batch_expired
+        keys += len(batch.keys) - batch_expired
         show(keys + expired + batches.left_out, contents.keys)
     return Loaded(keys, expired, 0, batches.left_out)
 
@@ -96,13 +109,13 @@ def check_limits(
     now_ms: int,
     *,
     prefix: str | bytes = "",
-    show: Show = ignore,
+    show: OnProgress = ignore_progress,
 ) -> int:
     """Return the number of entries that `prefix` selects. Raises TooLarge if the cluster would refuse one of them."""
     batches = Batches(source, contents, prefix)
     selected = 0
     for batch in batches:
-        put = put_of(batch, now_ms)
+        put = prepare_put(batch, now_ms)
         for what, items, limit in (
             ("key", put.keys, settings.key_limit_bytes),
             ("value", put.values, settings.value_limit_bytes),
@@ -131,7 +144,7 @@ def _size(item: Any) -> int:
 # --- putting ------------------------------------------------------------------------------------------------------
 
 
-class ClusterTime(CountedTime):
+class ClusterTime(OffsetClock):
     """A cluster's time: begins at `cluster_ms`, and goes on with this machine's monotonic clock."""
 
     def __init__(self, cluster_ms: int) -> None:
@@ -147,7 +160,7 @@ def load(
     if_absent: bool = False,
     prefix: str | bytes = "",
     timeout_s: Duration | None = None,
-    show: Show = ignore,
+    show: OnProgress = ignore_progress,
     tally: Tally | None = None,
 ) -> Loaded:
     """Put the entries of a verified dump. `source` is at its beginning again; it is read to its end, and not closed.
@@ -157,16 +170,16 @@ def load(
 
     Raises ZkvError. Then `tally` says how many keys were put; to load again does the rest.
     """
-    batches = Batches(source, contents, prefix, most_keys=BATCH_KEYS)
-    put = _Put(kv, now_ms, operations.PUT_IF_ABSENT if if_absent else operations.PUT, timeout_s)
+    batches = Batches(source, contents, prefix, max_keys=BATCH_KEYS)
+    put = _BatchWriter(kv, now_ms, operations.PUT_IF_ABSENT if if_absent else operations.PUT, timeout_s)
     pending: deque[tuple[int, Future[_Outcome]]] = deque()
     errors: list[ZkvError] = []
     tally = tally or Tally()
     total = Loaded(0, 0, 0, 0)
 
-    def settle(most: int) -> None:
+    def settle(max_pending: int) -> None:
         nonlocal total
-        while len(pending) > most:
+        while len(pending) > max_pending:
             size, future = pending.popleft()
             loaded, unknown, error = future.result()
             tally.end(size, Counts(loaded.keys, unknown, loaded.expired + loaded.kept))
@@ -174,11 +187,11 @@ def load(
             total = Loaded(*map(sum, zip(total, loaded, strict=True)))._replace(left_out=batches.left_out)
             show(sum(total), contents.keys)
 
-    pool = ThreadPoolExecutor(CALLS_AT_ONCE, thread_name_prefix="zkv-load")
+    pool = ThreadPoolExecutor(CONCURRENT_CALLS, thread_name_prefix="zkv-load")
     try:
         try:
             for batch in batches:
-                settle(CALLS_AT_ONCE - 1)
+                settle(CONCURRENT_CALLS - 1)
                 if errors:
                     break
                 tally.begin(len(batch.keys))
@@ -205,7 +218,7 @@ class _Outcome(NamedTuple):
     error: ZkvError | None = None
 
 
-class _Put:
+class _BatchWriter:
     """Puts batches, in any thread."""
 
     def __init__(self, kv: Client, now_ms: Callable[[], int], op: int, timeout_s: Duration | None) -> None:
@@ -215,7 +228,7 @@ class _Put:
         self._timeout_s = timeout_s
 
     def __call__(self, batch: Batch) -> _Outcome:
-        put = put_of(batch, self._now_ms())
+        put = prepare_put(batch, self._now_ms())
         outcome = _Outcome(Loaded(0, 0, 0, 0))
         if put.keys:
             plan = Many(
@@ -241,14 +254,14 @@ class _Put:
             return _Outcome(Loaded(call.count, 0, 0, 0))
         errors: list[ZkvError] = []
         kept = 0
-        for place, (key, result, status, source) in enumerate(zip(call.keys, results, statuses, sources, strict=True)):
-            if place in call.failures:
-                errors.append(error_of(call.failures[place], self._kv.manager))
+        for index, (key, result, status, source) in enumerate(zip(call.keys, results, statuses, sources, strict=True)):
+            if index in call.failures:
+                errors.append(error_of(call.failures[index], self._kv.manager))
             elif status == wire.UNMET:
                 kept += 1
             elif status != wire.OK:
                 text = f"{shard_map.name_of(source)} answered a put with status {status}"
-                refusal = refusal_of(status, result, source, key, shard_map)
+                refusal = rejection_of(status, result, source, key, shard_map)
                 errors.append(refusal or ProtocolError(text, outcome_unknown=True))
         loaded = Loaded(call.count - kept - len(errors), 0, kept, 0)
         return _Outcome(loaded, sum(error.outcome_unknown for error in errors), main_error(errors))

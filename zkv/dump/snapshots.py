@@ -20,10 +20,10 @@ from zkv.core.protocol import wire
 from zkv.dump.format import Entries, Head, Sink, Writer
 from zkv.errors import ProtocolError, Unavailable
 
-SHARDS_AT_ONCE: Final = 16
+CONCURRENT_SHARDS: Final = 16
 ATTEMPTS: Final = 10
 """Most attempts at the picture of one shard."""
-WALK_BITS: Final = 40
+SCAN_ID_BITS: Final = 40
 """Size of the number that identifies a walk of a client."""
 
 
@@ -32,16 +32,16 @@ class Dumped(NamedTuple):
 
     shards: int
     """Shards that are done."""
-    of_shards: int
+    total_shards: int
     keys: int
     """Keys in shards that are done."""
     bytes: int
     """Written."""
-    begun_anew: int
+    restarts: int
     """Pictures of shards that were begun anew."""
 
 
-class Question(NamedTuple):
+class PageRequest(NamedTuple):
     """The next page of each of some shards, as columns of one call of `operations.SCAN`."""
 
     shards: list[int]
@@ -59,19 +59,19 @@ class _Shard:
     def __init__(self, number: int) -> None:
         self.number = number
         self.attempt = 0
-        self.walk = self.cursor = 0
+        self.scan_id = self.cursor = 0
         self.position: int | None = None
         """The shard's version at the moment that the picture shows; None before the first page."""
 
-    def begin(self, walk: int) -> None:
+    def begin(self, scan_id: int) -> None:
         """Begin a new attempt, with a new walk: a node that forgot the former one may have begun it again by itself."""
         self.attempt += 1
-        self.walk = walk
+        self.scan_id = scan_id
         self.cursor = 0
         self.position = None
 
 
-class Pictures:
+class SnapshotWriter:
     """Makes a dump. While it is not `over`, call `ask`, fetch these pages, and `take` them. If that fails, so does the
     dump.
 
@@ -82,70 +82,70 @@ class Pictures:
         self,
         sink: Sink,
         head: Head,
-        number: Callable[[int], int],
+        new_scan_id: Callable[[int], int],
         *,
         attempts: int = ATTEMPTS,
-        at_once: int = SHARDS_AT_ONCE,
+        concurrency: int = CONCURRENT_SHARDS,
     ) -> None:
-        self._number = number
+        self._new_scan_id = new_scan_id
         self._attempts = attempts
-        self._most_at_once = self._at_once = at_once
-        self._count = self._left = head.shards
+        self._max_concurrency = self._concurrency = concurrency
+        self._count = self._remaining = head.shards
         self._waiting = deque(range(head.shards))
-        self._under_way: list[_Shard] = []
-        self._asked: list[_Shard] = []
-        self._begun_anew = 0
+        self._in_progress: list[_Shard] = []
+        self._requested: list[_Shard] = []
+        self._restarts = 0
         self._writer = Writer(sink)
         self._writer.head(head)
 
     @property
-    def over(self) -> bool:
+    def done(self) -> bool:
         """Whether all shards are done, and the footer is written."""
-        return not self._left
+        return not self._remaining
 
     @property
     def state(self) -> Dumped:
         """Progress so far."""
         writer = self._writer
-        return Dumped(self._count - self._left, self._count, writer.records, writer.bytes, self._begun_anew)
+        return Dumped(self._count - self._remaining, self._count, writer.records, writer.bytes, self._restarts)
 
-    def ask(self) -> Question:
+    def next_request(self) -> PageRequest:
         """Return the next pages to fetch."""
-        while self._waiting and len(self._under_way) < self._at_once:
+        while self._waiting and len(self._in_progress) < self._concurrency:
             shard = _Shard(self._waiting.popleft())
-            shard.begin(self._number(WALK_BITS))
-            self._under_way.append(shard)
-        asked = self._asked = self._under_way[: self._at_once]
-        return Question(
-            [shard.number for shard in asked],
-            [shard.attempt for shard in asked],
-            [""] * len(asked),
-            [shard.walk << wire.SCAN_MODE_BITS | wire.SCAN_FROZEN for shard in asked],
-            [shard.cursor for shard in asked],
+            shard.begin(self._new_scan_id(SCAN_ID_BITS))
+            self._in_progress.append(shard)
+        requested = self._requested = self._in_progress[: self._concurrency]
+        return PageRequest(
+            [shard.number for shard in requested],
+            [shard.attempt for shard in requested],
+            [""] * len(requested),
+            [shard.scan_id << wire.SCAN_MODE_BITS | wire.SCAN_FROZEN for shard in requested],
+            [shard.cursor for shard in requested],
         )
 
-    def take(self, versions: Sequence[int], pages: Sequence[Any]) -> None:
+    def write_pages(self, versions: Sequence[int], pages: Sequence[Any]) -> None:
         """Write the pages that were asked for. `versions`: the position that each shows. Raises Unavailable after too
         many attempts at one shard, ProtocolError for a malformed page, and what the sink raises. Then the dump is
         useless."""
         for page in pages:
             if type(page) is not list or len(page) != 6:
                 raise ProtocolError("a node answered with a page that cannot be read")
-        came = list(zip(self._asked, versions, pages, strict=True))
-        lost = [shard for shard, version, page in came if not self._take(shard, version, page)]
-        for shard in lost:
-            self._again(shard)
-        ended = {shard for shard, _, page in came if shard not in lost and page[4] is None}
+        received = list(zip(self._requested, versions, pages, strict=True))
+        inconsistent = [shard for shard, version, page in received if not self._write_page(shard, version, page)]
+        for shard in inconsistent:
+            self._restart(shard)
+        ended = {shard for shard, _, page in received if shard not in inconsistent and page[4] is None}
         for shard in ended:
             self._writer.end(shard.number, shard.attempt, shard.position or 0)
-        self._under_way = [shard for shard in self._under_way if shard not in ended]
-        self._left -= len(ended)
-        more = self._at_once + len(ended)
-        self._at_once = max(1, self._at_once // 2) if lost else min(self._most_at_once, more)
-        if self.over:
+        self._in_progress = [shard for shard in self._in_progress if shard not in ended]
+        self._remaining -= len(ended)
+        more = self._concurrency + len(ended)
+        self._concurrency = max(1, self._concurrency // 2) if inconsistent else min(self._max_concurrency, more)
+        if self.done:
             self._writer.foot()
 
-    def _take(self, shard: _Shard, version: int, page: list[Any]) -> bool:
+    def _write_page(self, shard: _Shard, version: int, page: list[Any]) -> bool:
         """Write a page. Return False if it shows another moment than those before."""
         keys, versions, values, expiries, cursor, _ = page
         if not keys and cursor == shard.cursor:
@@ -160,11 +160,11 @@ class Pictures:
             shard.cursor = cursor
         return True
 
-    def _again(self, shard: _Shard) -> None:
+    def _restart(self, shard: _Shard) -> None:
         if shard.attempt >= self._attempts:
             raise Unavailable(
                 f"shard {shard.number} had no picture of one moment in {self._attempts} tries: it changes hands, or "
                 "its pages are fetched too slowly; nothing was kept, repeat the dump when the cluster is steady"
             )
-        shard.begin(self._number(WALK_BITS))
-        self._begun_anew += 1
+        shard.begin(self._new_scan_id(SCAN_ID_BITS))
+        self._restarts += 1

@@ -59,7 +59,7 @@ class ZkvCache(BaseCache):
         seconds: int = self._normalize_timeout(timeout)
         return min(seconds, TTL_LIMIT_S) if seconds else None
 
-    def _stored(self, value: Any) -> Any:
+    def _serialize(self, value: Any) -> Any:
         """None if the serializer refuses it."""
         return value if is_counter(value) else self.serializer.dumps(value)
 
@@ -77,7 +77,7 @@ class ZkvCache(BaseCache):
         return bool(self.set_many({key: value}, timeout))
 
     def set_many(self, mapping: Mapping[str, Any], timeout: Timeout = None) -> list[str]:
-        items = {key: stored for key, value in mapping.items() if (stored := self._stored(value)) is not None}
+        items = {key: stored for key, value in mapping.items() if (stored := self._serialize(value)) is not None}
         if (ttl_s := self._ttl_s(timeout)) is not None and ttl_s < 0:
             self.delete_many(*items)
         else:
@@ -85,7 +85,7 @@ class ZkvCache(BaseCache):
         return list(items)
 
     def add(self, key: str, value: Any, timeout: Timeout = None) -> bool:
-        if (stored := self._stored(value)) is None:
+        if (stored := self._serialize(value)) is None:
             return False
         if (ttl_s := self._ttl_s(timeout)) is not None and ttl_s < 0:
             return not self.has(key)

@@ -25,7 +25,7 @@ from zkv.integrations.counters import incr_existing
 SESSIONS: Final = "django:session:"
 SITE_SESSIONS: Final = "django:site-session:"
 """For sites with KEY_PREFIX, VERSION or KEY_FUNCTION. Not below SESSIONS, where a cookie could spell out their keys."""
-SESSION_KEY_MOST: Final = 40
+MAX_SESSION_KEY_LENGTH: Final = 40
 """As in Django's table. A cookie may be longer than any key."""
 
 
@@ -49,12 +49,12 @@ class ZkvCache(BaseCache):
 
     def get(self, key: str, default: Any = None, version: int | None = None) -> Any:
         stored = self.kv.get(self._key(key, version))
-        return default if stored is None else _loaded(stored)
+        return default if stored is None else _deserialize(stored)
 
     def get_many(self, keys: Iterable[str], version: int | None = None) -> dict[str, Any]:
         keys = list(keys)
         found = self.kv.mget([self._key(key, version) for key in keys])
-        return {key: _loaded(stored) for key, stored in zip(keys, found, strict=True) if stored is not None}
+        return {key: _deserialize(stored) for key, stored in zip(keys, found, strict=True) if stored is not None}
 
     def has_key(self, key: str, version: int | None = None) -> bool:
         return self.kv.exists(self._key(key, version))
@@ -68,13 +68,13 @@ class ZkvCache(BaseCache):
         if (ttl_s := self._ttl_s(timeout)) == 0:
             self.delete_many(data, version)
         else:
-            self.kv.mput({self._key(key, version): _stored(value) for key, value in data.items()}, ttl_s=ttl_s)
+            self.kv.mput({self._key(key, version): _serialize(value) for key, value in data.items()}, ttl_s=ttl_s)
         return []
 
     def add(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         if (ttl_s := self._ttl_s(timeout)) == 0:
             return not self.has_key(key, version)
-        return self.kv.put(self._key(key, version), _stored(value), if_absent=True, ttl_s=ttl_s) is not None
+        return self.kv.put(self._key(key, version), _serialize(value), if_absent=True, ttl_s=ttl_s) is not None
 
     def touch(self, key: str, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         if (ttl_s := self._ttl_s(timeout)) == 0:
@@ -112,7 +112,7 @@ class SessionStore(SessionBase):
     _session_key: str | None
 
     def __init__(self, session_key: str | None = None) -> None:
-        super().__init__(session_key if len(session_key or "") <= SESSION_KEY_MOST else None)
+        super().__init__(session_key if len(session_key or "") <= MAX_SESSION_KEY_LENGTH else None)
         cache = caches[settings.SESSION_CACHE_ALIAS]
         if not isinstance(cache, ZkvCache):
             raise ImproperlyConfigured(f"SESSION_CACHE_ALIAS must name a cache whose BACKEND is {__name__}.ZkvCache")
@@ -186,9 +186,9 @@ def _lifetime_s(duration: Duration) -> float:
     return min(lifetime_s, TTL_LIMIT_S) if lifetime_s >= 0.001 else 0
 
 
-def _stored(value: Any) -> Any:
+def _serialize(value: Any) -> Any:
     return value if is_counter(value) else pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
 
 
-def _loaded(stored: Any) -> Any:
+def _deserialize(stored: Any) -> Any:
     return pickle.loads(stored) if isinstance(stored, bytes) else stored

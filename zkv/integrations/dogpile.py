@@ -11,7 +11,7 @@ from typing import Any, Final
 from dogpile.cache.api import NO_VALUE, BytesBackend
 
 from zkv.client import Client
-from zkv.client.arguments import lifetime_ms
+from zkv.client.arguments import checked_ttl_ms
 from zkv.client.results import Key
 from zkv.core.durations import Duration, seconds
 from zkv.errors import UsageError
@@ -19,7 +19,7 @@ from zkv.integrations.clients import client_at
 
 VALUES: Final = "dogpile:value:"
 MUTEXES: Final = "dogpile:mutex:"
-LOOK_S: Final = 0.05
+POLL_S: Final = 0.05
 
 
 class ZkvBackend(BytesBackend):
@@ -30,8 +30,8 @@ class ZkvBackend(BytesBackend):
         options = dict(arguments)
         self._ttl_s = seconds(options.pop("ttl_s", None))
         self._lock_ttl_s = seconds(options.pop("lock_ttl_s", 30.0))
-        lifetime_ms(self._ttl_s)
-        lifetime_ms(self._lock_ttl_s)
+        checked_ttl_ms(self._ttl_s)
+        checked_ttl_ms(self._lock_ttl_s)
         self._is_distributed = options.pop("distributed_lock", True)
         self.kv = client_at(options.pop("manager", None), **options)
 
@@ -81,7 +81,7 @@ class Mutex:
         while not (taken := self._kv.put(self._key, True, if_absent=True, ttl_s=self._ttl_s, ack="all")):
             if not wait:
                 return False
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
         if self._pid != os.getpid():  # the inherited versions are outdated, or this put would have failed
             self._pid, self._versions = os.getpid(), deque()
         self._versions.append(taken.version)

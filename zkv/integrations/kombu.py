@@ -24,7 +24,7 @@ from kombu.utils import json
 
 from zkv import __version__
 from zkv.client import Client
-from zkv.client.recipes.background import AGAIN_S
+from zkv.client.recipes.background import RETRY_S
 from zkv.client.recipes.queues import Job, WorkQueue, wait_for_any
 from zkv.core.durations import seconds
 from zkv.errors import ClosedError, TimedOut, Unavailable, ZkvError
@@ -33,10 +33,10 @@ from zkv.runtime.clock import now_ms
 
 QUEUES: Final = "kombu:queue:"
 EXCHANGES: Final = "kombu:exchange:"
-LINGERS: Final = 10
+LINGER_FACTOR: Final = 10
 """An `auto_delete` queue outlives its connection by so many times `hide_s`."""
-FULL_S: Final = 0.01
-LOOK_S: Final = 1.0
+FULL_POLL_S: Final = 0.01
+POLL_S: Final = 1.0
 """So soon a wait notices consumers that another thread has added."""
 
 Binding = tuple[str, str | None, str]
@@ -69,7 +69,7 @@ class _Keeper:
                         self.rebind(exchange, add=[binding])
 
     def declare(self, name: str) -> None:
-        self.kv.put(QUEUES + name, True, ttl_s=LINGERS * self.hide_s if name in self.transient else None)
+        self.kv.put(QUEUES + name, True, ttl_s=LINGER_FACTOR * self.hide_s if name in self.transient else None)
 
     def rebind(self, exchange: str, *, add: Iterable[Binding] = (), remove: Iterable[Binding] = ()) -> None:
         while True:
@@ -98,7 +98,7 @@ class _Keeper:
                 self._until_s = min(self._until_s, now_ms() / 1000 + self.hide_s / 2)
                 if not self.jobs or now_ms() / 1000 > self._until_s:
                     raise
-                time.sleep(AGAIN_S)
+                time.sleep(RETRY_S)
             else:
                 self._until_s = inf
                 return outcome
@@ -267,7 +267,7 @@ class Transport(virtual.Transport):
 
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
         until_s = now_ms() / 1000 + (inf if timeout is None else timeout)
-        is_ready = timeout is not None and timeout < LOOK_S  # news of what was just put may take longer
+        is_ready = timeout is not None and timeout < POLL_S  # news of what was just put may take longer
         keeper = self.keeper
         while not keeper.over.is_set():
             if is_ready:
@@ -275,10 +275,10 @@ class Transport(virtual.Transport):
                     self.cycle.get(self._deliver)
                     return
             consuming = [channel for channel in self.channels if channel._active_queues]
-            willing = [channel for channel in consuming if channel.qos.can_consume()]
-            is_full = len(willing) < len(consuming)
-            wait_s = max(0.0, min(until_s - now_ms() / 1000, FULL_S if is_full else LOOK_S))
-            if queues := [channel._source(name) for channel in willing for name in channel._active_queues]:
+            accepting = [channel for channel in consuming if channel.qos.can_consume()]
+            is_full = len(accepting) < len(consuming)
+            wait_s = max(0.0, min(until_s - now_ms() / 1000, FULL_POLL_S if is_full else POLL_S))
+            if queues := [channel._source(name) for channel in accepting for name in channel._active_queues]:
                 is_ready = keeper.patiently(partial(wait_for_any, queues, wait_s))
             else:
                 is_ready = False

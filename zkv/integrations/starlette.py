@@ -19,13 +19,13 @@ from starlette.requests import HTTPConnection
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from zkv.client import AsyncClient
-from zkv.client.arguments import lifetime_ms
+from zkv.client.arguments import checked_ttl_ms
 from zkv.core.durations import Duration, seconds
 from zkv.errors import UsageError
 from zkv.integrations.counters import incr_expiring
 
 FORTNIGHT_S: Final = 14 * 86400
-BOUND: Final = "s."
+BOUND_ID_PREFIX: Final = "s."
 """Begins each session id that is bound to its cookie's path and domain. The ids of zkv 0.1 contain no dot."""
 
 
@@ -102,7 +102,7 @@ class SessionMiddleware:
     secret_key: str | Secret | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
-        _check(self.kv)
+        _check_async_client(self.kv)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] not in ("http", "websocket"):
@@ -136,14 +136,14 @@ class SessionMiddleware:
             return self._cookie("null", 0)
         max_age = ceil(self.max_age.total_seconds()) if isinstance(self.max_age, timedelta) else self.max_age
         ttl_s = FORTNIGHT_S if max_age is None else max(max_age, 0.001)
-        new = token or BOUND + secrets.token_urlsafe(32)
+        new = token or BOUND_ID_PREFIX + secrets.token_urlsafe(32)
         saved = await self.kv.put(self._key(new), dict(session), if_present=bool(token), ttl_s=ttl_s)
         return self._cookie(new, max_age) if saved else None
 
     def _key(self, token: str) -> str:
         """Return the session's key. The id is hashed, so that a list of keys does not reveal valid cookies."""
         # An id of zkv 0.1 does not say which path and domain it was made for. It stays valid until its session ends.
-        is_bound = token.startswith(BOUND) and (self.path, self.domain) != ("/", None)
+        is_bound = token.startswith(BOUND_ID_PREFIX) and (self.path, self.domain) != ("/", None)
         if is_bound or self.secret_key is not None:
             site = json.dumps([self.path, self.domain, str(self.secret_key), token])
             return f"starlette:site-session:{self.session_cookie}:{_hashed(site)}"
@@ -179,9 +179,9 @@ def rate_limit(
     `who`, a function or a coroutine function, tells callers apart; by default their address does. Limits share their
     counts only if `name`, `times` and `per_s` are all the same.
     """
-    _check(kv)
+    _check_async_client(kv)
     window_s = seconds(per_s)
-    window_ms = lifetime_ms(window_s, required=True)
+    window_ms = checked_ttl_ms(window_s, required=True)
     if not isinstance(times, int | float) or not times >= 0:
         raise UsageError(f"times is {times!r}: give the number of requests that may pass, 0 or more")
     if not callable(who):
@@ -224,6 +224,6 @@ def _hashed(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()
 
 
-def _check(kv: object) -> None:
+def _check_async_client(kv: object) -> None:
     if not isinstance(kv, AsyncClient):
         raise UsageError(f"kv must be an AsyncClient, not a {type(kv).__name__}")

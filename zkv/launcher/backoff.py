@@ -17,11 +17,11 @@ class Backoff:
         self._started_s = 0.0
         self._next_s = 0.0
 
-    def started(self, now_s: float) -> None:
+    def record_start(self, now_s: float) -> None:
         """The process has just been started."""
         self._started_s = now_s
 
-    def ended(self, now_s: float) -> float:
+    def delay_after_exit(self, now_s: float) -> float:
         """The process has just ended. Returns how many seconds to wait before it is started again."""
         if now_s - self._started_s >= self._steady_s:
             self._next_s = 0.0

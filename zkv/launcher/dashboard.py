@@ -12,7 +12,7 @@ from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.loop import Loop
 from zkv.launcher.ports import reserve
 from zkv.launcher.processes import Child, python_command
-from zkv.launcher.spec import Plan
+from zkv.launcher.spec import ClusterSpec
 from zkv.web import PORT
 
 
@@ -20,11 +20,16 @@ class Dashboard:
     """`manager()`: where the managers are now."""
 
     def __init__(
-        self, plan: Plan, loop: Loop, run_dir: RunDir, manager: Callable[[], str], say: Callable[[str], None]
+        self,
+        spec: ClusterSpec,
+        loop: Loop,
+        run_dir: RunDir,
+        manager: Callable[[], str],
+        announce: Callable[[str], None],
     ) -> None:
-        self._plan, self._loop, self._run_dir, self._manager, self._say = plan, loop, run_dir, manager, say
+        self._spec, self._loop, self._run_dir, self._manager, self._announce = spec, loop, run_dir, manager, announce
         try:
-            self._listener = reserve(PORT if plan.port else 0)
+            self._listener = reserve(PORT if spec.port else 0)
         except LaunchError:
             self._listener = reserve(0)
         self._backoff = Backoff(0.5, 30.0, 30.0)
@@ -36,30 +41,30 @@ class Dashboard:
         return {"address": self._address, "pid": self._child.pid if self._child and self._child.up else None}
 
     def _start(self) -> None:
-        from zkv.web.access import address_of, token_of
+        from zkv.web.access import derive_token, page_url
 
-        fd, secret = self._listener.fileno(), self._plan.secret_file
-        flags = [f"--manager={self._manager()}", f"--secret={secret}", f"--listen-fd={fd}", *(self._plan.web or ())]
-        self._backoff.started(time.monotonic())
+        fd, secret = self._listener.fileno(), self._spec.secret_file
+        flags = [f"--manager={self._manager()}", f"--secret={secret}", f"--listen-fd={fd}", *(self._spec.web or ())]
+        self._backoff.record_start(time.monotonic())
         try:
             host, port = self._listener.getsockname()[:2]
-            self._address = address_of(host, port, token_of(secret))
+            self._address = page_url(host, port, derive_token(secret))
             self._child = Child(
                 self._loop,
                 "web",
                 python_command("zkv.cli.web", *flags),
                 log=self._run_dir.log("web"),
                 on_ready=lambda _: None,
-                on_exit=lambda child: self._again(child.describe_exit()),
+                on_exit=lambda child: self._restart_later(child.describe_exit()),
                 pass_fds=(fd,),
-                environment={"ZKV_RUN_DIR": self._plan.run_dir},
+                environment={"ZKV_RUN_DIR": self._spec.run_dir},
             )
         except (OSError, ValueError) as error:
-            self._again(f"cannot be started ({error})")
+            self._restart_later(f"cannot be started ({error})")
 
-    def _again(self, why: str) -> None:
-        self._say(f"zkv-web {why}; it is started again")
-        self._loop.later(self._backoff.ended(time.monotonic()), self._start)
+    def _restart_later(self, why: str) -> None:
+        self._announce(f"zkv-web {why}; it is started again")
+        self._loop.call_later(self._backoff.delay_after_exit(time.monotonic()), self._start)
 
     def close(self) -> None:
         if self._child is not None:

@@ -23,24 +23,24 @@ from typing import Any
 from zkv.errors import LaunchError
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.processes import child_environment, python_command
-from zkv.launcher.spec import Plan
+from zkv.launcher.spec import ClusterSpec
 from zkv.runtime.parent_process import PARENT_PID_ENV
 
-__all__ = ["Background", "main", "start_in_background"]
+__all__ = ["DetachedLauncher", "main", "start_in_background"]
 
-_ANSWER_GRACE_S = 15.0
-_END_TIMEOUT_S = 10.0
+_REPLY_GRACE_S = 15.0
+_EXIT_TIMEOUT_S = 10.0
 
 
 @dataclass(slots=True)
-class Background:
+class DetachedLauncher:
     """A running launcher."""
 
     process: subprocess.Popen[bytes]
     status: dict[str, Any]
     """The status after the start, as `zkv-launch status --json` prints it."""
 
-    def let_go(self) -> None:
+    def close_pipes(self) -> None:
         """Close the pipes to the launcher. If it is bound to its parent it ends then, otherwise it goes on."""
         for pipe in (self.process.stdin, self.process.stdout):
             if pipe is not None:
@@ -49,13 +49,13 @@ class Background:
     def wait(self) -> None:
         """Wait until the launcher, which has been told to stop, is gone; kill it if it takes too long."""
         try:
-            self.process.wait(_END_TIMEOUT_S)
+            self.process.wait(_EXIT_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             self.process.kill()
             self.process.wait()
 
 
-def start_in_background(plan: Plan, say: Callable[[str], None] = lambda _: None) -> Background:
+def start_in_background(spec: ClusterSpec, say: Callable[[str], None] = lambda _: None) -> DetachedLauncher:
     """Start a launcher and return once every shard is served. Raises LaunchError; nothing is left running then."""
     process = subprocess.Popen(
         python_command("zkv.launcher.detached"),
@@ -66,36 +66,36 @@ def start_in_background(plan: Plan, say: Callable[[str], None] = lambda _: None)
         # Detached from the terminal: neither Ctrl-C nor closing the terminal ends it.
         start_new_session=True,
     )
-    background = Background(process, {})
+    launcher = DetachedLauncher(process, {})
     try:
-        answer = _first_answer(process, plan, say)
+        answer = _read_reply(process, spec, say)
     except BaseException:
         process.send_signal(signal.SIGTERM)  # it stops its children in order
-        background.let_go()
-        background.wait()
+        launcher.close_pipes()
+        launcher.wait()
         raise
     if not answer["ok"]:
-        background.let_go()
-        background.wait()
+        launcher.close_pipes()
+        launcher.wait()
         raise LaunchError(answer["error"], exit_status=answer["exit_status"])
-    background.status = answer["status"]
-    if not plan.bound_to_parent:
-        background.let_go()
+    launcher.status = answer["status"]
+    if not spec.bound_to_parent:
+        launcher.close_pipes()
         process.returncode = 0  # it is meant to outlive this process: so Popen does not warn of it
-    return background
+    return launcher
 
 
-def _first_answer(process: subprocess.Popen[bytes], plan: Plan, say: Callable[[str], None]) -> dict[str, Any]:
+def _read_reply(process: subprocess.Popen[bytes], spec: ClusterSpec, say: Callable[[str], None]) -> dict[str, Any]:
     assert process.stdin is not None
     assert process.stdout is not None
-    lost = LaunchError(f"the launcher ended before it answered: look at {plan.run_dir}/launcher.log for the reason")
+    lost = LaunchError(f"the launcher ended before it answered: look at {spec.run_dir}/launcher.log for the reason")
     try:
-        process.stdin.write(plan.to_json().encode() + b"\n")
+        process.stdin.write(spec.to_json().encode() + b"\n")
         process.stdin.flush()
     except BrokenPipeError:
         raise lost from None
     # A launcher whose nodes read their data takes as long as they do, and answers in any case.
-    limit_s = plan.start_timeout_s + _ANSWER_GRACE_S if plan.data_dir is None else None
+    limit_s = spec.start_timeout_s + _REPLY_GRACE_S if spec.data_dir is None else None
     with selectors.DefaultSelector() as selector:  # select() fails for descriptors above 1023
         selector.register(process.stdout, selectors.EVENT_READ)
         readable = selector.select(limit_s)
@@ -109,9 +109,9 @@ def _first_answer(process: subprocess.Popen[bytes], plan: Plan, say: Callable[[s
 
 def main() -> None:
     """Run a launcher, as the child process described above."""
-    from zkv.launcher.supervisor import supervisor_of
+    from zkv.launcher.supervisor import create_supervisor
 
-    plan = Plan.from_json(sys.stdin.readline())
+    spec = ClusterSpec.from_json(sys.stdin.readline())
 
     def answer(ok: bool, **rest: Any) -> None:
         try:
@@ -120,13 +120,13 @@ def main() -> None:
             pass  # the parent has ended; a launcher that is bound to it notices that by itself
 
     def say(line: str) -> None:
-        if plan.remote is not None and supervisor.phase == "starting":
+        if spec.remote is not None and supervisor.phase == "starting":
             answer(True, says=line)
 
-    supervisor = supervisor_of(plan, on_ready=lambda status: answer(True, status=status), say=say)
+    supervisor = create_supervisor(spec, on_ready=lambda status: answer(True, status=status), say=say)
     try:
-        if plan.bound_to_parent:
-            supervisor.run(lifeline_fd=sys.stdin.fileno(), parent_pid=int(os.environ[PARENT_PID_ENV]))
+        if spec.bound_to_parent:
+            supervisor.run(parent_fd=sys.stdin.fileno(), parent_pid=int(os.environ[PARENT_PID_ENV]))
         else:
             supervisor.run()
         answer(False, error="it was stopped before it was ready", exit_status=3)  # if somebody still waits
@@ -134,13 +134,13 @@ def main() -> None:
         answer(False, error=str(error), exit_status=error.exit_status)
         sys.exit(error.exit_status)
     except Exception as error:  # noqa: BLE001  # a mistake of ours must be found in the log, not lost with stderr
-        with suppress(OSError), RunDir(Path(plan.run_dir)).log("launcher").open("a", encoding="utf-8") as log:
+        with suppress(OSError), RunDir(Path(spec.run_dir)).log("launcher").open("a", encoding="utf-8") as log:
             traceback.print_exc(file=log)
         answer(False, error=f"a mistake in zkv: {type(error).__name__}: {error}", exit_status=70)
         sys.exit(70)
     finally:
-        if plan.ephemeral and supervisor.orphaned:
-            RunDir(Path(plan.run_dir)).remove()
+        if spec.ephemeral and supervisor.orphaned:
+            RunDir(Path(spec.run_dir)).remove()
 
 
 if __name__ == "__main__":

@@ -16,18 +16,18 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, overload
 
-from zkv.client.notebook import bar, of_status, table
+from zkv.client.notebook import progress_bar, status_table, table
 from zkv.core.durations import Duration, seconds
 from zkv.core.units import as_bytes
 from zkv.errors import LaunchError, SettingError, TimedOut, UsageError, ZkvError
 from zkv.launcher.control.channel import call
-from zkv.launcher.detached import Background, start_in_background
-from zkv.launcher.files.datadir import as_before, left_in, security_of
+from zkv.launcher.detached import DetachedLauncher, start_in_background
+from zkv.launcher.files.datadir import merge_spec_fields, previous_cluster, security_of
 from zkv.launcher.files.resume import Options, resume
 from zkv.launcher.files.rundir import RunDir
-from zkv.launcher.spec import MANAGER, Autoscale, Plan, web_flags
+from zkv.launcher.spec import MANAGER, Autoscale, ClusterSpec, web_flags
 from zkv.runtime.clock import now_ms
-from zkv.runtime.partition_file import Cut
+from zkv.runtime.partition_file import Partition
 
 if TYPE_CHECKING:
     from zkv.client import Client
@@ -111,7 +111,7 @@ class LocalCluster:
             run_dir = tempfile.mkdtemp(prefix="zkv-")
         self._run_dir = RunDir(Path(run_dir))
         try:
-            kept = None if data_dir is None else os.path.abspath(os.path.expanduser(os.fspath(data_dir)))
+            data_path = None if data_dir is None else os.path.abspath(os.path.expanduser(os.fspath(data_dir)))
             if data_dir == "":
                 raise SettingError("data_dir is empty: name a directory, or leave it out")
             for name, given in (("nodes", nodes or 0), ("port", port or 0), ("start_timeout_s", start_timeout_s)):
@@ -121,8 +121,8 @@ class LocalCluster:
                 if "memory_limit_bytes" in settings:
                     raise SettingError("memory_limit and memory_limit_bytes mean the same: give one of the two")
                 settings["memory_limit_bytes"] = as_bytes(memory_limit)
-            former = None if kept is None else left_in(kept)
-            left = None if fresh else former
+            stored = None if data_path is None else previous_cluster(data_path)
+            previous = None if fresh else stored
             flags = web_flags(bool(web), allow_changes, allow_faults)
             options = Options(
                 nodes=None if shard_map else nodes,
@@ -134,9 +134,9 @@ class LocalCluster:
                 shard_map=os.fspath(shard_map) if isinstance(shard_map, os.PathLike) else shard_map,
                 web=False if flags is None and web is not None else flags,
             )
-            resumed = resume(options, left, kept, default_port=0)
-            shape = as_before(
-                left or security_of(former),
+            resumed = resume(options, previous, data_path, default_port=0)
+            shape = merge_spec_fields(
+                previous or security_of(stored),
                 settings,
                 nodes=resumed.nodes,
                 replicas=resumed.replicas,
@@ -146,11 +146,11 @@ class LocalCluster:
                 zones=tuple(zones) or None,
                 weights=tuple(weights) or None,
             )
-            plan = Plan(
+            spec = ClusterSpec(
                 run_dir=str(self._run_dir.path),
                 **shape,
                 **resumed.fields,
-                data_dir=kept,
+                data_dir=data_path,
                 restore=restore,
                 fresh=fresh,
                 bound_to_parent=True,
@@ -162,24 +162,24 @@ class LocalCluster:
                 self._run_dir.remove()
             raise
         try:
-            background = start_in_background(plan)
+            launcher = start_in_background(spec)
         except LaunchError:
             if self._temporary and not self._run_dir.log(MANAGER).exists():  # there are no logs to read
                 self._run_dir.remove()
             raise
-        self._names = [node["name"] for node in background.status["nodes"]]
+        self._names = [node["name"] for node in launcher.status["nodes"]]
         self._disturbed = False
-        self.launcher_pid: int = background.process.pid
-        self.manager: str = background.status["manager"]["endpoint"]
+        self.launcher_pid: int = launcher.process.pid
+        self.manager: str = launcher.status["manager"]["endpoint"]
         """Endpoint of the manager. It stays the same when the manager is restarted."""
-        self.secret: str = plan.secret_file
+        self.secret: str = spec.secret_file
         """The file with its secret; "" if it has none."""
-        self.dashboard: str | None = background.status.get("web", {}).get("address")
+        self.dashboard: str | None = launcher.status.get("web", {}).get("address")
         """The address of its page; None without `web`."""
-        self._end = weakref.finalize(self, _end, os.getpid(), background, self._run_dir, self._temporary)
+        self._finalizer = weakref.finalize(self, _stop_cluster, os.getpid(), launcher, self._run_dir, self._temporary)
         for note in resumed.notes:
             warnings.warn(note, RuntimeWarning, stacklevel=2)
-        for name, why in background.status.get("warnings", {}).items():
+        for name, why in launcher.status.get("warnings", {}).items():
             warnings.warn(f"{name}: {why}", RuntimeWarning, stacklevel=2)
 
     @property
@@ -208,7 +208,7 @@ class LocalCluster:
 
         options.setdefault("secret", self.secret)
         client = Client(self.manager, **options)
-        client._origin = self
+        client._local_cluster = self
         return client
 
     def status(self) -> dict[str, Any]:
@@ -285,8 +285,8 @@ class LocalCluster:
             raise UsageError(f"add takes a number of nodes, 1 or more, and the name of a zone: {count!r}, {zone!r}")
         timeout_s = seconds(timeout_s)
         limit = None if memory_limit is None else as_bytes(memory_limit)
-        wish = {"count": count or 1, "zone": zone, "weight": weight, "memory_limit_bytes": limit}
-        nodes = self._disturb(do="add", timeout_s=max(timeout_s, 15.0), **wish)["nodes"]
+        request = {"count": count or 1, "zone": zone, "weight": weight, "memory_limit_bytes": limit}
+        nodes = self._modify(do="add", timeout_s=max(timeout_s, 15.0), **request)["nodes"]
         names = [node["name"] for node in nodes]
         if wait:
             self._wait(timeout_s, healthy=False)
@@ -299,21 +299,21 @@ class LocalCluster:
         Raises AdminRefused (a UsageError) with the reason; with `wait` Unavailable if it dies before it is empty,
         TimedOut, ManagerUnreachable.
         """
-        from zkv.runtime.client.admin_waits import LOOK_S, draining
+        from zkv.runtime.client.admin_waits import POLL_S, poll_until_drained
 
         timeout_s = seconds(timeout_s)
         deadline = now_ms() / 1000 + timeout_s
         self._disturbed = True
-        with self._admin() as link, bar(f"{name} is drained") as show:
+        with self._admin() as link, progress_bar(f"{name} is drained") as show:
             boot = link.drain(name, force=force).get("boot")
-            for left in draining(link, name, boot) if wait else ():
+            for left in poll_until_drained(link, name, boot) if wait else ():
                 show(left)
                 if now_ms() / 1000 > deadline:
                     raise TimedOut(f"{name} still holds {left} copies after {timeout_s:g} s", outcome_unknown=False)
         while wait and any(node["name"] == name and node["up"] for node in self.status()["nodes"]):
             if now_ms() / 1000 > deadline:
                 raise TimedOut(f"{name} is empty and still runs after {timeout_s:g} s", outcome_unknown=False)
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
 
     def kill(self, *names: str, signal: str = "KILL") -> None:
         """Kill processes (`"server1"`, `"manager"`), all at the same moment; returns when they are dead.
@@ -321,7 +321,7 @@ class LocalCluster:
         `signal`: KILL, TERM, STOP or CONT; for others than KILL it returns once the signals are sent. Raises
         LaunchError for a name that does not exist or a process that does not run.
         """
-        self._disturb(do="kill", names=list(names), signal=signal)
+        self._modify(do="kill", names=list(names), signal=signal)
 
     def pause(self, *names: str) -> None:
         """Suspend processes (SIGSTOP); to the others they look as if cut off."""
@@ -351,8 +351,8 @@ class LocalCluster:
         Raises LaunchError for a name that does not exist, UsageError for sides that are not possible.
         """
         apart = (apart_from,) if isinstance(apart_from, str) else apart_from
-        cut = Cut(names, None if apart is None else tuple(apart))
-        self._disturb(do="partition", names=cut.names, apart_from=cut.apart_from)
+        partition = Partition(names, None if apart is None else tuple(apart))
+        self._modify(do="partition", names=partition.names, apart_from=partition.apart_from)
 
     def reconnect(self) -> None:
         """End all partitions; returns when the nodes have confirmed it."""
@@ -360,11 +360,11 @@ class LocalCluster:
 
     def restart_manager(self) -> None:
         """Restart the manager on its port with its state; returns when it listens. It need not be running."""
-        self._disturb(do="restart")
+        self._modify(do="restart")
 
     def close(self) -> None:
         """End the cluster; returns when no process is left. May be called again."""
-        self._end()
+        self._finalizer()
 
     def __enter__(self) -> LocalCluster:
         return self
@@ -375,31 +375,31 @@ class LocalCluster:
         self.close()
 
     def __repr__(self) -> str:
-        state = self.manager if self._end.alive else "closed"
+        state = self.manager if self._finalizer.alive else "closed"
         return f"<LocalCluster of {len(self.names)} nodes, {state}>"
 
     def _repr_html_(self) -> str:
         """For notebooks."""
         try:
             with self._admin(1.0) as link:
-                return of_status(link.status(), self.dashboard)
+                return status_table(link.status(), self.dashboard)
         except ZkvError as error:
-            return table(str(error), (), (), self.dashboard if self._end.alive else None)
+            return table(str(error), (), (), self.dashboard if self._finalizer.alive else None)
 
     def _admin(self, timeout_s: float = 10.0) -> AdminLink:
         from zkv.runtime.client.admin_link import AdminLink
 
-        if not self._end.alive:
+        if not self._finalizer.alive:
             raise LaunchError("this cluster has been closed")
         return AdminLink(self.manager, timeout_s=timeout_s, secret=self.secret)  # 10 s: the manager may restart
 
     def _wait(self, timeout_s: float, *, healthy: bool) -> dict[str, Any]:
-        from zkv.runtime.client.admin_waits import settling
+        from zkv.runtime.client.admin_waits import poll_until_settled
 
         deadline = now_ms() / 1000 + timeout_s
         status: dict[str, Any] = {}
-        with self._admin() as link, bar("copies are made and moved") as show:
-            for status in settling(link, self._processes, healthy=healthy):
+        with self._admin() as link, progress_bar("copies are made and moved") as show:
+            for status in poll_until_settled(link, self._processes, healthy=healthy):
                 show(status["short_shards"] + int(status["balance"]["copies"]))
                 if now_ms() / 1000 > deadline:
                     moving, draining = status["moving"]["shards"], ", ".join(status["draining"]) or "nobody"
@@ -410,27 +410,27 @@ class LocalCluster:
 
     def _processes(self) -> list[dict[str, Any]]:
         """The nodes' processes, in the form that `zkv.runtime.client.admin_waits` needs."""
-        answer = self._call(do="status")
-        return [{**node, "heard": answer["heard"][node["name"]]} for node in answer["status"]["nodes"]]
+        reply = self._call(do="status")
+        return [{**node, "heard": reply["heard"][node["name"]]} for node in reply["status"]["nodes"]]
 
-    def _disturb(self, **request: Any) -> dict[str, Any]:
+    def _modify(self, **request: Any) -> dict[str, Any]:
         self._disturbed = True
         return self._call(**request)
 
     def _call(self, timeout_s: float = 15.0, **request: Any) -> dict[str, Any]:
-        if not self._end.alive:
+        if not self._finalizer.alive:
             raise LaunchError("this cluster has been closed")
         return call(self._run_dir, request, timeout_s=timeout_s)
 
 
-def _end(owner_pid: int, background: Background, run_dir: RunDir, temporary: bool) -> None:
+def _stop_cluster(owner_pid: int, launcher: DetachedLauncher, run_dir: RunDir, temporary: bool) -> None:
     if os.getpid() != owner_pid:
         return  # this is a forked child of the owner: the cluster must go on
     try:
         call(run_dir, {"do": "stop"}, timeout_s=60.0)
     except LaunchError:
         pass  # it has ended already, or is ended below
-    background.let_go()
-    background.wait()
+    launcher.close_pipes()
+    launcher.wait()
     if temporary:
         run_dir.remove()

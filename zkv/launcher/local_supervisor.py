@@ -16,12 +16,12 @@ from zkv.core.settings import join_endpoint, split_endpoint
 from zkv.errors import LaunchError
 from zkv.launcher.backoff import Backoff
 from zkv.launcher.control.channel import Reply
-from zkv.launcher.files.datadir import kept, plan_files
+from zkv.launcher.files.datadir import open_data_dir, spec_files
 from zkv.launcher.files.disk_writer import Content
 from zkv.launcher.files.logfile import last_line
 from zkv.launcher.ports import reserve
 from zkv.launcher.processes import Child, Process, python_command
-from zkv.launcher.spec import MANAGER, Plan, Traits
+from zkv.launcher.spec import MANAGER, ClusterSpec, NodeTraits
 from zkv.launcher.supervisor import Supervisor
 from zkv.runtime.parent_process import BOOT_ID_ENV, random_id
 
@@ -31,11 +31,11 @@ _BACKOFF_S: Final = 0.1
 _BACKOFF_MAX_S: Final = 2.0
 
 
-class OneMachine(Supervisor):
+class LocalSupervisor(Supervisor):
     """See `Supervisor`."""
 
-    def __init__(self, plan: Plan, **told: Any) -> None:
-        super().__init__(plan, **told)
+    def __init__(self, spec: ClusterSpec, **callbacks: Any) -> None:
+        super().__init__(spec, **callbacks)
         self._manager: Child | None = None
         self._listener: socket.socket | None = None
         """Listens at the manager's port. None before the start, and while a dead manager awaits `restart_manager`."""
@@ -43,29 +43,29 @@ class OneMachine(Supervisor):
         self._restart_due = False
         self._restart_replies: list[Reply] = []
 
-    def _prepare(self, until_the_end: ExitStack) -> dict[str, Traits]:
-        until_the_end.callback(self._listen_no_more)
+    def _prepare(self, cleanup: ExitStack) -> dict[str, NodeTraits]:
+        cleanup.callback(self._close_port)
         # The port is reserved before the data is changed, so that a start that fails deletes nothing.
-        return until_the_end.enter_context(kept(self.plan, self._data_lock, self._reserve_port))
+        return cleanup.enter_context(open_data_dir(self.spec, self._data_lock, self._reserve_port))
 
     def _reserve_port(self) -> None:
-        self._listener = reserve(self.plan.port)
+        self._listener = reserve(self.spec.port)
         self._manager_endpoint = join_endpoint(*self._listener.getsockname()[:2])
 
-    def _begin(self, former: dict[str, Traits]) -> None:
+    def _start_processes(self, previous: dict[str, NodeTraits]) -> None:
         self._start_manager()
-        self.nodes.begin(former)
+        self.nodes.start_all(previous)
 
     def _durable_files(self) -> dict[Path, Content]:
-        if self._goes_on and not self._has_run:  # the options of a start that fails are not kept
+        if self._is_resuming and not self._has_run:  # the options of a start that fails are not kept
             return {}
-        return plan_files(self.plan, self._members, formed=self._has_run)
+        return spec_files(self.spec, self._members, formed=self._has_run)
 
-    def stop(self, reason: str, *, aloud: bool = True) -> None:
-        self._refuse_restarts("the cluster is being stopped")
-        super().stop(reason, aloud=aloud)
+    def stop(self, reason: str, *, announce: bool = True) -> None:
+        self._fail_restart_requests("the cluster is being stopped")
+        super().stop(reason, announce=announce)
 
-    def _listen_no_more(self) -> None:
+    def _close_port(self) -> None:
         """Close the manager's port, so that connections are refused, and a manager started by hand can use it."""
         if self._listener is not None:
             self._listener.close()
@@ -76,21 +76,21 @@ class OneMachine(Supervisor):
         command = python_command("zkv.cli.manager", "--bind", self._manager_endpoint)
         assert self._listener is not None
         listen_fd = self._listener.fileno()
-        state = self.run_dir.state if self.plan.data_dir is None else Path(self.plan.data_dir, MANAGER)
-        command += ["--state-dir", str(state), "--listen-fd", str(listen_fd), *self.plan.manager_flags()]
+        state = self.run_dir.state if self.spec.data_dir is None else Path(self.spec.data_dir, MANAGER)
+        command += ["--state-dir", str(state), "--listen-fd", str(listen_fd), *self.spec.manager_flags()]
         if self._manager is None:
-            command.append("--amend" if self._goes_on else "--founding")
-        self._manager_backoff.started(time.monotonic())
+            command.append("--amend" if self._is_resuming else "--founding")
+        self._manager_backoff.record_start(time.monotonic())
         self._manager = self._start(MANAGER, command, pass_fds=(listen_fd,))
 
-    def _start_node(self, name: str, traits: Traits) -> Child:
+    def _start_node(self, name: str, traits: NodeTraits) -> Child:
         boot_id = random_id()
         command = python_command("zkv.cli.node", "--name", name, "--manager", self._manager_endpoint)
         command += ["--bind", join_endpoint(split_endpoint(self._manager_endpoint)[0], 0), *traits.flags()]
-        if self.plan.data_dir is not None:
-            command += ["--data-dir", str(Path(self.plan.data_dir, name)), "--durability", self.plan.durability]
+        if self.spec.data_dir is not None:
+            command += ["--data-dir", str(Path(self.spec.data_dir, name)), "--durability", self.spec.durability]
         try:
-            channel, environment = self.partitions.admit(name, boot_id)
+            channel, environment = self.partitions.register_node(name, boot_id)
         except OSError as error:
             raise LaunchError(f"cannot start {name}: {error.strerror}") from None
         with channel:
@@ -109,10 +109,10 @@ class OneMachine(Supervisor):
             child = Child(
                 self._loop,
                 name,
-                [*command, "--secret", self.plan.secret_file] if self.plan.secure else command,
+                [*command, "--secret", self.spec.secret_file] if self.spec.secure else command,
                 log=self.run_dir.log(name),
-                on_ready=self.child_ready,
-                on_exit=self.child_ended,
+                on_ready=self.on_child_ready,
+                on_exit=self.on_child_exit,
                 boot_id=boot_id,
                 pass_fds=pass_fds,
                 environment=environment,
@@ -125,32 +125,32 @@ class OneMachine(Supervisor):
     def _managers(self) -> Sequence[Process]:
         return [] if self._manager is None else [self._manager]
 
-    def _manager_ready(self, child: Process) -> None:
+    def _on_manager_ready(self, child: Process) -> None:
         assert child.endpoint is not None
         self._manager_endpoint = child.endpoint
-        self.talk.manager_up(child.endpoint)
+        self.manager_link.manager_up(child.endpoint)
         for reply in self._restart_replies:
             reply.ok(endpoint=child.endpoint, pid=child.pid)
         self._restart_replies.clear()
 
-    def _manager_ended(self, child: Process, how: str) -> None:
-        self.talk.manager_down()
+    def _on_manager_exit(self, child: Process, how: str) -> None:
+        self.manager_link.manager_down()
         if self.phase == "starting":
-            self._failed_early(child, how)
+            self._fail_on_early_exit(child, how)
             return
         if child.endpoint is None:
-            self._refuse_restarts(f"the manager {how} as it was started ({last_line(self.run_dir.log(MANAGER))})")
+            self._fail_restart_requests(f"the manager {how} as it was started ({last_line(self.run_dir.log(MANAGER))})")
         if self._restart_replies and child.endpoint is not None:  # a request to restart it has ended it
             delay_s = 0.0
-        elif self.plan.manager_restart:
-            delay_s = self._manager_backoff.ended(time.monotonic())
+        elif self.spec.manager_restart:
+            delay_s = self._manager_backoff.delay_after_exit(time.monotonic())
         else:
-            self._listen_no_more()
-            self._journal.say(f"the manager (pid {child.pid}) {how}; start it again with `zkv-launch restart manager`")
+            self._close_port()
+            self._log.announce(f"the manager (pid {child.pid}) {how}; start it again with `zkv-launch restart manager`")
             return
-        self._journal.say(f"the manager (pid {child.pid}) {how}; it is started again")
+        self._log.announce(f"the manager (pid {child.pid}) {how}; it is started again")
         self._restart_due = True
-        self._loop.later(delay_s, self._restart_now)
+        self._loop.call_later(delay_s, self._restart_now)
 
     def _restart_now(self) -> None:
         if self.phase == "stopping" or not self._restart_due:
@@ -158,11 +158,11 @@ class OneMachine(Supervisor):
         try:
             self._start_manager()
         except LaunchError as error:  # for example because of a limit on processes: go on trying
-            self._journal.say(str(error))
+            self._log.announce(str(error))
             self._restart_due = True
-            self._loop.later(_BACKOFF_MAX_S, self._restart_now)
+            self._loop.call_later(_BACKOFF_MAX_S, self._restart_now)
 
-    def _refuse_restarts(self, message: str) -> None:
+    def _fail_restart_requests(self, message: str) -> None:
         for reply in self._restart_replies:
             reply.error(message)
         self._restart_replies.clear()
@@ -184,7 +184,7 @@ class OneMachine(Supervisor):
         self._restart_replies.append(reply)
         if self._manager is not None and self._manager.up:
             if self._manager.endpoint is not None:  # else it is just being started
-                self._end(self._manager)
+                self._terminate(self._manager)
         else:
             self._restart_due = True
             self._restart_now()

@@ -74,13 +74,13 @@ class Loop:
             with contextlib.suppress(BlockingIOError):  # the pipe is full: the loop will wake up anyway
                 os.write(self._wake_write, b"\0")
 
-    def later(self, delay_s: float, callback: Callable[[], None]) -> Timer:
+    def call_later(self, delay_s: float, callback: Callable[[], None]) -> Timer:
         """Call `callback` once, `delay_s` seconds from now."""
         timer = Timer(callback)
         heapq.heappush(self._timers, (time.monotonic() + delay_s, next(self._order), timer))
         return timer
 
-    def turn(self) -> None:
+    def run_once(self) -> None:
         """Sleep until there is an event or a timer is due, and call the callbacks."""
         for key, _ in self._selector.select(self._until_next_timer_s()):
             callback: Callable[[], None] = key.data
@@ -111,10 +111,10 @@ class Loop:
 
     def _drain_wake(self) -> None:
         try:
-            noted = set(os.read(self._wake_read, 4096))
+            numbers = set(os.read(self._wake_read, 4096))
         except BlockingIOError:
             return
-        for number in sorted(noted):
+        for number in sorted(numbers):
             if number == 0:
                 for _ in range(len(self._posted)):
                     self._posted.popleft()()

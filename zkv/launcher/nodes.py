@@ -18,7 +18,7 @@ from zkv.errors import LaunchError
 from zkv.launcher.backoff import Backoff
 from zkv.launcher.control.channel import Reply
 from zkv.launcher.processes import Process
-from zkv.launcher.spec import Plan, Traits, node_names
+from zkv.launcher.spec import ClusterSpec, NodeTraits, node_names
 from zkv.runtime.wal.node_directory import has_segments
 
 __all__ = ["NODES_LIMIT", "Nodes"]
@@ -36,9 +36,9 @@ class _Node:
     """The present process of a node, and what is needed to replace it."""
 
     child: Process
-    traits: Traits
+    traits: NodeTraits
     backoff: Backoff
-    due: bool = False
+    respawn_due: bool = False
     """Whether it is about to be replaced."""
 
     @property
@@ -46,7 +46,7 @@ class _Node:
         """`up`, `respawning`, `left` (drained, or asked to end), or `dead`."""
         if self.child.up:
             return "up"
-        if self.due:
+        if self.respawn_due:
             return "respawning"
         return "left" if self.child.exit_status == 0 else "dead"
 
@@ -67,18 +67,18 @@ class Nodes:
 
     def __init__(
         self,
-        plan: Plan,
+        spec: ClusterSpec,
         *,
-        start: Callable[[str, Traits], Process],
-        later: Callable[[float, Callable[[], None]], None],
-        say: Callable[[str], None],
+        start: Callable[[str, NodeTraits], Process],
+        call_later: Callable[[float, Callable[[], None]], None],
+        announce: Callable[[str], None],
     ) -> None:
         """`start(name, traits)` starts a process, or raises LaunchError; `later` and `say`:
         those of the supervisor."""
-        self._plan = plan
+        self._spec = spec
         self._start = start
-        self._later = later
-        self._say = say
+        self._call_later = call_later
+        self._announce = announce
         self._nodes: dict[str, _Node] = {}
         self._additions: list[_Addition] = []
 
@@ -112,48 +112,50 @@ class Nodes:
         names = list(free)[:count]
         for done, name in enumerate(names):
             try:
-                self._add(name, Traits(zone, weight, memory_limit_bytes))
+                self._add(name, NodeTraits(zone, weight, memory_limit_bytes))
             except LaunchError as error:
-                partial = LaunchError(f"{error}{_started(names[:done])}", exit_status=error.exit_status)
+                partial = LaunchError(f"{error}{_started_suffix(names[:done])}", exit_status=error.exit_status)
                 partial.nodes = self._rows_of(names[:done])
                 raise partial from None
         return names
 
-    def begin(self, former: Mapping[str, Traits]) -> None:
+    def start_all(self, previous: Mapping[str, NodeTraits]) -> None:
         """Start the nodes of the last time, and as many further ones as the plan says. Raises LaunchError."""
-        for name, traits in former.items():
+        for name, traits in previous.items():
             self._add(name, traits)
-        self.add(self._plan.nodes - len(former))
+        self.add(self._spec.nodes - len(previous))
 
-    def _add(self, name: str, given: Traits) -> None:
-        weight = self._plan.weight(len(self._nodes)) if given.weight is None else given.weight
+    def _add(self, name: str, given: NodeTraits) -> None:
+        weight = self._spec.weight(len(self._nodes)) if given.weight is None else given.weight
         traits = given._replace(zone=given.zone or self._emptiest_zone(), weight=weight)
         backoff = Backoff(_BACKOFF_S, _BACKOFF_MAX_S, _STEADY_S)
         self._nodes[name] = _Node(self._start(name, traits), traits, backoff)
-        backoff.started(time.monotonic())
+        backoff.record_start(time.monotonic())
 
-    def members(self) -> dict[str, Traits]:
+    def members(self) -> dict[str, NodeTraits]:
         """The nodes of the next start: all but those that were drained, and have deleted their logs."""
         return {
             name: node.traits
             for name, node in self._nodes.items()
-            if node.state != "left" or has_segments(Path(self._plan.data_dir or "", name))
+            if node.state != "left" or has_segments(Path(self._spec.data_dir or "", name))
         }
 
     def _emptiest_zone(self) -> str:
-        zones = self._plan.zones
-        there = Counter(node.traits.zone for node in self._nodes.values() if node.state not in ("left", "dead"))
-        return min(zones, key=there.__getitem__, default="")  # the first of equals, so zones are used in turn
+        zones = self._spec.zones
+        nodes_per_zone = Counter(
+            node.traits.zone for node in self._nodes.values() if node.state not in ("left", "dead")
+        )
+        return min(zones, key=nodes_per_zone.__getitem__, default="")  # the first of equals, so zones are used in turn
 
-    def answer_when_ready(self, reply: Reply, names: list[str]) -> None:
+    def reply_when_ready(self, reply: Reply, names: list[str]) -> None:
         """Answer once all these nodes listen, or with an error if one ends before that."""
         self._additions.append(_Addition(reply, names, set(names)))
 
-    def ready(self, child: Process) -> None:
+    def on_ready(self, child: Process) -> None:
         """A node listens."""
-        self._settle(child.name)
+        self._update_additions(child.name)
 
-    def _settle(self, name: str, failure: str = "") -> None:
+    def _update_additions(self, name: str, failure: str = "") -> None:
         """Note that a node listens or has ended, and answer the requests that waited only for it."""
         for addition in [one for one in self._additions if name in one.missing]:
             addition.missing.remove(name)
@@ -165,7 +167,7 @@ class Nodes:
             started = [one for one in addition.names if one not in addition.failures]
             if addition.failures:
                 why = "; ".join(addition.failures.values())
-                addition.reply.error(why + _started(started), nodes=self._rows_of(started))
+                addition.reply.error(why + _started_suffix(started), nodes=self._rows_of(started))
             else:
                 addition.reply.ok(nodes=self._rows_of(started))
 
@@ -173,21 +175,21 @@ class Nodes:
         rows = {row["name"]: row for row in self.rows()}
         return [rows[name] for name in names]
 
-    def ended(self, child: Process, how: str) -> None:
+    def on_exit(self, child: Process, how: str) -> None:
         """A node has ended while the cluster runs."""
         node = self._nodes[child.name]
-        self._settle(child.name, f"{child.name} {how} as it was started: look at its log")
+        self._update_additions(child.name, f"{child.name} {how} as it was started: look at its log")
         who = f"{child.name} (pid {child.pid})" if child.pid else child.name
         if child.exit_status == 0:
-            self._say(f"{who} has left")
-        elif self._plan.respawn:
-            delay_s = node.backoff.ended(time.monotonic())
+            self._announce(f"{who} has left")
+        elif self._spec.respawn:
+            delay_s = node.backoff.delay_after_exit(time.monotonic())
             when = f"in {delay_s:g} s" if delay_s else "now"
-            self._say(f"{who} {how}; it is replaced {when}")
-            node.due = True
-            self._later(delay_s, lambda: self._replace(child.name))
+            self._announce(f"{who} {how}; it is replaced {when}")
+            node.respawn_due = True
+            self._call_later(delay_s, lambda: self._replace(child.name))
         else:
-            self._say(f"{who} {how}")
+            self._announce(f"{who} {how}")
 
     def restart(self, name: str) -> None:
         """Start a node again that has ended. Raises LaunchError."""
@@ -197,29 +199,29 @@ class Nodes:
         if node.child.up:
             raise LaunchError(f"{name} runs: end it first, with zkv-launch kill {name}", exit_status=2)
         node.child = self._start(name, node.traits)
-        node.due = False
-        node.backoff.started(time.monotonic())
+        node.respawn_due = False
+        node.backoff.record_start(time.monotonic())
 
     def _replace(self, name: str) -> None:
         node = self._nodes[name]
-        if not node.due:
+        if not node.respawn_due:
             return  # it was started by hand meanwhile
         try:
             node.child = self._start(name, node.traits)
         except LaunchError as error:  # for example because of a limit on processes: go on trying
-            self._say(str(error))
-            self._later(_BACKOFF_MAX_S, lambda: self._replace(name))
+            self._announce(str(error))
+            self._call_later(_BACKOFF_MAX_S, lambda: self._replace(name))
             return
-        node.due = False
-        node.backoff.started(time.monotonic())
+        node.respawn_due = False
+        node.backoff.record_start(time.monotonic())
 
-    def refuse_additions(self, message: str) -> None:
+    def fail_additions(self, message: str) -> None:
         """Answer all waiting "add" requests with an error."""
         for addition in self._additions:
             started = [name for name in addition.names if name not in addition.failures]
-            addition.reply.error(message + _started(started), nodes=self._rows_of(started))
+            addition.reply.error(message + _started_suffix(started), nodes=self._rows_of(started))
         self._additions.clear()
 
 
-def _started(names: list[str]) -> str:
+def _started_suffix(names: list[str]) -> str:
     return f"; started nevertheless: {', '.join(names)}" if names else ""

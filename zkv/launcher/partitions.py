@@ -15,11 +15,11 @@ from typing import Final
 from zkv.launcher.control.channel import Reply
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.loop import Loop
-from zkv.runtime.partition_file import CUTS_FD_ENV, CUTS_FILE_ENV, Cut, Cuts
+from zkv.runtime.partition_file import CUTS_FD_ENV, CUTS_FILE_ENV, Partition, PartitionTable
 
-__all__ = ["CUTS_LIMIT", "Partitions"]
+__all__ = ["PARTITIONS_LIMIT", "Partitions"]
 
-CUTS_LIMIT: Final = 1000
+PARTITIONS_LIMIT: Final = 1000
 """The largest number of cuts at a time."""
 _CONFIRM_TIMEOUT_S: Final = 10.0
 
@@ -29,11 +29,11 @@ class _Channel:
     """The socket to one node, and the incomplete line that was read from it."""
 
     socket: socket.socket
-    heard: bytes = b""
+    buffer: bytes = b""
 
 
 @dataclass(slots=True)
-class _Waiting:
+class _PendingChange:
     """A request that is answered once the nodes in `missing` (boot id -> name) have confirmed change `number`."""
 
     reply: Reply
@@ -44,67 +44,71 @@ class _Waiting:
 class Partitions:
     """All cuts of one launcher, and its sockets to the nodes."""
 
-    def __init__(self, loop: Loop, run_dir: RunDir, note: Callable[[str], None]) -> None:
+    def __init__(self, loop: Loop, run_dir: RunDir, log: Callable[[str], None]) -> None:
         self._loop = loop
         self._run_dir = run_dir
-        self._note = note
-        self._told = Cuts()
+        self._log = log
+        self._current = PartitionTable()
         self._channels: dict[int, _Channel] = {}
-        self._waiting: list[_Waiting] = []
+        self._pending: list[_PendingChange] = []
 
-    def admit(self, name: str, boot: int) -> tuple[socket.socket, dict[str, str]]:
+    def register_node(self, name: str, boot: int) -> tuple[socket.socket, dict[str, str]]:
         """To be called before a node is started. Returns the socket that it inherits, which the caller closes, and
         variables for its environment.
 
         Raises OSError.
         """
-        boots = {known: other for known, other in self._told.boots.items() if other != name}
+        boots = {known: other for known, other in self._current.boots.items() if other != name}
         # Without cuts the file need not be written: the nodes have nothing to learn from it.
-        told = replace(self._told, number=self._told.number + 1, boots=boots | {boot: name})
-        if told.cuts:
-            self._run_dir.write_cuts(told.to_json())
-        self._told = told
+        updated = replace(self._current, number=self._current.number + 1, boots=boots | {boot: name})
+        if updated.partitions:
+            self._run_dir.write_partitions(updated.to_json())
+        self._current = updated
         ours, theirs = socket.socketpair()
         ours.setblocking(False)
         self._channels[boot] = channel = _Channel(ours)
         self._loop.add(ours.fileno(), lambda: self._read(boot, channel))
-        if told.cuts:
-            self._poke()
-        return theirs, {CUTS_FILE_ENV: str(self._run_dir.cuts_file), CUTS_FD_ENV: str(theirs.fileno())}
+        if updated.partitions:
+            self._notify_nodes()
+        return theirs, {CUTS_FILE_ENV: str(self._run_dir.partitions_file), CUTS_FD_ENV: str(theirs.fileno())}
 
-    def hears(self, name: str) -> bool | None:
-        """Whether the cuts let the manager hear that node (`Cuts.hears`)."""
-        return self._told.hears(name)
+    def reaches_manager(self, name: str) -> bool | None:
+        """Whether the cuts let the manager hear that node (`PartitionTable.reaches_manager`)."""
+        return self._current.reaches_manager(name)
 
-    def cut(self, cut: Cut, awaited: Mapping[int, str], reply: Reply) -> None:
+    def add(self, partition: Partition, awaited: Mapping[int, str], reply: Reply) -> None:
         """Add a cut, and answer when the nodes `awaited` (boot id -> name) apply it."""
-        if len(self._told.cuts) >= CUTS_LIMIT:
-            reply.error(f"there are {CUTS_LIMIT} cuts already: reconnect first")
+        if len(self._current.partitions) >= PARTITIONS_LIMIT:
+            reply.error(f"there are {PARTITIONS_LIMIT} cuts already: reconnect first")
             return
-        cuts = self._told.cuts if cut in self._told.cuts else (*self._told.cuts, cut)
-        self._change(cuts, awaited, reply, str(cut))
+        cuts = (
+            self._current.partitions
+            if partition in self._current.partitions
+            else (*self._current.partitions, partition)
+        )
+        self._change(cuts, awaited, reply, str(partition))
 
     def reconnect(self, awaited: Mapping[int, str], reply: Reply) -> None:
         """End all cuts, and answer when the nodes `awaited` have confirmed."""
         self._change((), awaited, reply, "no cuts any more")
 
-    def _change(self, cuts: tuple[Cut, ...], awaited: Mapping[int, str], reply: Reply, what: str) -> None:
-        told = replace(self._told, number=self._told.number + 1, cuts=cuts)
+    def _change(self, cuts: tuple[Partition, ...], awaited: Mapping[int, str], reply: Reply, what: str) -> None:
+        updated = replace(self._current, number=self._current.number + 1, partitions=cuts)
         try:
-            self._run_dir.write_cuts(told.to_json())
+            self._run_dir.write_partitions(updated.to_json())
         except OSError as error:
-            reply.error(f"cannot write {self._run_dir.cuts_file.name}: {error.strerror}")
+            reply.error(f"cannot write {self._run_dir.partitions_file.name}: {error.strerror}")
             return
-        self._told = told
-        self._note(what)
+        self._current = updated
+        self._log(what)
         missing = {boot: name for boot, name in awaited.items() if boot in self._channels}
-        waiting = _Waiting(reply, told.number, missing)
-        self._waiting.append(waiting)
-        self._loop.later(_CONFIRM_TIMEOUT_S, lambda: self._give_up(waiting))
-        self._poke()
-        self._settle()
+        pending = _PendingChange(reply, updated.number, missing)
+        self._pending.append(pending)
+        self._loop.call_later(_CONFIRM_TIMEOUT_S, lambda: self._time_out(pending))
+        self._notify_nodes()
+        self._reply_to_confirmed()
 
-    def _poke(self) -> None:
+    def _notify_nodes(self) -> None:
         for channel in self._channels.values():
             try:
                 channel.socket.send(b"!")
@@ -122,29 +126,29 @@ class Partitions:
             self._loop.remove(channel.socket.fileno())
             channel.socket.close()
             del self._channels[boot]
-            self._confirmed([boot], self._told.number)  # the node has ended, and sends nothing any more
+            self._record_confirmation([boot], self._current.number)  # the node has ended, and sends nothing any more
             return
-        *lines, channel.heard = (channel.heard + data).split(b"\n")
+        *lines, channel.buffer = (channel.buffer + data).split(b"\n")
         if lines:
-            self._confirmed([boot], int(lines[-1]))
+            self._record_confirmation([boot], int(lines[-1]))
 
-    def _confirmed(self, boots: Collection[int], number: int) -> None:
-        for waiting in self._waiting:
-            if waiting.number <= number:
+    def _record_confirmation(self, boots: Collection[int], number: int) -> None:
+        for pending in self._pending:
+            if pending.number <= number:
                 for boot in boots:
-                    waiting.missing.pop(boot, None)
-        self._settle()
+                    pending.missing.pop(boot, None)
+        self._reply_to_confirmed()
 
-    def _settle(self) -> None:
-        for waiting in [waiting for waiting in self._waiting if not waiting.missing]:
-            self._waiting.remove(waiting)
-            waiting.reply.ok()
+    def _reply_to_confirmed(self) -> None:
+        for pending in [pending for pending in self._pending if not pending.missing]:
+            self._pending.remove(pending)
+            pending.reply.ok()
 
-    def _give_up(self, waiting: _Waiting) -> None:
-        if waiting in self._waiting:
-            self._waiting.remove(waiting)
-            who = ", ".join(waiting.missing.values())
-            waiting.reply.error(f"{who} did not confirm within {_CONFIRM_TIMEOUT_S:g} s, all others did: does it hang?")
+    def _time_out(self, pending: _PendingChange) -> None:
+        if pending in self._pending:
+            self._pending.remove(pending)
+            who = ", ".join(pending.missing.values())
+            pending.reply.error(f"{who} did not confirm within {_CONFIRM_TIMEOUT_S:g} s, all others did: does it hang?")
 
     def close(self) -> None:
         """Close the sockets. To be called when no node runs any more."""

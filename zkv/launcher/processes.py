@@ -63,7 +63,7 @@ class Process(ABC):
     pid: int | None = None
     start_time: str | None = None
     """Only on this machine."""
-    is_ordered = True
+    start_requested = True
     """Whether its machine was told to start it."""
     was_reaped = True
     """Whether its end, when it comes, is certain. One on another machine may only be out of reach."""
@@ -125,7 +125,7 @@ class Child(Process):
         boot_id: int | None = None,
         pass_fds: Sequence[int] = (),
         environment: Mapping[str, str] | None = None,
-        lasting: bool = False,
+        persistent: bool = False,
     ) -> None:
         """Start it. Its standard error is appended to `log`; `--ready-fd` is added to `command`. It inherits
         `pass_fds`. `environment`: variables in addition to those of `child_environment`. `lasting`: it does outlive
@@ -147,10 +147,10 @@ class Child(Process):
                     stderr=output,
                     pass_fds=(ready_write, *pass_fds),
                     cwd=log.parent,
-                    env=child_environment() | dict(environment or {}) | ({PARENT_PID_ENV: ""} if lasting else {}),
-                    start_new_session=lasting,
-                    process_group=None if lasting else 0,
-                    preexec_fn=None if lasting else die_with(os.getpid()),
+                    env=child_environment() | dict(environment or {}) | ({PARENT_PID_ENV: ""} if persistent else {}),
+                    start_new_session=persistent,
+                    process_group=None if persistent else 0,
+                    preexec_fn=None if persistent else die_with(os.getpid()),
                 )
         except OSError:
             os.close(self._ready_fd)

@@ -18,7 +18,7 @@ from zkv.errors import SettingError
 from zkv.runtime.manager.placement_file import read_layout
 from zkv.web import check_installed
 
-__all__ = ["MANAGER", "Autoscale", "Plan", "Remote", "Traits", "node_names", "nodes_of_shard_map"]
+__all__ = ["MANAGER", "Autoscale", "ClusterSpec", "Remote", "NodeTraits", "node_names", "nodes_of_shard_map"]
 
 MANAGER: Final = "manager"
 """The manager's name, beside `server1` … `serverN`."""
@@ -35,7 +35,7 @@ def web_flags(web: bool, allow_changes: bool, allow_faults: bool) -> list[str] |
     return flags if web or flags else None
 
 
-class Traits(NamedTuple):
+class NodeTraits(NamedTuple):
     """What may differ from node to node. Where nothing is given the plan decides."""
 
     zone: str = ""
@@ -87,7 +87,7 @@ class Autoscale:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class ClusterSpec:
     """What to start. Raises SettingError where the settings contradict each other."""
 
     run_dir: str
@@ -185,9 +185,9 @@ class Plan:
         """The file with the cluster's secret; "": it has none."""
         return (self.secret or str(Path(self.data_dir or self.run_dir, "secret"))) if self.secure else ""
 
-    def weight(self, place: int) -> float:
+    def weight(self, index: int) -> float:
         """The weight of the node at `place`, counted from 0."""
-        return self.weights[place % len(self.weights)] if self.weights else 1.0
+        return self.weights[index % len(self.weights)] if self.weights else 1.0
 
     def cluster_settings(self) -> ClusterSettings:
         """The settings of the cluster, checked."""
@@ -207,7 +207,7 @@ class Plan:
         return json.dumps(asdict(self))
 
     @classmethod
-    def from_json(cls, line: str) -> Plan:
+    def from_json(cls, line: str) -> ClusterSpec:
         """The inverse of `to_json`."""
         body = json.loads(line)
         if body["autoscale"] is not None:
@@ -230,10 +230,10 @@ def nodes_of_shard_map(path: str, nodes: int | None, replicas: int | None) -> tu
     except LayoutError as error:
         raise SettingError(f"the placement {path} is refused: {error}") from None
     found, copies = len(layout.nodes), max(map(len, layout.shards))
-    strange = sorted(set(layout.nodes).difference(node_names(found)))
-    if strange:
+    unexpected = sorted(set(layout.nodes).difference(node_names(found)))
+    if unexpected:
         raise SettingError(
-            f"the placement {path} names {strange[0]}: a launcher's nodes are called server1 to server{found}"
+            f"the placement {path} names {unexpected[0]}: a launcher's nodes are called server1 to server{found}"
         )
     for name, asked, given in (("nodes", nodes, found), ("replicas", replicas, copies)):
         if asked not in (None, given):

@@ -20,32 +20,32 @@ from pathlib import Path
 from typing import Any, Final, Literal
 
 from zkv.errors import LaunchError, SettingError
-from zkv.launcher.autoscale import Scaling
+from zkv.launcher.autoscale import AutoscaleLoop
 from zkv.launcher.control.channel import ControlServer, Reply
 from zkv.launcher.control.handlers import SIGNALS, handle
-from zkv.launcher.control.manager_link import ManagerTalk
+from zkv.launcher.control.manager_link import ManagerLink
 from zkv.launcher.dashboard import Dashboard
 from zkv.launcher.files.data_check import recovery_advice
 from zkv.launcher.files.dir_lock import DirectoryLock
 from zkv.launcher.files.disk_writer import Content, FileWriter, full_disk
-from zkv.launcher.files.logfile import Journal, last_line
+from zkv.launcher.files.logfile import LauncherLog, last_line
 from zkv.launcher.files.rundir import FORMAT, RunDir
 from zkv.launcher.loop import Loop
 from zkv.launcher.nodes import Nodes
 from zkv.launcher.partitions import Partitions
 from zkv.launcher.processes import Child, Process
-from zkv.launcher.spec import MANAGER, Plan, Traits
+from zkv.launcher.spec import MANAGER, ClusterSpec, NodeTraits
 from zkv.runtime.files.origin import origin_of
 from zkv.runtime.parent_process import INCOMPLETE_DATA, NOT_SAVED, SAVE_S, WITHOUT_DATA
 from zkv.runtime.system import open_pidfd, start_time_of
 from zkv.runtime.wal.node_directory import needs_rewrite
 
-__all__ = ["Supervisor", "supervisor_of"]
+__all__ = ["Supervisor", "create_supervisor"]
 
 # How long a child may take to end by itself before it is killed.
 _TERM_TIMEOUT_S: Final = 2.0
 # Pause between two questions to the manager whether every shard is served.
-_LOOK_S: Final = 0.02
+_POLL_S: Final = 0.02
 # Interval at which deleted or unwritten files are written again.
 _REPAIR_S: Final = 1.0
 
@@ -55,25 +55,27 @@ Phase = Literal["starting", "running", "stopping"]
 class Supervisor(ABC):
     """Make it in the main thread of the launcher process, then `run` it once."""
 
-    def __init__(self, plan: Plan, *, on_ready: Callable[[dict[str, Any]], None], say: Callable[[str], None]) -> None:
+    def __init__(
+        self, spec: ClusterSpec, *, on_ready: Callable[[dict[str, Any]], None], say: Callable[[str], None]
+    ) -> None:
         """`on_ready(status)` is called once every shard is served; `say` gets each event as a line for people."""
-        self.plan = plan
-        self.run_dir = RunDir(Path(plan.run_dir))
+        self.spec = spec
+        self.run_dir = RunDir(Path(spec.run_dir))
         self._on_ready = on_ready
-        self._journal = Journal(self.run_dir.log("launcher"), say)
+        self._log = LauncherLog(self.run_dir.log("launcher"), say)
         self.phase: Phase = "starting"
         """Changes only in the order in which `Phase` lists the values."""
         self.orphaned = False
         """Whether the launcher ends because the process that started it has ended."""
         self._failure: LaunchError | None = None
-        self._former: dict[str, Traits] = {}
+        self._previous_nodes: dict[str, NodeTraits] = {}
         """The nodes of the earlier cluster whose data this one has."""
         self.lacks_data = False
         """Whether shards were not served when the start timed out, as nobody has their data."""
         self._warnings: dict[str, str] = {}
         """Node -> why the cluster has started without its data."""
         self._manager_endpoint = ""
-        self.nodes = Nodes(plan, start=self._start_node, later=self.later, say=self.say)
+        self.nodes = Nodes(spec, start=self._start_node, call_later=self.call_later, announce=self.announce)
         self._stop_replies: list[Reply] = []
         self._on_death: dict[str, list[Callable[[str], None]]] = {}
         self._dashboard: Dashboard | None = None
@@ -84,9 +86,9 @@ class Supervisor(ABC):
         """Whether the phase has been "running"."""
         self._serves_nothing = False
         """Whether the manager's last status during the start had no active shard."""
-        self._members: dict[str, Traits] = {}
+        self._members: dict[str, NodeTraits] = {}
         """The nodes of the next start, as they were before a stop began."""
-        self._data_lock = None if plan.data_dir is None else DirectoryLock(Path(plan.data_dir))
+        self._data_lock = None if spec.data_dir is None else DirectoryLock(Path(spec.data_dir))
         self._spare_copies: dict[Path, Content] = {}
         """The secret and the shard map, if they would be deleted with the run or data directory."""
         self._file_error = ""
@@ -94,29 +96,29 @@ class Supervisor(ABC):
         self._not_saved: dict[str, str] = {}
         """Node -> why its WAL was not up to date when it stopped."""
         self._loop = Loop()
-        self.partitions = Partitions(self._loop, self.run_dir, self._journal.note)
+        self.partitions = Partitions(self._loop, self.run_dir, self._log.write)
 
     # --- where processes run ---------------------------------------------------------------------------------------
 
     @abstractmethod
-    def _prepare(self, until_the_end: ExitStack) -> dict[str, Traits]:
+    def _prepare(self, cleanup: ExitStack) -> dict[str, NodeTraits]:
         """Take what the cluster needs. Returns the nodes of the one that it goes on with. Raises LaunchError."""
 
     @abstractmethod
-    def _begin(self, former: dict[str, Traits]) -> None:
+    def _start_processes(self, previous: dict[str, NodeTraits]) -> None:
         """Start everything."""
 
     @abstractmethod
-    def _start_node(self, name: str, traits: Traits) -> Process: ...
+    def _start_node(self, name: str, traits: NodeTraits) -> Process: ...
 
     @abstractmethod
     def _managers(self) -> Sequence[Process]: ...
 
     @abstractmethod
-    def _manager_ready(self, child: Process) -> None: ...
+    def _on_manager_ready(self, child: Process) -> None: ...
 
     @abstractmethod
-    def _manager_ended(self, child: Process, how: str) -> None: ...
+    def _on_manager_exit(self, child: Process, how: str) -> None: ...
 
     @abstractmethod
     def restart_manager(self, reply: Reply) -> None: ...
@@ -125,14 +127,14 @@ class Supervisor(ABC):
     def _durable_files(self) -> dict[Path, Content]:
         """Return the files that the next start needs. Raises OSError."""
 
-    def _farewell(self) -> dict[str, Any]:
+    def _stop_result(self) -> dict[str, Any]:
         """The answer to a stop."""
         unsaved = {str(path): why for path, why in self._files.failures.items()}
         return {"killed": self._killed_at_stop, "unsaved": unsaved, "not_saved": self._not_saved}
 
     # --- life cycle ------------------------------------------------------------------------------------------------
 
-    def run(self, *, lifeline_fd: int | None = None, parent_pid: int | None = None) -> None:
+    def run(self, *, parent_fd: int | None = None, parent_pid: int | None = None) -> None:
         """Start everything, serve until told to stop, stop everything.
 
         If they are given, the launcher ends when `lifeline_fd` reaches its end of file, or when `parent_pid` is no
@@ -144,33 +146,33 @@ class Supervisor(ABC):
             self._loop.close()
             raise
         control: ControlServer | None = None
-        talk: ManagerTalk | None = None
-        keeping = ExitStack()
-        self._files = FileWriter(self._journal.note)
+        manager_link: ManagerLink | None = None
+        cleanup = ExitStack()
+        self._files = FileWriter(self._log.write)
         try:
-            self._loop.on_signals((signal.SIGINT, signal.SIGTERM, signal.SIGHUP), self._interrupted)
+            self._loop.on_signals((signal.SIGINT, signal.SIGTERM, signal.SIGHUP), self._on_signal)
             # Where the kernel has pidfds they report the same. The handler is needed in any case: a launcher that has
             # inherited SIGCHLD as ignored could not wait for its children.
             self._loop.on_signals((signal.SIGCHLD,), self._reap_all)
-            self._watch_parent(lifeline_fd, parent_pid)
-            former = self._prepare(keeping)
-            self._former = former
-            if full := full_disk(self.plan.data_dir, self.plan.run_dir):
+            self._watch_parent(parent_fd, parent_pid)
+            previous = self._prepare(cleanup)
+            self._previous_nodes = previous
+            if full := full_disk(self.spec.data_dir, self.spec.run_dir):
                 raise LaunchError(full)
-            if self.plan.secure:
-                self._provide_secret()
+            if self.spec.secure:
+                self._ensure_secret()
             control = ControlServer(self._loop, self.run_dir, lambda request, reply: handle(self, request, reply))
-            self._begin(former)
-            self._record()
-            self.talk = talk = ManagerTalk(
-                secret=self.plan.secret_file, post=self._loop.post, on_trouble=self._journal.note
+            self._start_processes(previous)
+            self._write_cluster_file()
+            self.manager_link = manager_link = ManagerLink(
+                secret=self.spec.secret_file, post=self._loop.post, on_error=self._log.write
             )
-            self._look()
+            self._poll_readiness()
             self._repair(control)
-            self._loop.later(self.plan.start_timeout_s, self._start_timed_out)
+            self._loop.call_later(self.spec.start_timeout_s, self._on_start_timeout)
             while not self._finished():
-                self._loop.turn()
-                self._record()
+                self._loop.run_once()
+                self._write_cluster_file()
         finally:
             self._kill_all_now()
             for child in self.children():
@@ -178,58 +180,58 @@ class Supervisor(ABC):
                     child.wait_for_death()
             if self._dashboard is not None:
                 self._dashboard.close()
-            if talk is not None:
-                talk.close()
+            if manager_link is not None:
+                manager_link.close()
             if control is not None:
                 control.close()
             self.partitions.close()
             self._files.close()
-            keeping.close()
+            cleanup.close()
             self._loop.close()
             self.run_dir.release()
             for reply in self._stop_replies:
-                reply.ok(**self._farewell())
+                reply.ok(**self._stop_result())
         if self._failure is not None:
             raise self._failure
 
     @property
-    def _goes_on(self) -> bool:
+    def _is_resuming(self) -> bool:
         """Whether this cluster has the data of an earlier one."""
-        return bool(self._former)
+        return bool(self._previous_nodes)
 
     def _finished(self) -> bool:
         return self.phase == "stopping" and not any(child.up for child in self.children())
 
-    def _watch_parent(self, lifeline_fd: int | None, parent_pid: int | None) -> None:
-        if lifeline_fd is not None:
-            self._loop.add(lifeline_fd, lambda: self._parent_gone(lifeline_fd))
+    def _watch_parent(self, parent_fd: int | None, parent_pid: int | None) -> None:
+        if parent_fd is not None:
+            self._loop.add(parent_fd, lambda: self._on_parent_exit(parent_fd))
         if parent_pid is None:
             return
         # The pipe alone is not enough: processes that the parent has forked may hold its other end open.
         pidfd = open_pidfd(parent_pid)
         if pidfd is None:
-            self._look_for_parent(parent_pid)
+            self._poll_parent(parent_pid)
             return
         if os.getppid() == parent_pid:
-            self._loop.add(pidfd, lambda: self._parent_gone(pidfd))
+            self._loop.add(pidfd, lambda: self._on_parent_exit(pidfd))
         else:  # it had ended already, and the pidfd may be that of another process
             os.close(pidfd)
-            self._loop.later(0, lambda: self._parent_gone(None))
+            self._loop.call_later(0, lambda: self._on_parent_exit(None))
 
-    def _look_for_parent(self, parent_pid: int) -> None:
+    def _poll_parent(self, parent_pid: int) -> None:
         if os.getppid() == parent_pid:
-            self._loop.later(0.5, lambda: self._look_for_parent(parent_pid))
+            self._loop.call_later(0.5, lambda: self._poll_parent(parent_pid))
         else:
-            self._parent_gone(None)
+            self._on_parent_exit(None)
 
-    def _parent_gone(self, fd: int | None) -> None:
+    def _on_parent_exit(self, fd: int | None) -> None:
         if fd is not None:
             self._loop.remove(fd)  # it stays readable, and would call this again and again
         self.orphaned = True
         self.stop("the process that started this cluster is gone")
         self._kill_all_now()  # nobody needs an orderly end any more
 
-    def _interrupted(self) -> None:
+    def _on_signal(self) -> None:
         if self.phase == "stopping":  # a second Ctrl-C: do not wait for an orderly end
             self._kill_all_now()
         else:
@@ -237,28 +239,30 @@ class Supervisor(ABC):
 
     # --- starting --------------------------------------------------------------------------------------------------
 
-    def _provide_secret(self) -> None:
+    def _ensure_secret(self) -> None:
         from zkv.runtime.transport.secret import Secret, read_secrets, write_secrets
 
         try:
-            if not self.plan.secret and not os.path.exists(self.plan.secret_file):
-                write_secrets(self.plan.secret_file, [Secret.new()], replace=False)
-                if self._goes_on:
+            if not self.spec.secret and not os.path.exists(self.spec.secret_file):
+                write_secrets(self.spec.secret_file, [Secret.new()], replace=False)
+                if self._is_resuming:
                     self._warnings["secret"] = "a new one was made: clients need new files, or name the old --secret"
-            read_secrets(self.plan.secret_file, of_member=True)
+            read_secrets(self.spec.secret_file, of_member=True)
         except SettingError as error:
             raise LaunchError(str(error), exit_status=2) from None
 
-    def child_ready(self, child: Process) -> None:
+    def on_child_ready(self, child: Process) -> None:
         self._changed = True
-        self._journal.note(f"{child.name} listens on {child.endpoint} (pid {child.pid})")
-        (self._manager_ready if child.name.startswith(MANAGER) else self.nodes.ready)(child)
+        self._log.write(f"{child.name} listens on {child.endpoint} (pid {child.pid})")
+        (self._on_manager_ready if child.name.startswith(MANAGER) else self.nodes.on_ready)(child)
 
-    def _look(self) -> None:
+    def _poll_readiness(self) -> None:
         """Ask whether every shard is served."""
-        self.talk.ask(lambda link: link.status(), self._looked, lambda why: self._fail(f"the manager refuses: {why}"))
+        self.manager_link.request(
+            lambda link: link.status(), self._check_readiness, lambda why: self._fail(f"the manager refuses: {why}")
+        )
 
-    def _looked(self, status: dict[str, Any]) -> None:
+    def _check_readiness(self, status: dict[str, Any]) -> None:
         if self.phase != "starting":
             return
         self._serves_nothing = status["health"] == "forming" or status["inactive_shards"] >= status["shards"]
@@ -272,67 +276,69 @@ class Supervisor(ABC):
         )
         # The manager may know a node whose endpoint has not been read from its pipe yet.
         if not formed or any(child.up and child.endpoint is None for child in self.children()):
-            self.later(_LOOK_S, self._look)
+            self.call_later(_POLL_S, self._poll_readiness)
             return
         if "doubt" in status:
             self._warnings[MANAGER] = status["doubt"]
-        self._journal.note("every shard is served")
-        self._begin_to_run()
+        self._log.write("every shard is served")
+        self._enter_running()
 
-    def _begin_to_run(self) -> None:
+    def _enter_running(self) -> None:
         empty = set()
-        for node in self.nodes.children() if self._goes_on else ():
+        for node in self.nodes.children() if self._is_resuming else ():
             with suppress(OSError):
                 for line in self.run_dir.log(node.name).read_text(errors="replace").splitlines():
                     if WITHOUT_DATA in line:
                         empty.add(node.name)
                     if WITHOUT_DATA in line or INCOMPLETE_DATA in line:
                         self._warnings[node.name] = line.split(" ", 2)[2]  # without date and time
-        if self._goes_on and empty.issuperset(self._former):
+        if self._is_resuming and empty.issuperset(self._previous_nodes):
             self._fail_without_data()
             return
         self.phase = "running"
         self._changed = self._has_run = True
-        self._record()
+        self._write_cluster_file()
         self._files.flush()
-        if self.plan.web is not None:
-            self._dashboard = Dashboard(self.plan, self._loop, self.run_dir, lambda: self._manager_endpoint, self.say)
+        if self.spec.web is not None:
+            self._dashboard = Dashboard(
+                self.spec, self._loop, self.run_dir, lambda: self._manager_endpoint, self.announce
+            )
         self._on_ready(self.status())
-        if self.plan.autoscale is not None:
-            Scaling(self.plan.autoscale, self).begin()
+        if self.spec.autoscale is not None:
+            AutoscaleLoop(self.spec.autoscale, self).schedule_poll()
 
-    def _start_timed_out(self) -> None:
+    def _on_start_timeout(self) -> None:
         if self.phase != "starting":
             return
         reading = [
-            child.name for child in self.nodes.children() if child.up and child.is_ordered and not child.endpoint
+            child.name for child in self.nodes.children() if child.up and child.start_requested and not child.endpoint
         ]
-        if self._goes_on and reading:  # a node listens when it has read its log, which may be long
-            self._journal.say(f"{', '.join(reading)} still read their data")
-            self._loop.later(self.plan.start_timeout_s, self._start_timed_out)
-        elif self._goes_on and self._serves_nothing:
+        if self._is_resuming and reading:  # a node listens when it has read its log, which may be long
+            self._log.announce(f"{', '.join(reading)} still read their data")
+            self._loop.call_later(self.spec.start_timeout_s, self._on_start_timeout)
+        elif self._is_resuming and self._serves_nothing:
             self._fail_without_data()
-        elif self._goes_on:  # the rest is of use, and only who can ask the manager learns what is missing
+        elif self._is_resuming:  # the rest is of use, and only who can ask the manager learns what is missing
             self.lacks_data = True
-            self._journal.note("the data of some shards is missing")
-            self._begin_to_run()
+            self._log.write("the data of some shards is missing")
+            self._enter_running()
         else:
             lines = [last_line(self.run_dir.log(one.name)) for one in self._managers()[:1]]
-            said = "".join(f" ({line})" for line in lines if line)
-            self._fail(f"not every shard was served within {self.plan.start_timeout_s:g} s{said}")
+            detail = "".join(f" ({line})" for line in lines if line)
+            self._fail(f"not every shard was served within {self.spec.start_timeout_s:g} s{detail}")
 
     def _fail_without_data(self) -> None:
-        advice = recovery_advice(self.plan.data_dir)
-        if self.plan.remote is not None:
+        advice = recovery_advice(self.spec.data_dir)
+        if self.spec.remote is not None:
             advice = "use --restore if the nodes' directories are copies, or run `zkv-admin recover PATH` on them"
         self._fail(f"none of the stored data could be served: {advice}")
 
     def _fail(self, message: str, exit_status: int = 3) -> None:
         if self._failure is None:
-            if full := full_disk(self.plan.data_dir, self.plan.run_dir):  # then the logs may say nothing
+            if full := full_disk(self.spec.data_dir, self.spec.run_dir):  # then the logs may say nothing
                 message = f"{full} ({message})"
             self._failure = LaunchError(f"{message}; the logs are in {self.run_dir}", exit_status=exit_status)
-        self.stop(message, aloud=False)
+        self.stop(message, announce=False)
 
     # --- the end of a child ----------------------------------------------------------------------------------------
 
@@ -341,30 +347,30 @@ class Supervisor(ABC):
             if isinstance(child, Child):
                 child.reap()
 
-    def child_ended(self, child: Process) -> None:
+    def on_child_exit(self, child: Process) -> None:
         self._changed = True
         how = child.describe_exit()
         if self.phase == "stopping":
-            self._journal.note(f"{child.name} {how}")
+            self._log.write(f"{child.name} {how}")
             if child.exit_status and NOT_SAVED in (last := last_line(self.run_dir.log(child.name))):
                 self._not_saved[child.name] = last
             elif child.exit_status and self._is_saving(child):
                 self._not_saved[child.name] = f"{child.name} {NOT_SAVED}: it {how}"
             self._stop_manager_after_nodes()
         elif child.name.startswith(MANAGER):
-            self._manager_ended(child, how)
+            self._on_manager_exit(child, how)
         else:
-            self._report(child)
-            if self.phase == "starting" and not (self._goes_on and any(one.up for one in self.nodes.children())):
-                self._failed_early(child, how)
+            self._report_death(child)
+            if self.phase == "starting" and not (self._is_resuming and any(one.up for one in self.nodes.children())):
+                self._fail_on_early_exit(child, how)
             else:
                 if self.phase == "starting":  # one bad disk does not keep the others from serving
                     self._warnings[child.name] = f"it {how} ({last_line(self.run_dir.log(child.name))})"
-                self.nodes.ended(child, how)
+                self.nodes.on_exit(child, how)
         for callback in self._on_death.pop(child.name, []):
             callback(child.name)
 
-    def _report(self, child: Process) -> None:
+    def _report_death(self, child: Process) -> None:
         """Tell the manager that a node was reaped: proof of its death (SAFETY 32)."""
         boot_id, reaped_s = child.boot_id, time.monotonic()
         if boot_id is None or not child.was_reaped:
@@ -373,21 +379,21 @@ class Supervisor(ABC):
         def known(_: None) -> None:
             after_ms = (time.monotonic() - reaped_s) * 1000
             who = f"{child.name} (boot {boot_id:016x})"
-            self._journal.note(f"the manager knows that {who} is dead, {after_ms:.1f} ms later")
+            self._log.write(f"the manager knows that {who} is dead, {after_ms:.1f} ms later")
 
         refused = f"the manager does not want to know that {child.name} is dead"
-        self.talk.ask(
-            lambda link: link.report_dead(boot_id), known, lambda why: self._journal.note(f"{refused}: {why}")
+        self.manager_link.request(
+            lambda link: link.report_dead(boot_id), known, lambda why: self._log.write(f"{refused}: {why}")
         )
 
-    def _failed_early(self, child: Process, how: str) -> None:
+    def _fail_on_early_exit(self, child: Process, how: str) -> None:
         last = last_line(self.run_dir.log(child.name))
         status = 2 if child.exit_status == 2 else 3
         self._fail(f"{child.name} {how} before the cluster was ready{f' ({last})' if last else ''}", status)
 
     # --- stopping --------------------------------------------------------------------------------------------------
 
-    def stop(self, reason: str, *, aloud: bool = True) -> None:
+    def stop(self, reason: str, *, announce: bool = True) -> None:
         """Begin to end the nodes, then the manager. A process that does not end by itself is killed."""
         if self.phase == "stopping":
             return
@@ -395,43 +401,43 @@ class Supervisor(ABC):
             try:
                 self._data_lock.take()  # the directory may have been deleted since the last repair
             except OSError as error:
-                self._note_file_error(error)
+                self._log_file_error(error)
         self._changed = True
-        self._record()
+        self._write_cluster_file()
         self.phase = "stopping"
         self._changed = True
-        (self._journal.say if aloud else self._journal.note)(f"stopping: {reason}")
-        self.nodes.refuse_additions("the cluster is being stopped")
+        (self._log.announce if announce else self._log.write)(f"stopping: {reason}")
+        self.nodes.fail_additions("the cluster is being stopped")
         for node in self.nodes.children():
-            self._end(node)
+            self._terminate(node)
         self._stop_manager_after_nodes()
 
     def _stop_manager_after_nodes(self) -> None:
         # The manager ends last, so that no node loses its manager while it stops.
         if not any(node.up for node in self.nodes.children()):
             for manager in self._managers():
-                self._end(manager)
+                self._terminate(manager)
 
-    def _end(self, child: Process) -> None:
+    def _terminate(self, child: Process) -> None:
         """Ask a child to end, and kill it if it takes too long."""
         if child.up:
             child.terminate()
-            self._loop.later(_TERM_TIMEOUT_S, lambda: self._kill_unless_saving(child))
+            self._loop.call_later(_TERM_TIMEOUT_S, lambda: self._kill_unless_saving(child))
 
     def _is_saving(self, child: Process) -> bool:
         """Return whether this is a node on this machine that has to rewrite its WAL before it ends."""
-        if self.plan.data_dir is None or self.plan.remote is not None or child.name.startswith(MANAGER):
+        if self.spec.data_dir is None or self.spec.remote is not None or child.name.startswith(MANAGER):
             return False
-        return child.endpoint is not None and needs_rewrite(Path(self.plan.data_dir, child.name))
+        return child.endpoint is not None and needs_rewrite(Path(self.spec.data_dir, child.name))
 
     def _kill_unless_saving(self, child: Process) -> None:
         if child.up and self._is_saving(child):
-            self._journal.say(f"waiting for {child.name} to rewrite its WAL")
-            self._loop.later(SAVE_S + _TERM_TIMEOUT_S, lambda: self._kill_late(child))
+            self._log.announce(f"waiting for {child.name} to rewrite its WAL")
+            self._loop.call_later(SAVE_S + _TERM_TIMEOUT_S, lambda: self._kill_if_running(child))
         else:
-            self._kill_late(child)
+            self._kill_if_running(child)
 
-    def _kill_late(self, child: Process) -> None:
+    def _kill_if_running(self, child: Process) -> None:
         if child.up:
             child.signal(signal.SIGKILL)
             if self.phase == "stopping" and child.name not in self._killed_at_stop:
@@ -465,9 +471,9 @@ class Supervisor(ABC):
         """The nodes and the manager, those that have ended included."""
         return [*self.nodes.children(), *self._managers()]
 
-    def later(self, delay_s: float, callback: Callable[[], None]) -> None:
+    def call_later(self, delay_s: float, callback: Callable[[], None]) -> None:
         """Call `callback` from the loop, unless the cluster has been stopped by then."""
-        self._loop.later(delay_s, lambda: callback() if self.phase != "stopping" else None)
+        self._loop.call_later(delay_s, lambda: callback() if self.phase != "stopping" else None)
 
     def send_signal(self, names: list[str], signal_name: str) -> None:
         """Signal those of the processes that still run."""
@@ -476,7 +482,7 @@ class Supervisor(ABC):
         for child in children:
             child.signal(SIGNALS[signal_name])
         for child in children:
-            self._journal.note(f"sent SIG{signal_name} to {child.name} (pid {child.pid})")
+            self._log.write(f"sent SIG{signal_name} to {child.name} (pid {child.pid})")
 
     def on_death(self, name: str, callback: Callable[[str], None]) -> None:
         """Call `callback(name)` once that process has been reaped."""
@@ -492,22 +498,22 @@ class Supervisor(ABC):
         except LaunchError as error:
             reply.error(str(error), exit_status=error.exit_status)
             return
-        self.nodes.answer_when_ready(reply, [name])
+        self.nodes.reply_when_ready(reply, [name])
 
-    def answer_when_stopped(self, reply: Reply) -> None:
+    def reply_when_stopped(self, reply: Reply) -> None:
         """Answer when all processes have ended and the run directory is released."""
         self._stop_replies.append(reply)
 
     # --- log and cluster.json --------------------------------------------------------------------------------------
 
-    def say(self, message: str) -> None:
+    def announce(self, message: str) -> None:
         """Write a line to the log, and tell the user who started the cluster."""
         self._changed = True
-        self._journal.say(message)
+        self._log.announce(message)
 
     def _repair(self, control: ControlServer) -> None:
         """Restore the locks and files that were deleted or could not be written, now and at regular intervals."""
-        self.later(_REPAIR_S, lambda: self._repair(control))
+        self.call_later(_REPAIR_S, lambda: self._repair(control))
         try:
             self.run_dir.lock.take()
             control.repair()
@@ -515,21 +521,21 @@ class Supervisor(ABC):
             if self._data_lock is not None:
                 self._data_lock.take()
         except OSError as error:
-            self._note_file_error(error)
-        self._save()
+            self._log_file_error(error)
+        self._save_durable_files()
 
-    def _note_file_error(self, error: OSError) -> None:
+    def _log_file_error(self, error: OSError) -> None:
         why = "another launcher has locked it" if isinstance(error, BlockingIOError) else error.strerror
         if why != self._file_error:
             self._file_error = why or ""
-            self._journal.note(f"cannot write to the run or data directory ({why}); the launcher keeps trying")
+            self._log.write(f"cannot write to the run or data directory ({why}); the launcher keeps trying")
 
-    def _save(self) -> None:
+    def _save_durable_files(self) -> None:
         """Have the durable files written, unless the data directory is no longer ours."""
         if self.phase != "stopping":
             self._members = self.nodes.members()
-        own = [Path(one) for one in (self.plan.data_dir, self.plan.run_dir) if one]
-        for file in map(Path, filter(None, (self.plan.secret_file, self.plan.shard_map))):
+        own = [Path(one) for one in (self.spec.data_dir, self.spec.run_dir) if one]
+        for file in map(Path, filter(None, (self.spec.secret_file, self.spec.shard_map))):
             if file.parent in own:
                 with suppress(OSError):  # read each time, because operators change both files
                     self._spare_copies[file] = Content(file.read_bytes(), replace=False)
@@ -537,13 +543,13 @@ class Supervisor(ABC):
             if (self._data_lock or self.run_dir.lock).is_held:
                 self._files.update(self._spare_copies | self._durable_files())
         except OSError as error:
-            self._note_file_error(error)
+            self._log_file_error(error)
 
-    def _record(self) -> None:
+    def _write_cluster_file(self) -> None:
         if not self._changed:
             return
         self._changed, self._unrecorded = False, True
-        self._save()
+        self._save_durable_files()
         if not self.run_dir.lock.is_held:
             return
         manager = next(iter(self._managers()), None)
@@ -551,10 +557,10 @@ class Supervisor(ABC):
             "format": FORMAT,
             "supervisor": {"pid": os.getpid(), "start_time": start_time_of(os.getpid())},
             "phase": self.phase,
-            "replicas": self.plan.replicas,
-            "secret": self.plan.secret_file,
-            "data_dir": self.plan.data_dir,
-            "on": self.plan.remote.on if self.plan.remote else None,
+            "replicas": self.spec.replicas,
+            "secret": self.spec.secret_file,
+            "data_dir": self.spec.data_dir,
+            "on": self.spec.remote.on if self.spec.remote else None,
             "manager": manager.record() | {"endpoint": self._manager_endpoint} if manager is not None else None,
             "nodes": [node.record() for node in self.nodes.children()],
         }
@@ -562,15 +568,17 @@ class Supervisor(ABC):
             self.run_dir.write(record | {"origin": origin_of(self.run_dir.path)})
             self._unrecorded = False
         except OSError as error:
-            self._note_file_error(error)
+            self._log_file_error(error)
 
 
-def supervisor_of(plan: Plan, *, on_ready: Callable[[dict[str, Any]], None], say: Callable[[str], None]) -> Supervisor:
+def create_supervisor(
+    spec: ClusterSpec, *, on_ready: Callable[[dict[str, Any]], None], say: Callable[[str], None]
+) -> Supervisor:
     """The launcher that this plan needs."""
-    if plan.remote is None:
-        from zkv.launcher.local_supervisor import OneMachine
+    if spec.remote is None:
+        from zkv.launcher.local_supervisor import LocalSupervisor
 
-        return OneMachine(plan, on_ready=on_ready, say=say)
-    from zkv.launcher.remote.supervisor import ManyMachines
+        return LocalSupervisor(spec, on_ready=on_ready, say=say)
+    from zkv.launcher.remote.supervisor import RemoteSupervisor
 
-    return ManyMachines(plan, on_ready=on_ready, say=say)
+    return RemoteSupervisor(spec, on_ready=on_ready, say=say)

@@ -19,7 +19,7 @@ from zkv.launcher.control.channel import call
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.spec import MANAGER
 from zkv.runtime.client.admin_link import AdminLink, AdminRefused
-from zkv.runtime.client.admin_waits import LOOK_S, settling
+from zkv.runtime.client.admin_waits import POLL_S, poll_until_settled
 from zkv.runtime.clock import now_ms
 from zkv.runtime.files.atomic import write_atomically
 
@@ -36,12 +36,12 @@ _ANNOUNCE_S: Final = 15.0
 class RollingUpgrade:
     """One run of `zkv-launch upgrade`."""
 
-    def __init__(self, run_dir: RunDir, link: AdminLink, *, timeout_s: float, say: Callable[[str], None]) -> None:
+    def __init__(self, run_dir: RunDir, link: AdminLink, *, timeout_s: float, announce: Callable[[str], None]) -> None:
         """`timeout_s` bounds each wait. `say` receives one line for each step."""
         self._run_dir = run_dir
         self._link = link
         self._timeout_s = timeout_s
-        self._say = say
+        self._announce = announce
         self.restarted: list[str] = []
         """The processes that have been restarted so far."""
         self.current: str | None = None
@@ -60,7 +60,7 @@ class RollingUpgrade:
             self._restart_managers()
         status = self._await_versions()
         current = {node["name"] for node in status["nodes"] if node["state"] == "up" and node["version"] == __version__}
-        for node in self._launched()["nodes"]:
+        for node in self._launcher_status()["nodes"]:
             if node["up"] and (force or node["name"] not in current):
                 self._restart_node(node["name"])
         with suppress(LaunchError):  # a member that this launcher did not start may block a feature
@@ -72,23 +72,23 @@ class RollingUpgrade:
         if not self._progress_file.exists():
             return
         name, _, boot = self._progress_file.read_text(errors="replace").partition(" ")
-        stopped = any(node["boot"] == boot and not node["up"] for node in self._launched()["nodes"])
+        stopped = any(node["boot"] == boot and not node["up"] for node in self._launcher_status()["nodes"])
         if stopped or any(node["boot"] == boot and node["draining"] for node in self._link.status()["nodes"]):
             self.current = name
             self._start_again(name, boot)
         self._progress_file.unlink(missing_ok=True)
 
     def _restart_managers(self) -> None:
-        managers = self._launched().get("managers")
+        managers = self._launcher_status().get("managers")
         if managers is None:
             self.current = MANAGER
-            self._ask(do="restart", name=MANAGER)
+            self._request(do="restart", name=MANAGER)
             self._finish(MANAGER, _version_of(self._await_health()))
             return
         # On other machines the launcher replaces each manager that ends.
         for manager in [one for one in managers if one["up"]]:
             self.current = manager["name"]
-            self._ask(do="kill", names=[manager["name"]], signal="TERM")
+            self._request(do="kill", names=[manager["name"]], signal="TERM")
             self._await_replacement(manager, sum(one["up"] for one in managers))
             self._await_health()
             self._finish(manager["name"], __version__)
@@ -96,7 +96,7 @@ class RollingUpgrade:
 
     def _await_replacement(self, manager: Row, count: int) -> None:
         def is_replaced() -> bool:
-            running = [(one["name"], one["pid"]) for one in self._launched()["managers"] if one["up"]]
+            running = [(one["name"], one["pid"]) for one in self._launcher_status()["managers"] if one["up"]]
             return len(running) >= count and (manager["name"], manager["pid"]) not in running
 
         self._wait(f"the replacement of {manager['name']}", is_replaced)
@@ -106,13 +106,13 @@ class RollingUpgrade:
         write_atomically(self._progress_file, f"{name} {boot}")
         if not self._drain_if_needed(name, int(boot, 16)):
             self.current = name
-            self._ask(do="kill", names=[name], signal="TERM")
+            self._request(do="kill", names=[name], signal="TERM")
         self._start_again(name, boot)
 
     def _start_again(self, name: str, boot: str) -> None:
         self._wait(f"the end of {name}", lambda: not (node := self._node(name))["up"] or node["boot"] != boot)
         if not (node := self._node(name))["up"] and node["state"] != "respawning":
-            self._ask(do="restart", name=name, wait_s=self._timeout_s)
+            self._request(do="restart", name=name, wait_s=self._timeout_s)
         self._wait(f"the start of {name}", lambda: self._node(name)["up"])
         self._progress_file.unlink(missing_ok=True)
         nodes = self._await_health()["nodes"]
@@ -134,17 +134,17 @@ class RollingUpgrade:
                     f"data. It cannot be drained either: {refusal}",
                     exit_status=2,
                 ) from None
-            self._say(f"{name} cannot be drained first, so some calls may wait until it is back")
+            self._announce(f"{name} cannot be drained first, so some calls may wait until it is back")
             return False
         self.current = name
-        self._say(f"{name} is drained before its restart")
+        self._announce(f"{name} is drained before its restart")
         return True
 
     def _finish(self, name: str, version: str | None) -> None:
         self.restarted.append(name)
         self.current = None
         self._check_version(name, version)
-        self._say(f"{name} was restarted, and the cluster is healthy")
+        self._announce(f"{name} was restarted, and the cluster is healthy")
 
     def _check_version(self, name: str, version: str | None) -> None:
         if version != __version__:
@@ -166,7 +166,7 @@ class RollingUpgrade:
     def _await_health(self) -> Row:
         """Return the status once the cluster is healthy and no shard is moving."""
         deadline_ms = now_ms() + 1000 * self._timeout_s
-        for status in settling(self._link, lambda: self._launched()["nodes"], healthy=True):
+        for status in poll_until_settled(self._link, lambda: self._launcher_status()["nodes"], healthy=True):
             # Before the first restart these states will not pass by themselves; later a node is about to rejoin.
             is_stuck = not self.restarted and not self.current and status["health"] in ("degraded", "unavailable")
             if is_stuck or now_ms() >= deadline_ms:
@@ -181,18 +181,18 @@ class RollingUpgrade:
             with suppress(ManagerUnreachable):
                 if result := condition():
                     return result
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
         raise LaunchError(f"timed out after {timeout_s:g} s while waiting for {what}; the logs are in {self._run_dir}")
 
     def _node(self, name: str) -> Row:
-        nodes: list[Row] = self._launched()["nodes"]
+        nodes: list[Row] = self._launcher_status()["nodes"]
         return next(node for node in nodes if node["name"] == name)
 
-    def _launched(self) -> Row:
-        status: Row = self._ask(do="status")["status"]
+    def _launcher_status(self) -> Row:
+        status: Row = self._request(do="status")["status"]
         return status
 
-    def _ask(self, *, wait_s: float = _REQUEST_S, **request: Any) -> Row:
+    def _request(self, *, wait_s: float = _REQUEST_S, **request: Any) -> Row:
         return call(self._run_dir, request, timeout_s=wait_s)
 
 

@@ -16,75 +16,75 @@ from zkv.runtime.clock import now_ms
 
 PREFIX: Final = "zkv:canary:"
 PAUSE_S: Final = 0.01
-KEYS_A_NODE: Final = 2
-TRIED_KEYS: Final = 2048
-START: Final = 10**9
+KEYS_PER_NODE: Final = 2
+CANDIDATE_KEYS: Final = 2048
+INITIAL_VALUE: Final = 10**9
 """So that a key which is gone can be told from one that has fallen back."""
 
 
 class Canary:
     """Runs in a thread until `stop`, for `most_s` at most. Its keys expire soon after. Raises ZkvError."""
 
-    def __init__(self, kv: Client, most_s: float) -> None:
+    def __init__(self, kv: Client, max_s: float) -> None:
         self.written = self.errors = self.lost = self.doubled = 0
         self.vanished = 0
         """Keys that were flushed, evicted, or lost with all copies."""
         self.longest_ms = 0.0
         """For which a write has waited. May be set back."""
-        self._kv, self._until_s = kv, now_ms() / 1000 + most_s
+        self._kv, self._until_s = kv, now_ms() / 1000 + max_s
         by_node: dict[str, list[str]] = {}
         own = f"{PREFIX}{secrets.token_hex(3)}:"
-        for key in (f"{own}{number}" for number in range(TRIED_KEYS)):
+        for key in (f"{own}{number}" for number in range(CANDIDATE_KEYS)):
             by_node.setdefault(kv.locate(key), []).append(key)
-        self._known = {key: START for keys in by_node.values() for key in keys[:KEYS_A_NODE]}
-        self._unsure = dict.fromkeys(self._known, 0)
+        self._last_values = {key: INITIAL_VALUE for keys in by_node.values() for key in keys[:KEYS_PER_NODE]}
+        self._unknown_writes = dict.fromkeys(self._last_values, 0)
         """Increments that may have been done, or may yet be."""
         try:
-            kv.mput(self._known, ttl_s=most_s + 600)
+            kv.mput(self._last_values, ttl_s=max_s + 600)
         except OutOfMemory:
-            kv.mdelete([*self._known])
+            kv.mdelete([*self._last_values])
             raise
-        self._over = threading.Event()
+        self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
     @property
-    def runs(self) -> bool:
+    def is_running(self) -> bool:
         return self._thread.is_alive()
 
     def stop(self) -> None:
-        self._over.set()
+        self._stopped.set()
         self._thread.join()
 
     def _run(self) -> None:
         waits_since_s = None
         with suppress(ZkvError):
-            while not self._over.wait(PAUSE_S) and now_ms() / 1000 < self._until_s:
+            while not self._stopped.wait(PAUSE_S) and now_ms() / 1000 < self._until_s:
                 waits_since_s, errors = waits_since_s or now_ms() / 1000, self.errors
-                self._count()
+                self._increment_all()
                 self.longest_ms = max(self.longest_ms, 1000 * (now_ms() / 1000 - waits_since_s))
                 if self.errors == errors:
                     waits_since_s = None
-            self._kv.mdelete([*self._known])
+            self._kv.mdelete([*self._last_values])
 
-    def _count(self) -> None:
+    def _increment_all(self) -> None:
         pipeline = self._kv.pipeline(return_exceptions=True)
-        for key in self._known:
+        for key in self._last_values:
             pipeline.incr(key)
         try:
-            answers = pipeline.execute()
+            results = pipeline.execute()
         except ZkvError as error:
-            answers = [error] * len(self._known)
-        for key, answer in zip(self._known, answers, strict=True):
-            if isinstance(answer, ZkvError):
+            results = [error] * len(self._last_values)
+        for key, result in zip(self._last_values, results, strict=True):
+            if isinstance(result, ZkvError):
                 self.errors += 1
-                self._unsure[key] += answer.outcome_unknown
+                self._unknown_writes[key] += result.outcome_unknown
                 continue
-            ahead, self._known[key] = answer - self._known[key] - 1, answer
+            excess, self._last_values[key] = result - self._last_values[key] - 1, result
             self.written += 1
-            if ahead < 0 and answer <= 1 + self._unsure[key]:
+            if excess < 0 and result <= 1 + self._unknown_writes[key]:
                 self.vanished += 1
             else:
-                self.lost += max(0, -ahead)
-            self.doubled += max(0, ahead - self._unsure[key])
-            self._unsure[key] = max(0, self._unsure[key] - max(0, ahead))
+                self.lost += max(0, -excess)
+            self.doubled += max(0, excess - self._unknown_writes[key])
+            self._unknown_writes[key] = max(0, self._unknown_writes[key] - max(0, excess))

@@ -13,14 +13,14 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from zkv.core.shardmap import ShardMap
 from zkv.errors import ZkvError
-from zkv.monitor.rates import Rate, between, together
-from zkv.monitor.summaries import Happening, Story
+from zkv.monitor.rates import Rate, combine_rates, rates_between
+from zkv.monitor.summaries import Summarizer, TimelineEntry
 from zkv.runtime.clock import now_ms
 
-LOOK_S: Final = 1.0
-EAGER_S: Final = 0.25
+POLL_S: Final = 1.0
+FAST_POLL_S: Final = 0.25
 """Instead, for the manager, while something happens."""
-NODES_S: Final = 0.25
+NODE_TIMEOUT_S: Final = 0.25
 """How long a look waits for nodes."""
 SAMPLES: Final = 180
 ALL: Final = "all"
@@ -42,7 +42,7 @@ class Speed(NamedTuple):
 
     @classmethod
     def of(cls, rates: Sequence[Rate]) -> Speed:
-        rate = together(rates)
+        rate = combine_rates(rates)
         return cls(round(rate.per_s), rate.percentile_ms(0.5), rate.percentile_ms(0.99))
 
 
@@ -58,7 +58,7 @@ class Sample(NamedTuple):
 class View:
     """All that is known."""
 
-    sentence: str = "looking for the cluster"
+    summary: str = "looking for the cluster"
     is_fresh: bool = False
     """Whether the manager has answered. If not, what it has said is old."""
     status: dict[str, Any] = field(default_factory=dict)
@@ -66,7 +66,7 @@ class View:
     reports: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     """Boot id -> the last report of that node."""
     samples: Sequence[Sample] = ()
-    happenings: Sequence[Happening] = ()
+    timeline: Sequence[TimelineEntry] = ()
     counts: Mapping[str, int] = field(default_factory=dict)
     """Events by kind, since this process follows the cluster."""
 
@@ -77,62 +77,62 @@ class Observer:
     def __init__(self, source: Source) -> None:
         self._source = source
         self.view = View()
-        self._story = Story()
+        self._summarizer = Summarizer()
         self._last_event = 0
-        self._stirred = threading.Event()
-        self._eager_until_s = 0.0
+        self._wakeup = threading.Event()
+        self._fast_until_s = 0.0
 
     def run(self) -> None:
         """Look until the process ends."""
         while True:
-            self.look(time.time_ns() // 1_000_000)
+            self.poll(time.time_ns() // 1_000_000)
             status = self.view.status
-            is_eager = self.view.is_fresh and (status["health"] == "healing" or status["moving"]["shards"])
-            self._stirred.wait(EAGER_S if is_eager or now_ms() / 1000 < self._eager_until_s else LOOK_S)
-            self._stirred.clear()
+            is_changing = self.view.is_fresh and (status["health"] == "healing" or status["moving"]["shards"])
+            self._wakeup.wait(FAST_POLL_S if is_changing or now_ms() / 1000 < self._fast_until_s else POLL_S)
+            self._wakeup.clear()
 
-    def stir(self) -> None:
+    def expect_change(self) -> None:
         """Something is about to happen."""
-        self._eager_until_s = now_ms() / 1000 + 3 * LOOK_S
-        self._stirred.set()
+        self._fast_until_s = now_ms() / 1000 + 3 * POLL_S
+        self._wakeup.set()
 
-    def look(self, now_ms: int) -> None:
+    def poll(self, now_ms: int) -> None:
         try:
-            view = self.view = self._ask_manager(self.view, now_ms)
+            view = self.view = self._poll_manager(self.view, now_ms)
         except ZkvError as error:
-            view = self.view = replace(self.view, sentence=str(error).partition(": start a cluster")[0], is_fresh=False)
-        if view.status and (not view.samples or abs(now_ms - view.samples[-1].time_ms) >= 900 * LOOK_S):
-            self.view = self._ask_nodes(view, now_ms)
+            view = self.view = replace(self.view, summary=str(error).partition(": start a cluster")[0], is_fresh=False)
+        if view.status and (not view.samples or abs(now_ms - view.samples[-1].time_ms) >= 900 * POLL_S):
+            self.view = self._poll_nodes(view, now_ms)
 
-    def _ask_manager(self, view: View, now_ms: int) -> View:
+    def _poll_manager(self, view: View, now_ms: int) -> View:
         status = self._source.status()
         if status["cluster"] != view.status.get("cluster"):
-            view, self._story, self._last_event = View(), Story(), 0
+            view, self._summarizer, self._last_event = View(), Summarizer(), 0
         while True:
             events, newest = self._source.events(self._last_event)
             for event in events:
-                self._story.tell(event)
+                self._summarizer.add_event(event)
             self._last_event = events[-1]["number"] if events else newest  # lower, if the manager has lost its state
             if self._last_event >= newest:
                 break
         if not view.status:
-            self._story.counts.clear()  # or each start of this process would look like a storm
+            self._summarizer.counts.clear()  # or each start of this process would look like a storm
         return replace(
             view,
-            sentence=self._story.sentence(status, now_ms),
+            summary=self._summarizer.summarize(status, now_ms),
             is_fresh=True,
             status=status,
             map=view.map if view.map.version == status["map_version"] else self._source.map(),
-            happenings=tuple(self._story.happenings),
-            counts=dict(self._story.counts),
+            timeline=tuple(self._summarizer.timeline),
+            counts=dict(self._summarizer.counts),
         )
 
-    def _ask_nodes(self, view: View, now_ms: int) -> View:
+    def _poll_nodes(self, view: View, now_ms: int) -> View:
         names = {node["boot"]: node["name"] for node in view.status["nodes"] if node["state"] == "up"}
-        reports = self._source.timings(view.status, NODES_S)
+        reports = self._source.timings(view.status, NODE_TIMEOUT_S)
         rates: dict[tuple[str, str], list[Rate]] = {}
         for boot in reports.keys() & view.reports:
-            for op, rate in between(view.reports[boot], reports[boot]).items():
+            for op, rate in rates_between(view.reports[boot], reports[boot]).items():
                 for group in ((names[boot], op), (names[boot], ALL), (ALL, op), (ALL, ALL)):
                     rates.setdefault(group, []).append(rate)
         sample = Sample(now_ms, {group: Speed.of(some) for group, some in rates.items()})

@@ -15,9 +15,9 @@ class Rate(NamedTuple):
     requests: Sequence[float]
     """A histogram."""
 
-    def percentile_ms(self, part: float) -> float | None:
+    def percentile_ms(self, fraction: float) -> float | None:
         """As if times were spread evenly between two bounds; None without requests."""
-        left = part * sum(self.requests[:-1])
+        left = fraction * sum(self.requests[:-1])
         for low, high, count in zip((0, *BOUNDS_MS), (*BOUNDS_MS, BOUNDS_MS[-1]), self.requests, strict=False):
             if 0 < left <= count:
                 return round(low + (high - low) * left / count, 3)
@@ -25,7 +25,7 @@ class Rate(NamedTuple):
         return None
 
 
-def between(before: Mapping[str, Any], after: Mapping[str, Any]) -> dict[str, Rate]:
+def rates_between(before: Mapping[str, Any], after: Mapping[str, Any]) -> dict[str, Rate]:
     """By kind of operation, of those that there were."""
     rates, seconds = {}, max(1.0, after["clock_ms"] - before["clock_ms"]) / 1000
     for op in after["operations"] | after["requests"]:
@@ -36,6 +36,6 @@ def between(before: Mapping[str, Any], after: Mapping[str, Any]) -> dict[str, Ra
     return rates
 
 
-def together(rates: Iterable[Rate]) -> Rate:
+def combine_rates(rates: Iterable[Rate]) -> Rate:
     per_s, requests = zip(Rate(0.0, histogram()), *rates, strict=True)
     return Rate(sum(per_s), [sum(counts) for counts in zip(*requests, strict=True)])

@@ -10,105 +10,105 @@ from typing import Any, Final, NamedTuple
 from zkv.core.manager.membership.disk_reports import describe
 from zkv.text.render import counted
 
-KEPT: Final = 200
+TIMELINE_LENGTH: Final = 200
 _FAILURES: Final = {"death": "died", "down": "fell silent", "isolated": "was cut off"}
-_STEPS: Final = ("move", "fill", "handover")
+_MOVE_KINDS: Final = ("move", "fill", "handover")
 """Come by the dozen, and are told as one."""
 _COPIES: Final = ("no copy", "one copy", "two copies", "three copies", "four copies", "five copies")
-SUSPECTED_MS: Final = 1500
+SUSPICION_WINDOW_MS: Final = 1500
 """A node that has died so long after a silence began has spoken in between, or it had been taken for down."""
-CAUSED_MS: Final = 10_000
+CAUSE_WINDOW_MS: Final = 10_000
 """An older failure has nothing to do with a takeover."""
 
 
-class Happening(NamedTuple):
+class TimelineEntry(NamedTuple):
     """An event of the manager, or several."""
 
     time_ms: int
     kind: str
     text: str
-    writes: str = "writes went on"
+    write_impact: str = "writes went on"
     """What writes have noticed of it."""
     node: str = ""
 
 
-def duration(time_ms: float) -> str:
+def format_duration(time_ms: float) -> str:
     for unit, size in (("days", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1000)):
         if time_ms >= 2 * size:
             return f"{time_ms / size:.0f} {unit}"
     return f"{time_ms / 1000:.2g} s" if time_ms >= 1000 else f"{max(0, time_ms):.0f} ms"
 
 
-class Story:
+class Summarizer:
     """That of one cluster. Tell it each event once, in order."""
 
     def __init__(self) -> None:
-        self.happenings: deque[Happening] = deque(maxlen=KEPT)
+        self.timeline: deque[TimelineEntry] = deque(maxlen=TIMELINE_LENGTH)
         self.counts: Counter[str] = Counter()
-        self._failures: dict[str, Happening] = {}
+        self._failures: dict[str, TimelineEntry] = {}
         """Node -> how it has failed, since the cluster was last healthy."""
-        self._silent_ms: dict[str, int] = {}
+        self._last_heard_ms: dict[str, int] = {}
         """Node that was suspected -> when it was heard last."""
-        self._unserved: dict[Happening, int] = {}
+        self._unserved: dict[TimelineEntry, int] = {}
         """Failure -> since when writes wait for it."""
-        self._steps: Counter[str] = Counter()
+        self._move_counts: Counter[str] = Counter()
         self._healing = 0, 0.0, 0
         """The most shards that lacked a copy, when that was seen, and the keys that had been sent by then."""
 
-    def tell(self, event: Mapping[str, Any]) -> None:
+    def add_event(self, event: Mapping[str, Any]) -> None:
         kind, time_ms, node = event["kind"], event["time_ms"], event.get("node", "")
-        text = re.sub(r"\b(\d+(?:\.\d)?) ms\b", lambda took: duration(float(took[1])), event["text"])
-        one = Happening(time_ms, kind, re.sub(r" \([0-9a-f]{16}\)", "", text), node=node)
+        text = re.sub(r"\b(\d+(?:\.\d)?) ms\b", lambda took: format_duration(float(took[1])), event["text"])
+        one = TimelineEntry(time_ms, kind, re.sub(r" \([0-9a-f]{16}\)", "", text), node=node)
         self.counts[kind] += 1
         if kind == "suspect":
-            self._silent_ms[node] = time_ms - event["silence_ms"]
-            one = one._replace(writes="its writes may have waited")
+            self._last_heard_ms[node] = time_ms - event["silence_ms"]
+            one = one._replace(write_impact="its writes may have waited")
         elif kind in _FAILURES and node not in self._failures:
-            self._failures[node] = one = one._replace(writes="no takeover has followed")
-            heard_ms = self._silent_ms.pop(node, 0)
-            was_silent = heard_ms and (kind == "down" or time_ms - heard_ms < SUSPECTED_MS)
+            self._failures[node] = one = one._replace(write_impact="no takeover has followed")
+            heard_ms = self._last_heard_ms.pop(node, 0)
+            was_silent = heard_ms and (kind == "down" or time_ms - heard_ms < SUSPICION_WINDOW_MS)
             self._unserved[one] = heard_ms if was_silent else time_ms
         elif kind == "takeover":
-            one = one._replace(writes=self._served(time_ms, time_ms - event["duration_ms"]))
+            one = one._replace(write_impact=self._record_takeover(time_ms, time_ms - event["duration_ms"]))
         elif kind in ("lost", "reset"):
-            one = one._replace(writes="their writes fail" if kind == "lost" else "their keys are gone")
+            one = one._replace(write_impact="their writes fail" if kind == "lost" else "their keys are gone")
         elif kind in ("back", "join"):
             self._failures.pop(node, None)
         elif kind == "formed":
-            self.happenings.clear()  # only joins
-            one = one._replace(writes="writes began")
+            self.timeline.clear()  # only joins
+            one = one._replace(write_impact="writes began")
         elif kind == "healed":
             self._failures.clear()
             self._unserved.clear()
-        elif kind in _STEPS and "shards" in event:
-            one = self._merged(one, event["shards"])
-        self.happenings.append(one)
+        elif kind in _MOVE_KINDS and "shards" in event:
+            one = self._merge_moves(one, event["shards"])
+        self.timeline.append(one)
 
-    def _served(self, time_ms: int, decided_ms: float) -> str:
+    def _record_takeover(self, time_ms: int, decided_ms: float) -> str:
         """Note at the failures that a takeover has ended how long they lasted."""
-        causes = {one: since for one, since in self._unserved.items() if decided_ms - one.time_ms < CAUSED_MS}
+        causes = {one: since for one, since in self._unserved.items() if decided_ms - one.time_ms < CAUSE_WINDOW_MS}
         about = "about" if causes and all(one.kind != "isolated" for one in causes) else "at least"
-        writes = f"writes interrupted for {about} {duration(time_ms - min([decided_ms, *causes.values()]))}"
-        for place, one in enumerate(list(self.happenings)):
+        writes = f"writes interrupted for {about} {format_duration(time_ms - min([decided_ms, *causes.values()]))}"
+        for place, one in enumerate(list(self.timeline)):
             if one in causes:
-                self.happenings[place] = one._replace(writes=writes)
+                self.timeline[place] = one._replace(write_impact=writes)
         self._unserved.clear()
         return writes
 
-    def _merged(self, one: Happening, shards: int) -> Happening:
-        if self.happenings and self.happenings[-1].kind == "fill":
-            one = one._replace(time_ms=self.happenings.pop().time_ms)
+    def _merge_moves(self, one: TimelineEntry, shards: int) -> TimelineEntry:
+        if self.timeline and self.timeline[-1].kind == "fill":
+            one = one._replace(time_ms=self.timeline.pop().time_ms)
         else:
-            self._steps.clear()
-        self._steps[one.kind] += shards
-        done = [f"{counted(self._steps['fill'], 'copy', 'copies')} made"] * bool(self._steps["fill"])
-        done += [f"{counted(self._steps['handover'], 'shard')} handed over"] * bool(self._steps["handover"])
-        return Happening(one.time_ms, "fill", ", ".join(done) or "copies begin to move")
+            self._move_counts.clear()
+        self._move_counts[one.kind] += shards
+        done = [f"{counted(self._move_counts['fill'], 'copy', 'copies')} made"] * bool(self._move_counts["fill"])
+        done += [f"{counted(self._move_counts['handover'], 'shard')} handed over"] * bool(self._move_counts["handover"])
+        return TimelineEntry(one.time_ms, "fill", ", ".join(done) or "copies begin to move")
 
-    def sentence(self, status: Mapping[str, Any], now_ms: float) -> str:
+    def summarize(self, status: Mapping[str, Any], now_ms: float) -> str:
         """Is it well? To be called with each status."""
         health, copies, lost = status["health"], status["replicas"], status["lost_shards"]
-        progress = self._progress(status, now_ms)
+        progress = self._healing_progress(status, now_ms)
         if health == "forming":
             return f"forming: {len(status['nodes'])} of {status['expected_nodes']} nodes have joined"
         if health == "healthy":
@@ -123,7 +123,8 @@ class Story:
             return "; ".join(parts + ["copies move for balance"] * bool(status["moving"]["shards"] and len(parts) == 1))
         failed = [*self._failures.values()]
         parts = [
-            f"{one.node} {_FAILURES[one.kind]} {duration(max(1000, now_ms - one.time_ms))} ago" for one in failed[-2:]
+            f"{one.node} {_FAILURES[one.kind]} {format_duration(max(1000, now_ms - one.time_ms))} ago"
+            for one in failed[-2:]
         ]
         parts += [f"{len(failed) - 2} more failed before"] * (len(failed) > 2)
         if unserved := lost + status["withheld_shards"]:
@@ -143,7 +144,7 @@ class Story:
             parts.append(progress)
         return "; ".join(parts)
 
-    def _progress(self, status: Mapping[str, Any], now_ms: float) -> str:
+    def _healing_progress(self, status: Mapping[str, Any], now_ms: float) -> str:
         short, moving = status["short_shards"] - status["lost_shards"], status["moving"]
         if short <= 0 or short > self._healing[0] or status["health"] == "degraded":
             self._healing = short, now_ms, moving["fill_keys"]
@@ -151,5 +152,5 @@ class Story:
         if short <= 0:
             return ""
         done, left = (moving["fill_keys"] - sent, moving["left_keys"]) if moving["left_keys"] else (most - short, short)
-        rest = f", about {duration(max(1000, (now_ms - began_ms) * left / done))} left" if done > 0 else ""
+        rest = f", about {format_duration(max(1000, (now_ms - began_ms) * left / done))} left" if done > 0 else ""
         return f"{most - short} of {most} copies made anew{rest}"

@@ -10,7 +10,7 @@ from typing import Final
 
 import zmq
 
-SCARCE: Final = frozenset((errno.EMFILE, errno.ENFILE))
+EXHAUSTED_ERRNOS: Final = frozenset((errno.EMFILE, errno.ENFILE))
 """The errors of a process, or a machine, that has no descriptors left."""
 LIMIT: Final = 2**20
 """The highest limit that is set."""
@@ -51,7 +51,7 @@ def check_spare(count: int) -> None:
         # Files, not bare descriptors: they are closed also if a signal handler raises between two lines.
         files = [open(os.devnull, "rb", buffering=0) for _ in range(count)]  # noqa: SIM115
     except OSError as error:
-        if error.errno not in SCARCE:
+        if error.errno not in EXHAUSTED_ERRNOS:
             raise  # it came from a signal handler
         raise zmq.ZMQError(error.errno) from error
     for file in files:

@@ -27,7 +27,7 @@ CUTS_FD_ENV: Final = "ZKV_CUTS_FD"
 
 
 @dataclass(frozen=True, slots=True)
-class Cut:
+class Partition:
     """One cut. Raises UsageError if it is not possible."""
 
     names: tuple[str, ...]
@@ -49,31 +49,33 @@ class Cut:
 
     def separates(self, one: str, other: str) -> bool:
         """Whether nothing passes between these two."""
-        return (one in self.names and self._is_beyond(other)) or (other in self.names and self._is_beyond(one))
+        return (one in self.names and self._is_on_other_side(other)) or (
+            other in self.names and self._is_on_other_side(one)
+        )
 
-    def _is_beyond(self, name: str) -> bool:
+    def _is_on_other_side(self, name: str) -> bool:
         return name not in self.names if self.apart_from is None else name in self.apart_from
 
 
 @dataclass(frozen=True, slots=True)
-class Cuts:
+class PartitionTable:
     """The content of the file."""
 
     number: int = 0
     """Raised with each change. A node confirms the change with this number once it applies it."""
-    cuts: tuple[Cut, ...] = ()
+    partitions: tuple[Partition, ...] = ()
     boots: Mapping[int, str] = field(default_factory=dict)
     """Boot id -> name of each node. Frames carry boot ids, cuts are made by name."""
 
-    def separate(self, one: str, other: str) -> bool:
+    def separates(self, one: str, other: str) -> bool:
         """Whether any cut separates these two."""
-        return any(cut.separates(one, other) for cut in self.cuts)
+        return any(partition.separates(one, other) for partition in self.partitions)
 
-    def hears(self, name: str) -> bool | None:
+    def reaches_manager(self, name: str) -> bool | None:
         """Whether the manager hears that node; None: it does, but other nodes may accuse it."""
-        if self.separate(name, MANAGER):
+        if self.separates(name, MANAGER):
             return False
-        return None if any(self.separate(name, other) for other in self.boots.values()) else True
+        return None if any(self.separates(name, other) for other in self.boots.values()) else True
 
     def to_json(self) -> str:
         """The file's text."""
@@ -81,7 +83,7 @@ class Cuts:
             {
                 "version": VERSION,
                 "number": self.number,
-                "cuts": [[cut.names, cut.apart_from] for cut in self.cuts],
+                "cuts": [[partition.names, partition.apart_from] for partition in self.partitions],
                 "boots": {f"{boot:016x}": name for boot, name in self.boots.items()},
             }
         )
@@ -91,8 +93,10 @@ class Cuts:
         """The inverse of `to_json`."""
         body = json.loads(text)
         check_version(body, VERSION, "cuts.json")
-        cuts = tuple(Cut(tuple(names), None if apart is None else tuple(apart)) for names, apart in body["cuts"])
-        return cls(body["number"], cuts, {int(boot, 16): name for boot, name in body["boots"].items()})
+        partitions = tuple(
+            Partition(tuple(names), None if apart is None else tuple(apart)) for names, apart in body["cuts"]
+        )
+        return cls(body["number"], partitions, {int(boot, 16): name for boot, name in body["boots"].items()})
 
     @classmethod
     def read(cls, path: Path) -> Self:

@@ -33,18 +33,18 @@ class Termination:
     """A context in which SIGTERM and SIGINT set `asked` and make `fd` readable. Main thread only."""
 
     def __init__(self) -> None:
-        self.asked = False
+        self.requested = False
         self._reader, self._writer = socket.socketpair()
         self._reader.setblocking(False)
         self._writer.setblocking(False)
         self.fd = self._reader.fileno()
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        self.asked = True
+        self.requested = True
 
     def check(self) -> None:
         """Raise Terminated if a signal has arrived."""
-        if self.asked:
+        if self.requested:
             raise Terminated
 
     def call(self, function: Callable[[], T]) -> T:

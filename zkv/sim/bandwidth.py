@@ -8,7 +8,7 @@ from typing import Any
 from zkv.core.protocol import wire
 from zkv.sim.network import Network
 
-ANSWERS = frozenset(
+REPLY_KINDS = frozenset(
     (
         wire.ACK,
         wire.GRANT,
@@ -29,7 +29,7 @@ sender's own requests."""
 QUANTUM_BYTES = 16_000
 
 
-class Narrow(Network):
+class ThrottledNetwork(Network):
     """A network in which every process has a card that sends `bytes_per_ms`, shared fairly by its connections. Within a
     connection frames wait for each other, as in TCP."""
 
@@ -45,39 +45,39 @@ class Narrow(Network):
         """Connection -> [bytes left, link, message, delay, in order] of its frames."""
         self._sending: set[str] = set()
 
-    def _fly(self, link: tuple[str, str], message: Any, delay_ms: float, *, in_order: bool) -> None:
+    def _transmit(self, link: tuple[str, str], message: Any, delay_ms: float, *, in_order: bool) -> None:
         frame, sender = message[1], link[0]
         self.sent[wire.KIND_NAMES.get(frame[3], "?")] += len(frame)
-        name = (*link, frame[3] in ANSWERS)
+        name = (*link, frame[3] in REPLY_KINDS)
         if name not in self._waiting:
             self._waiting[name] = deque()
             self._flows[sender].append(name)
         self._waiting[name].append([len(frame), link, message, delay_ms, in_order])
         if sender not in self._sending:
             self._sending.add(sender)
-            self._send_piece(sender)
+            self._send_quantum(sender)
 
-    def _send_piece(self, sender: str) -> None:
+    def _send_quantum(self, sender: str) -> None:
         """Send a piece of the next connection's first frame; then it is the turn of the others."""
         if not self._flows[sender]:
             self._sending.discard(sender)
             return
         name = self._flows[sender].popleft()
         waiting = self._waiting[name]
-        piece = min(waiting[0][0], QUANTUM_BYTES)
+        quantum = min(waiting[0][0], QUANTUM_BYTES)
 
         def sent() -> None:
-            waiting[0][0] -= piece
+            waiting[0][0] -= quantum
             if not waiting[0][0]:
                 _, link, message, delay_ms, in_order = waiting.popleft()
-                super(Narrow, self)._fly(link, message, delay_ms, in_order=in_order)
+                super(ThrottledNetwork, self)._transmit(link, message, delay_ms, in_order=in_order)
             if waiting:
                 self._flows[sender].append(name)
             else:
                 del self._waiting[name]
-            self._send_piece(sender)
+            self._send_quantum(sender)
 
-        self.clockwork.after(piece / self.bytes_per_ms, sent)
+        self.clock.after(quantum / self.bytes_per_ms, sent)
 
     def waiting_ms(self, sender: str) -> int:
         """How long the card of a process takes to send all that waits."""

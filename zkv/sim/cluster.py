@@ -15,7 +15,7 @@ from typing import Any, Final
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
-from zkv.core.manager.effects import Persist, Stored, applied
+from zkv.core.manager.effects import Persist, StoredState, apply_persist
 from zkv.core.node.invariants import check_node
 from zkv.core.node.node import Node
 from zkv.core.node.serving.watch_history import SYSTEM
@@ -24,34 +24,34 @@ from zkv.core.protocol.addresses import MANAGER, PUBLISH
 from zkv.core.protocol.messages import Admin, Dead, WritesPart, encode
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, Shard, ShardMap, shard_of
-from zkv.linearizability import LOADED, NOT_DONE, OK, UNKNOWN, History, Operation, Violation, replaced
-from zkv.sim.checks.after_step import Eyes
-from zkv.sim.checks.committed_state import Truth
-from zkv.sim.checks.in_step import WatchedClient, Witness
-from zkv.sim.checks.lease_safety import Rights
-from zkv.sim.checks.replies import Answers
-from zkv.sim.checks.write_ledger import Ledger
-from zkv.sim.faults.random_reconfig import RestlessManager
-from zkv.sim.network import Clockwork, Network
-from zkv.sim.processes import MANAGER_PID, ClientProcess, Drive, ManagerProcess, NodeProcess, Process
+from zkv.linearizability import LOADED, NOT_DONE, OK, UNKNOWN, History, Operation, Violation, replaced_value
+from zkv.sim.checks.after_step import StepChecker
+from zkv.sim.checks.committed_state import CommitChecker
+from zkv.sim.checks.in_step import CheckedClient, CheckedNode
+from zkv.sim.checks.lease_safety import LeaseChecker
+from zkv.sim.checks.replies import ReplyChecker
+from zkv.sim.checks.write_ledger import WriteLedger
+from zkv.sim.faults.random_reconfig import RandomManager
+from zkv.sim.network import Network, VirtualClock
+from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, NodeProcess, Process, SimDisk
 
-PROOF_MS: Final = (1.0, 30.0)
+EXIT_REPORT_MS: Final = (1.0, 30.0)
 """How soon a supervisor reports a child that it reaped."""
 PROBE_MS: Final = (0.5, 5.0)
 RIVAL_PID: Final = "rival"
 OUTBOX_FRAMES: Final = 256
 """How many frames a link keeps until it is connected."""
 
-Watch = Callable[[int | str, Process | None, Process, Any], bool]
+Interceptor = Callable[[int | str, Process | None, Process, Any], bool]
 """(kind of frame, or counter of a node; sender; receiver, or that node; message) -> whether to stop the frame."""
 
 
-class World:
+class SimCluster:
     """One simulated cluster. Replace the classes to plant a bug."""
 
-    node_class: type[Node] = Witness
-    manager_class: type[RestlessManager] = RestlessManager
-    client_class: type[ClientCore] = WatchedClient
+    node_class: type[Node] = CheckedNode
+    manager_class: type[RandomManager] = RandomManager
+    client_class: type[ClientCore] = CheckedClient
     has_drives = False
     """Whether nodes have disks, and come back with their data."""
 
@@ -67,44 +67,44 @@ class World:
         # The margin covers the ratio of two rates: the fastest against the slowest (SAFETY 29).
         self.clock_rates = (1.0, 1.0 + margin)
         self.cluster = self.rng.randrange(2**32, 2**63)
-        self.clockwork = Clockwork()
-        self.network = Network(self.clockwork, self.rng, self._deliver)
+        self.clock = VirtualClock()
+        self.network = Network(self.clock, self.rng, self._deliver)
         self.history = History()
-        self.ledger: Ledger | None = None
+        self.ledger: WriteLedger | None = None
         """What all nodes have applied, in campaigns that need it."""
-        self.drives: dict[str, Drive] | None = {} if self.has_drives else None
+        self.drives: dict[str, SimDisk] | None = {} if self.has_drives else None
         """Node name -> what it has written to its disk."""
-        self.whims = random.Random(seed ^ 0xD15C)
+        self.disk_rng = random.Random(seed ^ 0xD15C)
         """For what disks do."""
-        self.kept_bytes = 0
+        self.spill_bytes = 0
         """Beyond this the nodes' values leave memory, if they may."""
         self.torn: set[str] = set()
         """Nodes whose disks lack the last moments, because their machines ended."""
-        self.disk: Stored | None = None
-        self.disks: list[Stored] = []
+        self.manager_state: StoredState | None = None
+        self.state_history: list[StoredState] = []
         """Every state that was ever durable, oldest first."""
         self.processes: dict[str, Process] = {}
         self.nodes: dict[str, NodeProcess] = {}
         """The present incarnation of each node, by name."""
         self.by_boot: dict[int, NodeProcess] = {}
-        self.rights = Rights(self.by_boot, settings.lease_ms, self.clock_rates[0])
-        self.truth = Truth(self.by_boot, settings.shards)
-        self.answers = Answers(self.truth)
-        self.eyes = Eyes(self)
-        self.fired: Counter[str] = Counter()
+        self.lease_checker = LeaseChecker(self.by_boot, settings.lease_ms, self.clock_rates[0])
+        self.commit_checker = CommitChecker(self.by_boot, settings.shards)
+        self.reply_checker = ReplyChecker(self.commit_checker)
+        self.step_checker = StepChecker(self)
+        self.counters: Counter[str] = Counter()
         self.supervised = True
         """Whether a supervisor reports dead nodes. Otherwise only probes and silence show that they are dead."""
-        self.news_ms = 0.0
+        self.broadcast_lag_ms = 0.0
         """By how much later than others a member may get the manager's broadcasts. Meanwhile they have different
         maps."""
         self.work_ms = 0.0
         """How long a node takes for a request or a batch; what its turn has no time for waits for the next one. It is a
         pretence that only decides what waits: virtual time does not pass."""
-        self.restlessness = (0.0, 0.0, 0.0)
-        """`restlessness`, `drops` and `fickleness` of the manager (`RestlessManager`)."""
-        self.lost_answers = 0.0
+        self.reconfig_rates = (0.0, 0.0, 0.0)
+        """`restlessness`, `drops` and `fickleness` of the manager (`RandomManager`)."""
+        self.reply_loss = 0.0
         """Probability that a node's answer to a client is lost."""
-        self.watch: Watch | None = None
+        self.interceptor: Interceptor | None = None
         """Called for each frame that is about to arrive, and for each counter of a node that has grown."""
         self.rival: ManagerProcess | None = None
         self.misled = ""
@@ -139,32 +139,32 @@ class World:
         self.misled = misled.pid
         self.rival = ManagerProcess(self, RIVAL_PID)
         self.processes[RIVAL_PID] = self.rival
-        self.fired["second managers"] += 1
+        self.counters["second managers"] += 1
 
-    def end_rival(self) -> None:
+    def stop_rival(self) -> None:
         """End the second manager."""
         if self.rival is not None:
             self.rival.kill()
         self.rival, self.misled = None, ""
 
-    def make_restless(self, restlessness: float, drops: float, fickleness: float) -> None:
+    def set_reconfig_rates(self, change_rate: float, drop_rate: float, cancel_rate: float) -> None:
         """Have this and every later manager change the map at random, with these probabilities."""
-        self.restlessness = restlessness, drops, fickleness
-        self.manager.set_whims()
+        self.reconfig_rates = change_rate, drop_rate, cancel_rate
+        self.manager.apply_reconfig_rates()
 
-    def restart_manager_on(self, stored: Stored | None) -> None:
+    def restart_manager_on(self, stored: StoredState | None) -> None:
         """Start the manager on another state than it left: an older one, or none."""
-        self.disk = stored
+        self.manager_state = stored
         if stored is None:
             self.cluster = self.rng.randrange(2**32, 2**63)
-        self.fired["managers without a state" if stored is None else "managers with an old state"] += 1
+        self.counters["managers without a state" if stored is None else "managers with an old state"] += 1
         self.start_manager()
 
     def crash_manager(self) -> None:
         """The manager's process ends; the disk stays."""
         self.manager.kill()
-        self._hang_up(MANAGER)
-        self.fired["manager crashes"] += 1
+        self._disconnect_clients(MANAGER)
+        self.counters["manager crashes"] += 1
 
     def start_node(self, name: str) -> NodeProcess:
         """A fresh incarnation of a node: empty, with a new boot id."""
@@ -179,19 +179,19 @@ class World:
     def crash_node(self, name: str) -> None:
         """A node's process ends; a supervisor may report it."""
         process = self.nodes[name]
-        self.collect_counts(process)
+        self.collect_counters(process)
         process.kill()
-        self._hang_up(process.boot)
-        self.fired["node crashes"] += 1
+        self._disconnect_clients(process.boot)
+        self.counters["node crashes"] += 1
         if self.supervised:
-            self.clockwork.after(self.rng.uniform(*PROOF_MS), lambda: self._report_dead(process))
+            self.clock.after(self.rng.uniform(*EXIT_REPORT_MS), lambda: self._report_dead(process))
 
-    def node_left(self, process: NodeProcess) -> None:
+    def node_exited(self, process: NodeProcess) -> None:
         """A node ends by itself: it was drained, or is not let in any more."""
-        self.fired["nodes drained" if process.core.contact.released else "nodes turned away"] += 1
-        self.collect_counts(process)
+        self.counters["nodes drained" if process.core.manager_link.released else "nodes turned away"] += 1
+        self.collect_counters(process)
         process.kill()
-        self._hang_up(process.boot)
+        self._disconnect_clients(process.boot)
         self._report_dead(process)
 
     def _report_dead(self, process: NodeProcess) -> None:
@@ -202,7 +202,7 @@ class World:
         if self.manager.alive:
             frame = encode(Dead([process.boot]), 0, 1, 0, 0)
             self.network.send("supervisor", self.manager.pid, (b"supervisor", frame))
-        self.clockwork.after(200.0, lambda: self._report_dead(process))
+        self.clock.after(200.0, lambda: self._report_dead(process))
 
     def may_crash(self, name: str) -> bool:
         """Whether each shard of this node has another living node with all its data."""
@@ -210,34 +210,34 @@ class World:
             return False
         boot = self.nodes[name].boot
         return all(
-            any(other != boot and self.by_boot[other].alive for other in self._who_has(number))
+            any(other != boot and self.by_boot[other].alive for other in self._nodes_with_data(number))
             for number, shard in enumerate(self.map.shards)
             if boot in shard.replicas
         )
 
-    def _who_has(self, shard: int) -> tuple[int, ...]:
+    def _nodes_with_data(self, shard: int) -> tuple[int, ...]:
         """Members of a shard's set, and learners that the manager knows to be filled: one of them is enough."""
-        filled = self.disk.filled.get(shard, ()) if self.disk is not None else ()
+        filled = self.manager_state.backfilled.get(shard, ()) if self.manager_state is not None else ()
         return (*self.map.shards[shard].replicas, *sorted(filled))
 
     def is_lost(self, key: str, without: NodeProcess | None = None) -> bool:
         """Whether no in-sync copy of the key's shard lives, but for that of one node. Then nothing is promised, and it
         stays unavailable."""
         shard = shard_of(key, self.settings.shards)
-        holders = (self.by_boot[boot] for boot in self._who_has(shard))
-        lost = not any(holder.alive and holder is not without for holder in holders)
-        self.fired["keys lost with their last copy"] += lost
+        replicas = (self.by_boot[boot] for boot in self._nodes_with_data(shard))
+        lost = not any(replica.alive and replica is not without for replica in replicas)
+        self.counters["keys lost with their last copy"] += lost
         return lost
 
-    def collect_counts(self, process: NodeProcess) -> None:
+    def collect_counters(self, process: NodeProcess) -> None:
         """Collect a node's counters before it is gone. No frame here comes from a stranger: none may be malformed."""
-        refused = process.core.local.fired["malformed frames"]
+        refused = process.core.state.counters["malformed frames"]
         if refused:
             raise Violation(f"{process.pid} refused {refused} frames of correct processes as malformed")
-        self.fired.update(process.core.local.fired)
-        process.core.local.fired.clear()
+        self.counters.update(process.core.state.counters)
+        process.core.state.counters.clear()
 
-    def order(self, verb: str, **arguments: Any) -> None:
+    def send_admin(self, verb: str, **arguments: Any) -> None:
         """Send an operator's command to the manager, and ignore the answer."""
         if self.manager.alive:
             frame = encode(Admin(verb, arguments), 0, 1, 0, 0)
@@ -247,25 +247,25 @@ class World:
 
     def from_node(self, process: NodeProcess, address: int | bytes, frame: bytes) -> None:
         """Send a frame of a node: to a route, to a peer's ROUTER, to the manager, or as a heartbeat."""
-        self.overhear(process, address, frame)
+        self.check_frame(process, address, frame)
         if isinstance(address, bytes):
             # An answer from a ROUTER arrives at the DEALER of that link, under the sender's address.
             self.network.send(process.pid, address.decode(), (process.boot, frame))
         elif address == PUBLISH:
             self.network.send(process.pid, self._manager_of(process, frame), (b"", frame))
         else:
-            self._dial(process, address, frame)
+            self._send_to_peer(process, address, frame)
 
-    def overhear(self, process: NodeProcess, address: int | bytes, frame: bytes) -> None:
+    def check_frame(self, process: NodeProcess, address: int | bytes, frame: bytes) -> None:
         """Check a frame that a node sends, before it arrives."""
-        self.eyes.overhear(process, address, frame)
+        self.step_checker.check_frame(process, address, frame)
 
     def from_client(self, process: ClientProcess, address: int | bytes, frame: bytes) -> None:
         """A client sends to a node or to the manager."""
         assert isinstance(address, int)
-        self._dial(process, address, frame)
+        self._send_to_peer(process, address, frame)
 
-    def _dial(self, process: Process, address: int, frame: bytes) -> None:
+    def _send_to_peer(self, process: Process, address: int, frame: bytes) -> None:
         peer = self.by_boot.get(address)
         target = self._manager_of(process, frame) if address == MANAGER else peer.pid if peer is not None else None
         if target is not None:
@@ -280,8 +280,8 @@ class World:
             if process.pid == self.misled:
                 continue
             if isinstance(process, NodeProcess) or (isinstance(process, ClientProcess) and process.subscribed):
-                if self.news_ms:
-                    self.network.slow[MANAGER_PID, process.pid] = self.rng.uniform(0.0, self.news_ms)
+                if self.broadcast_lag_ms:
+                    self.network.slow[MANAGER_PID, process.pid] = self.rng.uniform(0.0, self.broadcast_lag_ms)
                 self.network.send(MANAGER_PID, process.pid, (PUBLISH, frame))
 
     def probe(self, manager: ManagerProcess, boot: int) -> None:
@@ -291,23 +291,23 @@ class World:
 
         def answer() -> None:
             refuses = process is not None and (self.forwarded or not process.alive)
-            if manager.alive and refuses and link not in self.network.cut:
+            if manager.alive and refuses and link not in self.network.partitioned:
                 manager.probes.append((boot, True))
                 manager.wake_in(0.0)
 
-        self.clockwork.after(self.rng.uniform(*PROBE_MS), answer)
+        self.clock.after(self.rng.uniform(*PROBE_MS), answer)
 
-    def knock(self, client: ClientProcess, peer: int) -> None:
+    def probe_for_client(self, client: ClientProcess, peer: int) -> None:
         """Have a client try to connect to a peer: only the port of a dead process refuses."""
         process = self.manager if peer == MANAGER else self.by_boot[peer]
 
         def answer() -> None:
-            if (client.pid, process.pid) not in self.network.cut:
+            if (client.pid, process.pid) not in self.network.partitioned:
                 alive = self.has_manager() if peer == MANAGER else process.alive
-                client.knocked.append((peer, None if alive else "nothing listens there"))
+                client.probe_results.append((peer, None if alive else "nothing listens there"))
                 client.wake_in(0.0)
 
-        self.clockwork.after(self.rng.uniform(*PROBE_MS), answer)
+        self.clock.after(self.rng.uniform(*PROBE_MS), answer)
 
     def has_manager(self) -> bool:
         """Whether a manager's port is open."""
@@ -322,7 +322,7 @@ class World:
             if isinstance(client, ClientProcess) and not isinstance(peer, ClientProcess):
                 self.disconnect(client, peer.boot if isinstance(peer, NodeProcess) else MANAGER)
 
-    def _hang_up(self, peer: int) -> None:
+    def _disconnect_clients(self, peer: int) -> None:
         """Break the connections of all clients to a process that has ended, unless they are cut off from it."""
         for client in [one for one in self.processes.values() if isinstance(one, ClientProcess)]:
             self.disconnect(client, peer)
@@ -332,11 +332,11 @@ class World:
         pid = MANAGER_PID if peer == MANAGER else self.by_boot[peer].pid
 
         def told() -> None:
-            if (pid, client.pid) not in self.network.cut:
+            if (pid, client.pid) not in self.network.partitioned:
                 client.broken.append(peer)
                 client.wake_in(0.0)
 
-        self.clockwork.after(self.rng.uniform(*PROBE_MS), told)
+        self.clock.after(self.rng.uniform(*PROBE_MS), told)
 
     def _deliver(self, sender: str, receiver: str, message: Any) -> None:
         process = self.processes.get(receiver)
@@ -347,63 +347,65 @@ class World:
             if len(waiting) < OUTBOX_FRAMES:
                 waiting.append(message)
             return
-        if self.lost_answers and message[1][3] == wire.REPLY and self.rng.random() < self.lost_answers:
+        if self.reply_loss and message[1][3] == wire.REPLY and self.rng.random() < self.reply_loss:
             return
-        if self.watch is not None and self.watch(message[1][3], self.processes.get(sender), process, message):
+        if self.interceptor is not None and self.interceptor(
+            message[1][3], self.processes.get(sender), process, message
+        ):
             return
         process.receive(*message)
 
     # --- turns and checks ------------------------------------------------------------------------------------------
 
-    def take_turn(self, process: Process) -> None:
+    def step_process(self, process: Process) -> None:
         """Let a process have its turn, then check what must hold."""
-        if self.watch is not None and isinstance(process, NodeProcess):
-            before = process.core.local.fired.copy()
-            process.turn()
-            for what in [what for what, count in process.core.local.fired.items() if count > before[what]]:
-                if self.watch is not None:
-                    self.watch(what, None, process, None)
+        if self.interceptor is not None and isinstance(process, NodeProcess):
+            before = process.core.state.counters.copy()
+            process.step()
+            for what in [what for what, count in process.core.state.counters.items() if count > before[what]]:
+                if self.interceptor is not None:
+                    self.interceptor(what, None, process, None)
         else:
-            process.turn()
+            process.step()
         if isinstance(process, NodeProcess):
-            applied_now = self._note_parts(process)
+            applied_now = self._record_applied(process)
             check_node(process.core)
-            self.eyes.look(process, applied_now)
+            self.step_checker.check_node(process, applied_now)
         elif isinstance(process, ClientProcess):
-            self.eyes.check_client(process)
+            self.step_checker.check_client(process)
         elif isinstance(process, ManagerProcess) and process.alive:
             process.core.check_invariants()
-            self.eyes.check_manager(process)
+            self.step_checker.check_manager(process)
 
-    def _note_parts(self, process: NodeProcess) -> list[WritesPart]:
+    def _record_applied(self, process: NodeProcess) -> list[WritesPart]:
         """Note what a node has applied in this turn, and put its expiries and evictions into the history."""
-        assert isinstance(process.core, Witness)
-        diary = process.core.diary
-        parts, diary.added = diary.added, []
+        assert isinstance(process.core, CheckedNode)
+        recording = process.core.recording_history
+        parts, recording.added = recording.added, []
         for part in parts:
-            self.truth.note(part, self.clockwork.now_ms)
+            self.commit_checker.record_applied(part, self.clock.now_ms)
             if self.ledger is not None:
-                self.ledger.note(part, self.clockwork.now_ms)
+                self.ledger.record_applied(part, self.clock.now_ms)
             if part.client == SYSTEM:
                 for key, version in zip(part.keys, part.versions, strict=True):
                     if (key, version) not in self._removed:
                         self._removed.add((key, version))
                         expired = part.batch == wire.EXPIRE_EVENT
-                        self.history.removed(key, version, self.clockwork.now_ms, expired=expired)
+                        self.history.record_removal(key, version, self.clock.now_ms, expired=expired)
         return parts
 
     def persist(self, effect: Persist) -> None:
         """Make a change of the manager durable. Versions and epochs may only grow."""
-        before = self.disk
-        self.disk = applied(before, effect)
-        self.disks.append(self.disk)
-        new, old = self.disk.map, self.map
+        before = self.manager_state
+        self.manager_state = apply_persist(before, effect)
+        self.state_history.append(self.manager_state)
+        new, old = self.manager_state.map, self.map
         if old.version and effect.delta is None and new.version <= old.version:
             return  # the manager has lost its state, and has no map yet, or one from a member
         if old.version and new.version and new.cluster != old.cluster:
             # No member of the former cluster is left, or this is a violation.
             for shard, (was, now) in enumerate(zip(old.shards, new.shards, strict=True)):
-                self.rights.changed(shard, now)
+                self.lease_checker.record_epoch(shard, now)
                 self._shard_was_reset(shard, was, now)
             self.map = new
             return
@@ -415,48 +417,48 @@ class World:
         for member in new.members.values():
             if member.state == DEAD and self.by_boot[member.boot].alive:
                 raise Violation(f"{self.by_boot[member.boot].pid} lives, and is taken for proven dead (SAFETY 32)")
-        for shard, learners in effect.filled.items():
-            self.truth.joined(shard, sorted(learners))
+        for shard, learners in effect.backfilled.items():
+            self.commit_checker.check_new_replicas(shard, sorted(learners))
         for shard, now in enumerate(new.shards):
             if not old.shards or now.epoch != old.shards[shard].epoch:
-                self.rights.changed(shard, now)
+                self.lease_checker.record_epoch(shard, now)
         for shard, (was, now) in enumerate(zip(old.shards, new.shards, strict=False)):
             if now.epoch < was.epoch or (now.epoch == was.epoch and now.replicas != was.replicas):
                 raise Violation(f"shard {shard} changed from {was} to {now}")
-            if now.born > was.born:
+            if now.created_epoch > was.created_epoch:
                 self._shard_was_reset(shard, was, now)
             elif now.replicas != was.replicas:
-                self.truth.joined(shard, set(now.replicas).difference(was.replicas))
+                self.commit_checker.check_new_replicas(shard, set(now.replicas).difference(was.replicas))
         self.changes += new.version > old.version
         self.map = new
 
     def _shard_was_reset(self, shard: int, was: Shard, now: Shard) -> None:
-        self.fired["shards reset"] += 1
+        self.counters["shards reset"] += 1
         alive = [self.by_boot[boot].pid for boot in was.replicas if self.by_boot[boot].alive]
         if alive:
             raise Violation(f"shard {shard} was reset although {', '.join(alive)} live")
-        base = now.born << wire.COUNTER_BITS
-        self.truth.reset(shard, base)
+        base = now.created_epoch << wire.COUNTER_BITS
+        self.commit_checker.reset(shard, base)
         if self.ledger is not None:
-            self.ledger.reset(shard, base, self.clockwork.now_ms)
+            self.ledger.reset(shard, base, self.clock.now_ms)
         for key in list(self.history.operations):
             if shard_of(key, self.settings.shards) == shard:
-                self.history.reset(key, base, self.clockwork.now_ms)
+                self.history.reset(key, base, self.clock.now_ms)
 
-    def call_ended(self, process: ClientProcess, call: Call, note: Any) -> None:
+    def call_finished(self, process: ClientProcess, call: Call, context: Any) -> None:
         """Note the end of a client's call in the history."""
-        operations, then = note
-        assert isinstance(process.former, WatchedClient)
-        self.answers.ended(process.former, call, call.columns()[2])
+        operations, then = context
+        assert isinstance(process.stepped_core, CheckedClient)
+        self.reply_checker.check_finished_call(process.stepped_core, call, call.columns()[2])
         self.record(call, operations)
         if then is not None:
             then()
 
     def record(self, call: Call, operations: list[Operation]) -> None:
         """Write results into the history."""
-        now_ms = self.clockwork.now_ms
+        now_ms = self.clock.now_ms
         if call.failures:
-            self.fired["calls failed"] += 1
+            self.counters["calls failed"] += 1
         versions, values, statuses, _ = call.columns()
         newest: dict[str, int] = {}
         for place, operation in enumerate(operations):
@@ -465,19 +467,19 @@ class World:
                 operation.end_ms = now_ms if operation.kind == "get" or not failure.unknown else float("inf")
                 operation.outcome = UNKNOWN if failure.unknown else NOT_DONE
                 if operation.outcome == NOT_DONE and operation.kind == "put" and not operation.key.startswith(LOADED):
-                    self.truth.denied(operation.value, operation)
+                    self.commit_checker.check_never_written(operation.value, operation)
                 continue
             op = call.op if isinstance(call.op, int) else call.op[place]
             operand = None if call.operands is None else call.operands[place]
             if call.ack == wire.ACK_PRIMARY and operation.kind != "get":
                 # The write may yet be lost with its primary. If it is ever read, it was done by now (SAFETY 27).
-                self.fired["writes acknowledged early"] += 1
+                self.counters["writes acknowledged early"] += 1
                 if statuses[place] == wire.OK:
-                    operation.early = now_ms, versions[place]
-                    self._take_result(operation, op, operand, wire.OK, values[place])
+                    operation.early_ack = now_ms, versions[place]
+                    self._record_result(operation, op, operand, wire.OK, values[place])
                 continue
             operation.end_ms, operation.outcome, operation.version = now_ms, OK, versions[place]
-            self._take_result(operation, op, operand, statuses[place], values[place])
+            self._record_result(operation, op, operand, statuses[place], values[place])
             if isinstance(call.op, bytes) and versions[place]:
                 # Operations of one call on one key take effect in their order.
                 before, newest[operation.key] = newest.get(operation.key, 0), versions[place]
@@ -485,16 +487,16 @@ class World:
                 if versions[place] < before or (versions[place] == before and writes):
                     raise Violation(f"operations of one call went out of order: {operation}")
             if operation.outcome == OK or operation.kind == "get":
-                self.truth.shown(operation.key, versions[place], self.map.shards, operation)
+                self.commit_checker.check_result(operation.key, versions[place], self.map.shards, operation)
 
-    def _take_result(self, operation: Operation, op: int, operand: int | None, status: int, value: Any) -> None:
+    def _record_result(self, operation: Operation, op: int, operand: int | None, status: int, value: Any) -> None:
         """Note what an answer says besides its version."""
         operation.existed = status == wire.OK
         operation.stale = op == operations.GET_STALE
-        self.fired["conditions that failed"] += status == wire.UNMET
+        self.counters["conditions that failed"] += status == wire.UNMET
         if status == wire.NO_ROOM:
             operation.outcome = NOT_DONE
-            self.fired["writes refused for want of memory"] += 1
+            self.counters["writes refused for want of memory"] += 1
             return
         if status not in (wire.OK, wire.UNMET):
             raise Violation(f"an answer with status {status}: {operation}")
@@ -507,7 +509,7 @@ class World:
             written = [one for one in self.history.operations[operation.key] if one.version == operation.version]
             operation.value = next((one.value for one in written if one.kind == "put" and one.existed), None)
             operation.outcome = OK if operation.value is not None else UNKNOWN
-            self.fired["existence seen"] += 1
+            self.counters["existence seen"] += 1
         elif op in (operations.EXISTS, operations.TTL):
             operation.value = None
         elif operation.kind == "get":
@@ -517,7 +519,7 @@ class World:
             if value is None and operation.existed:
                 raise Violation(f"the result of a write is gone: {operation}")
         else:
-            operation.saw = replaced(op, operand, value)
+            operation.saw = replaced_value(op, operand, value)
             # (A delete of nothing fails whatever the version of its tombstone.)
             compares = op in (operations.PUT_IF_VERSION, operations.PUT_KEEPING_TTL)
             if compares and not operation.existed and operation.version == operand and operand:
@@ -525,5 +527,5 @@ class World:
 
     def run(self, until_ms: float) -> None:
         """Let time pass."""
-        while self.clockwork.next(until_ms):
+        while self.clock.next(until_ms):
             pass

@@ -13,10 +13,10 @@ from typing import Any, Final
 from zkv.core.node.node import Node
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address
-from zkv.sim.network import Clockwork, Network, Pid
+from zkv.sim.network import Network, Pid, VirtualClock
 from zkv.sim.processes import NodeProcess, Process
 
-TURN_MS: Final = 0.1
+STEP_MS: Final = 0.1
 """Duration of a turn without frames."""
 FRAME_MS: Final = 0.01
 """Time to send or to receive a frame."""
@@ -24,49 +24,54 @@ BYTE_MS: Final = {wire.REQUEST: 6.6e-5, wire.BATCH: 3.3e-5}
 """Kind of frame -> time to process a byte of it, if entries are small: a put of 45 bytes takes 3 µs."""
 
 
-class ToilingNode(Node):
+class TimedNode(Node):
     """A node that counts how long it has worked."""
 
-    toil_ms = 0.0
+    cpu_ms = 0.0
     slowness = 1.0
 
-    def _do(self, source: Address, header: wire.Header, frame: bytes) -> None:
-        repeated = self.local.fired["batches out of order"]
-        super()._do(source, header, frame)
-        if self.local.fired["batches out of order"] == repeated:  # else the batch was skipped
-            self.toil_ms += self.slowness * BYTE_MS[header.kind] * len(frame)
-        self.toil_ms += FRAME_MS
+    def _execute(self, source: Address, header: wire.Header, frame: bytes) -> None:
+        repeated = self.state.counters["batches out of order"]
+        super()._execute(source, header, frame)
+        if self.state.counters["batches out of order"] == repeated:  # else the batch was skipped
+            self.cpu_ms += self.slowness * BYTE_MS[header.kind] * len(frame)
+        self.cpu_ms += FRAME_MS
 
 
-class Outgoing(Network):
+class BufferedNetwork(Network):
     """A network that holds back the frames of a turn until the turn is over."""
 
     def __init__(self, *rest: Any) -> None:
         super().__init__(*rest)
-        self.kept: list[tuple[Pid, Pid, Any]] | None = None
+        self.buffered: list[tuple[Pid, Pid, Any]] | None = None
 
     def send(self, sender: Pid, receiver: Pid, message: Any) -> None:
-        if self.kept is None:
+        if self.buffered is None:
             super().send(sender, receiver, message)
         else:
-            self.kept.append((sender, receiver, message))
+            self.buffered.append((sender, receiver, message))
 
 
-class Processors:
+class CpuScheduler:
     """Processors that all processes share. Whichever process had the least processor time is next, as with Linux, but
     no turn is interrupted."""
 
     def __init__(
-        self, count: int, clockwork: Clockwork, network: Outgoing, turn: Callable[[Process], None], slowness: float
+        self,
+        count: int,
+        clock: VirtualClock,
+        network: BufferedNetwork,
+        step: Callable[[Process], None],
+        slowness: float,
     ) -> None:
         self._free = count
-        self._clockwork = clockwork
+        self._clock = clock
         self._network = network
-        self._turn = turn
+        self._step = step
         self._slowness = slowness
         """Factor by which a node works more slowly than a real one, so that fewer operations make the same load."""
         self._queue: list[Process] = []
-        self._had_ms: dict[Process, float] = defaultdict(float)
+        self._used_ms: dict[Process, float] = defaultdict(float)
         """Processor time of each process, by which the next one is chosen."""
         self._least_ms = 0.0
         self._busy: dict[Process, bool] = {}
@@ -74,21 +79,21 @@ class Processors:
         self.longest_ms: dict[str, float] = {}
         """Process -> its longest turn."""
 
-    def want(self, process: Process) -> None:
+    def request_step(self, process: Process) -> None:
         """Queue a process for a turn."""
         if process in self._busy:
             self._busy[process] = process not in self._queue
             return
         self._busy[process] = False
-        self._had_ms[process] = max(self._had_ms[process], self._least_ms)  # idle time is not made up for
+        self._used_ms[process] = max(self._used_ms[process], self._least_ms)  # idle time is not made up for
         self._queue.append(process)
-        self._begin()
+        self._dispatch()
 
-    def _begin(self) -> None:
+    def _dispatch(self) -> None:
         while self._free and self._queue:
-            process = min(self._queue, key=self._had_ms.__getitem__)
+            process = min(self._queue, key=self._used_ms.__getitem__)
             self._queue.remove(process)
-            self._least_ms = max(self._least_ms, self._had_ms[process])
+            self._least_ms = max(self._least_ms, self._used_ms[process])
             if process.alive and not process.paused:
                 self._free -= 1
                 self._run(process)
@@ -97,19 +102,19 @@ class Processors:
 
     def _run(self, process: Process) -> None:
         network = self._network
-        took_ms = TURN_MS + FRAME_MS * len(process.inbox)
+        took_ms = STEP_MS + FRAME_MS * len(process.inbox)
         core = process.core if isinstance(process, NodeProcess) else None
-        if isinstance(process, NodeProcess) and isinstance(core, ToilingNode):
-            core.toil_ms, core.slowness = 0.0, self._slowness
+        if isinstance(process, NodeProcess) and isinstance(core, TimedNode):
+            core.cpu_ms, core.slowness = 0.0, self._slowness
             began_ms = process.now_ms()
-            process.clock = lambda: began_ms + core.toil_ms
-        network.kept = []
-        self._turn(process)
-        sent, network.kept = network.kept, None
+            process.clock = lambda: began_ms + core.cpu_ms
+        network.buffered = []
+        self._step(process)
+        sent, network.buffered = network.buffered, None
         took_ms += FRAME_MS * len(sent)
-        if isinstance(core, ToilingNode):
-            took_ms += core.toil_ms
-        self._had_ms[process] += took_ms
+        if isinstance(core, TimedNode):
+            took_ms += core.cpu_ms
+        self._used_ms[process] += took_ms
         self.longest_ms[process.pid] = max(took_ms, self.longest_ms.get(process.pid, 0.0))
 
         def over() -> None:
@@ -117,7 +122,7 @@ class Processors:
             for one in sent:
                 network.send(*one)
             if self._busy.pop(process):
-                self.want(process)
-            self._begin()
+                self.request_step(process)
+            self._dispatch()
 
-        self._clockwork.after(took_ms, over)
+        self._clock.after(took_ms, over)

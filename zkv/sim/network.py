@@ -19,7 +19,7 @@ Pid = str
 DUPLICATE_LATE_MS: Final = 400.0
 
 
-class Clockwork:
+class VirtualClock:
     """Virtual time in milliseconds, and a queue of actions."""
 
     def __init__(self) -> None:
@@ -49,8 +49,8 @@ class Clockwork:
 class Network:
     """All links. `deliver(sender, receiver, message)` is called when a frame arrives."""
 
-    def __init__(self, clockwork: Clockwork, rng: random.Random, deliver: Callable[[Pid, Pid, object], None]) -> None:
-        self.clockwork = clockwork
+    def __init__(self, clock: VirtualClock, rng: random.Random, deliver: Callable[[Pid, Pid, object], None]) -> None:
+        self.clock = clock
         self.rng = rng
         self.deliver = deliver
         self.latency_ms = (0.05, 1.5)
@@ -60,7 +60,7 @@ class Network:
         """Probability that a frame is lost."""
         self.duplicate = 0.0
         """Probability that a frame arrives a second time."""
-        self.cut: dict[tuple[Pid, Pid], bool] = {}
+        self.partitioned: dict[tuple[Pid, Pid], bool] = {}
         """Links that are cut; True: frames are held until it heals, False: they are lost."""
         self._held: dict[tuple[Pid, Pid], list[object]] = {}
         self._last_ms: dict[tuple[Pid, Pid], float] = {}
@@ -69,8 +69,8 @@ class Network:
 
     def send(self, sender: Pid, receiver: Pid, message: object) -> None:
         link = (sender, receiver)
-        if link in self.cut:
-            if self.cut[link]:
+        if link in self.partitioned:
+            if self.partitioned[link]:
                 self._held.setdefault(link, []).append(message)
             else:
                 self.lost += 1
@@ -78,39 +78,41 @@ class Network:
         if self.drop and self.rng.random() < self.drop:
             self.lost += 1
             return
-        self._fly(link, message, self.rng.uniform(*self.latency_ms) + self.slow.get(link, 0.0), in_order=True)
+        self._transmit(link, message, self.rng.uniform(*self.latency_ms) + self.slow.get(link, 0.0), in_order=True)
         if self.duplicate and self.rng.random() < self.duplicate:
-            self._fly(link, message, self.rng.uniform(0.0, DUPLICATE_LATE_MS), in_order=False)
+            self._transmit(link, message, self.rng.uniform(0.0, DUPLICATE_LATE_MS), in_order=False)
 
-    def _fly(self, link: tuple[Pid, Pid], message: object, delay_ms: float, *, in_order: bool) -> None:
-        arrival_ms = self.clockwork.now_ms + delay_ms
+    def _transmit(self, link: tuple[Pid, Pid], message: object, delay_ms: float, *, in_order: bool) -> None:
+        arrival_ms = self.clock.now_ms + delay_ms
         if in_order:
             arrival_ms = max(arrival_ms, self._last_ms.get(link, 0.0))
             self._last_ms[link] = arrival_ms
         generation = self._generation.get(link, 0)
 
         def arrive() -> None:
-            if self._generation.get(link, 0) == generation and not (link in self.cut and not self.cut[link]):
+            if self._generation.get(link, 0) == generation and not (
+                link in self.partitioned and not self.partitioned[link]
+            ):
                 self.deliver(*link, message)
             else:
                 self.lost += 1
 
-        self.clockwork.at(arrival_ms, arrive)
+        self.clock.at(arrival_ms, arrive)
 
     def reset(self, link: tuple[Pid, Pid]) -> None:
         """Break the connection: what is in flight is lost silently."""
         self._generation[link] = self._generation.get(link, 0) + 1
 
-    def sever(self, link: tuple[Pid, Pid], *, hold: bool) -> None:
+    def partition(self, link: tuple[Pid, Pid], *, hold: bool) -> None:
         """Cut one direction."""
-        self.cut[link] = hold
+        self.partitioned[link] = hold
 
     def heal(self, links: Iterable[tuple[Pid, Pid]] | None = None) -> None:
         """Mend these links, or all; what was held arrives."""
         if links is None:
             self.slow.clear()
-            links = list(self.cut)
+            links = list(self.partitioned)
         for link in links:
-            self.cut.pop(link, None)
+            self.partitioned.pop(link, None)
             for message in self._held.pop(link, ()):
-                self._fly(link, message, self.rng.uniform(*self.latency_ms), in_order=True)
+                self._transmit(link, message, self.rng.uniform(*self.latency_ms), in_order=True)

@@ -12,18 +12,25 @@ from dataclasses import replace
 from typing import Any, Final
 
 from zkv.core import operations
-from zkv.core.manager.state.map_recovery import DESERTED_MS
+from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS
 from zkv.core.protocol import wire
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, shard_of
 from zkv.linearizability import COUNTER, EXPIRING, LOG, OK, Violation
-from zkv.sim.bandwidth import Narrow
-from zkv.sim.cluster import World
+from zkv.sim.bandwidth import ThrottledNetwork
+from zkv.sim.cluster import SimCluster
 from zkv.sim.faults import rare_schedules
-from zkv.sim.faults.injector import Faults
-from zkv.sim.faults.random_reconfig import crowded, is_crowded, limits, relieve, taken_for_large, worn_out
+from zkv.sim.faults.injector import FaultInjector
+from zkv.sim.faults.random_reconfig import (
+    end_overload,
+    is_overloaded,
+    large_cluster_mode,
+    overloaded,
+    random_limits,
+    versions_nearly_exhausted,
+)
 from zkv.sim.processes import ClientProcess, NodeProcess
-from zkv.sim.scan_watch_clients import POLL_MS, Walker, Watcher
+from zkv.sim.scan_watch_clients import POLL_MS, Scanner, Watcher
 
 READS: Final = (*(operations.GET,) * 2, *(operations.GET_ANY,) * 3, operations.GET_STALE)
 WRITES: Final = (
@@ -47,33 +54,33 @@ TTLS_MS: Final = (0, 50, 300, 300, 1000, 2500)
 MIXED: Final = (operations.GET, operations.GET, *WRITES)
 MODES: Final = (wire.SCAN_KEYS, wire.SCAN_ENTRIES, wire.SCAN_FROZEN, wire.SCAN_FROZEN, wire.SCAN_COUNT)
 FORM_MS: Final = 3000.0
-SETTLING: Final = 20
+MAX_SETTLING_CHANGES: Final = 20
 """Once every shard has all its copies the map may change this often for balance, no more."""
 HEAL_MS: Final = 60_000.0
 """After the last fault every shard has all its copies again within this time. Suspicions have to expire first."""
-CALM_MS: Final = 6000.0
+RECOVERY_MS: Final = 6000.0
 """After the last fault everything works again within this time."""
-REST_MS: Final = 2000.0
+STABLE_MS: Final = 2000.0
 """The map is at rest if it does not change for this long."""
-NEWS_MS: Final = 3 * POLL_MS
+WATCH_PROGRESS_MS: Final = 3 * POLL_MS
 """Within this time every watch learns of more, until it knows every write: an answer holds only so many. A poll that
 includes a lost shard lasts until its timeout, and only the next one brings the news."""
-WHEN_MS: Final = 10.0
+WHEN_POLL_MS: Final = 10.0
 """How often `when` looks at its condition."""
-LOOK_MS: Final = 50.0
+WAIT_POLL_MS: Final = 50.0
 """How often `_wait` looks at its condition."""
 
 
-class Campaign:
+class SimRun:
     """A run from one seed, which decides what is varied, and by how much."""
 
-    def __init__(self, seed: int, world_class: type[World] = World) -> None:
+    def __init__(self, seed: int, cluster_class: type[SimCluster] = SimCluster) -> None:
         self.rng = random.Random(seed ^ 0x5EED)
         rng = self.rng
         nodes = rng.choice((3, 3, 4, 5))
         replicas = min(nodes, rng.choice((2, 3, 3)))
         # With short leases as many of them end in a third of the time, which takes a third of the processor time.
-        is_far = rare_schedules.takes_place_far_apart(seed)
+        is_far = rare_schedules.has_high_latency(seed)
         quick = rng.random() < 0.8 and not is_far
         keys = rng.choice((1, 3, 6, 12, 30))
         settings = ClusterSettings(
@@ -96,18 +103,18 @@ class Campaign:
             settings = replace(settings, memory_limit_bytes=0)
         if quick:
             settings = replace(settings, heartbeat_ms=35, suspect_ms=140, dead_ms=270, lease_ms=200)
-        self.storm_ms = 2500.0 if quick else 4500.0
-        self.pace = settings.lease_ms / ClusterSettings().lease_ms
+        self.fault_phase_ms = 2500.0 if quick else 4500.0
+        self.timeout_scale = settings.lease_ms / ClusterSettings().lease_ms
         """Factor for the timeouts of calls: short leases need short ones."""
-        self.world = world_class(seed, self._adjusted(settings), forwarded=seed % 6 == 0)
+        self.sim = cluster_class(seed, self._adjust_settings(settings), forwarded=seed % 6 == 0)
         if rng.random() < 0.5:
-            whims = rng.choice((0.005, 0.02, 0.1)), rng.choice((0.0, 0.05, 0.2)), rng.choice((0.0, 0.1))
-            self.world.make_restless(*whims)
+            rates = rng.choice((0.005, 0.02, 0.1)), rng.choice((0.0, 0.05, 0.2)), rng.choice((0.0, 0.1))
+            self.sim.set_reconfig_rates(*rates)
         elif rng.random() < 0.3:
-            self.world.make_restless(0.0, 0.0, 0.1)
-        self.world.supervised = rng.random() < 0.7
-        self.world.news_ms = rng.choice((0.0, 3.0, 20.0, 60.0))
-        self._lay_network()
+            self.sim.set_reconfig_rates(0.0, 0.0, 0.1)
+        self.sim.supervised = rng.random() < 0.7
+        self.sim.broadcast_lag_ms = rng.choice((0.0, 3.0, 20.0, 60.0))
+        self._configure_network()
         self.keys = [f"key{number}" for number in range(keys)]
         self.counters = [f"{COUNTER}{number}" for number in range(2)]
         self.logs = [f"{LOG}{number}" for number in range(2)]
@@ -115,10 +122,10 @@ class Campaign:
         if settings.memory_limit_bytes:
             self.counters = self.logs = []  # if evicted they would start anew
         self.clients: list[ClientProcess] = []
-        self.faults = Faults(self.world, rng, self.clients, rng.choice((0.25, 0.5, 1.2)) * settings.lease_ms)
+        self.faults = FaultInjector(self.sim, rng, self.clients, rng.choice((0.25, 0.5, 1.2)) * settings.lease_ms)
         self.watchers: list[Watcher] = []
-        self.values = self.asked = self.walks = 0
-        self.storm = True
+        self.values = self.reads = self.scans = 0
+        self.in_fault_phase = True
         """Whether there may be faults, and new calls."""
         self.pause_ms = rng.choice((10.0, 30.0, 80.0))
         """Mean pause between two calls of one client."""
@@ -128,83 +135,88 @@ class Campaign:
         """Which kinds of calls there are; see `_kinds`."""
         self.mixed: Sequence[int] = MIXED
         """The operations of pipelines."""
-        self.reading = 0.5
+        self.read_share = 0.5
         """Part of the calls on expiring keys that only read."""
         self.expiring_writes: Sequence[int] = EXPIRING_WRITES
         self.ttls_ms: Sequence[int] = TTLS_MS
         self.modes: Sequence[int] = MODES
         """What walks bring."""
-        self.early = rng.choice((0.0, 0.0, 0.3))
+        self.early_ack_share = rng.choice((0.0, 0.0, 0.3))
         """Part of the writes that ask for an early acknowledgement (SAFETY 27)."""
-        if is_crowded(seed):
-            self._crowd()
+        if is_overloaded(seed):
+            self._overload()
 
-    def _crowd(self) -> None:
+    def _overload(self) -> None:
         """Give nodes more to do than a turn has time for, while they learn of many changes at different times. Then one
         turn gets a write and its refusal, and a question is turned away before it comes again."""
-        world = self.world
-        world.work_ms = self.rng.choice((2.0, 6.0))
-        world.network.duplicate = 0.2
-        world.news_ms = 60.0
-        world.make_restless(0.05, 0.05, 0.0)
+        sim = self.sim
+        sim.work_ms = self.rng.choice((2.0, 6.0))
+        sim.network.duplicate = 0.2
+        sim.broadcast_lag_ms = 60.0
+        sim.set_reconfig_rates(0.05, 0.05, 0.0)
         self.pause_ms = 5.0
 
-    def _lay_network(self) -> None:
+    def _configure_network(self) -> None:
         """Choose how many frames links lose and duplicate, and how slow and narrow they are."""
-        rng, world = self.rng, self.world
+        rng, sim = self.rng, self.sim
         if rng.random() < 0.15:
-            world.network = Narrow(world.clockwork, world.rng, world._deliver)
-            world.network.bytes_per_ms = rng.choice((100.0, 500.0))
-        network = world.network
+            sim.network = ThrottledNetwork(sim.clock, sim.rng, sim._deliver)
+            sim.network.bytes_per_ms = rng.choice((100.0, 500.0))
+        network = sim.network
         network.drop = rng.choice((0.0, 0.0, 0.002, 0.02))
         network.duplicate = rng.choice((0.0, 0.005, 0.02, 0.2))
-        shortest_ms = 0.05 if rng.random() < 0.85 else rng.choice((0.05, 0.1)) * world.settings.lease_ms
+        shortest_ms = 0.05 if rng.random() < 0.85 else rng.choice((0.05, 0.1)) * sim.settings.lease_ms
         network.latency_ms = (shortest_ms, shortest_ms + rng.choice((0.5, 0.5, 2.0, 15.0)))
 
-    def _adjusted(self, settings: ClusterSettings) -> ClusterSettings:
+    def _adjust_settings(self, settings: ClusterSettings) -> ClusterSettings:
         """The drawn settings as this kind of campaign needs them."""
         return settings
 
-    def run(self, storm_ms: float | None = None) -> World:
+    def run(self, fault_phase_ms: float | None = None) -> SimCluster:
         """Do the whole run. Raises `Violation` or AssertionError where a promise or an invariant is broken."""
-        seed = self.world.seed
-        with limits(self.rng), worn_out(seed, lambda: self.storm), crowded(seed), taken_for_large(seed):
-            return self._run(storm_ms)
+        seed = self.sim.seed
+        with (
+            random_limits(self.rng),
+            versions_nearly_exhausted(seed, lambda: self.in_fault_phase),
+            overloaded(seed),
+            large_cluster_mode(seed),
+        ):
+            return self._run(fault_phase_ms)
 
-    def _run(self, storm_ms: float | None) -> World:
-        world = self.world
+    def _run(self, fault_phase_ms: float | None) -> SimCluster:
+        sim = self.sim
         self._form()
-        rare_schedules.play(self)
+        rare_schedules.start_schedule(self)
         for number in range(self.rng.choice((2, 3, 4))):
-            client = ClientProcess(world, f"client{number + 1}", subscribed=self.rng.random() < 0.8)
-            world.processes[client.pid] = client
+            client = ClientProcess(sim, f"client{number + 1}", subscribed=self.rng.random() < 0.8)
+            sim.processes[client.pid] = client
             self.clients.append(client)
             for _ in range(self.rng.choice(self.callers)):
                 self._next_call(client)
         for number in range(self.rng.choice((0, 0, 1, 2))):
-            client = ClientProcess(world, f"client-w{number + 1}", subscribed=self.rng.random() < 0.8)
-            world.processes[client.pid] = client
+            client = ClientProcess(sim, f"client-w{number + 1}", subscribed=self.rng.random() < 0.8)
+            sim.processes[client.pid] = client
             self.clients.append(client)
-            self.watchers.append(Watcher(world, client))
+            self.watchers.append(Watcher(sim, client))
         self.faults.begin()
-        world.run(world.clockwork.now_ms + (self.storm_ms if storm_ms is None else storm_ms))
-        self._calm()
-        self._check_ended()
-        self._finish()
-        self._go_on_without_one()
+        sim.run(sim.clock.now_ms + (self.fault_phase_ms if fault_phase_ms is None else fault_phase_ms))
+        self._stop_faults()
+        self._check_calls_finished()
+        self._check_liveness()
+        self._check_silent_failover()
         self._check()
-        for process in world.nodes.values():
-            world.collect_counts(process)
+        for process in sim.nodes.values():
+            sim.collect_counters(process)
         for client in self.clients:
-            world.fired.update(client.core.counts)
-        return world
+            sim.counters.update(client.core.counts)
+        return sim
 
     def _form(self) -> None:
-        world = self.world
-        while not world.map.version:
-            if world.clockwork.now_ms > FORM_MS:
+        sim = self.sim
+        while not sim.map.version:
+            if sim.clock.now_ms > FORM_MS:
                 raise Violation("the cluster did not form")
-            world.run(world.clockwork.now_ms + 50.0)
+            sim.run(sim.clock.now_ms + 50.0)
 
     # --- load ------------------------------------------------------------------------------------------------------
 
@@ -212,18 +224,18 @@ class Campaign:
         """Start the client's next call after a short pause, until the storm ends."""
 
         def start() -> None:
-            if client.alive and self.storm:
-                if client.paused or self.world.clockwork.now_ms < self.faults.lull_until_ms:
+            if client.alive and self.in_fault_phase:
+                if client.paused or self.sim.clock.now_ms < self.faults.quiet_until_ms:
                     self._next_call(client)
                 else:
                     self._call(client)
 
-        self.world.clockwork.after(self.rng.expovariate(1 / self.pause_ms), start)
+        self.sim.clock.after(self.rng.expovariate(1 / self.pause_ms), start)
 
     WRITE: Final = 2
     PIPELINE: Final = 5
     EXPIRE: Final = 6
-    WALK: Final = 10
+    SCAN: Final = 10
     """Places of `_write`, `_pipeline`, `_expire` and `_walk` among the kinds of calls."""
 
     def _kinds(self) -> list[Callable[[ClientProcess, list[str]], None]]:
@@ -237,8 +249,8 @@ class Campaign:
             self._expire,
             self._count,
             self._append,
-            self._look,
-            self._walk,
+            self._read_special,
+            self._scan,
         ]
 
     def _call(self, client: ClientProcess) -> None:
@@ -251,8 +263,8 @@ class Campaign:
 
     def _read(self, client: ClientProcess, keys: list[str]) -> None:
         op = self.rng.choice(READS)
-        self.asked += 1
-        self._submit(client, operations.EXISTS if op == operations.GET and self.asked % 3 == 0 else op, keys)
+        self.reads += 1
+        self._submit(client, operations.EXISTS if op == operations.GET and self.reads % 3 == 0 else op, keys)
 
     def _write(self, client: ClientProcess, keys: list[str]) -> None:
         self._submit(client, self.rng.choice(WRITES), keys)
@@ -263,8 +275,8 @@ class Campaign:
 
     def _expire(self, client: ClientProcess, keys: list[str]) -> None:
         few = self.rng.sample(self.expiring, self.rng.choice((1, len(self.expiring))))
-        op = self.rng.choice(READS if self.rng.random() < self.reading else self.expiring_writes)
-        self._submit(client, operations.TTL if op == operations.GET and self.asked % 2 else op, few)
+        op = self.rng.choice(READS if self.rng.random() < self.read_share else self.expiring_writes)
+        self._submit(client, operations.TTL if op == operations.GET and self.reads % 2 else op, few)
 
     def _count(self, client: ClientProcess, keys: list[str]) -> None:
         if self.counters:
@@ -278,28 +290,28 @@ class Campaign:
         else:
             self._read(client, keys)
 
-    def _look(self, client: ClientProcess, keys: list[str]) -> None:
+    def _read_special(self, client: ClientProcess, keys: list[str]) -> None:
         special = [*self.counters, *self.logs] or keys
         self._submit(client, self.rng.choice(READS), self.rng.sample(special, self.rng.choice((1, len(special)))))
 
-    def _walk(self, client: ClientProcess, keys: list[str]) -> None:
+    def _scan(self, client: ClientProcess, keys: list[str]) -> None:
         """Walk through all keys, or only read."""
         if self.rng.random() < 0.5:
             self._read(client, keys)
             return
-        self.walks += 1
-        Walker(
-            self.world,
+        self.scans += 1
+        Scanner(
+            self.sim,
             client,
             self.rng.choice(self.modes),
-            self.walks,
-            lambda: self.storm,
+            self.scans,
+            lambda: self.in_fault_phase,
             lambda: self._next_call(client),
         ).begin()
 
     def _submit(self, client: ClientProcess, op: int | list[int], keys: list[str]) -> None:
         """Start one call, and note its operations."""
-        rng, world = self.rng, self.world
+        rng, sim = self.rng, self.sim
         ops = op if isinstance(op, list) else [op] * len(keys)
         values: list[Any] | None = None
         operands: list[int] | None = None
@@ -311,22 +323,22 @@ class Campaign:
         ttls: list[int] | None = None
         if keys[0].startswith(EXPIRING) and not operations.TAKES_TTL.isdisjoint(ops):
             ttls = [rng.choice(self.ttls_ms) if one in operations.TAKES_TTL else 0 for one in ops]
-        now_ms = world.clockwork.now_ms
-        noted = []
+        now_ms = sim.clock.now_ms
+        recorded = []
         for place, (one, key) in enumerate(zip(ops, keys, strict=True)):
             kind = operations.TABLE[one].effect
             value = None if values is None else values[place]
-            noted.append(world.history.begin(client.pid, kind, key, _word(kind, value), now_ms))
-            noted[-1].ttl_ms = 0.0 if ttls is None else ttls[place]
-            noted[-1].keeps_ttl = one == operations.PUT_KEEPING_TTL
+            recorded.append(sim.history.begin(client.pid, kind, key, _recorded_value(kind, value), now_ms))
+            recorded[-1].ttl_ms = 0.0 if ttls is None else ttls[place]
+            recorded[-1].keeps_ttl = one == operations.PUT_KEEPING_TTL
         writes = not operations.WRITES.isdisjoint(ops)
         client.submit(
             bytes(ops) if isinstance(op, list) else op,
             keys,
             values,
-            self.pace * rng.choice((400.0, 1500.0, 3000.0)) * rng.uniform(0.9, 1.6),
-            (noted, lambda: self._next_call(client)),
-            early=writes and rng.random() < self.early,
+            self.timeout_scale * rng.choice((400.0, 1500.0, 3000.0)) * rng.uniform(0.9, 1.6),
+            (recorded, lambda: self._next_call(client)),
+            early=writes and rng.random() < self.early_ack_share,
             operands=operands,
             ttls=ttls,
         )
@@ -339,181 +351,183 @@ class Campaign:
 
     def _known_version(self, key: str) -> int:
         """A version for a condition: mostly one that a client has lately seen."""
-        known = [one.version for one in self.world.history.operations[key][-6:] if one.version]
+        known = [one.version for one in self.sim.history.operations[key][-6:] if one.version]
         return self.rng.choice(known) if known and self.rng.random() < 0.9 else 0
 
     def when(self, condition: Callable[[], bool], action: Callable[[], None]) -> None:
         """Do something as soon as a condition holds, if that is before the end of the storm."""
 
         def look() -> None:
-            if self.storm:
+            if self.in_fault_phase:
                 if condition():
                     action()
                 else:
-                    self.world.clockwork.after(WHEN_MS, look)
+                    self.sim.clock.after(WHEN_POLL_MS, look)
 
         look()
 
     # --- the end ---------------------------------------------------------------------------------------------------
 
-    def _calm(self) -> None:
+    def _stop_faults(self) -> None:
         """End all faults, and let the calls under way finish."""
-        world = self.world
-        self.storm = False
+        sim = self.sim
+        self.in_fault_phase = False
         self.faults.end()
-        world.network.heal()
-        world.network.drop = world.network.duplicate = 0.0
-        world.make_restless(0.0, 0.0, 0.0)
-        world.news_ms = world.lost_answers = 0.0
-        world.end_rival()
-        relieve()
-        world.manager.crash_in_effects = False
-        for process in list(world.processes.values()):
+        sim.network.heal()
+        sim.network.drop = sim.network.duplicate = 0.0
+        sim.set_reconfig_rates(0.0, 0.0, 0.0)
+        sim.broadcast_lag_ms = sim.reply_loss = 0.0
+        sim.stop_rival()
+        end_overload()
+        sim.manager.crash_in_effects = False
+        for process in list(sim.processes.values()):
             process.resume()
             if isinstance(process, NodeProcess):
                 process.crash_in_batches = False
         self.faults.revive_manager()
-        left_ms = [call.deadline_ms - client.now_ms() for client in self._unended() for call in client.core.calls]
-        self._wait(lambda: not self._unended(), CALM_MS + max([0.0, *left_ms]))
+        left_ms = [call.deadline_ms - client.now_ms() for client in self._busy_clients() for call in client.core.calls]
+        self._wait(lambda: not self._busy_clients(), RECOVERY_MS + max([0.0, *left_ms]))
         # Pauses and cuts from before have ended by now. Mend what was cut after the first `heal`, too.
-        world.network.heal()
+        sim.network.heal()
 
     def _wait(self, is_over: Callable[[], bool], most_ms: float) -> bool:
-        """Let time pass until `is_over`, for at most `most_ms`; return whether it is."""
-        world = self.world
-        until_ms = world.clockwork.now_ms + most_ms
+        """Let time pass until `is_over_limit`, for at most `most_ms`; return whether it is."""
+        sim = self.sim
+        until_ms = sim.clock.now_ms + most_ms
         while not is_over():
-            if world.clockwork.now_ms >= until_ms:
+            if sim.clock.now_ms >= until_ms:
                 return False
             self._declare_dead()
-            world.run(world.clockwork.now_ms + LOOK_MS)
+            sim.run(sim.clock.now_ms + WAIT_POLL_MS)
         return True
 
     def _declare_dead(self) -> None:
         """Act as the operator: tell a restarted manager which members are dead where nothing proves it."""
-        world, manager = self.world, self.world.manager
+        sim, manager = self.sim, self.sim.manager
         if manager.alive and manager.core.recovery.is_stuck:
             members = manager.core.roster.members.values()
-            gone = [one.boot for one in members if one.state != DEAD and not world.by_boot[one.boot].alive]
+            gone = [one.boot for one in members if one.state != DEAD and not sim.by_boot[one.boot].alive]
             if gone:
-                world.order("declare-dead", boots=gone)
+                sim.send_admin("declare-dead", boots=gone)
 
-    def _unended(self) -> list[ClientProcess]:
+    def _busy_clients(self) -> list[ClientProcess]:
         """Clients with calls under way, except for watchers."""
         watching = {watcher.client for watcher in self.watchers}
         return [client for client in self.clients if client not in watching and (client.calls or client.core.calls)]
 
-    def _check_ended(self) -> None:
+    def _check_calls_finished(self) -> None:
         """Raise `Violation` if a call is under way after its deadline."""
-        for client in self._unended():
+        for client in self._busy_clients():
             raise Violation(f"{client.pid} has {len(client.calls)} calls that never end")
 
     def _check(self) -> None:
         """Check the history of the whole run."""
-        shards = self.world.settings.shards
-        self.world.history.check()
-        self.world.history.check_watches(lambda key: shard_of(key, shards))
+        shards = self.sim.settings.shards
+        self.sim.history.check()
+        self.sim.history.check_watches(lambda key: shard_of(key, shards))
 
     def _all_keys(self) -> list[str]:
         """All keys that the run may have written."""
         return [*self.keys, *self.counters, *self.logs, *self.expiring]
 
-    def _finish(self) -> None:
+    def _check_liveness(self) -> None:
         """Read every key as a new client: all must answer, and no acknowledged write may be missing."""
-        world = self.world
-        living = [process.core for process in world.nodes.values() if process.alive]
-        remembered = world.manager.core.map.version or any(core.map.version for core in living)
-        if not living or (not remembered and len(living) < world.settings.nodes):
+        sim = self.sim
+        living = [process.core for process in sim.nodes.values() if process.alive]
+        remembered = sim.manager.core.map.version or any(core.map.version for core in living)
+        if not living or (not remembered and len(living) < sim.settings.nodes):
             return  # all data is lost, and there are too few nodes for another cluster
-        client = ClientProcess(world, "reader", subscribed=True)
-        world.processes[client.pid] = client
-        until_ms = world.clockwork.now_ms + CALM_MS
+        client = ClientProcess(sim, "reader", subscribed=True)
+        sim.processes[client.pid] = client
+        until_ms = sim.clock.now_ms + RECOVERY_MS
         keys: list[str] = []
         while not keys or not self._read_all(client, keys):
-            if world.clockwork.now_ms > until_ms:
-                raise Violation(f"after the storm the cluster does not serve: {self._story()}")
-            keys = [key for key in self._all_keys() if not world.is_lost(key)]
+            if sim.clock.now_ms > until_ms:
+                raise Violation(f"after the storm the cluster does not serve: {self._describe_cluster()}")
+            keys = [key for key in self._all_keys() if not sim.is_lost(key)]
             if not keys:
                 break
-        self._heal(client, [key for key in self.keys if key in keys])
+        self._check_healing(client, [key for key in self.keys if key in keys])
         self._check_watchers(keys)
         self._check_expired()
 
-    def _go_on_without_one(self) -> None:
+    def _check_silent_failover(self) -> None:
         """Stop a primary for good, so that nothing proves its death, and a backup for a moment: that one is suspected
         when the primary begins to count as down. Every shard of which a copy is left must be served again."""
-        world, settings = self.world, self.world.settings
-        reader, sets = world.processes.get("reader"), [shard.replicas for shard in world.map.shards]
-        pairs = [members for members in sets if len(members) > 1 and all(world.by_boot[one].alive for one in members)]
+        sim, settings = self.sim, self.sim.settings
+        reader, sets = sim.processes.get("reader"), [shard.replicas for shard in sim.map.shards]
+        pairs = [members for members in sets if len(members) > 1 and all(sim.by_boot[one].alive for one in members)]
         if not pairs or not isinstance(reader, ClientProcess):
             return
         # The fewer others share shards with the primary, the less happens that lets the manager look again.
         sharing = {members: len(set().union(*(one for one in sets if members[0] in one))) for members in pairs}
         least = min(sharing.values())
         chosen = self.rng.choice([members for members in pairs if sharing[members] == least])
-        gone, absent = (world.by_boot[boot] for boot in chosen[:2])
+        gone, absent = (sim.by_boot[boot] for boot in chosen[:2])
         early_ms, late_ms = (self.rng.uniform(*bounds) * settings.suspect_ms for bounds in ((1.0, 1.5), (0.1, 0.3)))
         gone.pause()
-        world.run(world.clockwork.now_ms + settings.dead_ms - early_ms)
+        sim.run(sim.clock.now_ms + settings.dead_ms - early_ms)
         absent.pause()
-        world.run(world.clockwork.now_ms + early_ms + late_ms)
+        sim.run(sim.clock.now_ms + early_ms + late_ms)
         absent.resume()
-        until_ms = world.clockwork.now_ms + CALM_MS
-        keys = [key for key in self._all_keys() if not world.is_lost(key, without=gone)]
+        until_ms = sim.clock.now_ms + RECOVERY_MS
+        keys = [key for key in self._all_keys() if not sim.is_lost(key, without=gone)]
         while keys and not self._read_all(reader, keys):
-            if world.clockwork.now_ms > until_ms:
-                raise Violation(f"since {gone.pid} is silent the cluster does not serve: {self._story()}")
-        world.fired["nodes silent for good"] += 1
+            if sim.clock.now_ms > until_ms:
+                raise Violation(f"since {gone.pid} is silent the cluster does not serve: {self._describe_cluster()}")
+        sim.counters["nodes silent for good"] += 1
 
     def _read_all(self, client: ClientProcess, keys: list[str]) -> bool:
         """Whether all keys can be read now."""
-        now_ms = self.world.clockwork.now_ms
-        noted = [self.world.history.begin(client.pid, "get", key, None, now_ms) for key in keys]
+        now_ms = self.sim.clock.now_ms
+        recorded = [self.sim.history.begin(client.pid, "get", key, None, now_ms) for key in keys]
         ended: list[bool] = []
-        client.submit(operations.GET, keys, None, 3900.0, (noted, lambda: ended.append(True)))
-        return self._wait(lambda: bool(ended), 4500.0) and all(one.outcome == OK for one in noted)
+        client.submit(operations.GET, keys, None, 3900.0, (recorded, lambda: ended.append(True)))
+        return self._wait(lambda: bool(ended), 4500.0) and all(one.outcome == OK for one in recorded)
 
     def _write_all(self, client: ClientProcess, keys: list[str]) -> None:
         """Write all keys. That must succeed once every shard has all its copies."""
-        now_ms = self.world.clockwork.now_ms
+        now_ms = self.sim.clock.now_ms
         values = [self._value(operations.PUT) for _ in keys]
-        noted = [
-            self.world.history.begin(client.pid, "put", key, value, now_ms)
+        recorded = [
+            self.sim.history.begin(client.pid, "put", key, value, now_ms)
             for key, value in zip(keys, values, strict=True)
         ]
         ended: list[bool] = []
-        call = client.submit(operations.PUT, keys, values, 3900.0, (noted, lambda: ended.append(True)))
+        call = client.submit(operations.PUT, keys, values, 3900.0, (recorded, lambda: ended.append(True)))
         if not self._wait(lambda: bool(ended), 4500.0) or call.failures:
-            raise Violation(f"nobody takes writes, though all copies are there: {call.failures} {self._story()}")
+            raise Violation(
+                f"nobody takes writes, though all copies are there: {call.failures} {self._describe_cluster()}"
+            )
 
     def _check_expired(self) -> None:
         """Check that no primary has entries that expired long ago (SAFETY 28)."""
-        for process in self.world.nodes.values():
-            local = process.core.local
-            horizon_ms = local.clock.at(process.now_ms()) - REST_MS / 2
+        for process in self.sim.nodes.values():
+            local = process.core.state
+            horizon_ms = local.clock.at(process.now_ms()) - STABLE_MS / 2
             for shard in process.core.primary.active if process.alive else ():
-                for key, entry in local.store.opened(shard).items():
+                for key, entry in local.store.unpacked(shard).items():
                     if 0 < entry[2] < horizon_ms and entry[1] is not None:
                         raise Violation(f"{process.pid} still has {key!r}, which expired long ago: {entry}")
 
     def _check_watchers(self, keys: list[str]) -> None:
         """Check that every watch has learned of every write by now, except in lost shards."""
-        history, shards = self.world.history, self.world.settings.shards
+        history, shards = self.sim.history, self.sim.settings.shards
         newest: dict[int, int] = {}
         for key in keys:
             writes = (one for one in history.operations[key] if one.outcome == "ok" and one.kind != "get")
             versions = [one.version or 0 for one in writes]
             shard = shard_of(key, shards)
             newest[shard] = max(newest.get(shard, 0), *versions, 0)
-        late = self._late(newest)
-        while late is not None and not self._wait(lambda: self._late(newest) is None, NEWS_MS):
-            before, late = late, self._late(newest)
+        late = self._lagging_watch(newest)
+        while late is not None and not self._wait(lambda: self._lagging_watch(newest) is None, WATCH_PROGRESS_MS):
+            before, late = late, self._lagging_watch(newest)
             if late == before:
                 raise Violation(before)
         for watcher in self.watchers:
             watcher.stopped = True
 
-    def _late(self, newest: dict[int, int]) -> str | None:
+    def _lagging_watch(self, newest: dict[int, int]) -> str | None:
         """Describe a watch that does not know a shard's newest version yet, if any."""
         for watcher in self.watchers:
             for shard, version in newest.items():
@@ -522,65 +536,65 @@ class Campaign:
                     return f"{watcher.client.pid} knows shard {shard} up to {known} only, not {version}"
         return None
 
-    def _heal(self, client: ClientProcess, keys: list[str]) -> None:
+    def _check_healing(self, client: ClientProcess, keys: list[str]) -> None:
         """Check that every shard that is not lost gets all its copies and takes writes, and that the map comes to rest
         then."""
-        world = self.world
-        if not self._wait(self._is_whole, HEAL_MS):
-            raise Violation(f"the cluster does not heal: {self._story()}")
+        sim = self.sim
+        if not self._wait(self._is_fully_replicated, HEAL_MS):
+            raise Violation(f"the cluster does not heal: {self._describe_cluster()}")
         # With too few nodes left no shard has as many copies as a write needs.
-        shards, needed = world.map.shards, world.settings.min_in_sync
+        shards, needed = sim.map.shards, sim.settings.min_in_sync
         self._write_all(client, [key for key in keys if len(shards[shard_of(key, len(shards))].replicas) >= needed])
         # A manager that finds nobody up in its map listens before it changes anything.
-        if not self._wait(lambda: not self._astray(), DESERTED_MS + CALM_MS):
-            raise Violation(f"{self._astray()} do not follow the manager: {self._story()}")
-        changes = world.changes
-        world.run(world.clockwork.now_ms + REST_MS)
-        if world.changes > changes + SETTLING:
-            raise Violation(f"the map does not come to rest: {world.changes - changes} changes in {REST_MS} ms")
+        if not self._wait(lambda: not self._lagging_nodes(), NO_MEMBERS_WAIT_MS + RECOVERY_MS):
+            raise Violation(f"{self._lagging_nodes()} do not follow the manager: {self._describe_cluster()}")
+        changes = sim.changes
+        sim.run(sim.clock.now_ms + STABLE_MS)
+        if sim.changes > changes + MAX_SETTLING_CHANGES:
+            raise Violation(f"the map does not come to rest: {sim.changes - changes} changes in {STABLE_MS} ms")
 
-    def _astray(self) -> list[str]:
+    def _lagging_nodes(self) -> list[str]:
         """Living nodes that do not work by the manager's map."""
-        newest = self.world.map.version
-        living = (process for process in self.world.nodes.values() if process.alive)
-        return [one.pid for one in living if one.core.contact.trouble or one.core.map.version != newest]
+        newest = self.sim.map.version
+        living = (process for process in self.sim.nodes.values() if process.alive)
+        return [one.pid for one in living if one.core.manager_link.trouble or one.core.map.version != newest]
 
-    def _is_whole(self) -> bool:
-        world = self.world
-        shard_map = world.map
+    def _is_fully_replicated(self) -> bool:
+        sim = self.sim
+        shard_map = sim.map
         staying = [
             process
-            for process in world.nodes.values()
+            for process in sim.nodes.values()
             if process.alive and process.boot in shard_map.members and not shard_map.members[process.boot].draining
         ]
-        wanted = min(world.settings.replicas, len(staying))
+        wanted = min(sim.settings.replicas, len(staying))
         for shard in shard_map.shards:
-            alive = sum(world.by_boot[boot].alive for boot in shard.replicas)
+            alive = sum(sim.by_boot[boot].alive for boot in shard.replicas)
             # A draining node may have to stay, and to keep its copies, if too few nodes are left.
             if alive and (alive < max(wanted, len(shard.replicas)) or shard.learners):
                 return False
         return True
 
-    def _story(self) -> str:
-        world = self.world
-        parts = [f"map {world.map.version}, manager {'alive' if world.manager.alive else 'dead'}"]
-        for process in world.nodes.values():
-            local = process.core.local
+    def _describe_cluster(self) -> str:
+        sim = self.sim
+        parts = [f"map {sim.map.version}, manager {'alive' if sim.manager.alive else 'dead'}"]
+        for process in sim.nodes.values():
+            local = process.core.state
             parts.append(
                 f"{process.pid}: {'alive' if process.alive else 'dead'} map {local.map.version} "
                 f"active {sorted(process.core.primary.active)} taking over {sorted(process.core.takeovers.running)}"
             )
-        for shard, entry in enumerate(world.map.shards):
-            names = ",".join(world.by_boot[boot].pid for boot in entry.replicas)
+        for shard, entry in enumerate(sim.map.shards):
+            names = ",".join(sim.by_boot[boot].pid for boot in entry.replicas)
             parts.append(
-                f"shard {shard}: epoch {entry.epoch} {names} wait {[world.by_boot[b].pid for b in entry.wait]}"
+                f"shard {shard}: epoch {entry.epoch} {names} wait {[sim.by_boot[b].pid for b in entry.wait_list]}"
             )
         return "\n    ".join(parts)
 
 
-def _word(kind: str, value: Any) -> Any:
+def _recorded_value(kind: str, value: Any) -> Any:
     """The value that an operation writes: of appended words without the space."""
     return value.strip() if kind == "append" else value
 
 
-__all__ = ["Campaign"]
+__all__ = ["SimRun"]

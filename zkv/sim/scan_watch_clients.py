@@ -8,37 +8,37 @@ from typing import Any, Final
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.protocol import wire
-from zkv.linearizability import OK, Operation, Scan, Told, Violation, Watched
-from zkv.sim.cluster import World
+from zkv.linearizability import OK, Operation, Scan, Violation, WatchEvent, WatchSpan
+from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import ClientProcess
 
 PAGE_MS: Final = 2000.0
 POLL_MS: Final = 1200.0
-PAUSE_MS: Final = 20.0
-AGAIN_MS: Final = 5.0
+RETRY_MS: Final = 20.0
+REPOLL_MS: Final = 5.0
 
 
-class Walker:
+class Scanner:
     """One client's walk through all shards, page by page, after surveys or without any. An error ends it."""
 
     def __init__(
         self,
-        world: World,
+        sim: SimCluster,
         client: ClientProcess,
         mode: int,
         number: int,
-        goes_on: Callable[[], bool],
-        then: Callable[[], None],
+        may_continue: Callable[[], bool],
+        on_done: Callable[[], None],
     ) -> None:
         """`goes_on`: whether there is time for another page; `then`: what the client does when the walk is over."""
-        self.world = world
+        self.sim = sim
         self.client = client
         self.mode = mode
         self.number = number << wire.SCAN_MODE_BITS | mode
-        self.goes_on = goes_on
-        self.then = then
-        self.scan = Scan(world.clockwork.now_ms)
-        self.cursors: dict[int, int] = dict.fromkeys(range(world.settings.shards), 0)
+        self.may_continue = may_continue
+        self.on_done = on_done
+        self.scan = Scan(sim.clock.now_ms)
+        self.cursors: dict[int, int] = dict.fromkeys(range(sim.settings.shards), 0)
         self.positions: dict[int, int] = {}
         """shard -> position that a frozen walk shows."""
 
@@ -46,21 +46,21 @@ class Walker:
         """In every second walk, first ask each node for a survey of its shards. Frozen walks have only pages."""
         asked = list(self.client.core.map.by_primary.values())
         if self.mode == wire.SCAN_FROZEN or not asked or self.number >> wire.SCAN_MODE_BITS & 1:
-            self.go_on()
+            self.request_pages()
             return
-        began_ms = self.world.clockwork.now_ms
+        began_ms = self.sim.clock.now_ms
 
         def surveys_came() -> None:
-            if call.failures or not self.client.alive or not self.goes_on():
-                self.then()
+            if call.failures or not self.client.alive or not self.may_continue():
+                self.on_done()
                 return
             for shards, (*columns, lacking, count) in zip(asked, call.columns()[1], strict=True):
                 left = () if lacking is None else wire.unpack_u16(lacking)
-                self.world.fired["shards surveyed"] += len(shards) - len(left)
+                self.sim.counters["shards surveyed"] += len(shards) - len(left)
                 for shard in set(shards).difference(left):
                     del self.cursors[shard]
-                self._see([*columns, None, count], began_ms)
-            self._go_on_or_end()
+                self._record_page([*columns, None, count], began_ms)
+            self._continue_or_finish()
 
         call: Call = self.client.submit(
             operations.SURVEY,
@@ -72,21 +72,21 @@ class Walker:
             shards=[shards[0] for shards in asked],
         )
 
-    def go_on(self) -> None:
+    def request_pages(self) -> None:
         """Ask for the next pages of the shards that are left."""
         shards = list(self.cursors)
-        began_ms = self.world.clockwork.now_ms
+        began_ms = self.sim.clock.now_ms
 
         def page_came() -> None:
-            if call.failures or not self.client.alive or not self.goes_on():
-                self.then()
+            if call.failures or not self.client.alive or not self.may_continue():
+                self.on_done()
                 return
             versions, values, _, _ = call.columns()
             for shard, version, page in zip(shards, versions, values, strict=True):
-                if not self._take(shard, version, page, began_ms):
-                    self.then()
+                if not self._take_page(shard, version, page, began_ms):
+                    self.on_done()
                     return
-            self._go_on_or_end()
+            self._continue_or_finish()
 
         call: Call = self.client.submit(
             operations.SCAN,
@@ -98,30 +98,30 @@ class Walker:
             shards=shards,
         )
 
-    def _go_on_or_end(self) -> None:
+    def _continue_or_finish(self) -> None:
         if self.cursors:
-            self.go_on()
+            self.request_pages()
             return
-        self.scan.end_ms = self.world.clockwork.now_ms
+        self.scan.end_ms = self.sim.clock.now_ms
         if self.mode != wire.SCAN_COUNT:
-            self.world.history.scans.append(self.scan)
-        self.world.fired["scans"] += 1
-        self.then()
+            self.sim.history.scans.append(self.scan)
+        self.sim.counters["scans"] += 1
+        self.on_done()
 
-    def _take(self, shard: int, version: int, page: list[Any], began_ms: float) -> bool:
+    def _take_page(self, shard: int, version: int, page: list[Any], began_ms: float) -> bool:
         """Take a page; False if it shows another moment, which ends the walk."""
         keys, *_, cursor, _ = page
         if keys and self.mode == wire.SCAN_FROZEN and self.positions.setdefault(shard, version) != version:
-            self.world.fired["frozen walks begun anew"] += 1
+            self.sim.counters["frozen walks begun anew"] += 1
             return False
-        self._see(page, self.scan.start_ms if self.mode == wire.SCAN_FROZEN else began_ms)
+        self._record_page(page, self.scan.start_ms if self.mode == wire.SCAN_FROZEN else began_ms)
         if cursor is None:
             del self.cursors[shard]
         else:
             self.cursors[shard] = cursor
         return True
 
-    def _see(self, page: list[Any], start_ms: float) -> None:
+    def _record_page(self, page: list[Any], start_ms: float) -> None:
         keys, versions, values, *_ = page
         self.scan.seen.extend(keys or ())
         if values is not None:
@@ -130,65 +130,65 @@ class Walker:
 
     def _read(self, key: str, version: int, value: Any, start_ms: float) -> None:
         """Note an entry of a page as a read."""
-        now_ms = self.world.clockwork.now_ms
+        now_ms = self.sim.clock.now_ms
         read = Operation(self.client.pid, "get", key, start_ms, value, now_ms, OK, version)
-        self.world.history.operations[key].append(read)
+        self.sim.history.operations[key].append(read)
 
 
 class Watcher:
     """A client that watches everything until the end of the run."""
 
-    def __init__(self, world: World, client: ClientProcess) -> None:
-        self.world = world
+    def __init__(self, sim: SimCluster, client: ClientProcess) -> None:
+        self.sim = sim
         self.client = client
         self.tokens: dict[int, int] = {}
-        self.open: dict[int, Watched] = {}
+        self.open: dict[int, WatchSpan] = {}
         self.stopped = False
-        shards = list(range(world.settings.shards))
-        some = world.rng.choice((1, 1, 2, len(shards)))
+        shards = list(range(sim.settings.shards))
+        some = sim.rng.choice((1, 1, 2, len(shards)))
         for first in range(0, len(shards), some):
-            self._ask(shards[first : first + some])
+            self._poll(shards[first : first + some])
 
-    def _ask(self, shards: list[int]) -> None:
+    def _poll(self, shards: list[int]) -> None:
         """Ask for events of these shards, or for the first tokens."""
         if self.stopped or not self.client.alive:
             return
         tokens = [self.tokens.get(shard, wire.NOW) for shard in shards]
-        began_ms = self.world.clockwork.now_ms
+        began_ms = self.sim.clock.now_ms
 
         def news_came() -> None:
             versions, values, statuses, _ = call.columns()
             for place, shard in enumerate(shards):
                 if place not in call.failures:
                     self._take(shard, tokens[place], statuses[place], versions[place], values[place], began_ms)
-            self.world.clockwork.after(PAUSE_MS if call.failures else AGAIN_MS, lambda: self._ask(shards))
+            self.sim.clock.after(RETRY_MS if call.failures else REPOLL_MS, lambda: self._poll(shards))
 
         call: Call = self.client.submit(
             operations.WATCH, [""] * len(shards), None, POLL_MS, ([], news_came), operands=tokens, shards=shards
         )
-        if self.world.seed % 7 > 4:
-            call.ack = wire.PATIENT
+        if self.sim.seed % 7 > 4:
+            call.ack = wire.WATCH_IDLE_POLL
 
-    def _take(self, shard: int, token: int, status: int, version: int, news: Any, began_ms: float) -> None:
-        world = self.world
+    def _take(self, shard: int, token: int, status: int, version: int, events: Any, began_ms: float) -> None:
+        sim = self.sim
         if status == wire.GONE:
-            world.fired["watches lost"] += 1
+            sim.counters["watches lost"] += 1
             del self.tokens[shard]
             return
         if token == wire.NOW:
-            self.open[shard] = Watched(shard, version, version)
-            world.history.watches.append(self.open[shard])
+            self.open[shard] = WatchSpan(shard, version, version)
+            sim.history.watches.append(self.open[shard])
         elif version < token:
             raise Violation(f"a watch of shard {shard} went back from {token} to {version}")
-        self.tokens[shard] = self.open[shard].ended = version
-        if news is None:
+        self.tokens[shard] = self.open[shard].last_token = version
+        if events is None:
             return
-        versions, kinds, keys, values, _ = news
+        versions, kinds, keys, values, _ = events
         for number, kind, key, value in zip(wire.unpack_u64(versions), kinds, keys, values, strict=True):
-            world.fired["events told"] += 1
-            self.open[shard].events.append(Told(number, kind, key, value))
+            sim.counters["events told"] += 1
+            self.open[shard].events.append(WatchEvent(number, kind, key, value))
             if number > version or (kind == wire.PUT_EVENT) == (value is None):
                 raise Violation(f"an event beyond its token, or without its value: {number} {kind} {key}")
-            now_ms = world.clockwork.now_ms
-            told = Operation(self.client.pid, "get", key, began_ms, value, now_ms, OK, number, told=True)
-            world.history.operations[key].append(told)
+            now_ms = sim.clock.now_ms
+            read = Operation(self.client.pid, "get", key, began_ms, value, now_ms, OK, number, from_watch=True)
+            sim.history.operations[key].append(read)

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 SHARDS_SHOWN: Final = 12
 """A line lists at most so many shard numbers or ranges."""
 REASONS_SHOWN: Final = 20
-_SURVIVED: Final = {
+_DURABILITY_TEXT: Final = {
     "disk": "a power cut of all machines at once",
     "process": "the end of all processes, and a second later a power cut",
 }
@@ -53,16 +53,16 @@ def _remarks(status: Mapping[str, Any]) -> list[str]:
     lines = [status[name] for name in ("recovery", "doubt") if status.get(name)]
     if "leader" in status:
         lines.append(f"the manager at {status['leader']} leads")
-    apart = [f"{name} reads its data: {100 * part:.0f} % so far" for name, part in sorted(status["reading"].items())]
-    apart += [one["reason"] for one in status["unreachable"][:REASONS_SHOWN]]
-    apart += _visitors(status) + _other_protocols(status) + _disk_troubles(status)
+    problems = [f"{name} reads its data: {100 * part:.0f} % so far" for name, part in sorted(status["reading"].items())]
+    problems += [one["reason"] for one in status["unreachable"][:REASONS_SHOWN]]
+    problems += _foreign_nodes(status) + _other_protocols(status) + _disk_troubles(status)
     if status["health"] == "forming":
-        return [*lines, f"{len(status['nodes'])} of {status['expected_nodes']} nodes have joined", *apart]
+        return [*lines, f"{len(status['nodes'])} of {status['expected_nodes']} nodes have joined", *problems]
     lost, withheld, moving = status["lost_shards"], status["withheld_shards"], status["moving"]
     inactive, short = status["inactive_shards"] - lost, status["short_shards"] - lost
     if lost:
         lines.append(f"{_shards(lost)} LOST: no copy is up (zkv-admin map shows who held them)")
-        lines += _way_back(status)
+        lines += _lost_shard_advice(status)
     if withheld and not (status["layout"] and status["layout"]["warnings"]):
         lines.append(f"{_shards(withheld)} withheld: the shard map file names no holder")
     if inactive > 0 and status["health"] != "healthy":  # else they have just moved, with all their copies
@@ -71,27 +71,27 @@ def _remarks(status: Mapping[str, Any]) -> list[str]:
         lines.append(f"{counted(short, 'shard has', 'shards have')} fewer copies than wanted")
     if moving["shards"]:
         lines.append(f"{_shards(moving['shards'])} given new copies, {moving['left_keys']} keys left to send")
-    lines += apart
+    lines += problems
     copies = {node["name"]: node["primaries"] + node["backups"] for node in status["nodes"] if node["draining"]}
     lines += [f"{name} is being drained: {counted(left, 'copy', 'copies')} left" for name, left in copies.items()]
     if status["resets"]:
         lines.append(f"{_shards(status['resets'])} created anew, empty, since the cluster formed")
-    lines += _stakes("host", status["stakes"]["hosts"]) + _stakes("zone", status["stakes"]["zones"])
+    lines += _failure_impact("host", status["stakes"]["hosts"]) + _failure_impact("zone", status["stakes"]["zones"])
     lines += _memory(status) + _disk(status) + _access(status) + _versions(status)
     if status["layout"]:
-        lines += _layout(status["layout"])
+        lines += _placement_file(status["layout"])
     return lines
 
 
-def _visitors(status: Mapping[str, Any]) -> list[str]:
+def _foreign_nodes(status: Mapping[str, Any]) -> list[str]:
     """Nodes of other clusters that wait at this endpoint for their own manager, a line for each cluster."""
-    from zkv.core.manager.event_log import listed
+    from zkv.core.manager.event_log import join_names
 
     names: dict[str, list[str]] = {}
     for one in status["visitors"]:
         names.setdefault(one["cluster"], []).append(as_text(one["name"]))
     return [
-        f"not of this cluster, and waiting here for the manager of theirs, {cluster}: {listed(waiting)}"
+        f"not of this cluster, and waiting here for the manager of theirs, {cluster}: {join_names(waiting)}"
         for cluster, waiting in names.items()
     ]
 
@@ -117,7 +117,7 @@ def _disk_troubles(status: Mapping[str, Any]) -> list[str]:
 def _versions(status: Mapping[str, Any]) -> list[str]:
     """Return the version of each process unless all run the manager's, and the features that wait for an upgrade."""
     from zkv.core.features import UNANNOUNCED_VERSION
-    from zkv.core.manager.event_log import listed
+    from zkv.core.manager.event_log import join_names
 
     names: dict[str, list[str]] = {status.get("version", UNANNOUNCED_VERSION): ["manager"]}
     for standby in status.get("standbys", ()):
@@ -128,19 +128,19 @@ def _versions(status: Mapping[str, Any]) -> list[str]:
             names.setdefault(node["version"], []).append(node["name"])
     if len(names) == 1:
         return []
-    lines = ["versions: " + "; ".join(f"{as_text(version)} on {listed(some)}" for version, some in names.items())]
+    lines = ["versions: " + "; ".join(f"{as_text(version)} on {join_names(some)}" for version, some in names.items())]
     if (features := status.get("features")) and features["blocked_by"]:
-        pending, blocking = ", ".join(features["pending"]), listed(features["blocked_by"])
+        pending, blocking = ", ".join(features["pending"]), join_names(features["blocked_by"])
         lines.append(f"features not enabled yet: {pending} (waiting for an upgrade of {blocking})")
     return lines
 
 
-def _way_back(status: Mapping[str, Any]) -> list[str]:
+def _lost_shard_advice(status: Mapping[str, Any]) -> list[str]:
     """What can be done about lost shards; no lines while the manager still finds out who has them."""
-    from zkv.core.manager.shards.lost_shards import hope
+    from zkv.core.manager.shards.lost_shards import describe_awaited
 
     if status["awaited"]:
-        return [hope(one["name"] for one in status["awaited"])]
+        return [describe_awaited(one["name"] for one in status["awaited"])]
     if status["recovery"]:
         return []
     held = [node for node in status["nodes"] if node["state"] == "dead" and node["primaries"] + node["backups"]]
@@ -153,7 +153,7 @@ def _way_back(status: Mapping[str, Any]) -> list[str]:
     return ["all that held them are dead: zkv-admin reset-shards --all-lost creates them anew, empty"]
 
 
-def _stakes(kind: str, stakes: Sequence[Mapping[str, Any]]) -> list[str]:
+def _failure_impact(kind: str, stakes: Sequence[Mapping[str, Any]]) -> list[str]:
     """What the loss of a host or a zone would cost at worst; nothing if there is only one."""
     if len(stakes) < 2:
         return []
@@ -173,7 +173,7 @@ def _memory(status: Mapping[str, Any]) -> list[str]:
     """Which nodes exceed their memory limit; if all have one, also whether all copies would fit without the largest."""
     memory = status["memory"]
     held = {node["name"]: node for node in status["nodes"] if node["state"] == "up"}
-    lines = [f"{name} is OVER its memory limit: {_of_limit(held[name])}" for name in memory["over"] if name in held]
+    lines = [f"{name} is OVER its memory limit: {_memory_usage(held[name])}" for name in memory["over"] if name in held]
     if memory["limit_bytes"]:
         used = f"memory: {byte_count(memory['bytes'])} of {byte_count(memory['limit_bytes'])}"
         if memory["fits_after_loss"] is None:
@@ -191,11 +191,15 @@ def _disk(status: Mapping[str, Any]) -> list[str]:
     kept = {node["durability"] for node in nodes}
     if not kept or kept == {"none"}:
         return []
-    size, away = (sum(node[name] for node in nodes) for name in ("log_bytes", "away_bytes"))
+    size, spilled = (sum(node[name] for node in nodes) for name in ("log_bytes", "away_bytes"))
     weakest = "process" if "process" in kept else "disk"
     line = f"on disk: {byte_count(size)}; "
-    line += "some nodes keep NOTHING there" if "none" in kept else f"acknowledged writes survive {_SURVIVED[weakest]}"
-    return [line + (f"; {byte_count(away)} of values are only there, not in memory" if away else "")]
+    line += (
+        "some nodes keep NOTHING there"
+        if "none" in kept
+        else f"acknowledged writes survive {_DURABILITY_TEXT[weakest]}"
+    )
+    return [line + (f"; {byte_count(spilled)} of values are only there, not in memory" if spilled else "")]
 
 
 def _access(status: Mapping[str, Any]) -> list[str]:
@@ -217,11 +221,11 @@ def _rejected(status: Mapping[str, Any]) -> Counter[str]:
     return sum((Counter(one["rejected"]) for one in (status, *nodes)), Counter[str]())
 
 
-def _of_limit(node: Mapping[str, Any]) -> str:
+def _memory_usage(node: Mapping[str, Any]) -> str:
     return f"{byte_count(node['bytes'])} of {byte_count(node['limit_bytes'])}"
 
 
-def _layout(layout: Mapping[str, Any]) -> list[str]:
+def _placement_file(layout: Mapping[str, Any]) -> list[str]:
     since = f", since {local_time(layout['accepted_ms'])}" if layout["accepted_ms"] else ""
     lines = [f"{layout['file']} places the shards{since}"]
     if layout["refused"]:
@@ -237,12 +241,12 @@ def node_table(status: Mapping[str, Any]) -> tuple[tuple[str, ...], list[tuple[o
     """Head and rows of the table of nodes. Some columns appear only if a node has something to show in them."""
     nodes = status["nodes"]
     weights = any(node["weight"] != 1 for node in nodes)
-    filling = any(node["fill_left_keys"] for node in nodes)
+    backfilling = any(node["fill_left_keys"] for node in nodes)
     limited = any(node["limit_bytes"] for node in nodes)
     counts = [name for name in ("evicted", "refused") if any(node[name] for node in nodes)]
     places = ("host", "zone") if len({node["host"] for node in nodes}) > 1 else ("zone",)
     head = ("node", "state", "endpoint", *places, *(("weight",) if weights else ()), "primaries", "backups", "keys")
-    head += ("size", *(("limit",) if limited else ()), *counts, *(("to send",) if filling else ()), "busy")
+    head += ("size", *(("limit",) if limited else ()), *counts, *(("to send",) if backfilling else ()), "busy")
     rows: list[tuple[object, ...]] = []
     for node in nodes:
         state = "draining" if node["draining"] and node["state"] == "up" else node["state"]
@@ -250,7 +254,7 @@ def node_table(status: Mapping[str, Any]) -> tuple[tuple[str, ...], list[tuple[o
         row += (node["weight"],) if weights else ()
         row += (node["primaries"], node["backups"], node["keys"], byte_count(node["bytes"]))
         row += (*((_limit(node),) if limited else ()), *(node[name] for name in counts))
-        row += (*((node["fill_left_keys"],) if filling else ()), f"{node['busy_permille'] / 10:.0f} %")
+        row += (*((node["fill_left_keys"],) if backfilling else ()), f"{node['busy_permille'] / 10:.0f} %")
         rows.append(row)
     return head, rows
 
@@ -262,7 +266,7 @@ def _limit(node: Mapping[str, Any]) -> str:
     return f"{byte_count(node['limit_bytes'])} ({100 * node['bytes'] / node['limit_bytes']:.0f} %{over})"
 
 
-def shares(status: Mapping[str, Any]) -> dict[str, float]:
+def target_copies(status: Mapping[str, Any]) -> dict[str, float]:
     """Roughly how many copies each node should hold, by weight: those that are up and not being drained."""
     staying = [node for node in status["nodes"] if node["state"] == "up" and not node["draining"]]
     weights = sum(node["placed_weight"] for node in staying)
@@ -293,7 +297,7 @@ def map_text(map: ShardMap) -> str:
     lines = [f"map version {map.version}, {len(map.shards)} shards"]
     rows: list[tuple[str, int, str]] = []
     first = 0
-    described = [(shard.epoch, _holders(map, number)) for number, shard in enumerate(map.shards)]
+    described = [(shard.epoch, _replica_names(map, number)) for number, shard in enumerate(map.shards)]
     for number, row in enumerate(described):
         if number + 1 == len(described) or described[number + 1] != row:
             rows.append((_span(first, number), *row))
@@ -303,15 +307,15 @@ def map_text(map: ShardMap) -> str:
     return "\n".join(lines)
 
 
-def _holders(map: ShardMap, number: int) -> str:
+def _replica_names(map: ShardMap, number: int) -> str:
     shard = map.shards[number]
-    names = [_named(map, boot) for boot in shard.replicas]
+    names = [_name_with_state(map, boot) for boot in shard.replicas]
     if shard.withheld:
         return f"nobody (withheld; kept by {', '.join(names)})"
     return ", ".join([*names, *(f"{map.name_of(boot)} (filling)" for boot in shard.learners)])
 
 
-def _named(map: ShardMap, boot: int) -> str:
+def _name_with_state(map: ShardMap, boot: int) -> str:
     """A holder's name, with its state unless it is up."""
     from zkv.core.shardmap import DEAD, STATE_NAMES, UP
 
@@ -328,10 +332,10 @@ def lost_shards(map: ShardMap) -> list[int]:
     return [number for number, shard in enumerate(map.shards) if up.isdisjoint(shard.replicas)]
 
 
-def silent_members(map: ShardMap, words: Sequence[str]) -> list[Member]:
+def resolve_members(map: ShardMap, words: Sequence[str]) -> list[Member]:
     """The members that an operator declares dead by these names or boot ids. If a live node has taken over a name, its
     earlier holders are meant. Raises UsageError."""
-    from zkv.core.manager.event_log import listed
+    from zkv.core.manager.event_log import join_names
     from zkv.core.shardmap import DEAD, UP
 
     found: dict[int, Member] = {}
@@ -340,13 +344,13 @@ def silent_members(map: ShardMap, words: Sequence[str]) -> list[Member]:
         named = named or [one for one in map.members.values() if one.name == word and one.state != DEAD]
         if not named:
             known = sorted({one.name for one in map.members.values() if one.state != DEAD})
-            raise UsageError(f"no node that might live is called {word}: there are {listed(known)}")
+            raise UsageError(f"no node that might live is called {word}: there are {join_names(known)}")
         named = [one for one in named if one.state != UP] or named
         found.update((one.boot, one) for one in named)
     return list(found.values())
 
 
-def death_text(map: ShardMap, members: Sequence[Member]) -> str:
+def declare_dead_text(map: ShardMap, members: Sequence[Member]) -> str:
     """Which members are about to be declared dead, with a warning."""
     from zkv.core.shardmap import STATE_NAMES
 
@@ -362,10 +366,10 @@ def death_text(map: ShardMap, members: Sequence[Member]) -> str:
 
 def loss_text(map: ShardMap, shards: Sequence[int]) -> str:
     """What is lost if these shards are created anew."""
-    holders: dict[str, list[int]] = {}
+    by_replicas: dict[str, list[int]] = {}
     for number in shards:
-        holders.setdefault(_holders(map, number), []).append(number)
-    lines = [f"  {spans(numbers)}: held by {names}" for names, numbers in holders.items()]
+        by_replicas.setdefault(_replica_names(map, number), []).append(number)
+    lines = [f"  {spans(numbers)}: held by {names}" for names, numbers in by_replicas.items()]
     part = 100 * len(shards) / len(map.shards)
     what = f"All keys of {counted(len(shards), 'shard')} ({part:.3g} % of all keys) will be lost for ever:"
     if any(map.members[boot].disk for number in shards for boot in map.shards[number].replicas):
@@ -392,7 +396,7 @@ def _span(first: int, last: int) -> str:
 # --- moves, advice, events ----------------------------------------------------------------------------------------
 
 
-def plan_text(plan: Mapping[str, Any], *, begun: bool) -> str:
+def rebalance_text(plan: Mapping[str, Any], *, begun: bool) -> str:
     """What a rebalance moves, or would move."""
     if plan["balanced"]:
         lines = ["Nothing to move: every copy is where it should be."]
@@ -416,24 +420,24 @@ def _moves(moves: Sequence[Mapping[str, Any]]) -> Iterator[tuple[str, str, int, 
     """Rows of the table of moves, by giver and taker of copies. A missing copy that is made anew has no giver: "-"."""
     total: dict[tuple[str, str], Counter[str]] = {}
     for move in moves:
-        givers, takers = list(move["from"]), list(move["to"])
-        width = max(len(givers), len(takers))
-        pairs = zip(givers + ["-"] * (width - len(givers)), takers + ["-"] * (width - len(takers)), strict=True)
+        sources, targets = list(move["from"]), list(move["to"])
+        width = max(len(sources), len(targets))
+        pairs = zip(sources + ["-"] * (width - len(sources)), targets + ["-"] * (width - len(targets)), strict=True)
         for pair in pairs:
             counts = total.setdefault(pair, Counter())
             counts["copies"] += 1
             if pair[1] != "-":
-                counts["keys"] += move["keys"] // len(takers)
-                counts["bytes"] += move["bytes"] // len(takers)
-    for (giver, taker), counts in sorted(total.items()):
-        yield giver, taker, counts["copies"], counts["keys"], byte_count(counts["bytes"])
+                counts["keys"] += move["keys"] // len(targets)
+                counts["bytes"] += move["bytes"] // len(targets)
+    for (source, target), counts in sorted(total.items()):
+        yield source, target, counts["copies"], counts["keys"], byte_count(counts["bytes"])
 
 
-def advice_text(answer: Mapping[str, Any]) -> str:
+def advice_text(reply: Mapping[str, Any]) -> str:
     """What the manager advises, and why."""
-    advice = {"add": "add a node", "drain": f"drain {answer['node']}"}.get(answer["advice"], "nothing to change")
-    figures = answer["figures"]
-    lines = [f"{advice}: {answer['reason']}"]
+    advice = {"add": "add a node", "drain": f"drain {reply['node']}"}.get(reply["advice"], "nothing to change")
+    figures = reply["figures"]
+    lines = [f"{advice}: {reply['reason']}"]
     if "busy_permille" in figures:
         held = f"{figures['nodes']} nodes hold {byte_count(figures['bytes'])}, with {figures['replicas']} replicas"
         lines.append(f"{held}; {figures['busy_permille'] / 10:g} % busy on average")

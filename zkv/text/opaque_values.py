@@ -36,18 +36,18 @@ class _Encoded:
 
 def _record_from(head: str, values: Sequence[Any]) -> Any:
     name, *fields = head.split(" ")
-    return _named(name, _Record)(zip(fields, values, strict=True))
+    return _stub_class(name, _Record)(zip(fields, values, strict=True))
 
 
 def _member_from(text: str) -> Any:
     name, _, member = text.partition(" ")
-    return _named(name, _Member)(member)
+    return _stub_class(name, _Member)(member)
 
 
-def _named(name: str, base: type) -> type:
+def _stub_class(name: str, base: type) -> type:
     """A subclass of `base` with the name of the missing class."""
     return type(name.rpartition(":")[2], (base,), {})
 
 
-SHOWN: Final = encoding_of(Typed(_Encoded(), _record_from, _member_from))
+DISPLAY_ENCODING: Final = encoding_of(Typed(_Encoded(), _record_from, _member_from))
 """The encoding by which `zkv-client` reads values."""

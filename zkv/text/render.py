@@ -16,7 +16,7 @@ __all__ = ["DIGITS_LIMIT", "as_json", "as_raw", "as_text", "byte_count", "counte
 DIGITS_LIMIT: Final = 100_000
 """Longer integers are printed in hexadecimal, because conversion to decimal takes quadratic time."""
 _DECIMAL_BITS = int(DIGITS_LIMIT * 3.32)  # just below log2(10) bits for each digit
-_SPOKEN = frozenset(("datetime", "decimal", "uuid"))
+_PLAIN_MODULES = frozenset(("datetime", "decimal", "uuid"))
 """Modules whose types are shown as plain text, without the type's name."""
 
 
@@ -32,8 +32,8 @@ def as_text(value: object) -> str:
         return text if text.isprintable() else repr(value)
     if type(value) is str:
         return one_line(value)
-    if type(value).__module__ in _SPOKEN:
-        return _plainly(value)
+    if type(value).__module__ in _PLAIN_MODULES:
+        return _plain_text(value)
     try:
         text = repr(value)
     except ValueError:  # it is or contains an integer with too many digits
@@ -41,7 +41,7 @@ def as_text(value: object) -> str:
     return one_line(re.sub(r"\n\s*", " ", text))  # numpy breaks arrays into lines
 
 
-def _plainly(value: Any) -> str:
+def _plain_text(value: Any) -> str:
     """A date as ISO 8601 has it, a Decimal or UUID without its type."""
     return str(value.isoformat() if hasattr(value, "isoformat") else value)
 

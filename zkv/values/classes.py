@@ -34,7 +34,7 @@ class Record(NamedTuple):
 def record_of(kind: type) -> Record | None:
     """The `Record` of a named tuple or a dataclass; None for any other class, and if a reader could not find it."""
     fields = _fields_of(kind)
-    if fields is None or not is_found(kind):
+    if fields is None or not is_findable(kind):
         return None
     head = " ".join((_name_of(kind), *fields))
     if issubclass(kind, tuple):
@@ -44,7 +44,9 @@ def record_of(kind: type) -> Record | None:
         try:
             return [getattr(value, name) for name in fields]
         except AttributeError as error:
-            raise UsageError(f"a {_shown(_name_of(kind))} without all its fields cannot be stored: {error}") from None
+            raise UsageError(
+                f"a {_display_name(_name_of(kind))} without all its fields cannot be stored: {error}"
+            ) from None
 
     return Record(head, values)
 
@@ -55,10 +57,10 @@ def record_from(head: str, values: Sequence[Any]) -> Any:
     kind = _class_of(name)
     known = _fields_of(kind)
     if known is None:
-        raise ZkvError(f"the value was a named tuple or a dataclass, {_shown(name)}, which is neither here")
+        raise ZkvError(f"the value was a named tuple or a dataclass, {_display_name(name)}, which is neither here")
     if fields != list(known) or len(fields) != len(values):
         raise ZkvError(
-            f"the value is a {_shown(name)} with the fields {', '.join(fields)}; here that class has "
+            f"the value is a {_display_name(name)} with the fields {', '.join(fields)}; here that class has "
             f"{', '.join(known)}: read it with the class as it was, or put it again"
         )
     if issubclass(kind, tuple):
@@ -85,10 +87,12 @@ def member_from(text: str) -> Any:
             return kind.__members__[member]
         if issubclass(kind, Flag) and member.isdecimal():
             return kind(int(member))
-    raise ZkvError(f"the value was the member {member} of the Enum {_shown(name)}, which has none of that name here")
+    raise ZkvError(
+        f"the value was the member {member} of the Enum {_display_name(name)}, which has none of that name here"
+    )
 
 
-def is_found(kind: type) -> bool:
+def is_findable(kind: type) -> bool:
     """Whether a class can be found by its name: not if a function defines it, or if it has another name there."""
     return isinstance(_look_up(_name_of(kind)), type)
 
@@ -119,8 +123,8 @@ def _class_of(name: str) -> type:
             "have both import it from a module"
         )
     if module in sys.modules:
-        raise ZkvError(f"the value is a {_shown(name)}, and the module {module} has no such class here")
-    raise ZkvError(f"the value is a {_shown(name)}, which this program has not imported: import {module} first")
+        raise ZkvError(f"the value is a {_display_name(name)}, and the module {module} has no such class here")
+    raise ZkvError(f"the value is a {_display_name(name)}, which this program has not imported: import {module} first")
 
 
 def _look_up(name: str) -> Any:
@@ -135,5 +139,5 @@ def _look_up(name: str) -> Any:
     return found
 
 
-def _shown(name: str) -> str:
+def _display_name(name: str) -> str:
     return name.replace(":", ".")

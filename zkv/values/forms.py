@@ -16,7 +16,7 @@ from msgpack import ExtType, Timestamp
 from zkv.errors import ZkvError
 from zkv.values import classes, codes
 from zkv.values.arrays import array_to_wire, is_numpy
-from zkv.values.classes import is_found
+from zkv.values.classes import is_findable
 
 INT_LOW: Final = -(2**63)
 INT_HIGH: Final = 2**64 - 1
@@ -25,7 +25,7 @@ INT_HIGH: Final = 2**64 - 1
 
 def _integer(value: int) -> Any:
     whole = int.__int__(value)
-    return whole if INT_LOW <= whole <= INT_HIGH else ExtType(_BIG.code, _BIG.out(whole))
+    return whole if INT_LOW <= whole <= INT_HIGH else ExtType(_BIG.code, _BIG.encode(whole))
 
 
 _PLAIN: Final[dict[type, Callable[[Any], Any]]] = {
@@ -73,8 +73,8 @@ class _Atom(NamedTuple):
     code: int
     module: str
     name: str
-    out: Callable[[Any], bytes]
-    back: Callable[[Any, bytes], Any]
+    encode: Callable[[Any], bytes]
+    decode: Callable[[Any, bytes], Any]
     """Makes a value from the type, which is imported only for this, and the bytes."""
 
 
@@ -90,25 +90,27 @@ def _microseconds(value: Any) -> bytes:
     return b"%d" % ((value.days * 86400 + value.seconds) * 1_000_000 + value.microseconds)
 
 
-def _zoned(value: Any) -> bytes:
+def _encode_zoned(value: Any) -> bytes:
     """As in RFC 9557: 2026-07-01T12:00:00+02:00[Europe/Berlin]. A zone without such a key is written as its offset. If
     there is no offset, a tag marks the second 2:30 of a night in autumn."""
     key = getattr(value.tzinfo, "key", None)  # a ZoneInfo's
     second = value.fold and value.utcoffset() is None
-    return "".join((value.isoformat(), f"[{key}]" if key else "", _SECOND if second else "")).encode()
+    return "".join((value.isoformat(), f"[{key}]" if key else "", _FOLD_TAG if second else "")).encode()
 
 
-_SECOND: Final = "[fold=1]"
+_FOLD_TAG: Final = "[fold=1]"
 
 
-def _from_zoned(kind: Any, data: bytes) -> Any:
+def _decode_zoned(kind: Any, data: bytes) -> Any:
     whole = data.decode()
-    text, _, key = whole.removesuffix(_SECOND).partition("[")
+    text, _, key = whole.removesuffix(_FOLD_TAG).partition("[")
     value = kind.fromisoformat(text)
-    if whole.endswith(_SECOND):
+    if whole.endswith(_FOLD_TAG):
         return value.replace(fold=1, tzinfo=_zone(key.removesuffix("]")) if key else None)
     if not key:
-        return value.replace(tzinfo=_tiny_offset(text[-16:])) if text[-16:-7] in ("+00:00:00", "-00:00:00") else value
+        return (
+            value.replace(tzinfo=_subsecond_offset(text[-16:])) if text[-16:-7] in ("+00:00:00", "-00:00:00") else value
+        )
     zone = _zone(key.removesuffix("]"))
     for fold in (0, 1):
         local = value.replace(tzinfo=zone, fold=fold)
@@ -117,7 +119,7 @@ def _from_zoned(kind: Any, data: bytes) -> Any:
     return value.astimezone(zone)  # the zone has other rules on this machine: keep the moment
 
 
-def _tiny_offset(offset: str) -> Any:
+def _subsecond_offset(offset: str) -> Any:
     """An offset below a second, such as "+00:00:00.000001": `fromisoformat` takes it for none (Python 3.11)."""
     from datetime import timedelta, timezone
 
@@ -139,9 +141,9 @@ ATOMS: Final = (
     _Atom(codes.CODE_DECIMAL, "decimal", "Decimal", _text, _parsed),
     _Atom(codes.CODE_COMPLEX, "builtins", "complex", _text, _parsed),
     _Atom(codes.CODE_UUID, "uuid", "UUID", attrgetter("bytes"), lambda kind, data: kind(bytes=data)),
-    _Atom(codes.CODE_DATETIME, "datetime", "datetime", _zoned, _from_zoned),
+    _Atom(codes.CODE_DATETIME, "datetime", "datetime", _encode_zoned, _decode_zoned),
     _Atom(codes.CODE_DATE, "datetime", "date", _text, lambda kind, data: kind.fromisoformat(data.decode())),
-    _Atom(codes.CODE_TIME, "datetime", "time", _zoned, _from_zoned),
+    _Atom(codes.CODE_TIME, "datetime", "time", _encode_zoned, _decode_zoned),
     _Atom(
         codes.CODE_TIMEDELTA, "datetime", "timedelta", _microseconds, lambda kind, data: kind(microseconds=int(data))
     ),
@@ -180,14 +182,14 @@ def _form_of(kind: type) -> Form | None:
         return Form(array_to_wire)
     if issubclass(kind, Enum):
         to_text = classes.member_to_text
-        return Form(lambda value: ExtType(codes.CODE_MEMBER, to_text(value).encode())) if is_found(kind) else None
+        return Form(lambda value: ExtType(codes.CODE_MEMBER, to_text(value).encode())) if is_findable(kind) else None
     for base, make in _PLAIN.items():
         if issubclass(kind, base):
             return Form(make)
     atom = _BY_NAME.get((kind.__module__, kind.__qualname__))
     # While freezegun is active, the module has a subclass under the type's name.
     if atom is not None and kind in getattr(getattr(sys.modules.get(atom.module), atom.name, None), "__mro__", ()):
-        code, out = atom.code, atom.out
+        code, out = atom.code, atom.encode
         return Form(lambda value: ExtType(code, out(value)))
     record = classes.record_of(kind)
     if record is None:
@@ -204,4 +206,4 @@ def atom_from(code: int, data: bytes) -> Any:
     import importlib
 
     atom = _BY_CODE[code]
-    return atom.back(getattr(importlib.import_module(atom.module), atom.name), data)
+    return atom.decode(getattr(importlib.import_module(atom.module), atom.name), data)

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from zkv.core.settings import KEY_BYTES_MOST
+from zkv.core.settings import MAX_KEY_BYTES
 from zkv.errors import TooLarge, UsageError
 from zkv.values.codes import name_of, short
 from zkv.values.forms import plain
 
 
-def check_keys(keys: Sequence[Any], limit_bytes: int = KEY_BYTES_MOST) -> Sequence[Any]:
+def check_keys(keys: Sequence[Any], limit_bytes: int = MAX_KEY_BYTES) -> Sequence[Any]:
     """Return the keys, if each is a str or bytes of at most `limit_bytes` as UTF-8. Raises UsageError or TooLarge.
 
     A str and a bytes key are distinct, as in a dict, even where their bytes are the same. Empty keys are allowed. Keys

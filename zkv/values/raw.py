@@ -7,20 +7,20 @@ from typing import Any
 
 from msgpack import ExtType
 
-from zkv.core.settings import VALUE_BYTES_MOST
+from zkv.core.settings import MAX_VALUE_BYTES
 from zkv.errors import UsageError, WrongType
 from zkv.values.codes import CODE_ARRAY, CODE_CODEC, CODE_PACKED, name_of
-from zkv.values.typed import within
+from zkv.values.typed import check_size
 
 
-def encode_raw(value: Any, limit_bytes: int = VALUE_BYTES_MOST) -> bytes:
+def encode_raw(value: Any, limit_bytes: int = MAX_VALUE_BYTES) -> bytes:
     """The bytes of `value`: bytes, bytearray, memoryview, or any object with a C-contiguous buffer.
 
     They are copied, unless they are bytes already: a retry must send the same write, even if the buffer has changed.
     Raises UsageError or TooLarge.
     """
     if type(value) is bytes:
-        within(value, len(value), limit_bytes)
+        check_size(value, len(value), limit_bytes)
         return value
     try:
         view = memoryview(value)
@@ -31,11 +31,11 @@ def encode_raw(value: Any, limit_bytes: int = VALUE_BYTES_MOST) -> bytes:
             raise _not_raw(value, "its bytes are not C-contiguous, copy it")
         if "O" in view.format:
             raise _not_raw(value, "it holds references to objects")
-        within(value, view.nbytes, limit_bytes)
+        check_size(value, view.nbytes, limit_bytes)
         return bytes(view)
 
 
-def encode_raw_column(values: Sequence[Any], limit_bytes: int = VALUE_BYTES_MOST) -> list[bytes]:
+def encode_raw_column(values: Sequence[Any], limit_bytes: int = MAX_VALUE_BYTES) -> list[bytes]:
     """`encode_raw` for each of `values`; a column of bytes is returned as it is."""
     if set(map(type, values)) == {bytes} and max(map(len, values)) <= limit_bytes:
         return values if type(values) is list else list(values)
@@ -75,5 +75,5 @@ def _stored_type(wire: Any) -> str:
     return names.get(wire.code, f"type {wire.code}")
 
 
-def _not_raw(value: Any, why: str) -> UsageError:
-    return UsageError(f"a raw client stores bytes, and cannot take a {name_of(type(value))}: {why}; encode it first")
+def _not_raw(value: Any, reason: str) -> UsageError:
+    return UsageError(f"a raw client stores bytes, and cannot take a {name_of(type(value))}: {reason}; encode it first")

@@ -51,7 +51,7 @@ def _base_form(kind: type) -> Form | None:
     for base in kind.__mro__[1:]:
         name = f"{base.__module__}.{base.__qualname__}"
         if name in _COPIES and (form := FORMS[base]) is not None:
-            return _through(base, name, form)
+            return _form_via_base(base, name, form)
     return None
 
 
@@ -63,7 +63,7 @@ def loses_hash(kind: type) -> bool:
     return issubclass(kind, dict | list | set) and getattr(kind, "__hash__", None) is not None
 
 
-def _through(base: type, name: str, form: Form) -> Form:
+def _form_via_base(base: type, name: str, form: Form) -> Form:
     copy, columns = _COPIES[name], form.columns
 
     def pack(value: Any) -> Any:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgpack
 from msgpack import ExtType
 
-from zkv.core.settings import VALUE_BYTES_MOST
+from zkv.core.settings import MAX_VALUE_BYTES
 from zkv.errors import ProtocolError, TooLarge, UsageError, WrongType, ZkvError
 from zkv.values import classes
 from zkv.values.arrays import array_from_wire
@@ -70,15 +70,15 @@ class Typed:
 
     # --- out -------------------------------------------------------------------------------------------------------
 
-    def encode(self, value: Any, limit_bytes: int = VALUE_BYTES_MOST) -> Wire:
+    def encode(self, value: Any, limit_bytes: int = MAX_VALUE_BYTES) -> Wire:
         """What `value` is on the wire. Raises UsageError for an unsupported type, TooLarge beyond `limit_bytes`."""
         kind = type(value)
         if kind is bytes:
-            return within(value, len(value), limit_bytes)
+            return check_size(value, len(value), limit_bytes)
         if kind is str:
             # A character takes at most 4 bytes: most strings need no encoding to know that they fit.
             if not value.isascii() or len(value) > limit_bytes:
-                within(value, utf8_length(value, "value"), limit_bytes)
+                check_size(value, utf8_length(value, "value"), limit_bytes)
             return value
         if kind is int and INT_LOW <= value <= INT_HIGH:
             return value
@@ -96,9 +96,9 @@ class Typed:
                 if type(extension) not in (list, dict):
                     return self.encode(extension, limit_bytes)
                 extension = ExtType(CODE_PACKED, self._packed(extension))
-        return within(extension, len(extension.data), limit_bytes)
+        return check_size(extension, len(extension.data), limit_bytes)
 
-    def encode_column(self, values: Sequence[Any], limit_bytes: int = VALUE_BYTES_MOST) -> list[Wire]:
+    def encode_column(self, values: Sequence[Any], limit_bytes: int = MAX_VALUE_BYTES) -> list[Wire]:
         """`encode` for each of `values`; a plain column is returned as it is, after a few loops in C."""
         kinds = set(map(type, values))
         if kinds <= _PLAIN and _plain_column_fits(values, kinds, limit_bytes):
@@ -130,18 +130,18 @@ class Typed:
 
     def _pack_other(self, value: Any) -> Any:
         """Return what to pack for a value without a form: the codec's bytes, or else its base value."""
-        refusal = None
+        codec_error = None
         if self._codec is not None:
             try:
                 return _encoded_by(self._codec, value)
             except UsageError as error:
-                refusal = error
+                codec_error = error
         form = BASE_FORMS[type(value)]
-        if refusal is not None and loses_hash(type(value)):
+        if codec_error is not None and loses_hash(type(value)):
             form = None  # it may be a dict key, which `_check_nested` checks only without a codec
         if form is None or (packed := form.pack(value)) is None:
-            raise refusal or _unsupported(value)
-        if form.columns is not None and refusal is not None:
+            raise codec_error or _unsupported(value)
+        if form.columns is not None and codec_error is not None:
             self._check_nested(value, as_base=True)  # the first check left this container to the codec
         return packed
 
@@ -284,7 +284,7 @@ def _plain_column_fits(values: Sequence[Any], kinds: set[type], limit_bytes: int
     return kinds <= {float, bool}
 
 
-def within(wire: Any, length: int, limit_bytes: int) -> Any:
+def check_size(wire: Any, length: int, limit_bytes: int) -> Any:
     """Return `wire`, if `length` is within the limit. Raises TooLarge."""
     if length > limit_bytes:
         raise TooLarge(f"the value has {length} bytes, the limit is {limit_bytes}")
@@ -293,15 +293,15 @@ def within(wire: Any, length: int, limit_bytes: int) -> Any:
 
 def _unsupported(value: Any) -> UsageError:
     kind = type(value)
-    why = ""
+    reason = ""
     if BASE_FORMS[kind] is not None:
-        why = ", which is not equal to the value of its base type,"
-    elif kind.__module__ not in ("builtins", "numpy") and not classes.is_found(kind):
-        why = ", whose class has no name at the top of a module by which a reader could find it,"
+        reason = ", which is not equal to the value of its base type,"
+    elif kind.__module__ not in ("builtins", "numpy") and not classes.is_findable(kind):
+        reason = ", whose class has no name at the top of a module by which a reader could find it,"
     elif kind.__module__ == "numpy" and hasattr(value, "dtype"):
-        why = f" and dtype {value.dtype}"
+        reason = f" and dtype {value.dtype}"
     return UsageError(
-        f"a value of type {name_of(kind)}{why} cannot be stored; str, bytes, numbers, bool, None, dates and times, "
+        f"a value of type {name_of(kind)}{reason} cannot be stored; str, bytes, numbers, bool, None, dates and times, "
         "Decimal, UUID, Enum, lists, tuples, sets, dicts, dataclasses, named tuples and numpy arrays can. For others "
         "open the client with a codec (see zkv.codecs), or put bytes that you make of it"
     )

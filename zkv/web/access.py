@@ -15,20 +15,20 @@ from zkv.core.settings import is_loopback, join_endpoint
 from zkv.runtime.transport.secret import read_secrets
 
 App = Callable[[Any, Any, Any], Awaitable[None]]
-OPEN: Final = "/metrics"
+METRICS_PATH: Final = "/metrics"
 """Needs no token: it shows neither keys nor values."""
 
 
-def token_of(secret: str) -> str:
+def derive_token(secret: str) -> str:
     """For the secret in this file; "" for none. Raises SettingError."""
     return secret and hmac.digest(read_secrets(secret, of_member=True)[0].content, b"zkv web", "sha256").hex()[:32]
 
 
-def address_of(host: str, port: int, token: str) -> str:
+def page_url(host: str, port: int, token: str) -> str:
     return join_endpoint(host, port).replace("tcp", "http", 1) + "/" + f"?token={token}" * bool(token)
 
 
-def guarded(app: App, token: str, *, any_name: bool) -> App:
+def with_access_control(app: App, token: str, *, any_name: bool) -> App:
     """`app`, for those who may."""
     from starlette.requests import HTTPConnection
     from starlette.responses import PlainTextResponse, RedirectResponse
@@ -46,7 +46,7 @@ def guarded(app: App, token: str, *, any_name: bool) -> App:
             return "other sites may not use this page"
         if not (any_name or is_loopback(join_endpoint(urlsplit(f"//{host}").hostname or "", 0))):
             return "this page answers to localhost only: `zkv-web --help` says how to open it to others"
-        if token and request.scope["path"] != OPEN and not fits(request.cookies.get(cookie, "")):
+        if token and request.scope["path"] != METRICS_PATH and not fits(request.cookies.get(cookie, "")):
             return "this cluster is closed: open the address with ?token=… that zkv-web or `zkv-launch status` prints"
         return ""
 
@@ -60,9 +60,9 @@ def guarded(app: App, token: str, *, any_name: bool) -> App:
             return await app(scope, receive, send)
         request = HTTPConnection(scope)
         if token and scope["type"] == "http" and fits(request.query_params.get("token", "")):
-            welcome = RedirectResponse(".")
-            welcome.set_cookie(cookie, token, httponly=True)
-            return await welcome(scope, receive, send)
+            redirect = RedirectResponse(".")
+            redirect.set_cookie(cookie, token, httponly=True)
+            return await redirect(scope, receive, send)
         if not (why := objection(request)):
             return await app(scope, receive, unframed)
         if scope["type"] == "http":

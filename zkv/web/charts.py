@@ -12,13 +12,13 @@ from typing import Any, Final
 from zkv.core.placement.initial import natural_order
 from zkv.core.shardmap import ShardMap
 from zkv.monitor.observer import ALL, Speed, View
-from zkv.monitor.summaries import Happening
+from zkv.monitor.summaries import TimelineEntry
 from zkv.text.render import byte_count
 
 MANY_NODES: Final = 16
 """More than these are small tiles."""
 HEIGHTS: Final = {"primary": 12, "backup": 5, "learner": 9}
-SIGNS: Final = {
+ICONS: Final = {
     **dict.fromkeys(("healthy", "healed", "up", "formed", "regained"), ("✓", "good")),
     **dict.fromkeys(("join", "back"), ("+", "good")),
     **dict.fromkeys(("healing", "forming", "takeover"), ("↻", "warn")),
@@ -31,16 +31,16 @@ COLOURS: Final = {"good": "#1f9d61", "warn": "#c98200", "bad": "#e0484d", "plain
 LINES: Final = ("#3b82f6", "#d97706", "#10a37f", "#b565d8", "#e0484d", "#7d8794")
 
 
-def sign(kind: str) -> str:
-    mark, mood = SIGNS.get(kind, ("·", "plain"))
-    return f'<span class="sign" style="background:{COLOURS[mood]}" aria-hidden="true">{mark}</span>'
+def icon(kind: str) -> str:
+    mark, severity = ICONS.get(kind, ("·", "plain"))
+    return f'<span class="sign" style="background:{COLOURS[severity]}" aria-hidden="true">{mark}</span>'
 
 
 def headline(view: View) -> str:
-    return f"{sign(view.status['health'] if view.is_fresh else 'unknown')}<span>{escape(view.sentence)}</span>"
+    return f"{icon(view.status['health'] if view.is_fresh else 'unknown')}<span>{escape(view.summary)}</span>"
 
 
-def strips(map: ShardMap) -> dict[str, str]:
+def shard_strips(map: ShardMap) -> dict[str, str]:
     """By boot id, a picture of all shards from left to right, with a bar for each that the node has."""
     width = min(len(map.shards), 1024 if len(map.living) <= MANY_NODES else 64)
     columns: defaultdict[tuple[int, str], set[int]] = defaultdict(set)
@@ -51,8 +51,8 @@ def strips(map: ShardMap) -> dict[str, str]:
 
     def bars(boot: int, role: str) -> str:
         runs = [[*run] for _, run in groupby(enumerate(sorted(columns[boot, role])), lambda one: one[1] - one[0])]
-        way = "".join(f"M{run[0][1]} 12h{len(run)}v-{HEIGHTS[role]}h-{len(run)}z" for run in runs)
-        return f'<path class="{role}" d="{way}"/>'
+        path = "".join(f"M{run[0][1]} 12h{len(run)}v-{HEIGHTS[role]}h-{len(run)}z" for run in runs)
+        return f'<path class="{role}" d="{path}"/>'
 
     frame = f'<svg viewBox="0 0 {width} 12" preserveAspectRatio="none" aria-hidden="true">'
     return {
@@ -61,13 +61,15 @@ def strips(map: ShardMap) -> dict[str, str]:
     }
 
 
-def nodes(status: Mapping[str, Any], drawn: Mapping[str, str]) -> str:
+def nodes(status: Mapping[str, Any], strips: Mapping[str, str]) -> str:
     """`drawn`: of `strips`."""
     known = sorted(status.get("nodes", ()), key=lambda node: (node["zone"], natural_order(node["name"])))
     is_small, has_hosts = len(known) > MANY_NODES, len({node["host"] for node in known}) > 1
     parts = ["<small>primaries + copies · memory</small>"] * is_small
     for zone, members in groupby(known, lambda node: node["zone"]):
-        rows = "".join(_node(one, drawn.get(one["boot"], ""), is_small=is_small, has_host=has_hosts) for one in members)
+        rows = "".join(
+            _node(one, strips.get(one["boot"], ""), is_small=is_small, has_host=has_hosts) for one in members
+        )
         parts.append(
             f"<h3>zone {escape(zone)}</h3>" * bool(zone) + f'<ul class="nodes{" many" * is_small}">{rows}</ul>'
         )
@@ -81,28 +83,28 @@ def _node(node: Mapping[str, Any], strip: str, *, is_small: bool, has_host: bool
     if node["state"] == "up":
         facts.append(f"memory {memory}" + f" of {byte_count(limit)}" * bool(limit))
         facts += [f"disk {byte_count(node['log_bytes'])}"] * node["disk"]
-    told = " · ".join(facts)
+    details = " · ".join(facts)
     brief = f"{node['primaries']}+{node['backups']} · " + (f"{node['bytes'] / limit:.0%}" if limit else memory)
     meter = (
         f'<meter aria-label="memory" high=".85" optimum="0" value="{node["bytes"] / limit:.2f}"></meter>'
         if limit
         else ""
     )
-    shown = brief if is_small else told + meter
-    name = f"{sign(state)} {escape(node['name'])}" + f" <em>{state}</em>" * (state != "up")
-    return f'<li class="{state}" title="{told}"><b>{name}</b><small>{shown}</small>{strip}</li>'
+    shown = brief if is_small else details + meter
+    name = f"{icon(state)} {escape(node['name'])}" + f" <em>{state}</em>" * (state != "up")
+    return f'<li class="{state}" title="{details}"><b>{name}</b><small>{shown}</small>{strip}</li>'
 
 
-def _was_felt(one: Happening) -> bool:
-    return "interrupted" in one.writes or one.kind in ("lost", "reset")
+def _affected_writes(one: TimelineEntry) -> bool:
+    return "interrupted" in one.write_impact or one.kind in ("lost", "reset")
 
 
-def timeline(happenings: Sequence[Happening]) -> str:
+def timeline(entries: Sequence[TimelineEntry]) -> str:
     rows = [
-        f"<li><time>{time.strftime('%H:%M:%S', time.localtime(one.time_ms / 1000))}</time>{sign(one.kind)}"
-        f'<div>{escape(one.text)}<small class="{"felt" * _was_felt(one)}">{one.writes}</small>'
+        f"<li><time>{time.strftime('%H:%M:%S', time.localtime(one.time_ms / 1000))}</time>{icon(one.kind)}"
+        f'<div>{escape(one.text)}<small class="{"felt" * _affected_writes(one)}">{one.write_impact}</small>'
         "</div></li>"
-        for one in reversed(happenings)
+        for one in reversed(entries)
     ]
     return f'<ol class="timeline">{"".join(rows)}</ol>'
 
@@ -121,8 +123,8 @@ def chart(view: View, node: str, op: str) -> dict[str, Any]:
     first_ms = min(samples[0].time_ms, last_ms - 30_000) if samples else 0
     totals: defaultdict[str, int] = defaultdict(int)
     for sample in samples:
-        for (whose, kind), speed in sample.speeds.items():
-            if whose == node and kind != ALL and op in (ALL, kind) and speed.per_s:
+        for (sample_node, kind), speed in sample.speeds.items():
+            if sample_node == node and kind != ALL and op in (ALL, kind) and speed.per_s:
                 totals[kind] += speed.per_s
     idle, grey = Speed(), COLOURS["plain"]
 
@@ -139,14 +141,14 @@ def chart(view: View, node: str, op: str) -> dict[str, Any]:
     marks = [
         {
             "xAxis": one.time_ms,
-            "lineStyle": {"color": (colour := COLOURS[SIGNS[one.kind][1]])},
+            "lineStyle": {"color": (colour := COLOURS[ICONS[one.kind][1]])},
             "label": {
-                "formatter": SIGNS[one.kind][0],
+                "formatter": ICONS[one.kind][0],
                 "color": colour,
                 "distance": {"takeover": 12, "fill": 23}.get(one.kind, 1),
             },
         }
-        for one in view.happenings
+        for one in view.timeline
         if one.kind in MARKED and one.time_ms >= first_ms
     ]
     for place in (0, -1):

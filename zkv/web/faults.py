@@ -16,102 +16,109 @@ from zkv.errors import UsageError
 from zkv.launcher.control.channel import call
 from zkv.launcher.files.rundir import RunDir
 from zkv.monitor.canary import Canary
-from zkv.monitor.fault_guards import check_room, one_at_a_time
+from zkv.monitor.fault_guards import check_spare_memory, fault_lock
 from zkv.monitor.observer import Observer, View
-from zkv.monitor.summaries import duration
+from zkv.monitor.summaries import format_duration
 from zkv.runtime.client.admin_link import AdminLink
-from zkv.web.widgets import attempt, button, choice, html, offer, section
+from zkv.web.widgets import button, choice, html, run_blocking, section, set_choices
 
 LOAD_S: Final = 600.0
-KILL, PAUSE, CUT, DRAIN, ADD, MEND = DEEDS = ("Kill", "Pause", "Cut off", "Drain", "Add a node", "Bring all back")
+KILL, PAUSE, PARTITION, DRAIN, ADD, RESTORE = ACTIONS = (
+    "Kill",
+    "Pause",
+    "Cut off",
+    "Drain",
+    "Add a node",
+    "Bring all back",
+)
 
 
-class Saboteur:
+class FaultInjector:
     """Does it, for all visitors together. Its methods block, and raise ZkvError."""
 
     def __init__(self, run_dir: RunDir, kv: Client, secret: str, observer: Observer) -> None:
         self._run_dir, self._kv, self._secret, self._observer = run_dir, kv, secret, observer
         self.canary: Canary | None = None
-        self._one_at_a_time = threading.RLock()
+        self._lock = threading.RLock()
 
     @property
     def is_loading(self) -> bool:
-        return self.canary is not None and self.canary.runs
+        return self.canary is not None and self.canary.is_running
 
-    def load(self, on: bool) -> None:
-        with self._one_at_a_time:
+    def set_load(self, on: bool) -> None:
+        with self._lock:
             if on and not self.is_loading:
                 self.canary = Canary(self._kv, LOAD_S)
                 time.sleep(0.1)  # so that there are writes to lose
             elif self.canary is not None and not on:
                 self.canary.stop()
 
-    def do(self, deed: str, name: str) -> None:
-        with self._one_at_a_time:
-            if deed == MEND:
-                self._mend()
-            elif deed == ADD:
-                self._ask(do="add", count=1, zone="")
+    def perform(self, action: str, name: str) -> None:
+        with self._lock:
+            if action == RESTORE:
+                self._restore_all()
+            elif action == ADD:
+                self._call_launcher(do="add", count=1, zone="")
             else:
-                self._strike(deed, name)
-        self._observer.stir()
+                self._inject(action, name)
+        self._observer.expect_change()
 
-    def _ask(self, **request: Any) -> dict[str, Any]:
+    def _call_launcher(self, **request: Any) -> dict[str, Any]:
         return call(self._run_dir, request)
 
-    def _strike(self, deed: str, name: str) -> None:
-        with AdminLink(self._kv.manager, secret=self._secret) as link, one_at_a_time(self._kv):
-            check_room(link.status())
-            found, shard_map = self._ask(do="status"), link.map()
-            well = [one for one in found["status"]["nodes"] if one["up"] and found["heard"][one["name"]]]
-            others = {int(one["boot"], 16) for one in well if one["name"] != name}
-            if deed != DRAIN and any(others.isdisjoint(shard.replicas) for shard in shard_map.shards):
+    def _inject(self, action: str, name: str) -> None:
+        with AdminLink(self._kv.manager, secret=self._secret) as link, fault_lock(self._kv):
+            check_spare_memory(link.status())
+            found, shard_map = self._call_launcher(do="status"), link.map()
+            reachable = [one for one in found["status"]["nodes"] if one["up"] and found["heard"][one["name"]]]
+            others = {int(one["boot"], 16) for one in reachable if one["name"] != name}
+            if action != DRAIN and any(others.isdisjoint(shard.replicas) for shard in shard_map.shards):
                 raise UsageError(f"Without {name} some keys would have no copy: let it heal, or add a node.")
-            if deed == CUT and "managers" in found["status"]:
+            if action == PARTITION and "managers" in found["status"]:
                 raise UsageError("Only nodes on the launcher's own machine can be cut off. A pause looks the same.")
-            self.load(True)
+            self.set_load(True)
             assert self.canary is not None
             self.canary.longest_ms = 0.0
-            if deed == DRAIN:
+            if action == DRAIN:
                 link.drain(name)
-            elif deed == CUT:
-                self._ask(do="partition", names=[name])
+            elif action == PARTITION:
+                self._call_launcher(do="partition", names=[name])
             else:
-                self._ask(do="kill", names=[name], signal="KILL" if deed == KILL else "STOP")
+                self._call_launcher(do="kill", names=[name], signal="KILL" if action == KILL else "STOP")
 
-    def _mend(self) -> None:
-        status = self._ask(do="status")["status"]
+    def _restore_all(self) -> None:
+        status = self._call_launcher(do="status")["status"]
         if "managers" not in status:
-            self._ask(do="reconnect")
+            self._call_launcher(do="reconnect")
         for node in status["nodes"]:
             if node["state"] == "dead":
-                self._ask(do="restart", name=node["name"])
+                self._call_launcher(do="restart", name=node["name"])
             elif node["up"]:
-                self._ask(do="kill", names=[node["name"]], signal="CONT")
+                self._call_launcher(do="kill", names=[node["name"]], signal="CONT")
 
 
-class Faults:
+class FaultsSection:
     """The section, for one visitor."""
 
-    def __init__(self, saboteur: Saboteur) -> None:
-        self._saboteur = saboteur
+    def __init__(self, injector: FaultInjector) -> None:
+        self._injector = injector
         with section("What if?", "footer") as heading, heading:
             self._node = choice("Victim", [])
-            for deed in DEEDS:
-                button(deed, partial(self._do, deed))
-            self._load = button("", lambda: attempt(saboteur.load, not saboteur.is_loading))
-            self._receipt = html().classes("receipt")
+            for action in ACTIONS:
+                button(action, partial(self._perform, action))
+            self._load = button("", lambda: run_blocking(injector.set_load, not injector.is_loading))
+            self._result = html().classes("receipt")
 
-    async def _do(self, deed: str) -> None:
-        await attempt(self._saboteur.do, deed, self._node.value)
+    async def _perform(self, action: str) -> None:
+        await run_blocking(self._injector.perform, action, self._node.value)
 
     def show(self, view: View) -> None:
         up = {node["name"] for node in view.status.get("nodes", ()) if node["state"] == "up"}
-        offer(self._node, sorted(up, key=natural_order))
-        self._load.text = "Stop the load" if self._saboteur.is_loading else "Start a load"
-        if (canary := self._saboteur.canary) is not None:
+        set_choices(self._node, sorted(up, key=natural_order))
+        self._load.text = "Stop the load" if self._injector.is_loading else "Start a load"
+        if (canary := self._injector.canary) is not None:
             parts = [f"<b>{canary.lost} lost</b> of {canary.written:,} writes", f"{canary.errors} errors"]
-            parts += [f"longest wait since the fault <b>{duration(canary.longest_ms)}</b>"]
+            parts += [f"longest wait since the fault <b>{format_duration(canary.longest_ms)}</b>"]
             parts += [f"{canary.doubled} done twice"] * bool(canary.doubled)
             parts += [f"{canary.vanished} keys gone (flushed, evicted or lost)"] * bool(canary.vanished)
-            self._receipt.content = " · ".join(parts)
+            self._result.content = " · ".join(parts)

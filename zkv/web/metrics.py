@@ -15,7 +15,7 @@ from zkv.core.node.latency_stats import BOUNDS_MS, REFUSALS
 from zkv.monitor.observer import View
 
 HEALTHS: Final = ("healthy", "healing", "degraded", "unavailable", "forming")
-OF_NODES: Final = (
+NODE_METRICS: Final = (
     # name, field of the status or of the node's report, factor, help
     ("keys", "keys", 1, "Entries held, copies and tombstones included."),
     ("memory_bytes", "bytes", 1, "What entries take in memory."),
@@ -63,7 +63,7 @@ class Metrics(Collector):
         nodes = {one["name"]: one for one in sorted(view.status.get("nodes", ()), key=lambda one: one["state"] == "up")}
         reports = {name: view.reports[one["boot"]] for name, one in nodes.items() if one["boot"] in view.reports}
         if view.is_fresh:
-            yield from self._of_cluster()
+            yield from self._cluster_metrics()
             rows = [(name, one["host"], one["zone"], one["state"] == "up") for name, one in nodes.items()]
             yield _family("node_up", "Whether the manager hears the node.", ["node", "host", "zone"], rows)
             troubles = [
@@ -77,7 +77,7 @@ class Metrics(Collector):
             for name in nodes
             if nodes[name]["state"] == "up"
         }
-        for name, field, factor, text in OF_NODES:
+        for name, field, factor, text in NODE_METRICS:
             yield _family(
                 name, text, ["node"], [(node, one[field] * factor) for node, one in known.items() if field in one]
             )
@@ -96,7 +96,7 @@ class Metrics(Collector):
         for name, text in (("wait", "Until it was executed."), ("commit", "From there to the answer, of writes.")):
             yield _histograms(name, text, ["node"], [(node, one[f"{name}s"]) for node, one in reports.items()])
 
-    def _of_cluster(self) -> Iterator[Metric]:
+    def _cluster_metrics(self) -> Iterator[Metric]:
         status, counts = self._view.status, self._view.counts
         yield _family(
             "health", "1 for the present one.", ["state"], [(one, status["health"] == one) for one in HEALTHS]

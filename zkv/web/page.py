@@ -16,9 +16,9 @@ from zkv.monitor.observer import ALL, Observer, View
 from zkv.text.cluster import remarks
 from zkv.text.render import counted
 from zkv.web import charts
-from zkv.web.faults import Faults, Saboteur
-from zkv.web.keys import Keys
-from zkv.web.widgets import choice, html, offer, section
+from zkv.web.faults import FaultInjector, FaultsSection
+from zkv.web.keys import KeysSection
+from zkv.web.widgets import choice, html, section, set_choices
 
 TICK_S: Final = 0.2
 _STYLE: Final = Path(__file__).with_suffix(".css").read_text(encoding="utf-8")
@@ -29,7 +29,7 @@ _MARKS: Final = {"death": "failure", "takeover": "takeover", "fill": "copies mad
 
 
 class Page:
-    def __init__(self, observer: Observer, kv: Client, saboteur: Saboteur | None, *, allow_changes: bool) -> None:
+    def __init__(self, observer: Observer, kv: Client, injector: FaultInjector | None, *, allow_changes: bool) -> None:
         self._observer = observer
         self._view = View()
         self._health = ""
@@ -48,19 +48,19 @@ class Page:
                 self._node, self._op = (choice(name, [ALL]).on_value_change(self._plot) for name in ("Node", "Kind"))
             self._figures = html().classes("figures")
             self._chart = ui.echart(charts.chart(observer.view, ALL, ALL), renderer="svg").classes("chart")
-            html(" &ensp;".join(f"{charts.sign(kind)} {name}" for kind, name in _MARKS.items()), "small")
+            html(" &ensp;".join(f"{charts.icon(kind)} {name}" for kind, name in _MARKS.items()), "small")
         with section("What happened?"):
             self._timeline = html().classes("scroll").props("tabindex=0")
-        Keys(kv, observer, allow_changes=allow_changes)
-        self._faults = None if saboteur is None else Faults(saboteur)
+        KeysSection(kv, observer, allow_changes=allow_changes)
+        self._faults = None if injector is None else FaultsSection(injector)
         self._show()
         ui.timer(TICK_S, self._show)
 
     def _show(self) -> None:
         # Each second a new one, which the style sheet shows once it is old: a page that hears nothing says so.
         self._pulse.content = f'<p class="silence" data-s="{time.time():.0f}">zkv-web does not answer: this is old</p>'
-        former, view = self._view, self._observer.view
-        if view is former:
+        previous, view = self._view, self._observer.view
+        if view is previous:
             return
         self._view, status = view, view.status
         self._headline.content = charts.headline(view)
@@ -74,15 +74,15 @@ class Page:
         up = sum(node["state"] == "up" for node in status["nodes"])
         about = f"{counted(up, 'node')} up · {status['shards']:,} shards" if view.is_fresh else "as it was last seen"
         self._about.content = f"zkv cluster {status['cluster'][:8]} · {about}"
-        if view.map is not former.map:
-            self._strips = charts.strips(view.map)
+        if view.map is not previous.map:
+            self._strips = charts.shard_strips(view.map)
         self._nodes.classes(replace="" if view.is_fresh else "old").content = charts.nodes(status, self._strips)
         self._remarks.content = "<br>".join(map(escape, remarks(status)))
-        if view.happenings != former.happenings:
-            self._timeline.content = charts.timeline(view.happenings)
-        if view.samples is not former.samples:
-            offer(self._node, [ALL, *sorted({node["name"] for node in status["nodes"]}, key=natural_order)])
-            offer(
+        if view.timeline != previous.timeline:
+            self._timeline.content = charts.timeline(view.timeline)
+        if view.samples is not previous.samples:
+            set_choices(self._node, [ALL, *sorted({node["name"] for node in status["nodes"]}, key=natural_order)])
+            set_choices(
                 self._op,
                 [ALL, *sorted({op for one in view.reports.values() for op in one["operations"] | one["requests"]})],
             )

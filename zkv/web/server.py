@@ -15,8 +15,8 @@ from prometheus_client import generate_latest
 
 from zkv.client import Client
 from zkv.monitor.observer import Observer
-from zkv.web.access import OPEN, guarded
-from zkv.web.faults import Saboteur
+from zkv.web.access import METRICS_PATH, with_access_control
+from zkv.web.faults import FaultInjector
 from zkv.web.metrics import Metrics
 from zkv.web.page import Page
 
@@ -30,7 +30,7 @@ def serve(
     listener: socket.socket,
     observer: Observer,
     kv: Client,
-    saboteur: Saboteur | None = None,
+    injector: FaultInjector | None = None,
     *,
     token: str = "",
     any_name: bool = False,
@@ -39,13 +39,13 @@ def serve(
     """Until SIGTERM or SIGINT."""
     app = FastAPI(openapi_url=None)
 
-    @app.get(OPEN)
+    @app.get(METRICS_PATH)
     async def metrics() -> Response:
         return Response(generate_latest(Metrics(observer.view)), media_type="text/plain; version=0.0.4")
 
     @ui.page("/")
     def page() -> None:
-        Page(observer, kv, saboteur, allow_changes=allow_changes)
+        Page(observer, kv, injector, allow_changes=allow_changes)
 
     ui.run_with(
         app,
@@ -59,14 +59,17 @@ def serve(
         message_history_length=50,
         show_welcome_message=False,
     )
-    threading.Thread(target=_follow, args=(observer,), daemon=True).start()
+    threading.Thread(target=_run_observer, args=(observer,), daemon=True).start()
     config = uvicorn.Config(
-        guarded(app, token, any_name=any_name), log_level="warning", timeout_graceful_shutdown=1, limit_concurrency=500
+        with_access_control(app, token, any_name=any_name),
+        log_level="warning",
+        timeout_graceful_shutdown=1,
+        limit_concurrency=500,
     )
     uvicorn.Server(config).run([listener])
 
 
-def _follow(observer: Observer) -> None:
+def _run_observer(observer: Observer) -> None:
     """No page is better than one that says "healthy" for ever."""
     try:
         observer.run()

@@ -24,11 +24,11 @@ def line() -> ui.element:
 
 
 @contextmanager
-def section(question: str, tag: str = "section") -> Iterator[ui.element]:
+def section(title: str, tag: str = "section") -> Iterator[ui.element]:
     """The block gets the line of the heading."""
-    with ui.element(tag).props(f'aria-label="{question}"').classes("faults" if tag == "footer" else ""):
+    with ui.element(tag).props(f'aria-label="{title}"').classes("faults" if tag == "footer" else ""):
         with line() as heading:
-            html(question, "h2")
+            html(title, "h2")
         yield heading
 
 
@@ -40,13 +40,13 @@ def choice(label: str, options: list[str]) -> ui.select:
     return ui.select(options, label=label, value=next(iter(options), None)).props("dense outlined options-dense")
 
 
-def offer(select: ui.select, options: list[str]) -> None:
+def set_choices(select: ui.select, options: list[str]) -> None:
     """Change what can be chosen, and keep the choice if possible."""
     if options != select.options:
         select.set_options(options, value=select.value if select.value in options else next(iter(options), None))
 
 
-async def attempt(work: Callable[..., T], *arguments: Any) -> T | None:
+async def run_blocking(work: Callable[..., T], *arguments: Any) -> T | None:
     """Do what blocks in a thread. An error is shown, and gives None."""
     try:
         return await asyncio.to_thread(work, *arguments)

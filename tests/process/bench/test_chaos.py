@@ -19,7 +19,7 @@ import pytest
 from tests.process.support import WAIT_S, command, environment, eventually
 from zkv.bench.chaos import check
 from zkv.bench.chaos import recorder as records
-from zkv.bench.chaos.outages import ALL, CALM, Fault, outages
+from zkv.bench.chaos.outages import ALL, BASELINE, Fault, outages
 from zkv.core.shardmap import shard_of
 
 pytestmark = [
@@ -93,17 +93,17 @@ def check_history(lines: list[dict[str, Any]]) -> None:
 
 
 def test_outages_are_told_apart_where_faults_came_alone() -> None:
-    faults = [Fault(1000, "kill"), Fault(2500, "cut"), Fault(3000, "kill"), Fault(9000, "kill", calm=False)]
+    faults = [Fault(1000, "kill"), Fault(2500, "cut"), Fault(3000, "kill"), Fault(9000, "kill", was_healthy=False)]
     found = outages(faults, {50: 7.0, 100: 40.0, 199: 50.0, 200: 900.0, 260: 70.0, 905: 80.0})
     assert found["kill"] == {"faults": 3, "counted": 1, "p50_ms": 50, "p95_ms": 50, "max_ms": 50}
     assert found["cut"] == {"faults": 1, "counted": 0, "p50_ms": None, "p95_ms": None, "max_ms": None}
     assert (found[ALL]["faults"], found[ALL]["max_ms"]) == (4, 900)
-    assert (found[CALM]["faults"], found[CALM]["max_ms"]) == (1, 7)
+    assert (found[BASELINE]["faults"], found[BASELINE]["max_ms"]) == (1, 7)
 
 
 def test_a_call_that_a_fault_held_up_is_counted_with_it() -> None:
     found = outages([Fault(10_000, "kill")], {950: 2.0, 999: 640.0, 1010: 3.0})
-    assert (found["kill"]["max_ms"], found[CALM]["max_ms"]) == (640, 2)
+    assert (found["kill"]["max_ms"], found[BASELINE]["max_ms"]) == (640, 2)
 
 
 # --- the checks ---------------------------------------------------------------------------------------------------
@@ -113,7 +113,7 @@ class Records:
     """Invented records of a run: two puts and a delete, counts, a key that expires, a watch, scans, a lock."""
 
     def __init__(self, directory: Path) -> None:
-        self.site = check.Site(directory, SHARDS, False)
+        self.site = check.ClusterRecords(directory, SHARDS, False)
         self.rows = {
             "put": self.row("put", PLAIN, 10, "v1", 5),
             "get": self.row("get", PLAIN, 20, "v1", 5),
@@ -166,10 +166,10 @@ class Records:
         for event in self.events.values():
             recorder.event(event)
         recorder.close()
-        notes = check.read_notes(self.site)
+        notes = check.read_global_records(self.site)
         found = [*notes.violations, *check.check_locks(notes.locks)]
         for group in ("plain-0001", "ttl-0001", "count-0001"):
-            found += check.Group(group, self.site, notes).check().violations
+            found += check.GroupChecker(group, self.site, notes).check().violations
         return found
 
 

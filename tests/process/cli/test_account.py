@@ -11,7 +11,7 @@ import pytest
 
 from tests.process.support import eventually
 from zkv import LocalCluster
-from zkv.core.node.storage.entries import size_of_stored, stored
+from zkv.core.node.storage.entries import pack_entry, size_of_stored
 from zkv.core.node.storage.sizes import ENTRY_BYTES, EXPIRY_BYTES, size_of
 
 pytestmark = [
@@ -40,7 +40,7 @@ def test_account_is_what_the_process_takes(
     options: dict[str, Any] = {} if ttl_s is None else {"ttl_s": ttl_s}
     names = [f"key:{number:012d}" for number in range(keys)]
     value = b"%016d"
-    entry = stored(2**50, bytes(value_bytes), 2**40 if ttl_s else 0)
+    entry = pack_entry(2**50, bytes(value_bytes), 2**40 if ttl_s else 0)
     expected = keys * (ENTRY_BYTES + size_of(names[0]) + size_of_stored(entry) + bool(ttl_s) * EXPIRY_BYTES)
     with cluster.client(timeout_s=30.0) as kv:
         kv.mget(names[:STEP])  # memory for the connection and the first request does not count

@@ -10,7 +10,7 @@ import pytest
 from tests.process.cli.test_client_command import cluster, kv, nothing_is_left, shell  # noqa: F401
 from tests.process.support import WAIT_S, command, environment, run
 from zkv import Client
-from zkv.cli.common.options import held_by
+from zkv.cli.common.options import describe_key_count
 
 # ruff: noqa: F811
 pytestmark = [
@@ -133,4 +133,4 @@ def test_bench_with_a_namespace_writes_only_there(cluster, kv, shop):
 def test_held_by_counts_the_keys_of_namespaces(cluster, kv, shop):
     kv.put("a", 1)
     shop.put("b", 2)
-    assert held_by(cluster.manager) == "2 keys"
+    assert describe_key_count(cluster.manager) == "2 keys"

@@ -16,7 +16,7 @@ from zkv.dump import loading
 from zkv.dump.format import Entries, Head, Writer
 from zkv.runtime.client import admin_link
 from zkv.runtime.client.admin_link import AdminLink, AdminRefused
-from zkv.runtime.client.admin_waits import draining, settling
+from zkv.runtime.client.admin_waits import poll_until_drained, poll_until_settled
 from zkv.runtime.transport.links import Links
 
 pytestmark = pytest.mark.process
@@ -176,7 +176,7 @@ def test_drain_with_lost_reply_succeeds(local_cluster, lose_reply):
 
 
 def test_drain_without_any_reply_reports_unknown_outcome(local_cluster, lose_reply, monkeypatch):
-    monkeypatch.setattr(admin_link, "SILENCE_S", 0.0)
+    monkeypatch.setattr(admin_link, "GRACE_S", 0.0)
     cluster = local_cluster(nodes=2, replicas=1, shards=4)
     lose_reply("drain", 1000)
     status, [line], _ = ask(cluster, "admin", "drain", "server2", "--timeout", "1")
@@ -195,7 +195,7 @@ def test_join_with_lost_reply_succeeds_and_death_fails_drain(local_cluster, lose
         boot = link.drain("server1")["boot"]
         cluster.kill("server1")
         with pytest.raises(Unavailable):
-            list(draining(link, "server1", boot))
+            list(poll_until_drained(link, "server1", boot))
 
 
 def test_reset_with_lost_reply_succeeds(local_cluster, lose_reply):
@@ -225,6 +225,6 @@ def test_wait_with_paused_manager_repeats_missed_poll(local_cluster, monkeypatch
     with AdminLink(cluster.manager, 1.0) as link:
         boot = link.drain("server2")["boot"]
         monkeypatch.setattr(AdminLink, "status", status)
-        list(draining(link, "server2", boot) if wait == "draining" else settling(link, list))
+        list(poll_until_drained(link, "server2", boot) if wait == "draining" else poll_until_settled(link, list))
         assert len(missed) == 1
         assert [node["name"] for node in link.status()["nodes"]] == ["server1"]

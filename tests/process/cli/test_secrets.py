@@ -20,7 +20,7 @@ from zkv.core.protocol.messages import Hello, Welcome
 from zkv.core.settings import split_endpoint
 from zkv.runtime.client.admin_link import AdminLink
 from zkv.runtime.transport import sockets
-from zkv.runtime.transport.diagnose import FULL, look_at
+from zkv.runtime.transport.diagnose import FULL, diagnose
 from zkv.runtime.transport.secret import CLIENT, MEMBER, Keyring, read_secrets
 
 pytestmark = pytest.mark.process
@@ -53,8 +53,8 @@ def test_each_secret_opens_what_it_is_for(tmp_path: Path) -> None:
             done = run("admin", "drain", "server1", "--manager", cluster.manager, "--secret", writer)
             assert (done.returncode, "nothing but data" in done.stderr) == (77, True)
             with AdminLink(cluster.manager, WAIT_S, secret=writer) as link:
-                heartbeats = link._ask(Hello(0), Welcome).heartbeat_endpoint
-            assert "does not take" in str(look_at(heartbeats, Keyring(writer, CLIENT)).why)
+                heartbeats = link._request(Hello(0), Welcome).heartbeat_endpoint
+            assert "does not take" in str(diagnose(heartbeats, Keyring(writer, CLIENT)).why)
             cluster.kill(kv.locate("key"))
             cluster.restart_manager()
             assert kv.delete("key").existed
@@ -172,7 +172,7 @@ def test_where_connections_are_scarce_members_come_first_and_strangers_last() ->
         def is_full() -> bool:
             dealer = stack.enter_context(sockets.dealer(sockets.process_context()))
             sockets.connect(dealer, cluster.manager, keyring.candidates()[0])
-            return look_at(cluster.manager, keyring).why == FULL
+            return diagnose(cluster.manager, keyring).why == FULL
 
         eventually(is_full, "a client is told to come back")
         eventually(lambda: cluster.health()["rejected"].get("connection"), "a member still gets in")

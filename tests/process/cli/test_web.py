@@ -18,7 +18,7 @@ from tests.process.support import WAIT_S, eventually, run, succeed
 from tests.support.browser import CHROMIUM, MISSING, browsing
 from zkv import CallReport, LocalCluster, TimedOut, WrongType
 from zkv.monitor.canary import PREFIX, Canary
-from zkv.monitor.fault_guards import one_at_a_time
+from zkv.monitor.fault_guards import fault_lock
 
 pytestmark = pytest.mark.process
 in_browser = pytest.mark.skipif(CHROMIUM is None, reason=MISSING)
@@ -175,7 +175,7 @@ def test_a_drill_and_the_requests_that_it_has_made_slow() -> None:
         there = {"ZKV_RUN_DIR": str(cluster.run_dir)}
         assert "say --yes" in run("admin", "drill", **there).stderr
         assert "not {node}" in run("admin", "drill", "--yes", "--by=echo {node}", **there).stderr
-        with one_at_a_time(kv):
+        with fault_lock(kv):
             assert "another drill" in run("admin", "drill", "--yes", **there).stderr
         receipt = json.loads(succeed("admin", "drill", "--yes", "--fault=pause", "--json", **there))
         assert (receipt["lost"], receipt["errors"], receipt["needed_the_node"]) == (0, 0, False)

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.process.client.front_ends import FACES, Face
+from tests.process.client.front_ends import FRONT_ENDS, FrontEnd
 from tests.process.support import gone, marked_processes, own_listeners
 from zkv import Client, LocalCluster
 
@@ -43,13 +43,14 @@ def nothing_is_left(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 
 @pytest.fixture(
-    scope="module", params=[pytest.param(name, marks=pytest.mark.slow if name == "uvloop" else ()) for name in FACES]
+    scope="module",
+    params=[pytest.param(name, marks=pytest.mark.slow if name == "uvloop" else ()) for name in FRONT_ENDS],
 )
-def face(request: pytest.FixtureRequest) -> Face:
+def face(request: pytest.FixtureRequest) -> FrontEnd:
     """A way of using zkv; each test is run with all of them."""
     if importlib.util.find_spec(request.param) is None and request.param != "blocking":
         pytest.skip(f"{request.param} is not installed")
-    return Face(request.param)
+    return FrontEnd(request.param)
 
 
 @pytest.fixture(scope="module")
@@ -67,7 +68,7 @@ def housekeeper(cluster: LocalCluster) -> Iterator[Client]:
 
 
 @pytest.fixture
-def kv(face: Face, cluster: LocalCluster, housekeeper: Client) -> Iterator[Client]:
+def kv(face: FrontEnd, cluster: LocalCluster, housekeeper: Client) -> Iterator[Client]:
     """The client under test, with a cluster without keys."""
     for prefix in ("", b""):
         housekeeper.mdelete(housekeeper.keys(prefix))

@@ -19,20 +19,20 @@ from zkv import AsyncClient, Client, ZkvError
 from zkv.client.pipelines import AsyncPipeline
 from zkv.client.recipes.locks import AsyncLock
 
-FACES: Final = ("blocking", "asyncio", "uvloop")
+FRONT_ENDS: Final = ("blocking", "asyncio", "uvloop")
 
 T = TypeVar("T")
-Ask = Callable[[Any], Any]
+ScriptCall = Callable[[Any], Any]
 """One call of a client."""
-Script = Generator[Ask, Any, T]
+Script = Generator[ScriptCall, Any, T]
 
 
-def ask(method: str, *arguments: Any, **options: Any) -> Ask:
+def script_call(method: str, *arguments: Any, **options: Any) -> ScriptCall:
     """One call of a method, for a script to yield: `ask("get", "key1")`."""
     return lambda kv: getattr(kv, method)(*arguments, **options)
 
 
-class Face:
+class FrontEnd:
     """One way of using zkv: "blocking", "asyncio" or "uvloop"."""
 
     def __init__(self, name: str) -> None:
@@ -55,9 +55,9 @@ class Face:
     def run(self, kv: Client, scripts: Sequence[Script[Any]]) -> list[Any]:
         """Run scripts on one client at the same time; returns their results, in order. Raises the first error."""
         if isinstance(kv, Awaited):
-            return kv.runner.run(_together(kv.inner, scripts))
+            return kv.runner.run(_run_concurrently(kv.inner, scripts))
         with ThreadPoolExecutor(len(scripts)) as pool:
-            return list(pool.map(lambda script: _walk(kv, script), scripts))
+            return list(pool.map(lambda script: _run_script(kv, script), scripts))
 
 
 class Awaited:
@@ -67,7 +67,7 @@ class Awaited:
         self.inner = inner
         self.runner = runner
 
-    def _settled(self, result: Any) -> Any:
+    def _resolve(self, result: Any) -> Any:
         if inspect.isawaitable(result):
             result = self.runner.run(cast("Coroutine[Any, Any, Any]", result))
         if isinstance(result, AsyncPipeline | AsyncLock | AsyncIterator):  # watches and scans are iterators
@@ -78,7 +78,7 @@ class Awaited:
         found = getattr(self.inner, name)
         if not callable(found):
             return found
-        return lambda *arguments, **options: self._settled(found(*arguments, **options))
+        return lambda *arguments, **options: self._resolve(found(*arguments, **options))
 
     def __len__(self) -> int:
         return len(self.inner)
@@ -99,14 +99,14 @@ class Awaited:
         return repr(self.inner)
 
     def __enter__(self) -> Awaited:
-        self._settled(self.inner.__aenter__())
+        self._resolve(self.inner.__aenter__())
         return self
 
     def __exit__(self, *error: Any) -> None:
-        self._settled(self.inner.__aexit__(*error))
+        self._resolve(self.inner.__aexit__(*error))
 
 
-def _walk(kv: Client, script: Script[T]) -> T:
+def _run_script(kv: Client, script: Script[T]) -> T:
     try:
         what = next(script)
         while True:
@@ -120,7 +120,7 @@ def _walk(kv: Client, script: Script[T]) -> T:
         return cast(T, end.value)
 
 
-async def _walk_async(kv: AsyncClient, script: Script[T]) -> T:
+async def _run_script_async(kv: AsyncClient, script: Script[T]) -> T:
     try:
         what = next(script)
         while True:
@@ -136,8 +136,8 @@ async def _walk_async(kv: AsyncClient, script: Script[T]) -> T:
         return cast(T, end.value)
 
 
-async def _together(kv: AsyncClient, scripts: Sequence[Script[Any]]) -> list[Any]:
-    return await asyncio.gather(*(_walk_async(kv, script) for script in scripts))
+async def _run_concurrently(kv: AsyncClient, scripts: Sequence[Script[Any]]) -> list[Any]:
+    return await asyncio.gather(*(_run_script_async(kv, script) for script in scripts))
 
 
-__all__ = ["FACES", "Ask", "Awaited", "Face", "Script", "ask"]
+__all__ = ["FRONT_ENDS", "ScriptCall", "Awaited", "FrontEnd", "Script", "script_call"]

@@ -30,17 +30,17 @@ from zkv import AsyncClient, Client, ClosedError, TimedOut, UsageError
 
 HANG_S: Final = 6.0
 """Calls here have a deadline of a second: whatever takes so long will never end."""
-LOOK_S: Final = 0.02
+BLOCKED_S: Final = 0.02
 """A thread that takes longer than this most likely waits for another one. (If it does not, no check fails for it.)"""
 LINES: Final = 5000
 """More than there are in a call."""
-HOST_LINES: Final = 150
+RUNTIME_LINES: Final = 150
 """How many lines of the host are tried where chance decides whether a call reaches them."""
-HOST: Final = frozenset({zkv.runtime.client.sync_connection.__file__})
-EVERYTHING: Final = HOST | {str(path) for path in Path(zkv.core.client.client.__file__).parent.glob("*.py")}
+RUNTIME: Final = frozenset({zkv.runtime.client.sync_connection.__file__})
+EVERYTHING: Final = RUNTIME | {str(path) for path in Path(zkv.core.client.client.__file__).parent.glob("*.py")}
 
 
-class Found(Exception):
+class Violation(Exception):
     """The client has done what it must not."""
 
 
@@ -53,7 +53,7 @@ class Line:
         self.error = error
         self.where = ""
         self.reached = threading.Event()
-        self.go_on = threading.Event()
+        self.resume = threading.Event()
 
     def __enter__(self) -> Line:
         sys.settrace(self._call)
@@ -75,7 +75,7 @@ class Line:
                 if self.error is not None:
                     raise self.error
                 self.reached.set()
-                self.go_on.wait()
+                self.resume.wait()
         return self._line
 
 
@@ -98,23 +98,23 @@ def start(work: Callable[[], Any], line: Line | None = None) -> Future[Any]:
     return future
 
 
-def ended(future: Future[Any], what: str, *allowed: type[BaseException]) -> Any:
+def await_result(future: Future[Any], what: str, *allowed: type[BaseException]) -> Any:
     """Wait for `future`; returns its result, or its error if that is allowed."""
     try:
         error = future.exception(HANG_S)
     except TimeoutError:
-        raise Found(f"{what} hangs") from None
+        raise Violation(f"{what} hangs") from None
     if error is not None and not isinstance(error, allowed):
-        raise Found(f"{what} raised {error!r}") from error
+        raise Violation(f"{what} raised {error!r}") from error
     return error or future.result()
 
 
-def works(kv: Client, what: str) -> None:
+def check_usable(kv: Client, what: str) -> None:
     """Check that the client still works, and can be closed."""
     for turn in ("a call afterwards", "a call of another thread afterwards"):
-        if ended(start(lambda: kv.mget(["key", "key"])), f"{what}: {turn}") != [1, 1]:
-            raise Found(f"{what}: {turn} got something else")
-    ended(start(kv.close), f"{what}: closing")
+        if await_result(start(lambda: kv.mget(["key", "key"])), f"{what}: {turn}") != [1, 1]:
+            raise Violation(f"{what}: {turn} got something else")
+    await_result(start(kv.close), f"{what}: closing")
 
 
 def interrupt(kv: Client, line: Line) -> None:
@@ -125,7 +125,7 @@ def interrupt(kv: Client, line: Line) -> None:
     except KeyboardInterrupt:
         pass
     except Exception as error:
-        raise Found(f"interrupted at {line.where}: the call raised {error!r}") from error
+        raise Violation(f"interrupted at {line.where}: the call raised {error!r}") from error
 
 
 # --- schedules: each is tried with every line -----------------------------------------------------------------------
@@ -137,7 +137,7 @@ def interrupted_alone(endpoint: str, number: int) -> bool:
     kv.put("key", 1)
     line = Line(number, EVERYTHING, KeyboardInterrupt())
     interrupt(kv, line)
-    works(kv, f"interrupted at {line.where}")
+    check_usable(kv, f"interrupted at {line.where}")
     return bool(line.where)
 
 
@@ -155,13 +155,13 @@ def interrupted_among_others(endpoint: str, number: int) -> bool:
         kv.wait("never", timeout_s=0.01)
 
     others = [start(use), start(use), start(look)]
-    line = Line(number, HOST, KeyboardInterrupt())
+    line = Line(number, RUNTIME, KeyboardInterrupt())
     interrupt(kv, line)
     stop.set()
     for other in others:
-        ended(other, f"interrupted at {line.where}: another thread", TimedOut)
-    works(kv, f"interrupted at {line.where}")
-    return number < HOST_LINES
+        await_result(other, f"interrupted at {line.where}: another thread", TimedOut)
+    check_usable(kv, f"interrupted at {line.where}")
+    return number < RUNTIME_LINES
 
 
 def interrupted_watching(endpoint: str, number: int) -> bool:
@@ -171,7 +171,7 @@ def interrupted_watching(endpoint: str, number: int) -> bool:
         kv.put("key", 1)
         events = kv.watch("key")
         written = [writer.put("key", 1).version for _ in range(3)]
-        line = Line(number, HOST | {zkv.client.watch.__file__}, KeyboardInterrupt())
+        line = Line(number, RUNTIME | {zkv.client.watch.__file__}, KeyboardInterrupt())
         seen = []
         try:
             with line:
@@ -182,14 +182,14 @@ def interrupted_watching(endpoint: str, number: int) -> bool:
         what = f"interrupted at {line.where}"
         written.append(writer.put("key", 1).version)
         for turn in range(len(written)):
-            seen.append(ended(start(lambda: events.poll(1.0)), f"{what}: event {turn} afterwards"))
+            seen.append(await_result(start(lambda: events.poll(1.0)), f"{what}: event {turn} afterwards"))
             if seen[-1] is not None and seen[-1].version == written[-1]:
                 break
         versions = [event.version for event in seen if event is not None]
         if versions != written[-len(versions) :] or len(versions) < (len(written) if not line.where else 1):
-            raise Found(f"{what}: {written} were written, {versions} were told")
-        ended(start(events.close), f"{what}: closing the watch")
-        works(kv, what)
+            raise Violation(f"{what}: {written} were written, {versions} were told")
+        await_result(start(events.close), f"{what}: closing the watch")
+        check_usable(kv, what)
     return bool(line.where)
 
 
@@ -197,17 +197,17 @@ def overtaken(endpoint: str, number: int) -> bool:
     """A thread is held at a line of its call while others come; one of them may have to wait for it."""
     kv = Client(endpoint, timeout_s=1.0)
     kv.put("key", 1)
-    line = Line(number, HOST)
+    line = Line(number, RUNTIME)
     held = start(lambda: kv.get("key"), line)
     line.reached.wait()
     first = start(lambda: kv.get("key"))
-    wait([first], LOOK_S)
+    wait([first], BLOCKED_S)
     second = start(lambda: kv.get("key"))
-    line.go_on.set()
+    line.resume.set()
     for future, name in ((held, "the held call"), (first, "the first other"), (second, "the second other")):
         # A call that is held beyond its deadline may time out, but none is held for so long here.
-        ended(future, f"held at {line.where}: {name}")
-    works(kv, f"held at {line.where}")
+        await_result(future, f"held at {line.where}: {name}")
+    check_usable(kv, f"held at {line.where}")
     return bool(line.where)
 
 
@@ -217,19 +217,19 @@ def closed_meanwhile(endpoint: str, number: int) -> bool:
     for step in range(20):
         kv = Client(endpoint, timeout_s=1.0)
         kv.put("key", 1)
-        line, closing = Line(number, HOST), Line(step, HOST)
+        line, closing = Line(number, RUNTIME), Line(step, RUNTIME)
         held = start(lambda kv=kv: kv.get("key"), line)  # type: ignore[misc]
         line.reached.wait()
         closer = start(kv.close, closing)
-        closing.reached.wait(LOOK_S)
-        line.go_on.set()
+        closing.reached.wait(BLOCKED_S)
+        line.resume.set()
         stuck = not closing.reached.is_set()
         if not stuck:
-            wait([held], LOOK_S)
-        closing.go_on.set()
+            wait([held], BLOCKED_S)
+        closing.resume.set()
         what = f"held at {line.where}, closed up to {closing.where or 'where it waits'}"
-        ended(held, f"{what}: the call", ClosedError)
-        ended(closer, f"{what}: closing")
+        await_result(held, f"{what}: the call", ClosedError)
+        await_result(closer, f"{what}: closing")
         reached = reached or bool(line.where)
         if not closing.where or stuck:
             break  # closing was done, or waited for the held thread, as it would at all later lines
@@ -245,8 +245,8 @@ def loop_ended(endpoint: str, number: int) -> bool:
     loop.call_soon(loop.stop)
     loop.run_forever()
     loop.close()
-    ended(start(lambda: asyncio.run(kv.put("key", 3))), "a call in the second loop")
-    ended(start(lambda: asyncio.run(kv.close())), "closing in a third loop")
+    await_result(start(lambda: asyncio.run(kv.put("key", 3))), "a call in the second loop")
+    await_result(start(lambda: asyncio.run(kv.close())), "closing in a third loop")
     return left.done()
 
 
@@ -266,7 +266,7 @@ def forked(endpoint: str, number: int) -> bool:
         os._exit(kv._connection.core.client == parent)
     status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     if status:
-        raise Found("the child hangs" if status == -signal.SIGALRM else "the child has the identity of its parent")
+        raise Violation("the child hangs" if status == -signal.SIGALRM else "the child has the identity of its parent")
     asyncio.run(kv.put("key", 3))
     asyncio.run(kv.close())
     return False
@@ -291,7 +291,7 @@ def main() -> int:
         try:
             if not schedule(endpoint, number):
                 break
-        except Found as found:
+        except Violation as found:
             sys.stderr.write(f"{name}, line {number}: {found}\n")
             return 1
     return 0

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.process.client.front_ends import Ask, Face, Script, ask
+from tests.process.client.front_ends import FrontEnd, Script, ScriptCall, script_call
 from tests.process.support import eventually
 from zkv import Client, LocalCluster, LockLost, TimedOut, UsageError
 from zkv.client.recipes.locks import Lock
@@ -25,7 +25,7 @@ def held(lock: Lock) -> bool:
 
 
 @pytest.fixture
-def other(face: Face, cluster: LocalCluster) -> Iterator[Client]:
+def other(face: FrontEnd, cluster: LocalCluster) -> Iterator[Client]:
     """A second client, as in another process."""
     with face.open(cluster.manager, timeout_s=30.0) as client:
         yield client
@@ -43,19 +43,19 @@ def test_waiting_for_what_is_there(kv: Client) -> None:
     kv.wait([])
 
 
-def test_waiting_for_what_comes(kv: Client, face: Face) -> None:
+def test_waiting_for_what_comes(kv: Client, face: FrontEnd) -> None:
     done: list[str] = []
 
     def waiting() -> Script[None]:
-        yield ask("wait", [f"key{number}" for number in range(5)], timeout_s=FOR_EVER_S)
+        yield script_call("wait", [f"key{number}" for number in range(5)], timeout_s=FOR_EVER_S)
         done.append("waited")
 
     def putting() -> Script[None]:
         for number in range(5):
             with pytest.raises(TimedOut):  # a pause
-                yield ask("wait", "no such key", timeout_s=0.02)
+                yield script_call("wait", "no such key", timeout_s=0.02)
             done.append("put")
-            yield ask("put", f"key{number}", number)
+            yield script_call("put", f"key{number}", number)
 
     face.run(kv, [waiting(), putting()])
     assert done == [*["put"] * 5, "waited"]
@@ -192,21 +192,21 @@ def test_misuse_of_locks(kv: Client) -> None:
 
 
 @pytest.mark.parametrize("shared", [False, True])
-def test_a_lock_excludes(kv: Client, face: Face, shared: bool) -> None:
+def test_a_lock_excludes(kv: Client, face: FrontEnd, shared: bool) -> None:
     """Scripts read a count and write it back under a lock, so none is lost; with one lock object, and with many."""
     locks: list[Any] = []
 
-    def of(method: Any, *arguments: Any) -> Ask:
+    def of(method: Any, *arguments: Any) -> ScriptCall:
         return lambda _: method(*arguments)
 
     def counting() -> Script[list[int]]:
         tokens = []
         for _ in range(5):
-            locks.append((yield ask("lock", "count", ttl_s=FOR_EVER_S)))
+            locks.append((yield script_call("lock", "count", ttl_s=FOR_EVER_S)))
             lock = locks[0 if shared else -1]
             tokens.append((yield of(lock.acquire, FOR_EVER_S)))
-            count = yield ask("get", "count", 0)
-            yield ask("put", "count", count + 1)
+            count = yield script_call("get", "count", 0)
+            yield script_call("put", "count", count + 1)
             yield of(lock.release)
         return tokens
 

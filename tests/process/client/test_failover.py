@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.process.client.front_ends import Ask, Face, Script, ask
+from tests.process.client.front_ends import FrontEnd, Script, ScriptCall, script_call
 from tests.process.support import WAIT_S, eventually
 from zkv import Client, LocalCluster, PutResult, ShardUnavailable, TimedOut, ZkvError
 from zkv.core.shardmap import shard_of
@@ -91,7 +91,7 @@ def putting(storm: Storm) -> Script[Check]:
     number = 0
     while storm.rages("put"):
         key = f"put{number % 20}"
-        result = yield ask("put", key, number)
+        result = yield script_call("put", key, number)
         assert key not in stored or result.version > stored[key][1].version
         stored[key] = number, result
         number += 1
@@ -109,9 +109,9 @@ def putting_many(storm: Storm) -> Script[Check]:
     keys, number = [f"mput{place}" for place in range(100)], 0
     while storm.rages("mput"):
         number += 1
-        results = yield ask("mput", dict.fromkeys(keys, number))
+        results = yield script_call("mput", dict.fromkeys(keys, number))
         assert all(type(result) is PutResult for result in results)
-        assert (yield ask("mget", keys, read=("primary", "any")[number % 2])) == [number] * 100
+        assert (yield script_call("mget", keys, read=("primary", "any")[number % 2])) == [number] * 100
 
     def check(kv: Client) -> None:
         assert kv.mget(keys) == [number] * 100
@@ -123,7 +123,7 @@ def counting(storm: Storm, name: str, sums: list[int], unknown: list[ZkvError]) 
     """Several of these scripts count in one key."""
     while storm.rages(name):
         try:
-            sums.append((yield ask("incr", "count")))
+            sums.append((yield script_call("incr", "count")))
         except TimedOut as error:
             unknown.append(error)
 
@@ -140,7 +140,7 @@ def appending(storm: Storm) -> Script[Check]:
     while storm.rages("append"):
         words.append(f"{len(words)} ")
         length += len(words[-1])
-        assert (yield ask("append", "log", words[-1])) == length
+        assert (yield script_call("append", "log", words[-1])) == length
 
     def check(kv: Client) -> None:
         assert kv.get("log") == "".join(words)
@@ -151,9 +151,9 @@ def appending(storm: Storm) -> Script[Check]:
 def chaining(storm: Storm, name: str, links: list[int]) -> Script[Check]:
     """Several of these scripts add links to one chain by `cas`; one that is not the first tries again."""
     while storm.rages(name):
-        entry = yield ask("entry", "chain")
+        entry = yield script_call("entry", "chain")
         last, version = (0, 0) if entry is None else (entry.value, entry.version)
-        if (yield ask("cas", "chain", last + 1, version=version)) is not None:
+        if (yield script_call("cas", "chain", last + 1, version=version)) is not None:
             links.append(last + 1)
 
     def check(kv: Client) -> None:
@@ -165,7 +165,7 @@ def chaining(storm: Storm, name: str, links: list[int]) -> Script[Check]:
 def swapping(storm: Storm) -> Script[Check]:
     number = 0
     while storm.rages("getset"):
-        assert (yield ask("getset", "baton", number + 1, 0)) == number
+        assert (yield script_call("getset", "baton", number + 1, 0)) == number
         number += 1
 
     def check(kv: Client) -> None:
@@ -176,13 +176,13 @@ def swapping(storm: Storm) -> Script[Check]:
 
 def coming_and_going(storm: Storm) -> Script[Check]:
     while storm.rages("put and delete"):
-        assert (yield ask("put", "guest", 1, if_absent=True)) is not None
-        assert (yield ask("put", "guest", 2, if_absent=True)) is None
-        written = yield ask("put", "guest", 3, if_present=True)
-        assert (yield ask("delete", "guest", if_version=written.version)) is not None
-        assert (yield ask("put", "guest", 4, if_present=True)) is None
-        assert not (yield ask("delete", "guest")).existed
-        assert not (yield ask("exists", "guest"))
+        assert (yield script_call("put", "guest", 1, if_absent=True)) is not None
+        assert (yield script_call("put", "guest", 2, if_absent=True)) is None
+        written = yield script_call("put", "guest", 3, if_present=True)
+        assert (yield script_call("delete", "guest", if_version=written.version)) is not None
+        assert (yield script_call("put", "guest", 4, if_present=True)) is None
+        assert not (yield script_call("delete", "guest")).existed
+        assert not (yield script_call("exists", "guest"))
 
     def check(kv: Client) -> None:
         assert kv.get("guest") is None
@@ -193,9 +193,9 @@ def coming_and_going(storm: Storm) -> Script[Check]:
 def deleting_many(storm: Storm) -> Script[Check]:
     keys = [f"many{place}" for place in range(30)]
     while storm.rages("mdelete"):
-        yield ask("mput", dict.fromkeys(keys, 1))
-        assert all(result.existed for result in (yield ask("mdelete", keys)))
-        assert not any(result.existed for result in (yield ask("mdelete", keys)))
+        yield script_call("mput", dict.fromkeys(keys, 1))
+        assert all(result.existed for result in (yield script_call("mdelete", keys)))
+        assert not any(result.existed for result in (yield script_call("mdelete", keys)))
 
     def check(kv: Client) -> None:
         assert kv.keys("many") == []
@@ -237,15 +237,15 @@ def piping(storm: Storm) -> Script[Check]:
 def locking(storm: Storm, name: str, tokens: list[int]) -> Script[Check]:
     """Several of these scripts count in one key under a lock, by reading the count and writing it back."""
 
-    def of(method: Any, *arguments: Any) -> Ask:
+    def of(method: Any, *arguments: Any) -> ScriptCall:
         return lambda _: method(*arguments)
 
     while storm.rages(name):
-        lock: Any = yield ask("lock", "storm", ttl_s=60.0)
+        lock: Any = yield script_call("lock", "storm", ttl_s=60.0)
         tokens.append((yield of(lock.acquire)))
-        count = yield ask("get", "locked", 0)
+        count = yield script_call("get", "locked", 0)
         yield of(lock.renew)
-        yield ask("put", "locked", count + 1)
+        yield script_call("put", "locked", count + 1)
         yield of(lock.release)
 
     def check(kv: Client) -> None:
@@ -257,13 +257,13 @@ def locking(storm: Storm, name: str, tokens: list[int]) -> Script[Check]:
 
 def looking(storm: Storm) -> Script[Check]:
     keys = {f"static{place}" for place in range(200)}
-    yield ask("mput", dict.fromkeys(keys, 0))
+    yield script_call("mput", dict.fromkeys(keys, 0))
     last = 0
     while storm.rages("look"):
-        assert set((yield ask("keys", "static"))) == keys
-        yield ask("wait", list(keys))
+        assert set((yield script_call("keys", "static"))) == keys
+        yield script_call("wait", list(keys))
         for read in ("any", "primary"):
-            count = yield ask("get", "count", 0, read=read)
+            count = yield script_call("get", "count", 0, read=read)
             assert count >= last  # no read shows less than an earlier one
             last = count
 
@@ -273,7 +273,7 @@ def looking(storm: Storm) -> Script[Check]:
     return check
 
 
-def test_every_method_in_a_storm(face: Face) -> None:
+def test_every_method_in_a_storm(face: FrontEnd) -> None:
     """One client works on while nodes are killed, paused and resumed, and each write takes effect once."""
     sums: list[int] = []
     unknown: list[ZkvError] = []
@@ -307,7 +307,7 @@ def test_every_method_in_a_storm(face: Face) -> None:
 # --- nobody can answer ---------------------------------------------------------------------------------------------
 
 
-def test_errors_say_what_is_known(face: Face) -> None:
+def test_errors_say_what_is_known(face: FrontEnd) -> None:
     """Without a second copy: keys of a node that is paused time out, and those of one that is dead are gone."""
     with LocalCluster(nodes=2, replicas=1, shards=16) as cluster, face.open(cluster.manager, timeout_s=WAIT_S) as kv:
         keys = [f"key{number}" for number in range(50)]
@@ -323,11 +323,11 @@ def test_errors_say_what_is_known(face: Face) -> None:
 
 
 def _time_out(kv: Client, lost: list[str], kept: list[str], endpoint: str) -> None:
-    writes: list[Ask] = [
-        ask("put", lost[0], 1),
-        ask("incr", lost[0]),
+    writes: list[ScriptCall] = [
+        script_call("put", lost[0], 1),
+        script_call("incr", lost[0]),
     ]  # (not all of them: after a while the node is taken for dead)
-    for what, unknown in [(ask("get", lost[0], timeout_s=0.1), False), *((write, True) for write in writes)]:
+    for what, unknown in [(script_call("get", lost[0], timeout_s=0.1), False), *((write, True) for write in writes)]:
         with pytest.raises(TimedOut) as raised:
             what(_Hasty(kv))
         error = raised.value
@@ -353,18 +353,18 @@ class _Hasty:
 
 def _lose(kv: Client, lost: list[str], kept: list[str]) -> None:
     for what in (
-        ask("get", lost[0]),
-        ask("entry", lost[0]),
-        ask("exists", lost[0]),
-        ask("put", lost[0], 1),
-        ask("cas", lost[0], 1, version=0),
-        ask("getset", lost[0], 1),
-        ask("delete", lost[0]),
-        ask("incr", lost[0]),
-        ask("append", lost[0], "a"),
-        ask("keys"),
-        ask("wait", [kept[0], lost[0]]),
-        ask("mget", [kept[0], lost[0]]),
+        script_call("get", lost[0]),
+        script_call("entry", lost[0]),
+        script_call("exists", lost[0]),
+        script_call("put", lost[0], 1),
+        script_call("cas", lost[0], 1, version=0),
+        script_call("getset", lost[0], 1),
+        script_call("delete", lost[0]),
+        script_call("incr", lost[0]),
+        script_call("append", lost[0], "a"),
+        script_call("keys"),
+        script_call("wait", [kept[0], lost[0]]),
+        script_call("mget", [kept[0], lost[0]]),
     ):
         with pytest.raises(ShardUnavailable) as raised:
             what(kv)

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.process.client.front_ends import Face
+from tests.process.client.front_ends import FrontEnd
 from zkv import Client, DeleteResult, Entry, LocalCluster, PutResult, TooLarge, UsageError, WrongType
 
 pytestmark = pytest.mark.process
@@ -74,7 +74,7 @@ def test_keys_that_can_be(kv: Client, key: str | bytes) -> None:
 
 @pytest.mark.parametrize("options", [{"read": "any"}, {"read": "any", "hedge": True}, {"read": "any", "sticky": True}])
 def test_any_replica_shows_what_was_written(
-    kv: Client, face: Face, cluster: LocalCluster, options: dict[str, Any]
+    kv: Client, face: FrontEnd, cluster: LocalCluster, options: dict[str, Any]
 ) -> None:
     with face.open(cluster.manager, timeout_s=30.0, **options) as reader:
         for number in range(50):
@@ -89,7 +89,7 @@ def test_any_replica_shows_what_was_written(
         assert reader.get("missing", 0) == 0
 
 
-def test_stale_reads_show_what_was_committed(kv: Client, face: Face, cluster: LocalCluster) -> None:
+def test_stale_reads_show_what_was_committed(kv: Client, face: FrontEnd, cluster: LocalCluster) -> None:
     versions = [kv.put("key", number).version for number in range(20)]
     with face.open(cluster.manager, timeout_s=30.0, read="stale", hedge=True, sticky=True) as reader:
         for _ in range(50):
@@ -252,7 +252,7 @@ def test_append_of_too_much(kv: Client) -> None:
     assert kv.mdelete(["data", "text"])[0].existed
 
 
-def test_acknowledgement_levels(kv: Client, face: Face, cluster: LocalCluster) -> None:
+def test_acknowledgement_levels(kv: Client, face: FrontEnd, cluster: LocalCluster) -> None:
     assert kv.put("key", 1, ack="primary").version > 0
     assert kv.incr("key", ack="all") == 2
     assert kv.append("text", "a", ack="primary") == 1
@@ -266,7 +266,7 @@ def test_acknowledgement_levels(kv: Client, face: Face, cluster: LocalCluster) -
 # --- raw -----------------------------------------------------------------------------------------------------------
 
 
-def test_raw_clients(kv: Client, face: Face, cluster: LocalCluster) -> None:
+def test_raw_clients(kv: Client, face: FrontEnd, cluster: LocalCluster) -> None:
     with face.open(cluster.manager, timeout_s=30.0, raw=True) as raw:
         for value in (b"bytes", bytearray(b"bytes"), memoryview(b"bytes")):
             raw.put("key", value)
@@ -293,7 +293,7 @@ def test_raw_clients(kv: Client, face: Face, cluster: LocalCluster) -> None:
         assert read.result() == b"piped"
 
 
-def test_locks_of_raw_clients(kv: Client, face: Face, cluster: LocalCluster) -> None:
+def test_locks_of_raw_clients(kv: Client, face: FrontEnd, cluster: LocalCluster) -> None:
     with face.open(cluster.manager, timeout_s=30.0, raw=True) as raw:
         with raw.lock("job", ttl_s=60) as lock:
             assert lock.held

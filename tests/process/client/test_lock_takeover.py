@@ -7,7 +7,7 @@ import pytest
 
 from tests.process.support import eventually
 from zkv import LockLost, TimedOut
-from zkv.client.recipes.lock_stamp import LIFE_MS
+from zkv.client.recipes.lock_stamp import STAMP_TTL_MS
 
 pytestmark = pytest.mark.process
 
@@ -21,7 +21,7 @@ def attempt(kv, timeout_s=0):
 
 
 def age_stamp(kv, age_s):
-    assert kv.touch(STAMP, LIFE_MS / 1000 - age_s)
+    assert kv.touch(STAMP, STAMP_TTL_MS / 1000 - age_s)
 
 
 @pytest.mark.parametrize("timeout_s", [0, 1e-6, timedelta(milliseconds=10)])

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.process.client.front_ends import Face
+from tests.process.client.front_ends import FrontEnd
 from zkv import Client, DeleteResult, LocalCluster, Map, PutResult, TooLarge, UsageError, WrongType
 
 pytestmark = pytest.mark.process
@@ -175,7 +175,7 @@ def test_a_mistake_leaves_the_rest_of_a_pipeline_as_it_is(kv: Client) -> None:
 
 
 def test_a_pipeline_of_a_client_that_reads_anywhere_reads_what_it_wrote(
-    kv: Client, face: Face, cluster: LocalCluster
+    kv: Client, face: FrontEnd, cluster: LocalCluster
 ) -> None:
     with face.open(cluster.manager, timeout_s=30.0, read="stale") as reader:
         for number in range(50):

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.process.client.front_ends import Face
+from tests.process.client.front_ends import FrontEnd
 from tests.process.support import WAIT_S
 from zkv import LocalCluster, OutOfMemory, PutResult
 
@@ -17,7 +17,7 @@ VALUE = bytes(200_000)
 LIMIT_BYTES = 8 * 2**20
 
 
-def test_a_node_without_room(face: Face) -> None:
+def test_a_node_without_room(face: FrontEnd) -> None:
     with (
         LocalCluster(nodes=1, replicas=1, shards=16, memory_limit=LIMIT_BYTES) as cluster,
         face.open(cluster.manager, timeout_s=WAIT_S) as kv,

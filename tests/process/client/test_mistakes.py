@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from tests.process.client.front_ends import Face
+from tests.process.client.front_ends import FrontEnd
 from zkv import Client, ClosedError, LocalCluster, ManagerUnreachable, TooLarge, UsageError
-from zkv.core.settings import KEY_BYTES_MOST, VALUE_BYTES_MOST
+from zkv.core.settings import MAX_KEY_BYTES, MAX_VALUE_BYTES
 
 pytestmark = pytest.mark.process
 
@@ -30,11 +30,11 @@ MISTAKES: dict[str, Callable[[Any], Any]] = {
     "key of another type": lambda kv: kv.get(5),
     "key None": lambda kv: kv.put(None, 1),
     "key bytearray": lambda kv: kv.delete(bytearray(b"key")),
-    "key too long for any cluster": lambda kv: kv.incr("k" * (KEY_BYTES_MOST + 1)),
-    "key too long as UTF-8": lambda kv: kv.exists("ü" * (KEY_BYTES_MOST // 2 + 1)),
+    "key too long for any cluster": lambda kv: kv.incr("k" * (MAX_KEY_BYTES + 1)),
+    "key too long as UTF-8": lambda kv: kv.exists("ü" * (MAX_KEY_BYTES // 2 + 1)),
     "key that is no Unicode": lambda kv: kv.entry("\ud800"),
     "value of another type": lambda kv: kv.put("key", range(2)),
-    "value too large for any cluster": lambda kv: kv.put("key", bytes(VALUE_BYTES_MOST + 1)),
+    "value too large for any cluster": lambda kv: kv.put("key", bytes(MAX_VALUE_BYTES + 1)),
     "value in mput": lambda kv: kv.mput({"key": 1, "other": object()}),
     "two conditions": lambda kv: kv.put("key", 1, if_absent=True, if_present=True),
     "a condition and a version": lambda kv: kv.put("key", 1, if_absent=True, if_version=0),
@@ -97,12 +97,12 @@ def test_mistakes_are_told_and_nothing_is_sent(kv: Client, mistake: str) -> None
 @pytest.mark.parametrize(
     "options", [{"timeout_s": 0}, {"timeout_s": 121}, {"timeout_s": "5"}, {"read": "nearest"}, {"ack": "none"}]
 )
-def test_options_that_cannot_be(face: Face, cluster: LocalCluster, options: dict[str, Any]) -> None:
+def test_options_that_cannot_be(face: FrontEnd, cluster: LocalCluster, options: dict[str, Any]) -> None:
     with pytest.raises(UsageError, match=next(iter(options))), face.open(cluster.manager, **options):
         pass
 
 
-def test_an_endpoint_that_is_none(face: Face) -> None:
+def test_an_endpoint_that_is_none(face: FrontEnd) -> None:
     with pytest.raises(UsageError, match="nonsense"), face.open("nonsense") as kv:
         kv.get("key")
 
@@ -134,7 +134,7 @@ def _stats(kv: Client) -> Any:
     return kv.stats()
 
 
-def test_nobody_answers(face: Face, silent: str) -> None:
+def test_nobody_answers(face: FrontEnd, silent: str) -> None:
     with face.open(silent, timeout_s=0.02) as kv:
         for name, ask in EVERYTHING.items():
             with pytest.raises(ManagerUnreachable) as raised:

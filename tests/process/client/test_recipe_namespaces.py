@@ -5,7 +5,7 @@ from contextlib import ExitStack
 import pytest
 
 from zkv import Client, TimedOut, UsageError
-from zkv.client.recipes.lock_stamp import LIFE_MS
+from zkv.client.recipes.lock_stamp import STAMP_TTL_MS
 
 pytestmark = pytest.mark.process
 
@@ -21,7 +21,7 @@ def clients(cluster):
 
 def test_lock_and_its_stamp_are_per_namespace(clients):
     tokens = [kv.lock("job", ttl_s=600).acquire(0) for kv in clients]
-    clients[0].touch("zkv:held:job", LIFE_MS / 1000 - 700)
+    clients[0].touch("zkv:held:job", STAMP_TTL_MS / 1000 - 700)
     for kv in clients[1:]:
         with pytest.raises(TimedOut):
             kv.lock("job").acquire(0)

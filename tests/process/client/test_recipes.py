@@ -198,7 +198,7 @@ def test_neither_a_refusal_nor_a_cancellation_nor_a_renewal_costs_anything() -> 
         with next(jobs) as job:
             jobs.extend(job, hide_s=600)
             time.sleep(0.2)
-            job._stop()  # as if it stood still
+            job._stop_extending()  # as if it stood still
             assert jobs.take(0.2) is None
         asyncio.run(cancel_at_each_step(cluster.manager))
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from tests.process.client.front_ends import Face
+from tests.process.client.front_ends import FrontEnd
 from tests.process.support import WAIT_S, eventually
 from zkv import AsyncClient, Client, LocalCluster, LockLost, ManagerUnreachable, Unavailable, WatchLost, ZkvError
 
@@ -166,7 +166,7 @@ def test_a_manager_that_is_far_away(port: int) -> None:
 # --- nobody is there -----------------------------------------------------------------------------------------------
 
 
-def test_nobody_is_there_and_nobody_has_to_wait_for_him(face: Face, port: int) -> None:
+def test_nobody_is_there_and_nobody_has_to_wait_for_him(face: FrontEnd, port: int) -> None:
     with face.open(f"tcp://127.0.0.1:{port}", timeout_s=WAIT_S) as kv:
         start = time.monotonic()
         for _ in range(20):

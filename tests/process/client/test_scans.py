@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.process.client.front_ends import Awaited, Face
+from tests.process.client.front_ends import Awaited, FrontEnd
 from tests.process.support import WAIT_S
 from zkv import Client, Entry, LocalCluster, Map, TooLarge, UsageError
 from zkv.client.scan import ShardPage
@@ -90,7 +90,7 @@ def test_a_scan_that_is_left_and_one_that_goes_on_while_keys_change(kv: Client) 
 
 
 @pytest.mark.slow
-def test_every_key_that_lives_is_seen_once_while_nodes_die_and_shards_move(face: Face) -> None:
+def test_every_key_that_lives_is_seen_once_while_nodes_die_and_shards_move(face: FrontEnd) -> None:
     with LocalCluster(nodes=5, replicas=3, shards=64) as cluster, face.open(cluster.manager, timeout_s=WAIT_S) as kv:
         keys = {f"key{number}" for number in range(MANY)}
         kv.mput(dict.fromkeys(keys, 1))

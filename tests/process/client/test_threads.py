@@ -23,7 +23,7 @@ from typing import Any
 
 import pytest
 
-from tests.process.client.front_ends import Face, Script, ask
+from tests.process.client.front_ends import FrontEnd, Script, script_call
 from tests.process.support import WAIT_S, eventually
 from zkv import (
     AsyncClient,
@@ -38,7 +38,7 @@ from zkv import (
     WrongType,
     ZkvError,
 )
-from zkv.runtime.client.shared_connections import connected
+from zkv.runtime.client.shared_connections import open_connection
 from zkv.runtime.client.sync_connection import Connection
 
 pytestmark = [
@@ -87,19 +87,19 @@ def threads(count: int = THREADS) -> Iterator[ThreadPoolExecutor]:
 
 
 @pytest.mark.parametrize("users", [THREADS, 256])
-def test_everybody_gets_his_own_results(kv: Client, face: Face, users: int) -> None:
+def test_everybody_gets_his_own_results(kv: Client, face: FrontEnd, users: int) -> None:
     rounds = 768 // users
 
     def user(number: int) -> Script[list[int]]:
         totals = []
         for turn in range(rounds):
             mine = f"{number}:{turn}"
-            yield ask("put", mine, mine)
-            assert (yield ask("get", mine)) == mine
-            assert (yield ask("mget", [mine, "missing"])) == [mine, None]
-            totals.append((yield ask("incr", "total")))
-            assert (yield ask("append", mine, "!")) == len(mine) + 1
-            assert (yield ask("delete", mine)).existed
+            yield script_call("put", mine, mine)
+            assert (yield script_call("get", mine)) == mine
+            assert (yield script_call("mget", [mine, "missing"])) == [mine, None]
+            totals.append((yield script_call("incr", "total")))
+            assert (yield script_call("append", mine, "!")) == len(mine) + 1
+            assert (yield script_call("delete", mine)).existed
         return totals
 
     totals = face.run(kv, [user(number) for number in range(users)])
@@ -108,10 +108,10 @@ def test_everybody_gets_his_own_results(kv: Client, face: Face, users: int) -> N
     assert kv.keys() == ["total"]
 
 
-def test_what_many_ask_for_travels_together(kv: Client, face: Face) -> None:
+def test_what_many_ask_for_travels_together(kv: Client, face: FrontEnd) -> None:
     def user(number: int) -> Script[None]:
         for turn in range(20):
-            yield ask("put", f"{number}:{turn}", turn)
+            yield script_call("put", f"{number}:{turn}", turn)
 
     kv.locate("key")
     before = kv.stats()
@@ -121,13 +121,13 @@ def test_what_many_ask_for_travels_together(kv: Client, face: Face) -> None:
     assert after["requests"] - before.get("requests", 0) < 64 * 20
 
 
-def test_errors_are_those_of_who_made_the_mistake(kv: Client, face: Face) -> None:
+def test_errors_are_those_of_who_made_the_mistake(kv: Client, face: FrontEnd) -> None:
     kv.put("text", "a")
 
     def clumsy() -> Script[int]:
         errors = 0
         for _ in range(30):
-            for mistake in (ask("incr", "text"), ask("put", "text", object()), ask("get", 5)):
+            for mistake in (script_call("incr", "text"), script_call("put", "text", object()), script_call("get", 5)):
                 try:
                     yield mistake
                 except (WrongType, UsageError):
@@ -136,19 +136,19 @@ def test_errors_are_those_of_who_made_the_mistake(kv: Client, face: Face) -> Non
 
     def careful(number: int) -> Script[int]:
         for _ in range(30):
-            total: int = yield ask("incr", f"n{number}")
+            total: int = yield script_call("incr", f"n{number}")
         return total
 
     assert face.run(kv, [clumsy(), *(careful(number) for number in range(6)), clumsy()]) == [90, *[30] * 6, 90]
 
 
-def test_deadlines_are_those_of_who_set_them(face: Face, silent: str) -> None:
+def test_deadlines_are_those_of_who_set_them(face: FrontEnd, silent: str) -> None:
     """A call that times out leaves the others waiting, even if its thread was the leader (see `zkv.runtime.client.sync_connection`)."""
     order: list[float] = []
 
     def user(timeout_s: float) -> Script[None]:
         with pytest.raises(ManagerUnreachable, match=f"{timeout_s:g} s|no manager answers"):
-            yield ask("get", "key", timeout_s=timeout_s)
+            yield script_call("get", "key", timeout_s=timeout_s)
         order.append(timeout_s)
 
     timeouts_s = [0.1, 0.7, 0.3, 0.5]
@@ -303,7 +303,7 @@ def test_an_interrupt_while_connecting_is_what_the_caller_gets(
     for turn in range(400):
         with suppress(Interrupted):
             alarm(0.00005 + 0.000002 * turn)
-            connected(Connection, cluster.manager, subscribe=True, hedging=True, sticky=False).close()
+            open_connection(Connection, cluster.manager, subscribe=True, hedging=True, sticky=False).close()
             time.sleep(0.01)  # it has come by now; a few are lost in finalizers
     assert files() == before
 

@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 
-from tests.process.client.front_ends import ask
+from tests.process.client.front_ends import script_call
 from zkv import AsyncClient, Client, LocalCluster, TimedOut, UsageError, WrongType
 
 pytestmark = pytest.mark.process
@@ -45,7 +45,7 @@ def test_concurrent_updates_each_take_effect_once(face, kv):
     def script():
         results = []
         for _ in range(10):
-            results.append((yield ask("update", "count", lambda count: count + 1, default=0)))  # noqa: PERF401
+            results.append((yield script_call("update", "count", lambda count: count + 1, default=0)))  # noqa: PERF401
         return results
 
     results = face.run(kv, [script() for _ in range(5)])

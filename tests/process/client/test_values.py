@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.process.client.front_ends import Face
+from tests.process.client.front_ends import FrontEnd
 from tests.unit.values.test_types import BERLIN, Color, Point, Topic, User
 from zkv import Client, LocalCluster, PutResult, TooLarge, UsageError, WrongType, ZkvError
 from zkv.codecs import PickleCodec
@@ -57,7 +57,7 @@ def test_keys_that_are_str_by_inheritance(kv: Client) -> None:
     kv.wait([Topic.NEWS])
 
 
-def test_a_codec_is_for_what_has_no_type(kv: Client, face: Face, cluster: LocalCluster) -> None:
+def test_a_codec_is_for_what_has_no_type(kv: Client, face: FrontEnd, cluster: LocalCluster) -> None:
     words = Counter("abb")
     with face.open(cluster.manager, timeout_s=30.0, codec=PickleCodec()) as other:
         with other.watch("") as events:
@@ -79,7 +79,7 @@ def test_a_codec_is_for_what_has_no_type(kv: Client, face: Face, cluster: LocalC
 
 
 @pytest.mark.parametrize(("codec", "raw"), [(PickleCodec(), True), (PickleCodec, False), ("pickle", False)])
-def test_what_is_no_codec(face: Face, codec: Any, raw: bool) -> None:
+def test_what_is_no_codec(face: FrontEnd, codec: Any, raw: bool) -> None:
     with pytest.raises(UsageError, match="codec"), face.open("tcp://127.0.0.1:1", codec=codec, raw=raw):
         pass
 

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import pytest
 
-from tests.process.client.front_ends import Face
+from tests.process.client.front_ends import FrontEnd
 from tests.process.support import WAIT_S, eventually
 from zkv import Client, ClosedError, Event, LocalCluster, UsageError, WatchLost, WrongType, ZkvError
 from zkv.client.watch import Watch
@@ -170,7 +170,7 @@ def test_the_position_of_another_cluster(kv: Client) -> None:
             pass
 
 
-def test_a_history_that_is_gone(face: Face) -> None:
+def test_a_history_that_is_gone(face: FrontEnd) -> None:
     """A watch that was not read for long, or goes on from an old position, raises WatchLost. A new one works."""
     with (
         LocalCluster(nodes=2, replicas=2, shards=16, history_bytes=10_000) as cluster,
@@ -209,7 +209,7 @@ def test_a_slow_consumer_gets_everything(kv: Client, other: Client) -> None:
     assert sorted(event.value for event in seen) == list(range(5001))
 
 
-def test_a_value_that_cannot_be_read_is_skipped(face: Face, cluster: LocalCluster, other: Client) -> None:
+def test_a_value_that_cannot_be_read_is_skipped(face: FrontEnd, cluster: LocalCluster, other: Client) -> None:
     with face.open(cluster.manager, timeout_s=WAIT_S, raw=True) as raw, raw.watch("raw:") as events:
         other.put("raw:1", b"bytes")
         assert told(next_of(events, 1)) == [("put", "raw:1", b"bytes")]
@@ -241,7 +241,7 @@ def test_closing_a_watch(kv: Client) -> None:
         assert [event.value for event in next_of(events, 2)] == [2, 3]
 
 
-def test_closing_the_client(face: Face, cluster: LocalCluster) -> None:
+def test_closing_the_client(face: FrontEnd, cluster: LocalCluster) -> None:
     with face.open(cluster.manager, timeout_s=WAIT_S) as kv:
         events = kv.watch()
         events.poll(0.01)
@@ -341,7 +341,7 @@ class Counting:
             assert versions == sorted(set(versions))
 
 
-def test_no_gap_and_no_duplicate_while_nodes_die(face: Face) -> None:
+def test_no_gap_and_no_duplicate_while_nodes_die(face: FrontEnd) -> None:
     """Every node has all shards from the beginning, with their whole history, so the watch must not be lost."""
     with (
         LocalCluster(nodes=3, replicas=3, shards=64) as cluster,
@@ -360,7 +360,7 @@ def test_no_gap_and_no_duplicate_while_nodes_die(face: Face) -> None:
 
 
 @pytest.mark.slow
-def test_no_gap_and_no_duplicate_while_shards_move(face: Face) -> None:
+def test_no_gap_and_no_duplicate_while_shards_move(face: FrontEnd) -> None:
     """The watch may be lost if a history does not reach back far enough, but no event may be left out silently."""
     with (
         LocalCluster(nodes=5, replicas=3, shards=64) as cluster,
@@ -383,7 +383,7 @@ def test_no_gap_and_no_duplicate_while_shards_move(face: Face) -> None:
             counting.stop()
 
 
-def test_a_watch_of_a_cluster_that_is_gone(face: Face) -> None:
+def test_a_watch_of_a_cluster_that_is_gone(face: FrontEnd) -> None:
     """While the manager is there `poll` waits for its whole timeout, and returns None. A new watch cannot begin."""
     with LocalCluster(nodes=1, replicas=1, shards=16) as cluster, face.open(cluster.manager) as kv:
         with kv.watch() as events:
@@ -403,7 +403,7 @@ def test_a_watch_ends_when_another_thread_closes_it(cluster: LocalCluster) -> No
         for what in ("watch", "client"):
             events = kv.watch()
             waiting = pool.submit(lambda events=events: list(events))  # type: ignore[misc]
-            eventually(lambda events=events: events._busy, "it waits")  # type: ignore[misc]
+            eventually(lambda events=events: events._has_waiter, "it waits")  # type: ignore[misc]
             if what == "watch":
                 with pytest.raises(UsageError, match="make one for each"):
                     events.poll(1)

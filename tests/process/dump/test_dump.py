@@ -385,7 +385,7 @@ def test_each_shard_is_as_it_was_at_one_moment(cluster: LocalCluster, kv: Client
         writers.await_more()
         out = Patient(writers)
         done = dump(kv, out)
-        assert done.begun_anew == 0
+        assert done.restarts == 0
     found = entries_of(out.getvalue())
     assert len(found) == done.keys == SHARDS * 1501
     for first, second in writers.pairs:
@@ -417,7 +417,7 @@ def test_a_shard_that_changes_hands_is_begun_anew(monkeypatch: pytest.MonkeyPatc
             return
         done = dump(kv, out, show=show)
     assert killed
-    assert done.begun_anew >= 1
+    assert done.restarts >= 1
     found = entries_of(out.getvalue())
     assert found.keys() == {*keys, b"\xff"}
     for shard in range(SHARDS):  # all keys of a shard are from before, or all from after

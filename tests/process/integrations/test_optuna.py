@@ -15,7 +15,7 @@ pytest.importorskip("optuna")
 import optuna
 from optuna.storages import JournalStorage
 
-from tests.process.jobs import no_new_process, printed_by, python, write_recipe
+from tests.process.jobs import no_new_process, python, wait_for_output, write_recipe
 from tests.process.support import WAIT_S, cluster_of_module
 from zkv import Client, LocalCluster
 from zkv.integrations.optuna import JournalBackend
@@ -57,7 +57,7 @@ def test_the_recipe_loses_no_trial_when_a_node_dies(local_cluster: Callable[...,
     ):
         kv.wait("optuna:log:20")
         cluster.kill(kv.locate("optuna:log:20"))
-        assert all("'x'" in printed_by(worker) for worker in (one, other))
+        assert all("'x'" in wait_for_output(worker) for worker in (one, other))
         study = optuna.load_study(study_name="parabola", storage=JournalStorage(JournalBackend(kv)))
         assert [trial.state.name for trial in study.trials] == ["COMPLETE"] * 60
 

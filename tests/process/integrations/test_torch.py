@@ -22,7 +22,7 @@ pytest.importorskip("torch")
 import torch.distributed as dist
 from torch.distributed.elastic import rendezvous
 
-from tests.process.jobs import no_new_process, printed_by, python, write_recipe
+from tests.process.jobs import no_new_process, python, wait_for_output, write_recipe
 from tests.process.support import WAIT_S, cluster_of_module, eventually
 from zkv import Client, LocalCluster, UsageError
 from zkv.integrations.torch import RendezvousBackend, Store
@@ -142,7 +142,7 @@ def test_ranks_meet_though_a_node_dies(local_cluster: Callable[..., LocalCluster
     with cluster.client() as kv, python(tmp_path, "ranks.py", "0", **variables) as first:
         cluster.kill(kv.locate(eventually(lambda: kv.keys("run7:"), "rank 0 waits")[0]))
         with python(tmp_path, "ranks.py", "1", **variables) as second:
-            assert printed_by(first) == printed_by(second) == "b'200'\n"
+            assert wait_for_output(first) == wait_for_output(second) == "b'200'\n"
 
 
 @pytest.mark.slow
@@ -169,7 +169,7 @@ def test_a_job_survives_rank_0s_host_and_a_node(
         first.kill()
         os.kill(worker, signal.SIGKILL)
         cluster.kill(kv.locate("torchrun:job42:state"))
-        assert [*map(printed_by, others)] == ["rank 0 of 2 is done\n", "rank 1 of 2 is done\n"]
+        assert [*map(wait_for_output, others)] == ["rank 0 of 2 is done\n", "rank 1 of 2 is done\n"]
         assert kv.get("steps done") == 500
 
 

@@ -38,7 +38,7 @@ def run_until_end(loop: Loop, code: str, log: Path, *, pidfd: bool = True) -> Ch
         loop.on_signals((signal.SIGCHLD,), lambda: child.reap())
     child = Child(loop, "child", [sys.executable, "-c", code], log=log, on_ready=ready.append, on_exit=ended.append)
     while not ended:
-        loop.turn()
+        loop.run_once()
     child.reap()  # once more: nothing happens
     assert ended == [child]
     assert ready == ([child] if child.endpoint else [])

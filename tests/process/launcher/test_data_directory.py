@@ -18,10 +18,10 @@ import pytest
 from tests.process.support import eventually, gone, run, succeed
 from zkv import Client, LocalCluster, ShardUnavailable, ZkvError
 from zkv.errors import LaunchError, SettingError
-from zkv.launcher.files.datadir import kept, left_in
-from zkv.launcher.spec import Plan
-from zkv.runtime.wal.segments import Damaged
-from zkv.runtime.wal.writer import Log
+from zkv.launcher.files.datadir import open_data_dir, previous_cluster
+from zkv.launcher.spec import ClusterSpec
+from zkv.runtime.wal.segments import WalDamaged
+from zkv.runtime.wal.writer import WalWriter
 
 
 def write_on(manager: str, first: str, acknowledged: dict[str, int], until: threading.Event) -> None:
@@ -112,11 +112,11 @@ def test_a_fresh_start_deletes_what_a_cluster_left_and_nothing_else(tmp_path: Pa
     for directory in ours:
         directory.mkdir()
         (directory / "notes.txt").write_text("mine")
-    plan = Plan(run_dir=str(tmp_path / "run"), nodes=2, replicas=2, data_dir=str(tmp_path), fresh=True)
+    plan = ClusterSpec(run_dir=str(tmp_path / "run"), nodes=2, replicas=2, data_dir=str(tmp_path), fresh=True)
     (tmp_path / "server2").mkdir()
     (tmp_path / "manager" / "manager.sqlite").touch()
     (tmp_path / "server2" / "format").write_text("zkv node log 1\n")
-    with kept(plan) as goes_on:
+    with open_data_dir(plan) as goes_on:
         assert not goes_on
     assert all((directory / "notes.txt").exists() for directory in ours)
     assert not (tmp_path / "server2").exists()
@@ -126,7 +126,7 @@ def test_a_lost_directory_changes_no_number_of_nodes(tmp_path: Path) -> None:
     with LocalCluster(nodes=3, replicas=3, shards=8, data_dir=tmp_path) as cluster, cluster.client() as kv:
         kv.put("key", "value")
     shutil.rmtree(tmp_path / "server3")
-    left = left_in(str(tmp_path))
+    left = previous_cluster(str(tmp_path))
     assert left is not None
     assert (left["nodes"], left["replicas"]) == (3, 3)
 
@@ -220,7 +220,7 @@ def test_the_next_start_is_as_the_last_one_that_ran(tmp_path: Path) -> None:
             "all as before",
         )
     (tmp_path / "plan.json").write_text("")
-    left = left_in(str(tmp_path))
+    left = previous_cluster(str(tmp_path))
     assert left is not None
     assert (left["nodes"], left["replicas"], left["settings"]) == (2, 1, {"shards": 8})
 
@@ -256,20 +256,20 @@ def test_a_node_that_comes_back_is_not_sent_what_it_has(tmp_path: Path) -> None:
 def test_a_lost_extent_hides_no_damage(tmp_path: Path, harm: Any) -> None:
     tmp_path /= "node"
     for _ in range(2):
-        with closing(Log(tmp_path)) as log:
+        with closing(WalWriter(tmp_path)) as log:
             log.begin(b"a summary of some length")
     (tmp_path / "extent").unlink()
-    with closing(Log(tmp_path)) as log:
+    with closing(WalWriter(tmp_path)) as log:
         assert len([*log.records()]) == 2
     harm(tmp_path / "00000001.wal")
-    with closing(Log(tmp_path)) as log, pytest.raises(Damaged):
+    with closing(WalWriter(tmp_path)) as log, pytest.raises(WalDamaged):
         list(log.records())
 
 
 def test_the_plan_of_somebody_else_is_left_alone(tmp_path: Path) -> None:
     (tmp_path / "plan.json").write_text("{}")
-    plan = Plan(run_dir=str(tmp_path / "run"), nodes=1, replicas=1, data_dir=str(tmp_path), fresh=True)
-    with pytest.raises(LaunchError, match="is not zkv's"), kept(plan):
+    plan = ClusterSpec(run_dir=str(tmp_path / "run"), nodes=1, replicas=1, data_dir=str(tmp_path), fresh=True)
+    with pytest.raises(LaunchError, match="is not zkv's"), open_data_dir(plan):
         pass
 
 
@@ -283,7 +283,7 @@ def test_no_slip_at_the_next_start_opens_or_empties_a_cluster(tmp_path: Path) ->
         assert "It is closed" in succeed(*start, "--durability=none")
         succeed("launch", "stop", *there)
         (data / "plan.json").unlink()
-        assert left_in(str(data))["secret"] == str(tmp_path / "own")
+        assert previous_cluster(str(data))["secret"] == str(tmp_path / "own")
         (data / "server1/options.json").unlink()
         assert "a new one was made" in succeed(*start)
     finally:

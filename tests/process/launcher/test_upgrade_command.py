@@ -56,7 +56,7 @@ def test_upgrade_starts_the_node_that_an_interrupted_run_left_stopped(local_clus
             raise KeyboardInterrupt
 
     with AdminLink(cluster.manager, timeout_s=WAIT_S) as link, pytest.raises(KeyboardInterrupt):
-        RollingUpgrade(RunDir(Path(cluster.run_dir)), link, timeout_s=WAIT_S, say=interrupt).run(force=True)
+        RollingUpgrade(RunDir(Path(cluster.run_dir)), link, timeout_s=WAIT_S, announce=interrupt).run(force=True)
     assert json.loads(succeed("launch", "upgrade", "--json", f"--run-dir={cluster.run_dir}"))["restarted"] == [
         "server1"
     ]

@@ -16,14 +16,14 @@ from tests.process.support import WAIT_S, run
 from tests.support.processes import Children, free_ports
 from tests.support.services import missing, start_etcd, until
 from zkv import Client
-from zkv.core.manager.effects import Persist, Stored
+from zkv.core.manager.effects import Persist, StoredState
 from zkv.core.manager.state.election import HEAD
-from zkv.core.manager.state.pages import RING_PAGES, Book
+from zkv.core.manager.state.pages import RING_PAGES, StatePages
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, Member, Shard, ShardMap
 from zkv.launcher.processes import python_command
 from zkv.runtime.client.admin_link import AdminLink
-from zkv.runtime.manager.stores import Unanswered, etcd_client, etcd_owner
+from zkv.runtime.manager.stores import StoreUnavailable, etcd_client, etcd_owner
 from zkv.runtime.manager.stores.etcd import REQUEST_BYTES, Etcd
 from zkv.runtime.manager.stores.etcd_client import NeedsGrpc, RequestTooLarge
 from zkv.runtime.manager.stores.etcd_owner import NameConflict
@@ -45,7 +45,7 @@ sign both serverAuth,clientAuth; sign server serverAuth; sign root clientAuth
 
 @pytest.fixture
 def children(monkeypatch):
-    for name in ("TRY_S", "TRY_MOST_S"):  # a manager retries after a timeout, but most of these tests call once
+    for name in ("TIMEOUT_S", "TIMEOUT_MAX_S"):  # a manager retries after a timeout, but most of these tests call once
         monkeypatch.setattr(etcd_client, name, WAIT_S)
     for name in [name for name in os.environ if name.startswith("ETCDCTL_")]:
         monkeypatch.delenv(name)
@@ -108,7 +108,7 @@ def start_without_gateway(children, host="127.0.0.1"):
 
 
 def answers(register):
-    with suppress(Unanswered):
+    with suppress(StoreUnavailable):
         return register.read()
     return None
 
@@ -134,8 +134,8 @@ def state(cluster=7, nodes=3, shards=4, replicas=3, moving=False):
     holders = (tuple(rng.sample(boots, replicas + moving)) for _ in range(shards))
     entries = tuple(Shard(rng.randint(1, 99), rng.randint(1, 999), one[:replicas], one[replicas:]) for one in holders)
     settings = ClusterSettings(nodes=nodes, shards=shards, replicas=replicas)
-    stored = Stored(cluster, settings, ShardMap(cluster, 999, members, entries))
-    return {HEAD: b"head", **Book({}).write([Persist(None, stored)])}
+    stored = StoredState(cluster, settings, ShardMap(cluster, 999, members, entries))
+    return {HEAD: b"head", **StatePages({}).write([Persist(None, stored)])}
 
 
 # --- credentials and addresses ----------------------------------------------------------------------------------------
@@ -151,7 +151,7 @@ def test_certificate_with_cn_is_the_user_before_and_after_auth_is_enabled(childr
     monkeypatch.setenv("ETCDCTL_USER", "root:sesame")
     check_register(connect(url))
     monkeypatch.setenv("ETCDCTL_USER", "root:wrong")
-    with pytest.raises(Unanswered, match="ETCDCTL_USER"):
+    with pytest.raises(StoreUnavailable, match="ETCDCTL_USER"):
         connect(url).read()
 
 
@@ -180,7 +180,7 @@ def test_server_certificate_of_another_ca_is_refused(children, monkeypatch, conn
     url = start_tls(children, monkeypatch)
     with Children() as others:
         use_certificates(others, monkeypatch)
-        with pytest.raises(Unanswered, match="CERTIFICATE_VERIFY_FAILED"):
+        with pytest.raises(StoreUnavailable, match="CERTIFICATE_VERIFY_FAILED"):
             connect(url).read()
 
 
@@ -202,7 +202,7 @@ def test_ipv6_literal_and_name_work_with_gateway_and_grpc(children, monkeypatch,
 def test_second_name_is_refused_while_the_owner_writes(url, connect, clock):
     owner, other = connect(url), connect(url + "2")
     version = owner.swap(0, state())
-    with pytest.raises(Unanswered):
+    with pytest.raises(StoreUnavailable):
         other.swap(0, state())
     version = owner.swap(version, {HEAD: b"pulse"})
     with pytest.raises(NameConflict):
@@ -217,12 +217,12 @@ def test_silent_owner_is_replaced_and_cannot_write_when_it_wakes(url, connect, c
     stale = former.swap(former.swap(0, state()), {HEAD: b"pulse"})
     for seconds in (0, 4.9):
         clock[0] += seconds
-        with pytest.raises(Unanswered):
+        with pytest.raises(StoreUnavailable):
             new.swap(0, state())
     clock[0] += 0.2
     version = new.swap(0, state())
     assert former.swap(stale, {HEAD: b"late"}) is None
-    with pytest.raises(Unanswered):
+    with pytest.raises(StoreUnavailable):
         former.swap(stale, {HEAD: b"late"})
     assert new.swap(version, {HEAD: b"pulse"})
     with pytest.raises(NameConflict):

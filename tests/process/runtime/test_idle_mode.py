@@ -22,7 +22,7 @@ pytestmark = pytest.mark.process
 def beacons(manager: str) -> Iterator[zmq.Socket[bytes]]:
     """A subscription to what the manager publishes."""
     with AdminLink(manager) as link:
-        endpoint = link._ask(Hello(None), Welcome).map_endpoint
+        endpoint = link._request(Hello(None), Welcome).map_endpoint
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     try:
         subscriber = sockets.subscriber(context)

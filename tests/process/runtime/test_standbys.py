@@ -18,7 +18,7 @@ from tests.support.processes import Children
 from tests.support.services import missing, start_etcd
 from zkv import Client, __version__
 from zkv.core.manager.state.election import HEAD
-from zkv.runtime.manager.stores import Unanswered
+from zkv.runtime.manager.stores import StoreUnavailable
 from zkv.runtime.manager.stores.etcd import Etcd
 
 pytestmark = [pytest.mark.process, pytest.mark.skipif(bool(missing("etcd")), reason=str(missing("etcd")))]
@@ -80,10 +80,10 @@ def test_a_register_behind_tls_and_a_password(monkeypatch: pytest.MonkeyPatch) -
             one._client.call("auth/user/add", {"name": "root", "password": "sesame"})
             one._client.call("auth/user/grant", {"user": "root", "role": "root"})
             one._client.call("auth/enable", {})
-            with pytest.raises(Unanswered, match="see ETCDCTL_USER"):
+            with pytest.raises(StoreUnavailable, match="see ETCDCTL_USER"):
                 one.read()
             monkeypatch.setenv("ETCDCTL_USER", "root:sesame")
             assert one.read(whole=False) == (version, {HEAD: b"1"})
         monkeypatch.delenv("ETCDCTL_CACERT")
-        with closing(Etcd(url)) as wary, pytest.raises(Unanswered, match="certificate verify failed"):
+        with closing(Etcd(url)) as wary, pytest.raises(StoreUnavailable, match="certificate verify failed"):
             wary.read()

@@ -13,14 +13,14 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from tests.unit.cli.test_commands import COMMANDS, command
-from zkv.cli.common.client_context import value_of, version_option
+from zkv.cli.common.client_context import read_value, version_option
 from zkv.cli.common.options import Command, setting_options
-from zkv.cli.common.output import echo, echo_raw, printing_anything
-from zkv.core.settings import VALUE_BYTES_MOST, ClusterSettings, ManagerConfig, NodeConfig
+from zkv.cli.common.output import echo, echo_raw, lenient_output
+from zkv.core.settings import MAX_VALUE_BYTES, ClusterSettings, ManagerConfig, NodeConfig
 from zkv.errors import SettingError, TooLarge, UsageError
 from zkv.launcher.remote.hostfile import Host, read_hosts
 from zkv.launcher.spec import nodes_of_shard_map
-from zkv.runtime.manager.placement_file import LayoutFile
+from zkv.runtime.manager.placement_file import PlacementFile
 from zkv.runtime.transport.secret import Secret, read_secrets, write_secrets
 from zkv.text.cluster import event_line
 from zkv.text.key_lines import key_text, keys_in
@@ -126,7 +126,7 @@ def test_error_about_a_file_with_control_characters_is_escaped(tmp_path):
 
 def test_integers_beyond_the_interpreters_limit_are_printed():
     huge = 1 << 400_000
-    with printing_anything():
+    with lenient_output():
         assert as_text(10**5000) == as_json(10**5000) == "1" + "0" * 5000
         assert as_text(huge) == hex(huge)
         assert json.loads(as_text([huge])) == json.loads(as_json([huge])) == [{"hex": hex(huge)}]
@@ -153,7 +153,7 @@ def test_shard_map_as_saved_on_windows_is_read(tmp_path, encoding):
     file = tmp_path / "map.json"
     file.write_bytes(saved('{"nodes": ["server1"],\n"shards": {"0-3": ["server1"]}}\n', encoding))
     assert nodes_of_shard_map(str(file), None, None) == (str(file), 1, 1)
-    assert LayoutFile(str(file)).settings(ClusterSettings()).shards == 4
+    assert PlacementFile(str(file)).settings(ClusterSettings()).shards == 4
 
 
 @SAVED_AS
@@ -175,10 +175,10 @@ def test_hosts_file_without_end_is_refused():
 def test_stdin_as_saved_on_windows_is_parsed_but_text_is_untouched(monkeypatch, encoding):
     for kind, text, value in [("json", '{"é":\n1}\n', {"é": 1}), ("int", "5\n", 5), ("float", "0.5\n", 0.5)]:
         stream(monkeypatch, "stdin", data=saved(text, encoding))
-        assert value_of("-", kind) == value
+        assert read_value("-", kind) == value
     assert keys_in(saved("a\né\n", encoding), is_json=False) == ["a", "é"]
     stream(monkeypatch, "stdin", data=b"\xef\xbb\xbfa\r\n")
-    assert value_of("-", "str") == "\ufeffa\r\n"
+    assert read_value("-", "str") == "\ufeffa\r\n"
 
 
 def test_stdin_without_end_is_refused_at_the_limit(monkeypatch):
@@ -190,12 +190,12 @@ def test_stdin_without_end_is_refused_at_the_limit(monkeypatch):
 
         def readinto(self, buffer):
             self.given += len(buffer)
-            assert self.given < VALUE_BYTES_MOST + 2**20
+            assert self.given < MAX_VALUE_BYTES + 2**20
             return len(buffer)
 
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BufferedReader(Endless())))
     with pytest.raises(TooLarge):
-        value_of("-", "bytes")
+        read_value("-", "bytes")
 
 
 @pytest.mark.parametrize(

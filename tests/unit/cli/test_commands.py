@@ -18,12 +18,12 @@ import pytest
 from click.testing import CliRunner
 
 from tests.unit.values.test_types import Color, Point, User
-from zkv.cli.common.client_context import Session
-from zkv.cli.common.options import Command, chosen, setting_options
+from zkv.cli.common.client_context import ClientContext
+from zkv.cli.common.options import Command, select_settings, setting_options
 from zkv.codecs import PickleCodec
 from zkv.core.settings import ClusterSettings, NodeConfig, settings_of
-from zkv.errors import NOBODY, LockLost, ShardUnavailable, TimedOut, TooLarge, UsageError, WrongType, unreachable
-from zkv.text.opaque_values import SHOWN
+from zkv.errors import NOT_LISTENING, LockLost, ShardUnavailable, TimedOut, TooLarge, UsageError, WrongType, unreachable
+from zkv.text.opaque_values import DISPLAY_ENCODING
 from zkv.text.render import as_json, as_text, byte_count, table
 from zkv.values import TYPED, Typed
 
@@ -192,7 +192,12 @@ def test_flags_beat_the_environment_and_both_reach_the_settings() -> None:
     @setting_options(NodeConfig, skip=("memory_limit_bytes",))
     @setting_options(ClusterSettings, skip=("shards",))
     def probe(**options: Any) -> None:
-        seen.append((NodeConfig(**chosen(NodeConfig, options)), ClusterSettings(**chosen(ClusterSettings, options))))
+        seen.append(
+            (
+                NodeConfig(**select_settings(NodeConfig, options)),
+                ClusterSettings(**select_settings(ClusterSettings, options)),
+            )
+        )
 
     environment = {"ZKV_NODE_NAME": "server7", "ZKV_NODES": "9", "ZKV_REPLICAS": "4", "ZKV_SHARDS": "7"}
     arguments = ["--replicas", "2", "--weight", "2.5"]
@@ -207,7 +212,7 @@ def test_flags_beat_the_environment_and_both_reach_the_settings() -> None:
     ("error", "status", "words"),
     [
         (UsageError("bad key"), 2, "bad key"),
-        (unreachable("tcp://x:1", NOBODY), 3, "zkv-launch start"),
+        (unreachable("tcp://x:1", NOT_LISTENING), 3, "zkv-launch start"),
         (ShardUnavailable("shard 7 is lost"), 3, "zkv-admin status"),
         (TimedOut("too late"), 4, "may or may not"),
         (TimedOut("too late", outcome_unknown=False), 4, "too late"),
@@ -277,14 +282,16 @@ def test_tables_and_sizes() -> None:
     ],
 )
 def test_what_is_of_a_class_that_no_command_has(value: Any, kind: str, text: str | None, parsed: Any) -> None:
-    shown = SHOWN.decode(TYPED.encode(value))
+    shown = DISPLAY_ENCODING.decode(TYPED.encode(value))
     assert type(shown).__name__ == kind
     assert as_text(shown) == (text or repr(value))
     assert json.loads(as_json(shown)) == parsed
 
 
 def test_what_a_codec_made_is_shown_as_bytes() -> None:
-    assert SHOWN.decode(Typed(PickleCodec()).encode(range(3))) == pickle.dumps(range(3), pickle.HIGHEST_PROTOCOL)
+    assert DISPLAY_ENCODING.decode(Typed(PickleCodec()).encode(range(3))) == pickle.dumps(
+        range(3), pickle.HIGHEST_PROTOCOL
+    )
 
 
 @pytest.mark.parametrize("as_json", [True, False])
@@ -294,7 +301,7 @@ def test_of_several_keys_those_that_failed_are_named(as_json: bool) -> None:
     @click.command(cls=Command)
     @click.pass_context
     def several(ctx: click.Context) -> None:
-        session = Session(ctx, {"json_": as_json, "timeout": None, "manager": None})
+        session = ClientContext(ctx, {"json_": as_json, "timeout": None, "manager": None})
         results = [1, ShardUnavailable("first", outcome_unknown=True), 2, TimedOut("second")]
         session.show_all(["a", "b", "c", "d"], results, lambda key, result: session.show(f"{key}, {result}", key=key))
 

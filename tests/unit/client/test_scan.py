@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from tests.unit.client.test_watch import Face
-from tests.unit.core.client.harness import S2, A, B, S, T, Talk
-from zkv.client.scan import ScanOperations, Walk
+from tests.unit.core.client.harness import S2, A, B, ClientHarness, S, T
+from zkv.client.scan import Scan, ScanOperations
 from zkv.core import operations
 from zkv.core.protocol import wire
 from zkv.errors import TimedOut
@@ -21,9 +21,9 @@ class Walked:
     """A client that goes through all keys."""
 
     def __init__(self, mode: int = wire.SCAN_KEYS, s: tuple[int, ...] = (A, B), t: tuple[int, ...] = (B, A)) -> None:
-        self.talk = Talk(s, t)
+        self.talk = ClientHarness(s, t)
         self.face = Face(self.talk)
-        self.walk = Walk(mode, "k")
+        self.walk = Scan(mode, "k")
         self.asked: list[tuple[int, int, list[int]]] = []
         """(node, operation, shards) of each request."""
 
@@ -54,7 +54,7 @@ def told(*keys: str, lacking: list[int] | None = None) -> list[Any]:
 def test_little_takes_one_question_for_each_node() -> None:
     walked = Walked()
     assert walked.step({A: [told(S, S2)], B: [told(T)]}) == [S, S2, T]
-    assert walked.walk.over
+    assert walked.walk.done
     assert walked.asked == [(A, operations.SURVEY, [0]), (B, operations.SURVEY, [1])]
     walked = Walked(t=(A, B))
     assert walked.step({A: [told(S, T)]}) == [S, T]
@@ -67,7 +67,7 @@ def test_what_was_not_told_is_asked_for_again_and_then_page_by_page() -> None:
     assert walked.step({A: [told(lacking=[0])]}) == []
     assert walked.step({A: [[[S], None, None, None, 5, None]]}) == [S]
     assert walked.step({A: [[[S2], None, None, None, None, None]]}) == [S2]
-    assert walked.walk.over
+    assert walked.walk.done
     assert [(op, shards) for _, op, shards in walked.asked[2:]] == [
         (operations.SURVEY, [0]),
         *[(operations.SCAN, [0])] * 2,
@@ -80,11 +80,11 @@ def test_a_survey_that_fails_can_be_asked_again() -> None:
         walked.face.run(walked.walk.steps("tcp://m:1"), lambda: walked.talk.wait(6000))
     assert len(walked.talk.requests()) == 1
     assert walked.step({A: [told(S, T)]}) == [S, T]
-    assert walked.walk.over
+    assert walked.walk.done
 
 
 def test_flush_says_how_far_it_is() -> None:
-    talk = Talk((A, B), (A, B))
+    talk = ClientHarness((A, B), (A, B))
 
     class Scanner(ScanOperations):
         manager = "tcp://m:1"

@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from tests.unit.core.client.harness import CLUSTER, S2, S3, A, B, C, Request, S, T, Talk, map_of
+from tests.unit.core.client.harness import CLUSTER, S2, S3, A, B, C, ClientHarness, Request, S, T, map_of
 from zkv import Event
 from zkv.client import watch
-from zkv.client.plans import AnyOf, Begin, GiveUp, LearnMap, Many, Pause
+from zkv.client.plans import Begin, Cancel, FetchMap, Many, Pause, WaitAny
 from zkv.client.recipes.waits import WaitOperations
 from zkv.client.translate import call_of, outcome_of
 from zkv.client.watch import Watch, WatchOperations
@@ -31,7 +31,7 @@ PUT, DELETE, EXPIRE = wire.PUT_EVENT, wire.DELETE_EVENT, wire.EXPIRE_EVENT
 def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """In these tests no time passes. So a watch must not pause before it asks a shard again, nor take a quick answer
     for that of a node with too many watches."""
-    monkeypatch.setattr(watch, "PAUSE_S", 0.0)
+    monkeypatch.setattr(watch, "BACKOFF_S", 0.0)
 
 
 class Standing:
@@ -54,7 +54,7 @@ class Face:
     namespace = None
     timeout_s = 5.0
 
-    def __init__(self, talk: Talk) -> None:
+    def __init__(self, talk: ClientHarness) -> None:
         self.talk = talk
         self.pauses: list[float] = []
         self.given_up: list[Any] = []
@@ -72,7 +72,7 @@ class Face:
             step = next(steps)
             while True:
                 outcome: Any = None
-                if type(step) is LearnMap:
+                if type(step) is FetchMap:
                     outcome = self.talk.core.map
                 elif type(step) is Many:
                     call = self.begin(step)
@@ -81,14 +81,14 @@ class Face:
                     outcome = outcome_of(step, call, self.talk.core.map, self.manager)
                 elif type(step) is Begin:
                     outcome = Standing(self.begin(step.plan))
-                elif type(step) is AnyOf:
-                    while not any(one.done for one in step.standing) and left:
+                elif type(step) is WaitAny:
+                    while not any(one.done for one in step.pending) and left:
                         left.pop(0)()
                     outcome = self.talk.core.map
                 elif type(step) is Pause:
                     self.pauses.append(step.seconds)
-                elif type(step) is GiveUp:
-                    self.given_up += step.standing
+                elif type(step) is Cancel:
+                    self.given_up += step.pending
                 else:
                     raise AssertionError(f"a step of kind {type(step)}")
                 step = steps.send(outcome)
@@ -107,7 +107,7 @@ class Watched:
     """A watch that begins at version 100 of both shards; A is primary of shard 0, B of shard 1."""
 
     def __init__(self, since: Any = None) -> None:
-        self.talk = Talk()
+        self.talk = ClientHarness()
         self.face = Face(self.talk)
         self.watch = WatchOperations(self.face, "k", since)
 
@@ -196,7 +196,7 @@ def test_an_interrupt_while_answers_are_taken_makes_no_duplicate(watched: Watche
     watched.next()
     (poll, *_) = [poll for poll in watched.watch._polls.values() if list(poll.shards) == [0]]
     watched.reply({A: [(102, events((101, PUT, S, 1), (102, PUT, S, 2)))], B: [(100, None)]})
-    watched.watch._take_answer(poll, poll.standing.call, watch._settled(poll.standing.call))
+    watched.watch._handle_reply(poll, poll.pending.call, watch._shard_replies(poll.pending.call))
     assert [watched.next(), watched.next(), watched.next()] == [Event("put", S, 1, 101), Event("put", S, 2, 102), None]
 
 
@@ -215,7 +215,7 @@ def test_who_moves_is_asked_at_the_new_place_and_with_the_others_there(watched: 
     watched.next()
     asked = watched.asked()
     watched.talk.reply(asked[A], [100], None, [None])
-    watched.talk.tell(map_of((B, A), (B, C), version=2))
+    watched.talk.send_map(map_of((B, A), (B, C), version=2))
     assert watched.next() is None
     assert watched.asked() == {}  # B answers before it is asked again
     watched.talk.reply(asked[B], [100], None, [None])
@@ -227,7 +227,7 @@ def test_who_moves_is_asked_at_the_new_place_and_with_the_others_there(watched: 
 
 def test_a_shard_that_gives_trouble_is_left_alone_then_asked_by_itself() -> None:
     watched = Watched()
-    watched.talk.tell(map_of((A, B), (A, C), version=2))
+    watched.talk.send_map(map_of((A, B), (A, C), version=2))
     watched.face.run(watched.watch._begin_steps(), lambda: watched.reply({A: [(100, None), (100, None)]}))
     assert watched.next() is None
     request = watched.asked()[A]
@@ -243,7 +243,7 @@ def test_a_shard_that_gives_trouble_is_left_alone_then_asked_by_itself() -> None
 def test_who_is_turned_away_waits_a_moment(watched: Watched, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node without events waits before it answers, unless it has too many watches. So after a quick answer without
     events it is not asked again at once."""
-    monkeypatch.setattr(watch, "PAUSE_S", 1e9)
+    monkeypatch.setattr(watch, "BACKOFF_S", 1e9)
     watched.next(lambda: watched.reply({A: [(101, events((101, PUT, S, 1)))], B: [(100, None)]}))
     assert watched.next() is None
     assert watched.asked().keys() == {A}
@@ -319,7 +319,7 @@ class Waiting(WaitOperations):
 
 
 def test_waiting_watches_what_is_missing_and_nothing_else() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     face = Face(talk)
     asked: list[Request] = []
 
@@ -365,7 +365,7 @@ def test_waiting_watches_what_is_missing_and_nothing_else() -> None:
 def test_waiting_asks_for_each_shard_once() -> None:
     """Keys of one shard with a common prefix are watched together. Others are watched one after the other, each from
     its own token."""
-    talk = Talk()
+    talk = ClientHarness()
     face = Face(talk)
     asked: list[tuple[Any, Any]] = []
 
@@ -392,6 +392,6 @@ def test_waiting_asks_for_each_shard_once() -> None:
 
 
 def test_waiting_in_vain_takes_no_longer() -> None:
-    face = Face(Talk())
+    face = Face(ClientHarness())
     with pytest.raises(TimedOut, match="1 key does not exist after 0 s: 'key'"):
         face.run(Waiting()._wait_steps(["key"], 0.0))

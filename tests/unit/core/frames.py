@@ -7,7 +7,7 @@ from typing import Any
 from hypothesis import strategies as st
 
 from zkv.core.protocol import wire
-from zkv.core.shardmap import DEAD, UP, VERSION_MOST, Member, Shard, ShardMap
+from zkv.core.shardmap import DEAD, MAX_MAP_VERSION, UP, Member, Shard, ShardMap
 
 U64 = st.integers(0, 2**64 - 1)
 NUMBERS = st.integers(-(2**63), 2**64 - 1) | st.floats() | st.text("0123456789", min_size=19, max_size=24)
@@ -18,7 +18,7 @@ BODIES: st.SearchStrategy[Any] = st.recursive(
 )
 """Anything that a frame's body may be."""
 
-EPOCHS = st.integers(0, wire.EPOCH_MOST)
+EPOCHS = st.integers(0, wire.MAX_EPOCH)
 BOOTS = st.integers(2**32, 2**32 + 20)
 TEXTS = st.text(max_size=5)
 MEMBERS = st.builds(
@@ -34,7 +34,7 @@ MEMBERS = st.builds(
     st.integers(0, 2**63 - 1),
     st.booleans(),
     st.lists(BOOTS, max_size=2).map(tuple),
-).map(lambda member: member if member.disk else member._replace(formers=()))
+).map(lambda member: member if member.disk else member._replace(former_boots=()))
 SHARDS = st.builds(
     Shard,
     EPOCHS,
@@ -48,7 +48,7 @@ SHARDS = st.builds(
 MAPS = st.builds(
     ShardMap,
     U64,
-    st.integers(0, VERSION_MOST),
+    st.integers(0, MAX_MAP_VERSION),
     st.lists(MEMBERS, max_size=5).map(lambda members: {member.boot: member for member in members}),
     st.lists(SHARDS, min_size=1, max_size=8).map(tuple),
 )

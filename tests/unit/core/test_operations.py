@@ -8,7 +8,7 @@ import pytest
 from msgpack import ExtType
 
 from zkv.core import operations
-from zkv.core.operations import BLIND, EVALUATIONS, FOR_EVER, INT_HIGH, INT_LOW, Asked
+from zkv.core.operations import BLIND_WRITES, EVALUATIONS, INT_MAX, INT_MIN, NO_EXPIRY, Arguments
 from zkv.core.protocol import wire
 
 LIMIT_BYTES = 8
@@ -18,13 +18,15 @@ PACKED = ExtType(1, b"\xc0")
 
 def outcome(op: int, version: int, value: Any, given: Any = None, operand: int = 0) -> tuple[int, Any, Any]:
     """(status, what is written: a value, "buried" or "nothing", result)."""
-    status, changes, new, result, _ = EVALUATIONS[op](version, value, 0, Asked(given, operand, 0, LIMIT_BYTES, NOW_MS))
+    status, changes, new, result, _ = EVALUATIONS[op](
+        version, value, 0, Arguments(given, operand, 0, LIMIT_BYTES, NOW_MS)
+    )
     return status, ("buried" if new is None else new) if changes else "nothing", result
 
 
 def expiry(op: int, value: Any, expires_ms: int, until_ms: int, given: Any = "v", operand: int = 7) -> int | None:
     """The expiry of what is written; None: nothing is written."""
-    outcome = EVALUATIONS[op](7, value, expires_ms, Asked(given, operand, until_ms, LIMIT_BYTES, NOW_MS))
+    outcome = EVALUATIONS[op](7, value, expires_ms, Arguments(given, operand, until_ms, LIMIT_BYTES, NOW_MS))
     return outcome.expires_ms if outcome.changes else None
 
 
@@ -57,9 +59,9 @@ def expiry(op: int, value: Any, expires_ms: int, until_ms: int, given: Any = "v"
         (operations.INCR, 7, 2, -5, 0, (wire.OK, -3, -3)),
         (operations.INCR, 7, 2, 0.5, 0, (wire.OK, 2.5, 2.5)),
         (operations.INCR, 7, 2.5, 1, 0, (wire.OK, 3.5, 3.5)),
-        (operations.INCR, 7, INT_HIGH - 1, 1, 0, (wire.OK, INT_HIGH, INT_HIGH)),
-        (operations.INCR, 7, INT_HIGH, 1, 0, (wire.TOO_LARGE, "nothing", None)),
-        (operations.INCR, 7, INT_LOW, -1, 0, (wire.TOO_LARGE, "nothing", None)),
+        (operations.INCR, 7, INT_MAX - 1, 1, 0, (wire.OK, INT_MAX, INT_MAX)),
+        (operations.INCR, 7, INT_MAX, 1, 0, (wire.TOO_LARGE, "nothing", None)),
+        (operations.INCR, 7, INT_MIN, -1, 0, (wire.TOO_LARGE, "nothing", None)),
         (operations.INCR, 7, True, 1, 0, (wire.WRONG_TYPE, "nothing", None)),
         (operations.INCR, 7, 1, "1", 0, (wire.WRONG_TYPE, "nothing", None)),
         (operations.INCR, 7, "1", 1, 0, (wire.WRONG_TYPE, "nothing", None)),
@@ -124,7 +126,7 @@ def test_a_tombstone_does_not_expire(op: int) -> None:
 
 @pytest.mark.parametrize("value", ["old", 0, "", b"", False, PACKED])
 def test_a_touch_leaves_the_value(value: Any) -> None:
-    asked = Asked(None, 0, 3000, 8, NOW_MS)
+    asked = Arguments(None, 0, 3000, 8, NOW_MS)
     status, changes, new, result, expires_ms = EVALUATIONS[operations.TOUCH](7, value, 2000, asked)
     assert (status, changes, result, expires_ms) == (wire.OK, True, None, 3000)
     assert new is value
@@ -141,19 +143,19 @@ def test_a_touch_of_nothing_is_unmet() -> None:
         ("v", NOW_MS, 0),
         ("v", NOW_MS - 500, 0),  # it was due in the middle of a turn
         ("v", 2**63, 2**63 - NOW_MS),
-        ("v", 0, FOR_EVER),
-        (0, 0, FOR_EVER),
+        ("v", 0, NO_EXPIRY),
+        (0, 0, NO_EXPIRY),
         (None, 0, None),
     ],
 )
 def test_ttl(value: Any, expires_ms: int, left: int | None) -> None:
-    found = EVALUATIONS[operations.TTL](7, value, expires_ms, Asked(None, 0, 0, 8, NOW_MS))
+    found = EVALUATIONS[operations.TTL](7, value, expires_ms, Arguments(None, 0, 0, 8, NOW_MS))
     assert found == (wire.OK, False, None, left, 0)
 
 
 def test_every_operation_of_the_wire_is_in_the_table_or_has_a_place_of_its_own() -> None:
-    assert EVALUATIONS.keys() == operations.TABLE.keys() - operations.REPLICA_READS - operations.OF_SHARDS
-    assert BLIND <= operations.WRITES
+    assert EVALUATIONS.keys() == operations.TABLE.keys() - operations.REPLICA_READS - operations.SHARD_READS
+    assert BLIND_WRITES <= operations.WRITES
 
 
 def test_what_takes_a_time_to_live_changes_something() -> None:

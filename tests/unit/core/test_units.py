@@ -8,7 +8,7 @@ from click.testing import CliRunner
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zkv.cli.common.options import Command, chosen, setting_options
+from zkv.cli.common.options import Command, select_settings, setting_options
 from zkv.core.settings import ClusterSettings, NodeConfig
 from zkv.core.units import exact_size, parse_size
 from zkv.errors import SettingError
@@ -48,13 +48,13 @@ def test_sizes_are_read_back_as_they_were(size: int) -> None:
 @click.command(cls=Command)
 @setting_options(ClusterSettings)
 def cluster(**options: object) -> None:
-    click.echo(ClusterSettings(**chosen(ClusterSettings, options)).memory_limit_bytes)
+    click.echo(ClusterSettings(**select_settings(ClusterSettings, options)).memory_limit_bytes)
 
 
 @click.command(cls=Command)
 @setting_options(NodeConfig)
 def node(**options: object) -> None:
-    click.echo(repr(NodeConfig(**chosen(NodeConfig, options)).memory_limit_bytes))
+    click.echo(repr(NodeConfig(**select_settings(NodeConfig, options)).memory_limit_bytes))
 
 
 def test_a_flag_and_a_variable_take_the_same_sizes() -> None:

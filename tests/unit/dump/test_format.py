@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from msgpack import ExtType
 
 from zkv.core.protocol import wire
-from zkv.dump.atomic_file import WholeFile
+from zkv.dump.atomic_file import AtomicFile
 from zkv.dump.format import (
     BLOCK,
     BLOCK_BYTES,
@@ -370,10 +370,10 @@ def test_what_has_expired_is_counted_apart() -> None:
 
 def test_a_file_appears_when_all_is_in_it(tmp_path: Path) -> None:
     path = tmp_path / "file"
-    with WholeFile(path) as whole:
+    with AtomicFile(path) as whole:
         whole.write(b"new")
         assert [one.name for one in tmp_path.iterdir()] == ["file.partial"]
-        whole.keep()
+        whole.commit()
     assert [one.name for one in tmp_path.iterdir()] == ["file"]
     assert path.read_bytes() == b"new"
     assert path.stat().st_mode & 0o777 == 0o600
@@ -382,24 +382,24 @@ def test_a_file_appears_when_all_is_in_it(tmp_path: Path) -> None:
 def test_what_ends_early_leaves_the_former_file(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_bytes(b"former")
-    with pytest.raises(KeyboardInterrupt), WholeFile(path) as whole:  # noqa: PT012
+    with pytest.raises(KeyboardInterrupt), AtomicFile(path) as whole:  # noqa: PT012
         whole.write(bytes(2**21))
         raise KeyboardInterrupt
     assert [one.name for one in tmp_path.iterdir()] == ["file"]
     assert path.read_bytes() == b"former"
-    with WholeFile(path) as whole:
+    with AtomicFile(path) as whole:
         whole.write(b"new")
-        whole.keep()
+        whole.commit()
     assert path.read_bytes() == b"new"
 
 
 def test_two_do_not_write_the_same_file(tmp_path: Path) -> None:
     path = tmp_path / "file"
-    with WholeFile(path) as whole:
-        with pytest.raises(UsageError, match="another process is writing"), WholeFile(path):
+    with AtomicFile(path) as whole:
+        with pytest.raises(UsageError, match="another process is writing"), AtomicFile(path):
             pass
         whole.write(b"first")
-        whole.keep()
+        whole.commit()
     assert path.read_bytes() == b"first"
     assert [one.name for one in tmp_path.iterdir()] == ["file"]
 
@@ -407,16 +407,16 @@ def test_two_do_not_write_the_same_file(tmp_path: Path) -> None:
 def test_what_a_killed_writer_left_is_replaced(tmp_path: Path) -> None:
     path = tmp_path / "file"
     script = (
-        "import os, signal, sys\nfrom zkv.dump.atomic_file import WholeFile\n"
-        "with WholeFile(sys.argv[1]) as whole:\n"
+        "import os, signal, sys\nfrom zkv.dump.atomic_file import AtomicFile\n"
+        "with AtomicFile(sys.argv[1]) as whole:\n"
         "    whole.write(bytes(2**22))\n    os.kill(os.getpid(), signal.SIGKILL)\n"
     )
     done = subprocess.run([sys.executable, "-c", script, str(path)], check=False)
     assert done.returncode == -9
     assert [one.name for one in tmp_path.iterdir()] == ["file.partial"]
-    with WholeFile(path) as whole:
+    with AtomicFile(path) as whole:
         whole.write(b"new")
-        whole.keep()
+        whole.commit()
     assert [one.name for one in tmp_path.iterdir()] == ["file"]
     assert path.read_bytes() == b"new"
 
@@ -425,14 +425,14 @@ def test_links_are_followed_and_what_is_no_file_is_refused(tmp_path: Path) -> No
     (tmp_path / "disk").mkdir()
     link = tmp_path / "file"
     link.symlink_to(tmp_path / "disk" / "real")
-    with WholeFile(link) as whole:
+    with AtomicFile(link) as whole:
         whole.write(b"new")
-        whole.keep()
+        whole.commit()
     assert link.is_symlink()
     assert (tmp_path / "disk" / "real").read_bytes() == b"new"
     os.mkfifo(tmp_path / "pipe")
     for path in (tmp_path / "disk", tmp_path / "pipe"):
-        with pytest.raises(UsageError, match="no plain file"), WholeFile(path):
+        with pytest.raises(UsageError, match="no plain file"), AtomicFile(path):
             pass
-    with pytest.raises(UsageError, match="cannot be written"), WholeFile(tmp_path / "no such directory" / "file"):
+    with pytest.raises(UsageError, match="cannot be written"), AtomicFile(tmp_path / "no such directory" / "file"):
         pass

@@ -22,7 +22,7 @@ from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.loop import Loop
 from zkv.launcher.nodes import Nodes
 from zkv.launcher.ports import reserve
-from zkv.launcher.spec import Autoscale, Plan, Traits, node_names, nodes_of_shard_map
+from zkv.launcher.spec import Autoscale, ClusterSpec, NodeTraits, node_names, nodes_of_shard_map
 
 
 @pytest.fixture
@@ -36,15 +36,17 @@ def loop() -> Iterator[Loop]:
 
 
 def test_plan_crosses_as_one_line() -> None:
-    plan = Plan(run_dir="/run", nodes=7, replicas=3, settings={"lease_ms": 500, "drift_margin": 0.2})
+    plan = ClusterSpec(run_dir="/run", nodes=7, replicas=3, settings={"lease_ms": 500, "drift_margin": 0.2})
     assert "\n" not in plan.to_json()
-    assert Plan.from_json(plan.to_json()) == plan
+    assert ClusterSpec.from_json(plan.to_json()) == plan
     assert plan.cluster_settings() == ClusterSettings(nodes=7, replicas=3, lease_ms=500, drift_margin=0.2)
     assert plan.manager_flags() == ["--nodes", "7", "--replicas", "3", "--lease-ms", "500", "--drift-margin", "0.2"]
     assert node_names(3) == ["server1", "server2", "server3"]
-    limited = Plan(run_dir="/run", nodes=5, replicas=3, settings={"memory_limit_bytes": 2**28, "eviction": "lru"})
+    limited = ClusterSpec(
+        run_dir="/run", nodes=5, replicas=3, settings={"memory_limit_bytes": 2**28, "eviction": "lru"}
+    )
     assert limited.manager_flags()[4:] == ["--memory-limit", "268435456", "--eviction", "lru"]
-    full = Plan(
+    full = ClusterSpec(
         run_dir="/run",
         nodes=3,
         replicas=2,
@@ -53,9 +55,9 @@ def test_plan_crosses_as_one_line() -> None:
         respawn=True,
         autoscale=Autoscale(2, 4, 1.0, 2.0),
     )
-    assert Plan.from_json(full.to_json()) == full
+    assert ClusterSpec.from_json(full.to_json()) == full
     assert [full.weight(place) for place in range(3)] == [1.0, 2.0, 1.0]
-    placed = Plan(run_dir="/run", nodes=3, replicas=2, shard_map="/maps/three.json")
+    placed = ClusterSpec(run_dir="/run", nodes=3, replicas=2, shard_map="/maps/three.json")
     assert placed.manager_flags()[-2:] == ["--shard-map", "/maps/three.json"]
 
 
@@ -76,7 +78,7 @@ def test_plan_crosses_as_one_line() -> None:
 )
 def test_plan_that_cannot_be(change: dict[str, Any], complaint: str) -> None:
     with pytest.raises(SettingError, match=complaint):
-        Plan(**{"run_dir": "/run", "nodes": 5, "replicas": 3, **change})
+        ClusterSpec(**{"run_dir": "/run", "nodes": 5, "replicas": 3, **change})
 
 
 SAMPLES = Path(__file__).resolve().parents[3] / "launch" / "shardmaps"
@@ -121,19 +123,19 @@ def test_a_node_keeps_its_memory_limit_when_it_is_replaced() -> None:
     started: list[tuple[str, str, float, int | None]] = []
     due: list[Any] = []
 
-    def start(name: str, traits: Traits) -> Any:
+    def start(name: str, traits: NodeTraits) -> Any:
         zone, weight, memory_limit_bytes = traits
         assert weight is not None
         started.append((name, zone, weight, memory_limit_bytes))
         return Started(name)
 
-    plan = Plan(run_dir="/run", nodes=1, replicas=1, respawn=True)
-    nodes = Nodes(plan, start=start, later=lambda delay_s, then: due.append(then), say=lambda text: None)
+    plan = ClusterSpec(run_dir="/run", nodes=1, replicas=1, respawn=True)
+    nodes = Nodes(plan, start=start, call_later=lambda delay_s, then: due.append(then), announce=lambda text: None)
     assert nodes.add(1) == ["server1"]
     assert nodes.add(1, "rack2", 2.0, 2**30) == ["server2"]
     (child,) = (child for child in nodes.children() if child.name == "server2")
     child.up, child.exit_status = False, -9
-    nodes.ended(child, "was killed")
+    nodes.on_exit(child, "was killed")
     due[0]()
     assert started == [("server1", "", 1.0, None), *[("server2", "rack2", 2.0, 2**30)] * 2]
 
@@ -146,12 +148,12 @@ def test_backoff_grows_while_ends_come_early_and_is_forgotten_after_a_steady_run
     now_s = 100.0
     delays = []
     for _ in range(5):
-        backoff.started(now_s)
+        backoff.record_start(now_s)
         now_s += 1.0
-        delays.append(backoff.ended(now_s))
+        delays.append(backoff.delay_after_exit(now_s))
     assert delays == [0.0, 0.5, 1.0, 2.0, 2.0]
-    backoff.started(now_s)
-    assert backoff.ended(now_s + 10.0) == 0.0
+    backoff.record_start(now_s)
+    assert backoff.delay_after_exit(now_s + 10.0) == 0.0
 
 
 def advice(advice: str, nodes: int) -> dict[str, Any]:
@@ -171,7 +173,7 @@ class Advised:
         found = []
         begin_s = self.now_s
         while self.now_s < begin_s + duration_s:
-            change = self.autoscaler.advised(advice(what, nodes), self.now_s)
+            change = self.autoscaler.decide(advice(what, nodes), self.now_s)
             if change is not None:
                 found.append((self.now_s - begin_s, change))
             self.now_s += 2.0
@@ -269,11 +271,11 @@ def test_home_is_shown_as_people_write_it(tmp_path: Path, monkeypatch: pytest.Mo
 
 def test_timers_come_in_order_and_can_be_cancelled(loop: Loop) -> None:
     called: list[str] = []
-    loop.later(0.002, lambda: called.append("second"))
-    loop.later(0.001, lambda: called.append("first"))
-    loop.later(0.0015, lambda: called.append("never")).cancel()
+    loop.call_later(0.002, lambda: called.append("second"))
+    loop.call_later(0.001, lambda: called.append("first"))
+    loop.call_later(0.0015, lambda: called.append("never")).cancel()
     while len(called) < 2:
-        loop.turn()
+        loop.run_once()
     assert called == ["first", "second"]
 
 
@@ -288,7 +290,7 @@ def test_callback_removed_by_another_one_of_the_same_turn(loop: Loop) -> None:
     for index, (ours, theirs) in enumerate(pairs):
         loop.add(ours.fileno(), lambda index=index: first_of_all(index))  # type: ignore[misc]
         theirs.send(b"x")
-    loop.turn()
+    loop.run_once()
     assert len(called) == 1
     loop.remove(pairs[called[0]][0].fileno())
     for pair in pairs:
@@ -306,7 +308,7 @@ def test_posts_of_another_thread(loop: Loop) -> None:
     thread = threading.Thread(target=post)
     thread.start()
     while len(called) < 3:
-        loop.turn()
+        loop.run_once()
     thread.join()
     assert called == [0, 1, 2]
 
@@ -340,7 +342,7 @@ class Served:
 
     def close(self) -> None:
         self.server.close()
-        self.server.hang_up()
+        self.server.close_connections()
 
     def while_it_runs(self, target: Any) -> list[Any]:
         answers: list[Any] = []
@@ -355,7 +357,7 @@ class Served:
         thread = threading.Thread(target=caller)
         thread.start()
         while not answers:
-            self.loop.turn()
+            self.loop.run_once()
         thread.join()
         return answers
 

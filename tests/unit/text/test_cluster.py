@@ -9,22 +9,22 @@ import pytest
 from rich.console import Console
 
 from zkv.cli.common.live import dashboard
-from zkv.cli.common.progress_bars import Meter, Meters
+from zkv.cli.common.progress_bars import Bar, ProgressTracker
 from zkv.core.shardmap import DEAD, DOWN, UP, Member, Shard, ShardMap
 from zkv.errors import UsageError
 from zkv.text.cluster import (
     advice_text,
-    death_text,
+    declare_dead_text,
     event_line,
     loss_text,
     lost_shards,
     map_json,
     map_text,
-    plan_text,
-    shares,
-    silent_members,
+    rebalance_text,
+    resolve_members,
     spans,
     status_text,
+    target_copies,
 )
 
 
@@ -226,8 +226,8 @@ def test_limits_evictions_and_refusals_are_columns_where_there_are_any() -> None
 
 def test_shares_follow_weights_and_nobody_holds_a_shard_twice() -> None:
     nodes = [node("server1", 0, 0), node("server2", 0, 0), node("server3", 0, 0, weight=2.0)]
-    assert shares(status(*nodes)) == {"server1": 8, "server2": 8, "server3": 16}
-    assert shares(status(*nodes[:2], node("server3", 0, 0, draining=True))) == {"server1": 16, "server2": 16}
+    assert target_copies(status(*nodes)) == {"server1": 8, "server2": 8, "server3": 16}
+    assert target_copies(status(*nodes[:2], node("server3", 0, 0, draining=True))) == {"server1": 16, "server2": 16}
 
 
 MEMBERS = {
@@ -280,17 +280,17 @@ def test_a_reset_says_exactly_what_is_lost() -> None:
 
 
 def test_who_is_to_be_declared_dead_is_shown_first() -> None:
-    assert [one.boot for one in silent_members(MAP, ["server3", "0000000000000001"])] == [3, 1]
-    assert death_text(MAP, silent_members(MAP, ["server3"])).split("\n")[1:] == [
+    assert [one.boot for one in resolve_members(MAP, ["server3", "0000000000000001"])] == [3, 1]
+    assert declare_dead_text(MAP, resolve_members(MAP, ["server3"])).split("\n")[1:] == [
         "  server3 (boot 0000000000000003) at tcp://h:3: down, holds 2 shards"
     ]
     with pytest.raises(UsageError, match="no node that might live is called server4: there are server1, server2, serv"):
-        silent_members(MAP, ["server4"])
+        resolve_members(MAP, ["server4"])
 
 
 def test_a_name_that_a_new_process_has_taken_over_means_the_old_one() -> None:
     both = {**MEMBERS, 5: MEMBERS[3]._replace(boot=5, state=UP)}
-    assert [one.boot for one in silent_members(ShardMap(9, 7, both, MAP.shards), ["server3"])] == [3]
+    assert [one.boot for one in resolve_members(ShardMap(9, 7, both, MAP.shards), ["server3"])] == [3]
 
 
 def test_spans() -> None:
@@ -304,7 +304,7 @@ def test_moves_are_summed_up_by_giver_and_taker() -> None:
 
     moves = [move(["a"], ["c"], 5, 1024), move(["a"], ["c"], 5, 1024), move([], ["c"], 4, 10), move(["b"], [], 0, 0)]
     plan = {"moves": moves, "copies": 3, "primaries": 1, "keys": 14, "bytes": 2058, "balanced": False, "bound": {}}
-    assert plan_text(plan, begun=False).split("\n") == [
+    assert rebalance_text(plan, begun=False).split("\n") == [
         "Would move 3 copies (14 keys, 2.0 KiB), and change 1 primary.",
         "",
         "from  to  copies  keys  size",
@@ -312,9 +312,9 @@ def test_moves_are_summed_up_by_giver_and_taker() -> None:
         "a     c        2    10  2.0 KiB",
         "b     -        1     0  0 B",
     ]
-    assert plan_text(plan, begun=True).startswith("Moving 3 copies (14 keys, 2.0 KiB), changing 1 primary.")
+    assert rebalance_text(plan, begun=True).startswith("Moving 3 copies (14 keys, 2.0 KiB), changing 1 primary.")
     none = plan | {"moves": [], "balanced": True, "bound": {"copies": 0.5, "primaries": 2.0}}
-    assert plan_text(none, begun=False).split("\n") == [
+    assert rebalance_text(none, begun=False).split("\n") == [
         "Nothing to move: every copy is where it should be.",
         "No placement brings every node nearer to its share than 2 primaries.",
     ]
@@ -334,26 +334,26 @@ def test_advice_and_events() -> None:
 
 
 def test_bars_run_from_what_there_was_to_do_when_first_seen() -> None:
-    meters = Meters()
+    meters = ProgressTracker()
     assert meters.update(status(*TWO)) == []
-    assert meters.update(status(*TWO, short_shards=10)) == [Meter("missing copies made (shards)", 0, 10)]
-    assert meters.update(status(*TWO, short_shards=4)) == [Meter("missing copies made (shards)", 6, 10)]
+    assert meters.update(status(*TWO, short_shards=10)) == [Bar("missing copies made (shards)", 0, 10)]
+    assert meters.update(status(*TWO, short_shards=4)) == [Bar("missing copies made (shards)", 6, 10)]
     assert meters.update(status(*TWO)) == []
-    assert meters.update(status(*TWO, short_shards=3)) == [Meter("missing copies made (shards)", 0, 3)]
+    assert meters.update(status(*TWO, short_shards=3)) == [Bar("missing copies made (shards)", 0, 3)]
 
 
 def test_bars_of_drains_joins_and_keys() -> None:
-    meters = Meters()
+    meters = ProgressTracker()
     meters.update(status(*TWO, moving=moving(0, 0, 100)))
     leaving = node("server2", 4, 4, draining=True)
     assert meters.update(status(TWO[0], leaving, moving=moving(2, 30, 120))) == [
-        Meter("server2 emptied (copies)", 0, 8),
-        Meter("2 shards filled (keys)", 20, 50),
+        Bar("server2 emptied (copies)", 0, 8),
+        Bar("2 shards filled (keys)", 20, 50),
     ]
     # server3 has come: it lacks most of its 10.67 copies.
     assert meters.update(status(*TWO, node("server3", 0, 2), moving=moving(1, 0, 150))) == [
-        Meter("server3 given its share (copies)", 0, 9),
-        Meter("1 shard filled (keys)", 50, 50),
+        Bar("server3 given its share (copies)", 0, 9),
+        Bar("1 shard filled (keys)", 50, 50),
     ]
 
 
@@ -361,7 +361,7 @@ def test_a_screen() -> None:
     out = io.StringIO()
     console = Console(file=out, width=120, force_terminal=True, color_system=None)
     event = {"number": 1, "time_ms": 0, "kind": "join", "text": "server1 [bold] joins"}
-    console.print(dashboard(status(*TWO, short_shards=2), [Meter("server2 emptied (copies)", 3, 8)], [event]))
+    console.print(dashboard(status(*TWO, short_shards=2), [Bar("server2 emptied (copies)", 3, 8)], [event]))
     text = out.getvalue()
     for words in ("healthy: 16 shards", "2 shards have fewer", "tcp://127.0.0.1:5562", "3 of 8", "server1 [bold]"):
         assert words in text

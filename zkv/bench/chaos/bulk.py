@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from zkv.bench.chaos.processes import PATIENCE_S, Worker
+from zkv.bench.chaos.processes import TIMEOUT_S, Worker
 from zkv.client import Client
 from zkv.errors import ZkvError
 
 KEYS: Final = 8000
-REST_S: Final = 10.0
+INTERVAL_S: Final = 10.0
 
 
 class BulkLoader(Worker):
@@ -26,33 +26,33 @@ class BulkLoader(Worker):
         """The newest round that a key is known to have had."""
         self.refused: dict[str, set[int]] = {name: set() for name in names}
         written = 0
-        with Client(self.job.manager, timeout_s=PATIENCE_S) as kv:
-            while not self.stopped.wait(REST_S):
+        with Client(self.job.manager, timeout_s=TIMEOUT_S) as kv:
+            while not self.stopped.wait(INTERVAL_S):
                 written += 1
-                self._call("mput", kv.mput, dict.fromkeys(names, written), self._was_put, written)
-                self._call("mget", kv.mget, names, self._was_read, written)
+                self._call("mput", kv.mput, dict.fromkeys(names, written), self._record_put, written)
+                self._call("mget", kv.mget, names, self._check_read, written)
 
-    def _call(self, what: str, method: Any, argument: Any, look: Any, written: int) -> None:
+    def _call(self, what: str, method: Any, argument: Any, on_result: Any, written: int) -> None:
         began_ms = self.recorder.now_ms()
         try:
             results = method(argument, return_exceptions=True)
         except ZkvError as error:
-            self.failed(what, error)
+            self.record_error(what, error)
             return
         for name, result in zip(self.newest, results, strict=True):
-            look(name, result, written)
+            on_result(name, result, written)
         if errors := [result for result in results if isinstance(result, ZkvError)]:
-            self.failed(what, errors[0])
+            self.record_error(what, errors[0])
         else:
-            self.done(f"call: {what} of {KEYS}", began_ms)
+            self.record_success(f"call: {what} of {KEYS}", began_ms)
 
-    def _was_put(self, name: str, result: Any, written: int) -> None:
+    def _record_put(self, name: str, result: Any, written: int) -> None:
         if not isinstance(result, ZkvError):
             self.newest[name] = written
         elif not result.outcome_unknown:
             self.refused[name].add(written)
 
-    def _was_read(self, name: str, result: Any, written: int) -> None:
+    def _check_read(self, name: str, result: Any, written: int) -> None:
         if isinstance(result, ZkvError):
             return
         found = result or 0

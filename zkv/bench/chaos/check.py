@@ -21,20 +21,20 @@ from typing import Any, NamedTuple
 from zkv.bench.chaos.recorder import EventRow, Row, read_records
 from zkv.core.shardmap import shard_of
 from zkv.linearizability import (
+    CLOCK_SKEW_MS,
     EVICTED,
     EXPIRED,
-    FAST,
+    MAX_CLOCK_RATE,
     NOT_DONE,
-    OFF_MS,
+    NOT_REPORTED,
     OK,
     UNKNOWN,
-    UNSEEN,
     History,
     Operation,
     Scan,
-    Told,
     Violation,
-    Watched,
+    WatchEvent,
+    WatchSpan,
 )
 
 NEVER = float("inf")
@@ -56,7 +56,7 @@ BREACHES = {
 """What happened to an acknowledged write, or what a read showed -> words of the violations that say so."""
 
 
-class Site(NamedTuple):
+class ClusterRecords(NamedTuple):
     """The records of one cluster."""
 
     directory: Path
@@ -65,7 +65,7 @@ class Site(NamedTuple):
     """Whether any entry may be evicted at any time."""
 
 
-class Stretch(NamedTuple):
+class WatchStretch(NamedTuple):
     """A part of a watch in which nothing may be missing."""
 
     name: str
@@ -75,15 +75,15 @@ class Stretch(NamedTuple):
 
 
 @dataclass
-class Notes:
+class GlobalRecords:
     """Records that belong to no single group."""
 
     scans: list[dict[str, Any]] = field(default_factory=list)
     counts: list[dict[str, Any]] = field(default_factory=list)
     waits: list[dict[str, Any]] = field(default_factory=list)
     locks: list[dict[str, Any]] = field(default_factory=list)
-    stretches: list[Stretch] = field(default_factory=list)
-    endless: set[str] = field(default_factory=set)
+    stretches: list[WatchStretch] = field(default_factory=list)
+    unfinished: set[str] = field(default_factory=set)
     """Names of stretches whose end is not known."""
     closing: dict[str, float] = field(default_factory=dict)
     """Group -> when the deletion of its keys began. Operations after that are not recorded."""
@@ -94,7 +94,7 @@ class Notes:
 
 
 @dataclass
-class Found:
+class GroupResult:
     """The result of checking a group."""
 
     operations: int = 0
@@ -107,9 +107,9 @@ class Found:
     violations: list[str] = field(default_factory=list)
 
 
-def read_notes(site: Site) -> Notes:
+def read_global_records(site: ClusterRecords) -> GlobalRecords:
     """The notes of all processes."""
-    notes = Notes()
+    notes = GlobalRecords()
     begun: dict[str, dict[str, Any]] = {}
     lists = {"scan": notes.scans, "count": notes.counts, "waited": notes.waits, "lock": notes.locks}
     for note in read_records(site.directory / "notes"):
@@ -118,7 +118,9 @@ def read_notes(site: Site) -> Notes:
                 begun[note["stretch"]] = note
             case "watched":
                 first = begun.pop(note["stretch"])
-                notes.stretches.append(Stretch(note["stretch"], first["prefix"], first["versions"], note["versions"]))
+                notes.stretches.append(
+                    WatchStretch(note["stretch"], first["prefix"], first["versions"], note["versions"])
+                )
             case "violation":
                 notes.violations.append(f"{note['at_ms'] / 1000:.2f} s, {note['client']}: {note['text']}")
             case "noted":
@@ -129,7 +131,7 @@ def read_notes(site: Site) -> Notes:
                 notes.closed[note["group"]] = note["at_ms"]
             case what:
                 lists[what].append(note)
-    notes.endless = set(begun)
+    notes.unfinished = set(begun)
     notes.violations += [f"the watch {name} has no end" for name in begun]
     return notes
 
@@ -139,55 +141,55 @@ def breach_of(violation: str) -> str:
     return next((name for name, words in BREACHES.items() if any(word in violation for word in words)), OTHER)
 
 
-def groups_of(site: Site) -> list[str]:
+def groups_of(site: ClusterRecords) -> list[str]:
     """The names of all groups of keys."""
     return sorted(path.name for path in site.directory.glob("*") if path.name != "notes")
 
 
-def check(site: Site, show: Callable[[int, int], object]) -> tuple[list[Found], Notes]:
+def check(site: ClusterRecords, show: Callable[[int, int], object]) -> tuple[list[GroupResult], GlobalRecords]:
     """Check all groups of a cluster, in two processes, and its locks."""
-    notes = read_notes(site)
+    notes = read_global_records(site)
     notes.violations += check_locks(notes.locks)
-    groups, found = groups_of(site), list[Found]()
-    with multiprocessing.get_context("spawn").Pool(2, _begin, (site,)) as pool:
+    groups, found = groups_of(site), list[GroupResult]()
+    with multiprocessing.get_context("spawn").Pool(2, _init_worker, (site,)) as pool:
         for one in pool.imap_unordered(_check_one, groups):
             found.append(one)
             show(len(found), len(groups))
     return found, notes
 
 
-_site: Site
-_notes: Notes
+_site: ClusterRecords
+_notes: GlobalRecords
 
 
-def _begin(site: Site) -> None:
+def _init_worker(site: ClusterRecords) -> None:
     global _site, _notes
     os.setpgrp()  # Ctrl-C reaches only the parent
-    _site, _notes = site, read_notes(site)
+    _site, _notes = site, read_global_records(site)
 
 
-def _check_one(group: str) -> Found:
-    return Group(group, _site, _notes).check()
+def _check_one(group: str) -> GroupResult:
+    return GroupChecker(group, _site, _notes).check()
 
 
-class Group:
+class GroupChecker:
     """The history of the keys of one kind and generation."""
 
-    def __init__(self, name: str, site: Site, notes: Notes) -> None:
+    def __init__(self, name: str, site: ClusterRecords, notes: GlobalRecords) -> None:
         self.name = name
         self.site = site
         self.notes = notes
-        self.found = Found()
+        self.found = GroupResult()
         self.until_ms = notes.closing.get(name, NEVER)
         self.rows: dict[str, list[Row]] = defaultdict(list)
-        self.told: dict[str, list[EventRow]] = defaultdict(list)
+        self.events: dict[str, list[EventRow]] = defaultdict(list)
         """Stretch -> its events."""
         self.writers: dict[tuple[str, int], Row] = {}
         """(key, version) -> the write."""
         for record in read_records(site.directory / name):
             if len(record) == len(EventRow._fields):
                 event = EventRow(*record)
-                self.told[event.stretch].append(event)
+                self.events[event.stretch].append(event)
             else:
                 row = Row(*record)
                 if row.start_ms > self.until_ms or (row.kind == "get" and (row.end_ms or 0) > self.until_ms):
@@ -197,7 +199,7 @@ class Group:
                     self.writers[row.key, row.version or 0] = row
         self.history = History()
 
-    def check(self) -> Found:
+    def check(self) -> GroupResult:
         """Run all checks. The result describes each violation."""
         self.found.keys = len(self.rows)
         for key, rows in self.rows.items():
@@ -209,19 +211,19 @@ class Group:
         self._add_scans()
         # Each key is checked alone, so that one violation does not hide another.
         for key, operations in self.history.operations.items():
-            alone = History()
-            alone.operations[key] = operations
-            self._tried(alone.check)
+            single = History()
+            single.operations[key] = operations
+            self._run_check(single.check)
         whole = History(self.history.operations, self.history.scans)
         for scan in whole.scans:
-            self._tried(partial(whole._check_scan, scan))
-        self._tried(lambda: self.history.check_watches(lambda key: shard_of(key, self.site.shards)))
+            self._run_check(partial(whole._check_scan, scan))
+        self._run_check(lambda: self.history.check_watches(lambda key: shard_of(key, self.site.shards)))
         self._check_times()
         self._check_counts()
         self._check_waits()
         return self.found
 
-    def _tried(self, checked: Callable[[], None]) -> None:
+    def _run_check(self, checked: Callable[[], None]) -> None:
         try:
             checked()
         except (Violation, AssertionError) as violation:
@@ -241,11 +243,11 @@ class Group:
             end_ms = NEVER if row.end_ms is None else row.end_ms
             operation = Operation(row.client, row.kind, row.key, row.start_ms, value, end_ms, outcome, row.version)
             operation.existed, operation.stale = row.existed, row.stale
-            operation.saw = row.saw[0] if row.saw else UNSEEN
+            operation.saw = row.saw[0] if row.saw else NOT_REPORTED
             operation.result, operation.ttl_ms = row.result, row.ttl_ms
             operations.append(operation)
             if row.ttl_ms and outcome != NOT_DONE and row.existed:
-                may_expire_ms = row.start_ms + row.ttl_ms / FAST - OFF_MS
+                may_expire_ms = row.start_ms + row.ttl_ms / MAX_CLOCK_RATE - CLOCK_SKEW_MS
                 operations.append(Operation(EXPIRED, "delete", row.key, max(row.start_ms, may_expire_ms)))
         written = [row.start_ms for row in rows if row.kind != "get"]
         if self.site.evicts and written:
@@ -257,23 +259,23 @@ class Group:
         for stretch in self.notes.stretches:
             if not _covers(stretch.prefix, self.name):
                 continue
-            watched = {shard: Watched(shard, stretch.begun[shard], stretch.ended[shard]) for shard in range(shards)}
-            for event in self.told.pop(stretch.name, ()):
+            watched = {shard: WatchSpan(shard, stretch.begun[shard], stretch.ended[shard]) for shard in range(shards)}
+            for event in self.events.pop(stretch.name, ()):
                 if event.end_ms > self.until_ms:
                     continue
                 self.found.events += 1
                 one = watched[shard_of(event.key, shards)]
-                one.events.append(Told(event.version, event.kind, event.key, event.value))
-                told = Operation(
+                one.events.append(WatchEvent(event.version, event.kind, event.key, event.value))
+                read = Operation(
                     event.stretch, "get", event.key, event.end_ms, event.value, event.end_ms, OK, event.version
                 )
-                told.told = True
-                self.history.operations[event.key].append(told)
-                if event.version > one.ended or (event.kind == 0) == (event.value is None):
+                read.from_watch = True
+                self.history.operations[event.key].append(read)
+                if event.version > one.last_token or (event.kind == 0) == (event.value is None):
                     self.found.violations.append(f"an event beyond its token, or without its value: {event}")
             self.history.watches += watched.values()
         self.found.violations += [
-            f"events of {name}, which does not watch {self.name}" for name in self.told.keys() - self.notes.endless
+            f"events of {name}, which does not watch {self.name}" for name in self.events.keys() - self.notes.unfinished
         ]
 
     def _add_scans(self) -> None:
@@ -309,7 +311,7 @@ class Group:
                     self.found.off_ms = max(self.found.off_ms, off_ms)
                 if writer.ttl_ms and (row.value is not None or row.there):
                     self.found.late_ms = max(self.found.late_ms, row.start_ms - latest_ms)
-        if max(self.found.late_ms, self.found.off_ms) > OFF_MS:
+        if max(self.found.late_ms, self.found.off_ms) > CLOCK_SKEW_MS:
             self.found.violations.append(
                 f"{self.name}: an entry was read {self.found.late_ms:.0f} ms after its time, or its time to live was "
                 f"{self.found.off_ms:.0f} ms off"
@@ -323,7 +325,7 @@ class Group:
                 continue
             scan = Scan(note["start_ms"], [], note["end_ms"])
             lived = sum(
-                self.history._lives_throughout(operations, scan)
+                self.history._exists_throughout(operations, scan)
                 for key, operations in self.history.operations.items()
                 if not key.startswith("ttl")
             )
@@ -371,7 +373,7 @@ def check_locks(notes: Iterable[dict[str, Any]]) -> list[str]:
     return wrong
 
 
-def totals(found: Iterable[Found]) -> dict[str, Any]:
+def totals(found: Iterable[GroupResult]) -> dict[str, Any]:
     """The figures of all groups together."""
     found = list(found)
     sums: Counter[str] = Counter()

@@ -15,11 +15,11 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
-from zkv.bench.chaos.processes import PATIENCE_S, Worker
-from zkv.bench.chaos.recorder import group_of, shown, text_of
+from zkv.bench.chaos.processes import TIMEOUT_S, Worker
+from zkv.bench.chaos.recorder import group_of, history_value, text_of
 from zkv.client import Client
 from zkv.core.protocol import wire
-from zkv.dump.atomic_file import SUFFIX, WholeFile
+from zkv.dump.atomic_file import SUFFIX, AtomicFile
 from zkv.dump.dumping import dump
 from zkv.dump.format import Entries, Reader
 from zkv.dump.loading import ClusterTime, load, verify
@@ -27,15 +27,15 @@ from zkv.errors import OutOfMemory, ZkvError
 from zkv.runtime.client.admin_link import AdminLink
 from zkv.values import TYPED
 
-REST_S: Final = 4.0
+INTERVAL_S: Final = 4.0
 COMMAND_S: Final = 60.0
-LOOSE_MS: Final = 800
+TTL_TOLERANCE_MS: Final = 800
 """By how much a time to live may differ: the clusters' clocks differ, and asking takes time."""
-STUFFING_BYTES: Final = 200_000
+FILLER_BYTES: Final = 200_000
 OTHER_LIMIT_BYTES: Final = 24 * 2**20
 """Memory limit of the nodes of the cluster that is loaded into."""
 
-Held = dict[str | bytes, tuple[int, Any, int]]
+DumpEntries = dict[str | bytes, tuple[int, Any, int]]
 """Key -> version, value, expiry."""
 
 
@@ -49,7 +49,7 @@ class Dumper(Worker):
             tempfile.TemporaryDirectory(prefix="dumps-", dir=self.job.directory.parent) as directory,
             Client(self.job.other_manager, timeout_s=30) as other,
         ):
-            while not self.stopped.wait(REST_S if number else REST_S / 2):
+            while not self.stopped.wait(INTERVAL_S if number else INTERVAL_S / 2):
                 file = Path(directory) / "dump"
                 self._round(other, file, number)
                 file.unlink(missing_ok=True)
@@ -57,7 +57,7 @@ class Dumper(Worker):
 
     def _round(self, other: Client, file: Path, number: int) -> None:
         if number % 4 == 3:
-            self._killed(file)
+            self._check_killed_dump(file)
         began_ms = self.recorder.now_ms()
         if not self._dump(file, by_command=number % 2 == 1):
             return
@@ -67,17 +67,17 @@ class Dumper(Worker):
             # Another cluster's manager stood in for ours when the client came, so it belongs to that cluster.
             self.report.counts["dumps of the other cluster"] += 1
             return
-        self._note_dump(held, began_ms, ended_ms)
+        self._record_dump(held, began_ms, ended_ms)
         self._load(other, file, held, by_command=number % 3 == 1)
         if number % 3 == 2:
-            self._fill(other)
+            self._check_memory_limit(other)
 
     # --- dumping ---------------------------------------------------------------------------------------------------
 
     def _command(self, verb: str, file: Path, manager: str) -> list[str]:
         return [sys.executable, "-P", "-m", "zkv.cli.admin", verb, str(file), "--manager", manager, "--timeout", "10"]
 
-    def _killed(self, file: Path) -> None:
+    def _check_killed_dump(self, file: Path) -> None:
         """Kill a dump while it is written. It must leave no file."""
         command = self._command("dump", file, self.job.manager)
         with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
@@ -106,19 +106,19 @@ class Dumper(Worker):
                 return False
         else:
             try:
-                with Client(self.job.manager, timeout_s=PATIENCE_S) as kv, WholeFile(file) as whole:
-                    done_so_far = dump(kv, whole, timeout_s=PATIENCE_S)
-                    whole.keep()
+                with Client(self.job.manager, timeout_s=TIMEOUT_S) as kv, AtomicFile(file) as whole:
+                    done_so_far = dump(kv, whole, timeout_s=TIMEOUT_S)
+                    whole.commit()
             except ZkvError as error:
-                self.failed("dump", error)
+                self.record_error("dump", error)
                 return False
-            self.report.counts["shards dumped anew"] += done_so_far.begun_anew
-        self.done("call: dump", began_ms)
+            self.report.counts["shards dumped anew"] += done_so_far.restarts
+        self.record_success("call: dump", began_ms)
         return True
 
-    def _read(self, file: Path) -> tuple[int, Held]:
+    def _read(self, file: Path) -> tuple[int, DumpEntries]:
         """The cluster of a dump, and its entries. No key may occur twice."""
-        held: Held = {}
+        held: DumpEntries = {}
         with file.open("rb") as stream:
             contents = verify(stream)
             stream.seek(0)
@@ -132,7 +132,7 @@ class Dumper(Worker):
                     held[key] = version, TYPED.decode(value), expiry
         return contents.head.cluster, held
 
-    def _note_dump(self, held: Held, began_ms: float, ended_ms: float) -> None:
+    def _record_dump(self, held: DumpEntries, began_ms: float, ended_ms: float) -> None:
         """Record a dump as a scan, and its entries as reads."""
         for key, (version, value, _) in held.items():
             self.recorder.read(text_of(key), began_ms, ended_ms, version, value)
@@ -142,7 +142,7 @@ class Dumper(Worker):
 
     # --- loading ---------------------------------------------------------------------------------------------------
 
-    def _load(self, other: Client, file: Path, held: Held, *, by_command: bool) -> None:
+    def _load(self, other: Client, file: Path, held: DumpEntries, *, by_command: bool) -> None:
         began_ms = self.recorder.now_ms()
         other.flush()
         other.flush(b"")
@@ -160,20 +160,20 @@ class Dumper(Worker):
                 stream.seek(0)
                 load(other, stream, contents, cluster_ms)
         # Each entry is put with the time to live that is left when it is sent, and it may arrive some time later.
-        loose_ms = LOOSE_MS + self.recorder.now_ms() - began_ms
+        tolerance_ms = TTL_TOLERANCE_MS + self.recorder.now_ms() - began_ms
         found = {entry.key: entry.value for prefix in ("", b"") for entry in other.scan(prefix)}
         now_ms = cluster_ms()
         for key, (_, value, expiry) in held.items():
             if key in found:
                 wrong = found.pop(key) != value
             else:
-                wrong = not 0 < expiry <= now_ms + LOOSE_MS
+                wrong = not 0 < expiry <= now_ms + TTL_TOLERANCE_MS
             if wrong:
                 self.recorder.violation(f"a dump holds {key!r}, and not what was loaded from it: {value!r:.200}")
         if found:
             self.recorder.violation(f"what was loaded from a dump holds more than it: {sorted(map(str, found))[:5]}")
-        self._compare_ttls(other, held, cluster_ms, loose_ms)
-        self.done("call: load", began_ms)
+        self._compare_ttls(other, held, cluster_ms, tolerance_ms)
+        self.record_success("call: load", began_ms)
 
     def _load_in_part(self, file: Path) -> None:
         """Kill a load at some point. The next load must complete it."""
@@ -184,23 +184,27 @@ class Dumper(Worker):
             process.kill()
         self.report.counts["loads killed"] += process.returncode != 0
 
-    def _compare_ttls(self, other: Client, held: Held, cluster_ms: Any, loose_ms: float) -> None:
+    def _compare_ttls(self, other: Client, held: DumpEntries, cluster_ms: Any, tolerance_ms: float) -> None:
         expiring = [(key, expiry) for key, (_, _, expiry) in held.items() if expiry][:50]
         for key, expiry in expiring:
             left_ms = expiry - cluster_ms()
             left_s = other.ttl(key)
-            if left_ms > LOOSE_MS if left_s is None else not -LOOSE_MS < 1000 * left_s - left_ms < loose_ms:
+            if (
+                left_ms > TTL_TOLERANCE_MS
+                if left_s is None
+                else not -TTL_TOLERANCE_MS < 1000 * left_s - left_ms < tolerance_ms
+            ):
                 self.recorder.violation(f"{key!r} has {left_s} s to live where a dump left it {left_ms} ms")
         self.report.counts["times to live compared"] += len(expiring)
 
     # --- memory ----------------------------------------------------------------------------------------------------
 
-    def _fill(self, other: Client) -> None:
+    def _check_memory_limit(self, other: Client) -> None:
         """Fill the second cluster. Beyond its memory limit it must refuse writes and name the limit, still read and
         delete, and accept writes again after the deletes."""
-        began_ms, stuffing, put = self.recorder.now_ms(), b"s" * STUFFING_BYTES, []
+        began_ms, stuffing, put = self.recorder.now_ms(), b"s" * FILLER_BYTES, []
         refusal: OutOfMemory | None = None
-        for number in range(4 * OTHER_LIMIT_BYTES // STUFFING_BYTES):
+        for number in range(4 * OTHER_LIMIT_BYTES // FILLER_BYTES):
             key = f"stuffing-{number}"
             try:
                 other.put(key, stuffing)
@@ -215,6 +219,6 @@ class Dumper(Worker):
             self.recorder.violation("a full cluster does not show what it holds, or shows what it refused")
         if not all(result.existed for result in other.mdelete(put)):
             self.recorder.violation("a full cluster does not delete")
-        other.put(key, shown(key, None))
+        other.put(key, history_value(key, None))
         other.delete(key)
-        self.done("call: filled up", began_ms)
+        self.record_success("call: filled up", began_ms)

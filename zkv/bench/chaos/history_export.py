@@ -9,18 +9,18 @@ import json
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from zkv.bench.chaos.check import Group, Site, groups_of, read_notes
+from zkv.bench.chaos.check import ClusterRecords, GroupChecker, groups_of, read_global_records
 from zkv.bench.chaos.recorder import Row
 from zkv.linearizability import OK
 
 UNMET: Final = "unmet"
 
 
-def write_history(site: Site, write: Callable[[bytes], object], show: Callable[[int, int], object]) -> int:
+def write_history(site: ClusterRecords, write: Callable[[bytes], object], show: Callable[[int, int], object]) -> int:
     """Write all operations on a cluster's keys. Returns how many there are."""
-    notes, groups, count = read_notes(site), groups_of(site), 0
+    notes, groups, count = read_global_records(site), groups_of(site), 0
     for done, group in enumerate(groups, 1):
-        for rows in Group(group, site, notes).rows.values():
+        for rows in GroupChecker(group, site, notes).rows.values():
             for line in _lines(rows):
                 write(json.dumps(line, ensure_ascii=False).encode() + b"\n")
                 count += 1

@@ -23,9 +23,9 @@ from zkv.runtime.client.admin_link import AdminLink
 
 MANAGER: Final = "manager"
 PAUSES_S: Final = (0.1, 0.5, 1.0, 2.0, 3.0)
-REST_S: Final = (0.3, 1.0, 2.0, 3.0)
-MENDED_S: Final = 90.0
-WELL: Final = 2
+INTERVALS_S: Final = (0.3, 1.0, 2.0, 3.0)
+HEAL_TIMEOUT_S: Final = 90.0
+MIN_HEALTHY_NODES: Final = 2
 """Pauses and partitions leave at least this many nodes undisturbed."""
 RESTART_S: Final = 10.0
 """The launcher waits up to 2 s before it starts a manager again that has ended early."""
@@ -34,7 +34,7 @@ HEALING_S: Final = 4.0
 cluster."""
 
 
-class Tormentor:
+class Nemesis:
     """Disturbs a cluster in one way after the other. Call `step` often."""
 
     def __init__(
@@ -56,18 +56,18 @@ class Tormentor:
         self.rng = random.Random(f"{seed} {name}")
         self.faults: list[Fault] = []
         """In milliseconds of the monotonic clock."""
-        self.story: list[tuple[float, str]] = []
+        self.log: list[tuple[float, str]] = []
         """(time in seconds of the monotonic clock, what was done)."""
-        self._begun = Fault(0.0, "")
+        self._current = Fault(0.0, "")
         """What is being done now."""
         self._link = AdminLink(cluster.manager, timeout_s=1.0)
         self._nodes = len(cluster.names)
         self._due: list[tuple[float, Callable[[], None]]] = []
         """What has to be undone, and when."""
-        self._unwell: set[str] = set()
+        self._disrupted: set[str] = set()
         self._next_s = time.monotonic() + 1.0
         kill = self._kill_one
-        self._acts: tuple[Callable[[], None], ...] = (
+        self._actions: tuple[Callable[[], None], ...] = (
             (kill,)
             if kills_only
             else (
@@ -77,13 +77,13 @@ class Tormentor:
                 self._kill_two,
                 self._pause,
                 self._pause,
-                self._cut_off,
-                self._quarrel,
-                self._quarrel,
+                self._isolate,
+                self._partition_pair,
+                self._partition_pair,
                 self._kill_manager,
                 self._restart_manager,
                 self._pause_manager,
-                self._cut_manager,
+                self._isolate_manager,
                 self._add,
                 self._drain,
                 self._back_up,
@@ -91,45 +91,45 @@ class Tormentor:
                 self._restore,
                 self._lose,
                 self._damage,
-                self._confuse,
+                self._swap_in_foreign_state,
             )
         )
-        self._rest_s: tuple[float, ...] = (4.0, 8.0) if kills_only else REST_S
+        self._intervals_s: tuple[float, ...] = (4.0, 8.0) if kills_only else INTERVALS_S
 
     def step(self) -> None:
         """Undo what is due to be undone, and do the next thing if it is time."""
         now_s = time.monotonic()
         for due_s, undo in [one for one in self._due if one[0] <= now_s]:
             self._due.remove((due_s, undo))
-            self._try(undo)
+            self._attempt(undo)
         if now_s >= self._next_s:
-            self._try(self.rng.choice(self._acts))
-            self._next_s = time.monotonic() + self.rng.choice(self._rest_s)
+            self._attempt(self.rng.choice(self._actions))
+            self._next_s = time.monotonic() + self.rng.choice(self._intervals_s)
 
-    def mend(self) -> None:
+    def heal(self) -> None:
         """Undo everything, and wait until the cluster is healthy. Raises TimedOut if it does not get there."""
         for _, undo in self._due:
-            self._try(undo)
+            self._attempt(undo)
         self._due.clear()
         self.cluster.reconnect()
-        self.cluster.wait_healthy(MENDED_S)
+        self.cluster.wait_healthy(HEAL_TIMEOUT_S)
         self._link.close()
 
-    def _try(self, act: Callable[[], None]) -> None:
-        self._begun = Fault(1000 * time.monotonic(), "", calm=not self._unwell)
+    def _attempt(self, act: Callable[[], None]) -> None:
+        self._current = Fault(1000 * time.monotonic(), "", was_healthy=not self._disrupted)
         try:
             act()
         except (LaunchError, UsageError) as error:
-            self._tell(f"refused: {error}")
+            self._log(f"refused: {error}")
         except (ZkvError, OSError) as error:  # for example while the manager creates its files
-            self._tell(f"not possible: {error}")
+            self._log(f"not possible: {error}")
 
-    def _tell(self, text: str) -> None:
-        self.story.append((time.monotonic(), f"{self.name}: {text}"))
+    def _log(self, text: str) -> None:
+        self.log.append((time.monotonic(), f"{self.name}: {text}"))
 
-    def _did(self, what: str, *names: str) -> None:
-        self.faults.append(self._begun._replace(kind=what))
-        self._tell(f"{what} {' '.join(names)}")
+    def _record_fault(self, what: str, *names: str) -> None:
+        self.faults.append(self._current._replace(kind=what))
+        self._log(f"{what} {' '.join(names)}")
 
     def _later(self, after_s: float, undo: Callable[[], None]) -> None:
         self._due.append((time.monotonic() + after_s, undo))
@@ -139,12 +139,12 @@ class Tormentor:
     def _up(self) -> list[str]:
         """Names of running nodes that are not disturbed now."""
         nodes: list[dict[str, Any]] = self.cluster.status()["nodes"]
-        return sorted(node["name"] for node in nodes if node["up"] and node["name"] not in self._unwell)
+        return sorted(node["name"] for node in nodes if node["up"] and node["name"] not in self._disrupted)
 
     def _may_lose(self, victims: list[str]) -> bool:
         """Whether each shard keeps a copy on an undisturbed node if the victims die."""
         nodes: list[dict[str, Any]] = self.cluster.status()["nodes"]
-        up = {node["boot"]: node["name"] for node in nodes if node["up"] and node["name"] not in self._unwell}
+        up = {node["boot"]: node["name"] for node in nodes if node["up"] and node["name"] not in self._disrupted}
         shard_map = self._link.map()
         return bool(shard_map.shards) and all(
             any(up.get(f"{boot:016x}") not in (None, *victims) for boot in shard.replicas) for shard in shard_map.shards
@@ -159,7 +159,7 @@ class Tormentor:
         victims = self.rng.sample(up, count)
         if self._may_lose(victims):
             self.cluster.kill(*victims)
-            self._did("kills" if count == 1 else "kills of two at once", *victims)
+            self._record_fault("kills" if count == 1 else "kills of two at once", *victims)
 
     def _kill_one(self) -> None:
         self._kill(1)
@@ -167,21 +167,21 @@ class Tormentor:
     def _kill_two(self) -> None:
         self._kill(2)
 
-    def _unwell_for(self, names: list[str], after_s: float, undo: Callable[[], None]) -> None:
-        self._unwell.update(names)
+    def _disrupt_for(self, names: list[str], after_s: float, undo: Callable[[], None]) -> None:
+        self._disrupted.update(names)
 
         def well_again() -> None:
             try:
                 undo()
             finally:
-                self._unwell.difference_update(names)
+                self._disrupted.difference_update(names)
 
         self._later(after_s, well_again)
 
     def _victims(self, count: int) -> list[str]:
         """Nodes for a pause or a partition; none if too few undisturbed ones would be left."""
         up = self._up()
-        return self.rng.sample(up, count) if len(up) >= count + WELL else []
+        return self.rng.sample(up, count) if len(up) >= count + MIN_HEALTHY_NODES else []
 
     def _pause(self) -> None:
         for victim in self._victims(1):
@@ -189,49 +189,49 @@ class Tormentor:
 
     def _pause_for(self, victim: str, seconds: float) -> None:
         self.cluster.pause(victim)
-        self._did("pauses", victim)
-        self._unwell_for([victim], seconds, lambda: self.cluster.resume(victim))
+        self._record_fault("pauses", victim)
+        self._disrupt_for([victim], seconds, lambda: self.cluster.resume(victim))
 
-    def _cut_off(self) -> None:
+    def _isolate(self) -> None:
         for victim in self._victims(1):
             self.cluster.partition(victim)
-            self._did("nodes cut off", victim)
-            self._unwell_for([victim], self.rng.choice(PAUSES_S), self.cluster.reconnect)
+            self._record_fault("nodes cut off", victim)
+            self._disrupt_for([victim], self.rng.choice(PAUSES_S), self.cluster.reconnect)
 
-    def _quarrel(self) -> None:
+    def _partition_pair(self) -> None:
         pair = self._victims(2)
         if pair:
             one, other = pair
             self.cluster.partition(one, apart_from=other)
-            self._did("pairs parted", one, other)
-            self._unwell_for([one, other], self.rng.choice(PAUSES_S), self.cluster.reconnect)
+            self._record_fault("pairs parted", one, other)
+            self._disrupt_for([one, other], self.rng.choice(PAUSES_S), self.cluster.reconnect)
 
     def _kill_manager(self) -> None:
-        if MANAGER not in self._unwell:
+        if MANAGER not in self._disrupted:
             self.cluster.kill(MANAGER)
-            self._did("manager kills")
+            self._record_fault("manager kills")
             self._let_heal()
 
     def _restart_manager(self) -> None:
-        if MANAGER not in self._unwell:
+        if MANAGER not in self._disrupted:
             self.cluster.restart_manager()
-            self._did("manager restarts")
+            self._record_fault("manager restarts")
             self._let_heal()
 
     def _pause_manager(self) -> None:
-        if MANAGER not in self._unwell:
+        if MANAGER not in self._disrupted:
             self.cluster.pause(MANAGER)
-            self._did("manager pauses")
-            self._manager_away_for(self.rng.choice(PAUSES_S), lambda: self.cluster.resume(MANAGER))
+            self._record_fault("manager pauses")
+            self._disrupt_manager_for(self.rng.choice(PAUSES_S), lambda: self.cluster.resume(MANAGER))
 
-    def _cut_manager(self) -> None:
-        if MANAGER not in self._unwell:
+    def _isolate_manager(self) -> None:
+        if MANAGER not in self._disrupted:
             self.cluster.partition(MANAGER)
-            self._did("manager cut off")
-            self._manager_away_for(self.rng.choice(PAUSES_S), self.cluster.reconnect)
+            self._record_fault("manager cut off")
+            self._disrupt_manager_for(self.rng.choice(PAUSES_S), self.cluster.reconnect)
 
-    def _manager_away_for(self, seconds: float, undo: Callable[[], None]) -> None:
-        self._unwell.add(MANAGER)
+    def _disrupt_manager_for(self, seconds: float, undo: Callable[[], None]) -> None:
+        self._disrupted.add(MANAGER)
 
         def back() -> None:
             try:
@@ -242,18 +242,18 @@ class Tormentor:
         self._later(seconds, back)
 
     def _let_heal(self) -> None:
-        self._unwell_for([MANAGER], HEALING_S, lambda: None)
+        self._disrupt_for([MANAGER], HEALING_S, lambda: None)
 
     def _add(self) -> None:
-        if MANAGER not in self._unwell and len(self._up()) < self._nodes + 2:
-            self._did("nodes added", self.cluster.add(wait=False))
+        if MANAGER not in self._disrupted and len(self._up()) < self._nodes + 2:
+            self._record_fault("nodes added", self.cluster.add(wait=False))
 
     def _drain(self) -> None:
         up = self._up()
-        if MANAGER not in self._unwell and len(up) >= self._nodes:
+        if MANAGER not in self._disrupted and len(up) >= self._nodes:
             victim = self.rng.choice(up)
             self.cluster.drain(victim, wait=False)
-            self._did("drains", victim)
+            self._record_fault("drains", victim)
 
     # --- the manager's state ---------------------------------------------------------------------------------------
 
@@ -271,44 +271,44 @@ class Tormentor:
             os.kill(pid, signal.SIGKILL)
         self._let_heal()
 
-    def _take(self, source: Path) -> None:
+    def _install_state(self, source: Path) -> None:
         shutil.rmtree(self._state)
         shutil.copytree(source, self._state)
 
     def _back_up(self) -> None:
         """Copy the state, unless it may be another cluster's at the moment: `_confuse` puts the copy back."""
-        if MANAGER in self._unwell:
+        if MANAGER in self._disrupted:
             return
         shutil.rmtree(self._copy, ignore_errors=True)
         shutil.copytree(self._state, self._copy)
-        self._tell("state copied")
+        self._log("state copied")
 
     def _restore(self) -> None:
-        if MANAGER not in self._unwell and self._copy.exists():
-            self._replace_state(lambda: self._take(self._copy))
-            self._did("old states restored")
+        if MANAGER not in self._disrupted and self._copy.exists():
+            self._replace_state(lambda: self._install_state(self._copy))
+            self._record_fault("old states restored")
 
     def _lose(self) -> None:
-        if MANAGER not in self._unwell:
+        if MANAGER not in self._disrupted:
             self._replace_state(lambda: shutil.rmtree(self._state))
-            self._did("states lost")
+            self._record_fault("states lost")
 
     def _damage(self) -> None:
-        if MANAGER not in self._unwell:
-            self._replace_state(self._cut_files)
-            self._did("states damaged")
+        if MANAGER not in self._disrupted:
+            self._replace_state(self._truncate_files)
+            self._record_fault("states damaged")
 
-    def _cut_files(self) -> None:
+    def _truncate_files(self) -> None:
         """Truncate each file at a random point."""
         for file in self._state.iterdir():
             os.truncate(file, int(file.stat().st_size * self.rng.random()))
 
-    def _confuse(self) -> None:
+    def _swap_in_foreign_state(self) -> None:
         """For a moment another cluster's manager listens at this one's port."""
-        if self.other is None or MANAGER in self._unwell or len(self._up()) < self._nodes:
+        if self.other is None or MANAGER in self._disrupted or len(self._up()) < self._nodes:
             return
         self._back_up()
         source = self.other.run_dir / "state"
-        self._replace_state(lambda: self._take(source))
-        self._did("managers of another cluster")
-        self._manager_away_for(1.5, lambda: self._replace_state(lambda: self._take(self._copy)))
+        self._replace_state(lambda: self._install_state(source))
+        self._record_fault("managers of another cluster")
+        self._disrupt_manager_for(1.5, lambda: self._replace_state(lambda: self._install_state(self._copy)))

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 
 SLOT_MS: Final = 10.0
 AFTER_MS: Final = 1000.0
-CALM: Final = "no fault"
+BASELINE: Final = "no fault"
 ALL: Final = "all, also together"
 
 
@@ -25,7 +25,7 @@ class Fault(NamedTuple):
 
     at_ms: float
     kind: str
-    calm: bool = True
+    was_healthy: bool = True
     """Whether nothing else was disturbed at that moment."""
 
 
@@ -42,11 +42,11 @@ def outages(faults: Sequence[Fault], slots: Mapping[int, float]) -> dict[str, di
         wait_ms = max(met, default=0.0)
         counts[fault.kind] += 1
         waits[ALL].append(wait_ms)
-        if fault.calm and fault.at_ms - before_ms >= AFTER_MS <= after_ms - fault.at_ms:
+        if fault.was_healthy and fault.at_ms - before_ms >= AFTER_MS <= after_ms - fault.at_ms:
             waits[fault.kind].append(wait_ms)
-        if fault.calm and fault.at_ms - before_ms >= 2 * AFTER_MS:
-            waits[CALM].append(max(calm, default=0.0))
-    counts |= {CALM: len(waits[CALM]), ALL: len(faults)}
+        if fault.was_healthy and fault.at_ms - before_ms >= 2 * AFTER_MS:
+            waits[BASELINE].append(max(calm, default=0.0))
+    counts |= {BASELINE: len(waits[BASELINE]), ALL: len(faults)}
     return {
         kind: {"faults": count, "counted": len(waits[kind]), **_percentiles(waits[kind])}
         for kind, count in counts.items()

@@ -22,12 +22,12 @@ from zkv.bench.chaos.outages import SLOT_MS
 from zkv.bench.chaos.recorder import Recorder
 from zkv.errors import OutOfMemory, ProtocolError, UsageError, ZkvError
 
-PATIENCE_S: Final = 6.0
+TIMEOUT_S: Final = 6.0
 """Deadline of most calls. A generation of keys is deleted only when more time than this has passed since its last
 use."""
-LONG_MS: Final = 2000.0
+SLOW_CALL_MS: Final = 2000.0
 """Calls for a few keys that take longer than this are reported one by one."""
-END_S: Final = 90.0
+EXIT_TIMEOUT_S: Final = 90.0
 """How long a process may take to end once it is told to."""
 READY: Final = "ready"
 
@@ -93,7 +93,7 @@ class Worker:
         """Work until `stopped`."""
         raise NotImplementedError
 
-    def last_word(self, message: Any) -> None:
+    def on_stop(self, message: Any) -> None:
         """Called with the message that tells the process to stop."""
 
     def generation(self) -> int:
@@ -106,13 +106,13 @@ class Worker:
         key = f"{kind}-{generation:04d}-{rng.randrange(self.job.kinds[kind])}"
         return key.encode() if kind == "raw" else key
 
-    def fresh(self) -> str:
+    def new_value_name(self) -> str:
         """A name for a value that nobody has put before."""
         with self._lock:
             self._values += 1
             return f"{'big' if self.job.large else ''}{self.job.name}.{self._values}"
 
-    def done(self, what: str, began_ms: float) -> None:
+    def record_success(self, what: str, began_ms: float) -> None:
         """Count a call that succeeded."""
         took_ms = self.recorder.now_ms() - began_ms
         with self._lock:
@@ -120,17 +120,17 @@ class Worker:
             if took_ms > self.report.longest_ms:
                 self.report.longest_ms, self.report.longest_what = took_ms, f"{what} at {began_ms / 1000:.1f} s"
 
-    def waited(self, what: str, began_ms: float, error: ZkvError | None = None) -> None:
+    def record_latency(self, what: str, began_ms: float, error: ZkvError | None = None) -> None:
         """Note how long a call for a few keys took, whether it succeeded or not."""
         took_ms = self.recorder.now_ms() - began_ms
         slot = int(began_ms / SLOT_MS)
         with self._lock:
             self.report.slots[slot] = max(took_ms, self.report.slots.get(slot, 0.0))
-        if took_ms > LONG_MS:
+        if took_ms > SLOW_CALL_MS:
             end = f": {type(error).__name__}: {error}" if error else ""
             self.report.waits.append((took_ms, f"{self.job.name}: {what} at {began_ms / 1000:.1f} s{end}"))
 
-    def failed(self, what: str, error: ZkvError) -> None:
+    def record_error(self, what: str, error: ZkvError) -> None:
         """Count an error. Some types of errors are violations, whatever happens to the cluster."""
         doubt = ", outcome unknown" if error.outcome_unknown else ""
         with self._lock:
@@ -156,11 +156,11 @@ class Worker:
             self.stopped.set()
 
 
-class Processes:
+class WorkerPool:
     """A context manager that kills processes which still run at its end."""
 
     def __init__(self) -> None:
-        self._members: dict[str, tuple[Any, Connection]] = {}
+        self._workers: dict[str, tuple[Any, Connection]] = {}
 
     def start(self, kind: type[Worker], job: Job) -> None:
         """Start a process."""
@@ -169,35 +169,35 @@ class Processes:
         process = context.Process(target=_main, args=(theirs, kind, job), daemon=True)
         process.start()
         theirs.close()
-        self._members[job.name] = process, ours
+        self._workers[job.name] = process, ours
 
     def wait_ready(self) -> None:
         """Wait until all processes work."""
-        for name, (_, end) in self._members.items():
-            if not end.poll(END_S) or end.recv() != READY:
+        for name, (_, end) in self._workers.items():
+            if not end.poll(EXIT_TIMEOUT_S) or end.recv() != READY:
                 raise RuntimeError(f"{name} did not begin")
 
-    def ended(self) -> list[str]:
+    def exited(self) -> list[str]:
         """Names of processes that have ended by themselves. None should."""
-        return [name for name, (process, end) in self._members.items() if end.poll(0) or not process.is_alive()]
+        return [name for name, (process, end) in self._workers.items() if end.poll(0) or not process.is_alive()]
 
     def stop(self, names: list[str], message: Any = None) -> list[Report]:
         """Tell processes to stop, and return their reports."""
         for name in names:
             try:
-                self._members[name][1].send(message)
+                self._workers[name][1].send(message)
             except OSError:
                 pass  # the process has ended already
         return [self._report_of(name) for name in names]
 
     def _report_of(self, name: str) -> Report:
-        process, end = self._members.pop(name)
+        process, end = self._workers.pop(name)
         try:
-            if end.poll(END_S):
+            if end.poll(EXIT_TIMEOUT_S):
                 report: Report = end.recv()
-                process.join(END_S)
+                process.join(EXIT_TIMEOUT_S)
                 return report
-            failure = f"it did not end within {END_S:g} s"
+            failure = f"it did not end within {EXIT_TIMEOUT_S:g} s"
         except EOFError:
             failure = "it died"
         process.kill()
@@ -209,9 +209,9 @@ class Processes:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        for process, _ in self._members.values():
+        for process, _ in self._workers.values():
             process.kill()
-        for process, end in self._members.values():
+        for process, end in self._workers.values():
             process.join()
             end.close()
 
@@ -223,7 +223,7 @@ def _main(end: Connection, kind: type[Worker], job: Job) -> None:
 
     def listen() -> None:
         try:
-            worker.last_word(end.recv())
+            worker.on_stop(end.recv())
         except EOFError:
             os._exit(1)  # the parent has died, and its clusters with it
         worker.stopped.set()

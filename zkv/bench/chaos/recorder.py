@@ -2,7 +2,7 @@
 end.
 
 A call is recorded when it returns from the connection, below the client's interface. So the pages of a scan, the
-deletes of a flush and the steps of a pipeline are recorded like any other operation. (`load.disagreement` checks what
+deletes of a flush and the steps of a pipeline are recorded like any other operation. (`load.describe_mismatch` checks what
 the client makes of the answers.) Rows have the fields of `zkv.linearizability.Operation`. The rows of a *group*, the keys
 of one kind and one generation (`plain-0007-…`), are in one directory and are checked together, so a check needs no more
 memory than one group takes.
@@ -28,9 +28,9 @@ from zkv.client import AsyncClient, Client
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.protocol import wire
-from zkv.linearizability import NOT_DONE, OK, UNKNOWN, UNSEEN, replaced
+from zkv.linearizability import NOT_DONE, NOT_REPORTED, OK, UNKNOWN, replaced_value
 from zkv.runtime.client.async_connection import AsyncConnection
-from zkv.runtime.client.shared_connections import Retired, User, connected
+from zkv.runtime.client.shared_connections import ConnectionRetired, ConnectionUser, open_connection
 from zkv.runtime.client.sync_connection import Connection
 from zkv.values import TYPED
 
@@ -47,7 +47,7 @@ BIG: Final = "big"
 BIG_BYTES: Final = 3000
 
 
-class Answers(NamedTuple):
+class CallResults(NamedTuple):
     """The results of a call."""
 
     versions: Sequence[int]
@@ -57,7 +57,7 @@ class Answers(NamedTuple):
     """Positions of the operations that failed."""
 
 
-last_answers: ContextVar[Answers] = ContextVar("last_answers")
+last_results: ContextVar[CallResults] = ContextVar("last_answers")
 """The results of the last call in this thread or task."""
 
 
@@ -136,7 +136,7 @@ def text_of(key: str | bytes) -> str:
     return key.decode() if isinstance(key, bytes) else key
 
 
-def shown(key: str, value: Any) -> Any:
+def history_value(key: str, value: Any) -> Any:
     """A stored value as the history has it: its name, or for counters and logs the value itself."""
     if value is None or key.startswith(("count", "log")):
         return value
@@ -154,7 +154,7 @@ class Recorder:
         """Operations by kind."""
         self.known: dict[str, int] = {}
         """Key -> the version that was seen last."""
-        self.unseen: set[str] = set()
+        self.closed_groups: set[str] = set()
         """Groups that are not recorded any more, because their keys are being deleted."""
         self._lock = threading.Lock()
         self._buffers: dict[str, bytearray] = defaultdict(bytearray)
@@ -176,17 +176,17 @@ class Recorder:
         if group := group_of(row.key):
             self._write(group, row)
 
-    def take(self, call: Call, start_ms: float) -> None:
+    def record_call(self, call: Call, start_ms: float) -> None:
         """Record a call that returned."""
         versions, values, statuses, _ = call.columns()
-        last_answers.set(Answers(versions, values, statuses, frozenset(call.failures)))
+        last_results.set(CallResults(versions, values, statuses, frozenset(call.failures)))
         end_ms = self.now_ms()
         if call.op in (operations.SCAN, operations.SURVEY):
             self._take_pages(call, start_ms, end_ms)
         elif call.op != operations.WATCH:
             self._take_operations(call, start_ms, end_ms)
 
-    def gave_up(self, call: Call, start_ms: float) -> None:
+    def record_abandoned(self, call: Call, start_ms: float) -> None:
         """Record a call that ended with an exception: the outcome of its writes is unknown."""
         for place, key in enumerate(call.keys):
             op = call.op if isinstance(call.op, int) else call.op[place]
@@ -196,13 +196,13 @@ class Recorder:
 
     def read(self, key: str, start_ms: float, end_ms: float, version: int, value: Any) -> None:
         """Record as a read that an entry was seen, in a scan or a dump."""
-        seen = shown(key, value)
+        seen = history_value(key, value)
         self.row(Row(self.client, "get", key, start_ms, seen, end_ms, OK, version, True, False, [], None, 0.0))
 
     def row(self, row: Row) -> None:
         """Record a row, unless its key is in no group or its group is being deleted."""
         group = group_of(row.key)
-        if group and group not in self.unseen:
+        if group and group not in self.closed_groups:
             self._write(group, row)
 
     def close(self) -> None:
@@ -235,7 +235,7 @@ class Recorder:
                 continue
             row = row._replace(end_ms=end_ms, version=versions[place], existed=statuses[place] == wire.OK)
             operand = 0 if call.operands is None else call.operands[place]
-            row = self._answered(row, op, operand, statuses[place], values[place])
+            row = self._with_reply(row, op, operand, statuses[place], values[place])
             self.row(row)
             if row.outcome != OK:
                 continue
@@ -259,7 +259,7 @@ class Recorder:
             word = value
         return Row(self.client, kind, key, start_ms, word, None, UNKNOWN, None, True, False, [], None, 0.0)
 
-    def _answered(self, row: Row, op: int, operand: int, status: int, value: Any) -> Row:
+    def _with_reply(self, row: Row, op: int, operand: int, status: int, value: Any) -> Row:
         """Complete a row with what the answer says besides the version."""
         row = row._replace(outcome=OK, stale=op == operations.GET_STALE)
         if status == wire.NO_ROOM:
@@ -275,18 +275,18 @@ class Recorder:
                 self.violation(f"neither there nor not there: {row}")
             return row._replace(there=bool(value))
         if row.kind == "get":
-            return row._replace(value=shown(row.key, TYPED.decode(value)))
+            return row._replace(value=history_value(row.key, TYPED.decode(value)))
         if row.kind in ("incr", "append"):
             if value is None and row.existed:
                 self.violation(f"the result of a write is gone: {row}")
             return row._replace(result=value)
         if op == operations.PUT_IF_VERSION and not row.existed and row.version == operand and operand:
             self.violation(f"a condition failed although it held: {row}")
-        saw = replaced(op, operand, value)
-        if saw is UNSEEN:
+        saw = replaced_value(op, operand, value)
+        if saw is NOT_REPORTED:
             return row
-        returned = operations.TABLE[op].result == operations.FORMER
-        return row._replace(saw=[shown(row.key, TYPED.decode(saw)) if returned else saw])
+        returned = operations.TABLE[op].result == operations.PREVIOUS_VALUE
+        return row._replace(saw=[history_value(row.key, TYPED.decode(saw)) if returned else saw])
 
     def _take_pages(self, call: Call, start_ms: float, end_ms: float) -> None:
         """Record the entries of a scan as reads. (Those of a dump are recorded from its file.)"""
@@ -339,17 +339,17 @@ class RecordingConnection(Connection):
 
     recorder: Recorder
 
-    def perform(self, call: Call, user: User) -> None:
+    def perform(self, call: Call, user: ConnectionUser) -> None:
         """Run one call to its end."""
         start_ms = self.recorder.now_ms()
         try:
             super().perform(call, user)
-        except Retired:
+        except ConnectionRetired:
             raise  # nothing of the call was done, and the client repeats it
         except BaseException:
-            self.recorder.gave_up(call, start_ms)
+            self.recorder.record_abandoned(call, start_ms)
             raise
-        self.recorder.take(call, start_ms)
+        self.recorder.record_call(call, start_ms)
 
 
 class RecordingClient(Client):
@@ -360,7 +360,7 @@ class RecordingClient(Client):
         super().__init__(manager, **options)
 
     def _connect(self, *, aside: int = 0) -> Connection:
-        return entered(RecordingConnection, self, aside=aside)
+        return _recording_connection(RecordingConnection, self, aside=aside)
 
 
 class RecordingAsyncConnection(AsyncConnection):
@@ -368,17 +368,17 @@ class RecordingAsyncConnection(AsyncConnection):
 
     recorder: Recorder
 
-    async def perform(self, call: Call, user: User) -> None:
+    async def perform(self, call: Call, user: ConnectionUser) -> None:
         """Run one call to its end."""
         start_ms = self.recorder.now_ms()
         try:
             await super().perform(call, user)
-        except Retired:
+        except ConnectionRetired:
             raise  # nothing of the call was done, and the client repeats it
         except BaseException:
-            self.recorder.gave_up(call, start_ms)
+            self.recorder.record_abandoned(call, start_ms)
             raise
-        self.recorder.take(call, start_ms)
+        self.recorder.record_call(call, start_ms)
 
 
 class RecordingAsyncClient(AsyncClient):
@@ -389,13 +389,13 @@ class RecordingAsyncClient(AsyncClient):
         super().__init__(manager, **options)
 
     def _connect(self) -> AsyncConnection:
-        return entered(RecordingAsyncConnection, self, loop=asyncio.get_running_loop())
+        return _recording_connection(RecordingAsyncConnection, self, loop=asyncio.get_running_loop())
 
 
-def entered(kind: type[C], client: Any, **options: Any) -> C:
+def _recording_connection(kind: type[C], client: Any, **options: Any) -> C:
     """A new connection that only this recording client uses."""
-    connection: Any = connected(kind, client.manager, **client._connection_options(), **options)
+    connection: Any = open_connection(kind, client.manager, **client._connection_options(), **options)
     connection.recorder = client.recorder
-    connection.admit(client._user)
+    connection.add_user(client._user)
     recording: C = connection
     return recording

@@ -23,15 +23,15 @@ from pathlib import Path
 from typing import Any, Final
 
 from zkv.bench.chaos.bulk import BulkLoader
-from zkv.bench.chaos.check import BREACHES, OTHER, Site, breach_of, check, totals
+from zkv.bench.chaos.check import BREACHES, OTHER, ClusterRecords, breach_of, check, totals
 from zkv.bench.chaos.dump import OTHER_LIMIT_BYTES, Dumper
 from zkv.bench.chaos.history_export import write_history
 from zkv.bench.chaos.load import AsyncLoader, Loader, ThreadsLoader
-from zkv.bench.chaos.nemesis import Tormentor
+from zkv.bench.chaos.nemesis import Nemesis
 from zkv.bench.chaos.outages import Fault, outages
-from zkv.bench.chaos.processes import PATIENCE_S, Job, Processes, Report
+from zkv.bench.chaos.processes import TIMEOUT_S, Job, Report, WorkerPool
 from zkv.bench.chaos.recorder import Recorder, RecordingClient
-from zkv.bench.chaos.scans_and_locks import OLD, Walker
+from zkv.bench.chaos.scans_and_locks import KEPT_GENERATIONS, ScanWorker
 from zkv.bench.chaos.watch import WatchWorker
 from zkv.errors import ZkvError
 from zkv.launcher.local_cluster import LocalCluster
@@ -47,12 +47,12 @@ CACHE_SHARDS: Final = 16
 CACHE_LIMIT: Final = "512KiB"
 KINDS: Final = {"plain": 60, "raw": 16, "ttl": 40, "count": 10, "log": 40}
 CACHE_KINDS: Final = {"plain": 300, "ttl": 100}
-STORIES: Final = 5
+REPORTED_WAITS: Final = 5
 """How many long waits are told."""
 HURT: Final = "does not serve"
 
 
-class Campaign:
+class ChaosTest:
     """One run. Call `run`, then `figures`; then `write_history` and `write_story` if they are wanted."""
 
     def __init__(self, directory: Path, seconds: float, seed: int, per_s: float) -> None:
@@ -62,8 +62,8 @@ class Campaign:
         self.per_s = per_s
         self.generation_s = min(max(seconds / 8, GENERATION_S[0]), GENERATION_S[1])
         self.sites = {
-            "main": Site(directory / "main", SHARDS, evicts=False),
-            "cache": Site(directory / "cache", CACHE_SHARDS, evicts=True),
+            "main": ClusterRecords(directory / "main", SHARDS, evicts=False),
+            "cache": ClusterRecords(directory / "cache", CACHE_SHARDS, evicts=True),
         }
         self.began_ns = 0
         self.counts: Counter[str] = Counter()
@@ -71,8 +71,8 @@ class Campaign:
         self.faults: list[Fault] = []
         """Those of the main cluster, in milliseconds since the beginning."""
         self.cache_kills = 0
-        self.story: list[tuple[float, str]] = []
-        self.broken: list[str] = []
+        self.fault_log: list[tuple[float, str]] = []
+        self.run_violations: list[str] = []
         """Violations that the records do not show."""
         self.slots: dict[int, float] = {}
         """As in `Report.slots`."""
@@ -85,34 +85,34 @@ class Campaign:
         with ExitStack() as stack:
             main, other, cache = self._clusters(stack)
             self.began_ns = time.monotonic_ns()
-            processes = stack.enter_context(Processes())
+            processes = stack.enter_context(WorkerPool())
             busy, watching = self._start(processes, main, other, cache)
             processes.wait_ready()
-            tormentors = [
-                Tormentor(main, self.seed, name="main", other=other),
-                Tormentor(cache, self.seed, name="cache", kills_only=True),
+            nemeses = [
+                Nemesis(main, self.seed, name="main", other=other),
+                Nemesis(cache, self.seed, name="cache", kills_only=True),
             ]
             began_s, step_s = time.monotonic(), max(1, int(self.seconds / STEPS))
-            while (now_s := time.monotonic()) < began_s + self.seconds and not processes.ended() and not ended():
-                for tormentor in tormentors:
-                    tormentor.step()
+            while (now_s := time.monotonic()) < began_s + self.seconds and not processes.exited() and not ended():
+                for nemesis in nemeses:
+                    nemesis.step()
                 show(int(now_s - began_s) // step_s * step_s, int(self.seconds))
                 time.sleep(TICK_S)  # the interval of the steps, not a wait for a condition
             self.seconds = round(now_s - began_s, 1)
-            for tormentor in tormentors:
+            for nemesis in nemeses:
                 try:
-                    tormentor.mend()
+                    nemesis.heal()
                 except ZkvError as error:
-                    self.broken.append(f"the cluster {tormentor.name} does not become well: {error}")
-                self.story += tormentor.story
+                    self.run_violations.append(f"the cluster {nemesis.name} does not become well: {error}")
+                self.fault_log += nemesis.log
             began_ms = self.began_ns / 1e6
-            self.faults = [fault._replace(at_ms=fault.at_ms - began_ms) for fault in tormentors[0].faults]
-            self.cache_kills = len(tormentors[1].faults)
+            self.faults = [fault._replace(at_ms=fault.at_ms - began_ms) for fault in nemeses[0].faults]
+            self.cache_kills = len(nemeses[1].faults)
             for report in processes.stop(busy):
-                self._take(report)
+                self._merge_report(report)
             for name, cluster in (("main", main), ("cache", cache)):
-                for report in processes.stop([watching[name]], self._final(name, cluster)):
-                    self._take(report)
+                for report in processes.stop([watching[name]], self._read_everything(name, cluster)):
+                    self._merge_report(report)
 
     def _clusters(self, stack: ExitStack) -> list[LocalCluster]:
         def started(name: str, nodes: int, replicas: int, **settings: Any) -> LocalCluster:
@@ -126,7 +126,7 @@ class Campaign:
         ]
 
     def _start(
-        self, processes: Processes, main: LocalCluster, other: LocalCluster, cache: LocalCluster
+        self, processes: WorkerPool, main: LocalCluster, other: LocalCluster, cache: LocalCluster
     ) -> tuple[list[str], dict[str, str]]:
         clusters = {"main": _id_of(main), "cache": _id_of(cache)}
 
@@ -151,7 +151,7 @@ class Campaign:
             (Loader, job("two", "main", 0.2)),
             (ThreadsLoader, job("threads", "main", 0.25)),
             (AsyncLoader, job("async", "main", 0.25)),
-            (Walker, job("walker", "main")),
+            (ScanWorker, job("walker", "main")),
             (Dumper, job("dumper", "main")),
             (Loader, job("cache", "cache", 0.1)),
             (BulkLoader, job("bulk", "main")),
@@ -161,15 +161,15 @@ class Campaign:
             processes.start(kind, one)
         return [one.name for _, one in busy], {"main": "watcher", "cache": "cache-watcher"}
 
-    def _final(self, name: str, cluster: LocalCluster) -> list[int] | None:
+    def _read_everything(self, name: str, cluster: LocalCluster) -> list[int] | None:
         """Read everything once more, after all writing has ended. Returns the tokens that the watches must reach; None
         if the cluster does not serve."""
         kinds = CACHE_KINDS if name == "cache" else KINDS
         recorder = Recorder(self.sites[name].directory, "reader", self.began_ns)
         newest = int(recorder.now_ms() / 1000 / self.generation_s)
         try:
-            with RecordingClient(cluster.manager, recorder, timeout_s=5 * PATIENCE_S) as kv:
-                for generation in range(max(0, newest - OLD + 1), newest + 1):
+            with RecordingClient(cluster.manager, recorder, timeout_s=5 * TIMEOUT_S) as kv:
+                for generation in range(max(0, newest - KEPT_GENERATIONS + 1), newest + 1):
                     for kind, count in kinds.items():
                         keys = [f"{kind}-{generation:04d}-{number}" for number in range(count)]
                         kv.mget([key.encode() for key in keys] if kind == "raw" else keys)
@@ -188,12 +188,12 @@ class Campaign:
                     versions: list[int] = watch.position["versions"]
                 return versions
         except ZkvError as error:
-            self.broken.append(f"after the storm the cluster {name} {HURT}: {type(error).__name__}: {error}")
+            self.run_violations.append(f"after the storm the cluster {name} {HURT}: {type(error).__name__}: {error}")
             return None
         finally:
             recorder.close()
 
-    def _take(self, report: Report) -> None:
+    def _merge_report(self, report: Report) -> None:
         self.counts.update(report.counts)
         self.errors.update(report.errors)
         if "cache" not in report.name:
@@ -202,13 +202,13 @@ class Campaign:
             self.longest = max(self.longest, (report.longest_ms, f"{report.name}: {report.longest_what}"))
             self.waits += report.waits
         if report.failure:
-            self.broken.append(f"{report.name} could not go on: {report.failure}")
+            self.run_violations.append(f"{report.name} could not go on: {report.failure}")
 
     # --- the checks ------------------------------------------------------------------------------------------------
 
     def figures(self, bar: Callable[[str, str], Any]) -> dict[str, Any]:
         """Check everything. Returns the figures to report."""
-        violations = list(self.broken)
+        violations = list(self.run_violations)
         remarks: list[str] = []
         checked = {}
         for name, site in self.sites.items():
@@ -236,7 +236,7 @@ class Campaign:
             "longest_call_ms": round(self.longest[0]),
             "longest_call": self.longest[1],
             "longest_waits_for_few_keys": [
-                f"{took_ms / 1000:.1f} s: {what}" for took_ms, what in sorted(self.waits, reverse=True)[:STORIES]
+                f"{took_ms / 1000:.1f} s: {what}" for took_ms, what in sorted(self.waits, reverse=True)[:REPORTED_WAITS]
             ],
             "remarks": remarks,
             "violations": violations,
@@ -246,10 +246,10 @@ class Campaign:
         """Write the history of the main cluster. Returns the number of operations."""
         return write_history(self.sites["main"], write, show)
 
-    def write_story(self) -> None:
+    def write_fault_log(self) -> None:
         """Write what was done to the clusters, and when, to a file beside the records."""
         began_s = self.began_ns / 1e9
-        lines = [f"{at_s - began_s:9.3f} {text}\n" for at_s, text in sorted(self.story)]
+        lines = [f"{at_s - began_s:9.3f} {text}\n" for at_s, text in sorted(self.fault_log)]
         (self.directory / "torment.txt").write_text("".join(lines))
 
 

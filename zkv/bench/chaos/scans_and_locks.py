@@ -9,7 +9,7 @@ import random
 from collections.abc import Callable
 from typing import Any, Final
 
-from zkv.bench.chaos.processes import PATIENCE_S, Worker
+from zkv.bench.chaos.processes import TIMEOUT_S, Worker
 from zkv.bench.chaos.recorder import KEY_KINDS, RecordingClient, group_of, text_of
 from zkv.client import Client
 from zkv.errors import TimedOut, ZkvError
@@ -18,35 +18,39 @@ LOCKS: Final = ("a", "b")
 LOCK_TTL_S: Final = 0.5
 HOLD_S: Final = (0.0, 0.02, 0.1, 0.3)
 WAIT_S: Final = 0.4
-REST_S: Final = 0.15
-OLD: Final = 4
+INTERVAL_S: Final = 0.15
+KEPT_GENERATIONS: Final = 4
 """Keys are deleted after this many generations. By then no call on them is in progress."""
 
 
-class Walker(Worker):
+class ScanWorker(Worker):
     """Scans, counts and flushes in one thread; other threads take locks and wait for keys."""
 
     cleared = 0
 
     def run(self) -> None:
         """Work until `stopped`."""
-        with RecordingClient(self.job.manager, self.recorder, timeout_s=PATIENCE_S) as kv:
-            lockers = (self._every(REST_S, kv, self._lock_once) for _ in range(3))
-            self.spawn(self._every(REST_S, kv, self._walk), self._every(REST_S, kv, self._wait_once), *lockers)
+        with RecordingClient(self.job.manager, self.recorder, timeout_s=TIMEOUT_S) as kv:
+            lockers = (self._every(INTERVAL_S, kv, self._lock_once) for _ in range(3))
+            self.spawn(
+                self._every(INTERVAL_S, kv, self._scan_once), self._every(INTERVAL_S, kv, self._wait_once), *lockers
+            )
 
-    def _every(self, rest_s: float, kv: Client, what: Callable[[Client, random.Random], None]) -> Callable[[], None]:
+    def _every(
+        self, interval_s: float, kv: Client, what: Callable[[Client, random.Random], None]
+    ) -> Callable[[], None]:
         rng = random.Random(self.rng.random())
 
         def work() -> None:
-            while not self.stopped.wait(rng.uniform(0.2, 1.8) * rest_s):
+            while not self.stopped.wait(rng.uniform(0.2, 1.8) * interval_s):
                 what(kv, rng)
 
         return work
 
     # --- scans, counts and flushes ---------------------------------------------------------------------------------
 
-    def _walk(self, kv: Client, rng: random.Random) -> None:
-        if self.generation() - OLD > self.cleared - 1:
+    def _scan_once(self, kv: Client, rng: random.Random) -> None:
+        if self.generation() - KEPT_GENERATIONS > self.cleared - 1:
             self._clear(kv, self.cleared)
             return
         choice, began_ms = rng.random(), self.recorder.now_ms()
@@ -54,9 +58,9 @@ class Walker(Worker):
         prefix = self._prefix(rng, whole=what != "scan" or rng.random() < 0.5)
         try:
             if what == "scan":
-                self._scanned(prefix, began_ms, [entry.key for entry in kv.scan(prefix)])
+                self._record_scan(prefix, began_ms, [entry.key for entry in kv.scan(prefix)])
             elif what == "keys":
-                self._scanned(prefix, began_ms, kv.keys(prefix))
+                self._record_scan(prefix, began_ms, kv.keys(prefix))
             elif what == "count":
                 count = kv.count(prefix)
                 self.recorder.note(
@@ -65,9 +69,9 @@ class Walker(Worker):
             else:
                 kv.flush(f"{rng.choice(('plain', 'ttl'))}-{self.generation():04d}-1")  # about a fifth of a group
         except ZkvError as error:
-            self.failed(what, error)
+            self.record_error(what, error)
         else:
-            self.done(f"call: {what}", began_ms)
+            self.record_success(f"call: {what}", began_ms)
 
     def _prefix(self, rng: random.Random, *, whole: bool) -> Any:
         """The prefix for a call: that of a group if `whole`, otherwise that of a kind or of everything."""
@@ -78,7 +82,7 @@ class Walker(Worker):
             prefix = rng.choice(("", f"{kind}-"))
         return prefix.encode() if kind == "raw" else prefix
 
-    def _scanned(self, prefix: Any, began_ms: float, keys: list[Any]) -> None:
+    def _record_scan(self, prefix: Any, began_ms: float, keys: list[Any]) -> None:
         seen = [text_of(key) for key in keys]
         self.recorder.note(
             "scan",
@@ -96,15 +100,15 @@ class Walker(Worker):
                 group = f"{kind}-{generation:04d}"
                 if kind in ("count", "log"):
                     # The checks of counters and logs allow no deletes, so the history of these groups ends here.
-                    self.recorder.unseen.add(group)
+                    self.recorder.closed_groups.add(group)
                     self.recorder.note("closing", group=group, at_ms=self.recorder.now_ms())
                 kv.flush(f"{group}-".encode() if kind == "raw" else f"{group}-")
                 self.recorder.note("closed", group=group, at_ms=self.recorder.now_ms())
         except ZkvError as error:
-            self.failed("flush", error)
+            self.record_error("flush", error)
             return
         self.cleared += 1
-        self.done("call: flush", began_ms)
+        self.record_success("call: flush", began_ms)
 
     # --- waiting and locks -----------------------------------------------------------------------------------------
 
@@ -116,10 +120,10 @@ class Walker(Worker):
         except TimedOut:
             self.report.counts["waits in vain"] += 1
         except ZkvError as error:
-            self.failed("wait", error)
+            self.record_error("wait", error)
         else:
             self.recorder.note("waited", keys=keys, end_ms=self.recorder.now_ms())
-            self.done("call: wait", began_ms)
+            self.record_success("call: wait", began_ms)
 
     def _lock_once(self, kv: Client, rng: random.Random) -> None:
         name, asked_ms = rng.choice(LOCKS), self.recorder.now_ms()
@@ -130,7 +134,7 @@ class Walker(Worker):
             self.report.counts["locks not had"] += 1
             return
         except ZkvError as error:
-            self.failed("lock", error)
+            self.record_error("lock", error)
             return
         got_ms = held_ms = self.recorder.now_ms()
         try:
@@ -146,6 +150,6 @@ class Walker(Worker):
                     held_ms = now_ms
                 lock.release()  # otherwise the lock expires
         except ZkvError as error:
-            self.failed("lock", error)
+            self.record_error("lock", error)
         self.recorder.note("lock", name=name, asked_ms=asked_ms, got_ms=got_ms, held_ms=held_ms, token=token)
-        self.done("call: lock", asked_ms)
+        self.record_success("call: lock", asked_ms)

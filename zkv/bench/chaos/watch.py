@@ -11,8 +11,8 @@ import random
 from collections.abc import Callable
 from typing import Any, Final
 
-from zkv.bench.chaos.processes import PATIENCE_S, Worker
-from zkv.bench.chaos.recorder import EventRow, shown, text_of
+from zkv.bench.chaos.processes import TIMEOUT_S, Worker
+from zkv.bench.chaos.recorder import EventRow, history_value, text_of
 from zkv.client import AsyncClient, Client, Event
 from zkv.client.events import KINDS
 from zkv.errors import WatchLost, ZkvError
@@ -20,13 +20,13 @@ from zkv.errors import WatchLost, ZkvError
 CODES: Final = {name: code for code, name in KINDS.items()}
 STRETCH_S: Final = (3.0, 8.0, 15.0)
 """After one of these times a watch is closed, and then resumed from its position."""
-AWAY_S: Final = (0.0, 0.0, 0.3, 2.0)
+RESUME_DELAYS_S: Final = (0.0, 0.0, 0.3, 2.0)
 CATCH_UP_S: Final = 60.0
 """How long a watch may take to report everything after all writing has ended."""
 POLL_S: Final = 0.25
 
 
-class Stretch:
+class StretchRecorder:
     """Records one stretch of a watch."""
 
     def __init__(self, worker: Worker, prefix: Any, number: int) -> None:
@@ -34,7 +34,7 @@ class Stretch:
         self.name = f"{worker.job.name} {prefix!r} {number}"
         self.prefix = prefix
 
-    def began(self, position: dict[str, Any]) -> None:
+    def record_start(self, position: dict[str, Any]) -> None:
         """Record the position at which the stretch begins."""
         self.worker.recorder.note(
             "watch",
@@ -44,15 +44,17 @@ class Stretch:
             at_ms=self.worker.recorder.now_ms(),
         )
 
-    def told(self, event: Event) -> None:
+    def record_event(self, event: Event) -> None:
         """Record an event."""
         recorder, key = self.worker.recorder, text_of(event.key)
         self.worker.report.counts[f"event: {event.kind}"] += 1
         recorder.event(
-            EventRow(self.name, key, event.version, CODES[event.kind], shown(key, event.value), recorder.now_ms())
+            EventRow(
+                self.name, key, event.version, CODES[event.kind], history_value(key, event.value), recorder.now_ms()
+            )
         )
 
-    def ended(self, position: dict[str, Any]) -> None:
+    def record_end(self, position: dict[str, Any]) -> None:
         """Record the position at which the stretch ends."""
         self.worker.recorder.note("watched", stretch=self.name, versions=position["versions"])
 
@@ -67,41 +69,41 @@ class _Follower:
         self.until = until
         self.rng = random.Random(f"{worker.job.seed} {worker.job.name} {prefix!r}")
         self.stretches = 0
-        self.stretch: Stretch | None = None
+        self.stretch: StretchRecorder | None = None
         self.since: dict[str, Any] | None = None
         self.begun_ms = self.resume_ms = self.polled_ms = 0.0
         self.stopped_ms: float | None = None
 
-    def begun(self, watch: Any) -> None:
+    def on_open(self, watch: Any) -> None:
         """Called when a watch has begun or was resumed."""
         now_ms = self.begun_ms = self.polled_ms = self.worker.recorder.now_ms()
         self.resume_ms = now_ms + 1000 * self.rng.choice(STRETCH_S)
         if self.stretch is None:
             self.stretches += 1
-            self.stretch = Stretch(self.worker, self.prefix, self.stretches)
-            self.stretch.began(watch.position)
+            self.stretch = StretchRecorder(self.worker, self.prefix, self.stretches)
+            self.stretch.record_start(watch.position)
         else:
             self.worker.report.counts["watches resumed"] += 1
 
-    def polled(self, watch: Any, event: Event | None) -> bool:
+    def on_poll(self, watch: Any, event: Event | None) -> bool:
         """Record an event, if there is one. Returns whether to go on polling this watch."""
         assert self.stretch is not None
         self.polled_ms = self.worker.recorder.now_ms()
         if event is not None:
-            self.stretch.told(event)
+            self.stretch.record_event(event)
             return True
         if self.worker.stopped.is_set():
-            return not self._is_through(watch) and self.polled_ms < self.begun_ms + 1000
+            return not self._has_caught_up(watch) and self.polled_ms < self.begun_ms + 1000
         return self.polled_ms < self.resume_ms
 
-    def _is_through(self, watch: Any) -> bool:
+    def _has_caught_up(self, watch: Any) -> bool:
         """Whether the watch has reported everything that was written."""
         versions = self.until()
         if versions is None:
             return True
         return all(at >= version for at, version in zip(watch.position["versions"], versions, strict=True))
 
-    def gives_up(self) -> bool:
+    def has_timed_out(self) -> bool:
         """Whether the watch has not caught up in time after all writing has ended. That is a violation."""
         recorder = self.worker.recorder
         if not self.worker.stopped.is_set():
@@ -112,18 +114,18 @@ class _Follower:
             recorder.violation(f"the watch of {self.prefix!r} does not catch up within {CATCH_UP_S:g} s")
         return late
 
-    def paused(self, watch: Any) -> bool:
+    def on_close(self, watch: Any) -> bool:
         """Called before a watch is closed. Returns whether it has reported everything, and need not be resumed."""
         self.since = json.loads(json.dumps(watch.position))
-        over = self.worker.stopped.is_set() and self._is_through(watch)
+        over = self.worker.stopped.is_set() and self._has_caught_up(watch)
         if over:
             assert self.stretch is not None
-            self.stretch.ended(watch.position)
+            self.stretch.record_end(watch.position)
         return over
 
-    def broke(self, watch: Any, error: ZkvError) -> None:
+    def on_error(self, watch: Any, error: ZkvError) -> None:
         """Called when a watch ended with an error."""
-        self.worker.failed("watch", error)
+        self.worker.record_error("watch", error)
         if self.stretch is None or watch is None:
             return
         if isinstance(error, WatchLost):
@@ -138,31 +140,31 @@ class _Follower:
                 text=f"watch of {self.prefix!r} lost, shard {error.shard}, {now_ms - self.begun_ms:.0f} ms after it "
                 f"began or went on, {now_ms - self.polled_ms:.0f} ms after it was asked last",
             )
-            self.stretch.ended(watch.position)
+            self.stretch.record_end(watch.position)
             self.stretch = self.since = None
         else:
             self.since = watch.position
 
-    def away_s(self) -> float:
+    def resume_delay_s(self) -> float:
         """How long to wait before the watch is resumed."""
-        return 0.0 if self.worker.stopped.is_set() else self.rng.choice(AWAY_S)
+        return 0.0 if self.worker.stopped.is_set() else self.rng.choice(RESUME_DELAYS_S)
 
 
 def follow(worker: Worker, kv: Client, prefix: Any, until: Callable[[], Any]) -> None:
     """Watch a prefix until the worker has stopped, and the watch has reached the tokens that `until()` returns."""
     follower = _Follower(worker, prefix, until)
-    while not follower.gives_up():
+    while not follower.has_timed_out():
         watch = None
         try:
             with kv.watch(prefix, since=follower.since) as watch:
-                follower.begun(watch)
-                while follower.polled(watch, watch.poll(POLL_S)):
+                follower.on_open(watch)
+                while follower.on_poll(watch, watch.poll(POLL_S)):
                     pass
-                if follower.paused(watch):
+                if follower.on_close(watch):
                     return
         except ZkvError as error:
-            follower.broke(watch, error)
-        worker.stopped.wait(follower.away_s())
+            follower.on_error(watch, error)
+        worker.stopped.wait(follower.resume_delay_s())
 
 
 async def follow_async(worker: Worker, kv: AsyncClient, prefix: Any, until: Callable[[], Any]) -> None:
@@ -170,18 +172,18 @@ async def follow_async(worker: Worker, kv: AsyncClient, prefix: Any, until: Call
     import asyncio
 
     follower = _Follower(worker, prefix, until)
-    while not follower.gives_up():
+    while not follower.has_timed_out():
         watch = kv.watch(prefix, since=follower.since)
         try:
             async with watch:
-                follower.begun(watch)
-                while follower.polled(watch, await watch.poll(POLL_S)):
+                follower.on_open(watch)
+                while follower.on_poll(watch, await watch.poll(POLL_S)):
                     pass
-                if follower.paused(watch):
+                if follower.on_close(watch):
                     return
         except ZkvError as error:
-            follower.broke(watch, error)
-        await asyncio.sleep(follower.away_s())
+            follower.on_error(watch, error)
+        await asyncio.sleep(follower.resume_delay_s())
 
 
 class WatchWorker(Worker):
@@ -189,7 +191,7 @@ class WatchWorker(Worker):
 
     until: Any = None
 
-    def last_word(self, message: Any) -> None:
+    def on_stop(self, message: Any) -> None:
         """Get the tokens up to which to follow, after all writing has ended."""
         self.until = message
 
@@ -200,7 +202,7 @@ class WatchWorker(Worker):
 
     def _follower(self, prefix: Any) -> Callable[[], None]:
         def watch() -> None:
-            with Client(self.job.manager, timeout_s=PATIENCE_S) as kv:
+            with Client(self.job.manager, timeout_s=TIMEOUT_S) as kv:
                 follow(self, kv, prefix, lambda: self.until)
 
         return watch

@@ -15,15 +15,15 @@ from typing import Any, Final
 
 import click
 
-from zkv.cli.common.options import EXIT_UNAVAILABLE, Command, Failure, Finite, UserPath
+from zkv.cli.common.options import EXIT_UNAVAILABLE, Command, Failure, FiniteRange, UserPath
 from zkv.cli.common.output import echo
-from zkv.cli.common.signals import stopped_by_signals
+from zkv.cli.common.signals import stop_on_signal
 from zkv.text.render import as_json
 
 Bar = Callable[[str, str], AbstractContextManager[Callable[[int, int], None]]]
-PER_S: Final = 450.0
+DEFAULT_PER_S: Final = 450.0
 """Calls a second, unless the user says otherwise."""
-STORIES: Final = 5
+VIOLATIONS_SHOWN: Final = 5
 """How many violations are told."""
 
 EPILOG = """\
@@ -46,12 +46,12 @@ records and the logs are; 2 wrong usage; 3 the history could not be written; 130
 
 
 @click.command("campaign", cls=Command, epilog=EPILOG)
-@click.option("--minutes", type=Finite(min=0, min_open=True), default=10.0, show_default=True, help="How long.")
+@click.option("--minutes", type=FiniteRange(min=0, min_open=True), default=10.0, show_default=True, help="How long.")
 @click.option("--seed", type=int, help="Decides what is done.  [default: a random one]")
 @click.option(
     "--per-s",
-    type=Finite(min=10),
-    default=PER_S,
+    type=FiniteRange(min=10),
+    default=DEFAULT_PER_S,
     show_default=True,
     metavar="CALLS",
     help="Calls a second; many are of several keys.",
@@ -67,17 +67,17 @@ def campaign(minutes: float, seed: int | None, per_s: float, history: Path | Non
     The report says how many operations and faults there were, how many acknowledged writes were lost or done twice, how
     many reads were stale, and for how long clients had to wait.
     """
-    figures = torment(minutes, seed, per_s, history=history, keep=keep, quiet=json_)
-    echo(as_json(figures) if json_ else report(figures))
+    figures = run_chaos_test(minutes, seed, per_s, history=history, keep=keep, quiet=json_)
+    echo(as_json(figures) if json_ else format_report(figures))
     if not figures["violations"] and "history_error" in figures:
         raise Failure(f"{history} could not be written: {figures['history_error']}", EXIT_UNAVAILABLE)
     raise click.exceptions.Exit(1 if figures["violations"] else 0)
 
 
-def torment(
+def run_chaos_test(
     minutes: float,
     seed: int | None = None,
-    per_s: float = PER_S,
+    per_s: float = DEFAULT_PER_S,
     *,
     history: Path | None = None,
     keep: bool = False,
@@ -88,33 +88,33 @@ def torment(
     The records are kept if that is asked, if a promise was broken, and if the history could not be written.
     """
     # Imported only now, so that --help and usage errors are fast.
-    from zkv.bench.chaos.run import Campaign
+    from zkv.bench.chaos.run import ChaosTest
     from zkv.cli.common.live import progress
-    from zkv.dump.atomic_file import WholeFile
+    from zkv.dump.atomic_file import AtomicFile
 
     bar: Bar = (lambda label, unit: nullcontext(lambda done, total: None)) if quiet else progress
     directory = Path(tempfile.mkdtemp(prefix="zkv-campaign-"))
     kept = keep
     try:
         with (
-            nullcontext() if history is None else WholeFile(history) as file,  # fails now, and not in an hour
-            stopped_by_signals(lambda: f"the records are in {directory}" if kept else "") as ended,
+            nullcontext() if history is None else AtomicFile(history) as file,  # fails now, and not in an hour
+            stop_on_signal(lambda: f"the records are in {directory}" if kept else "") as should_stop,
         ):
-            run = Campaign(directory, 60 * minutes, secrets.randbelow(2**31) if seed is None else seed, per_s)
+            run = ChaosTest(directory, 60 * minutes, secrets.randbelow(2**31) if seed is None else seed, per_s)
             with bar(f"tormenting (seed {run.seed})", "s") as show:
-                run.run(show, ended)
+                run.run(show, should_stop)
             figures = run.figures(bar)
             kept = kept or bool(figures["violations"])
             if file is not None:
                 try:
                     with bar(f"writing {history}", "groups of keys") as show:
                         figures["history_operations"] = run.write_history(file.write, show)
-                    file.keep()
+                    file.commit()
                 except OSError as error:
                     kept, figures["history_error"] = True, error.strerror or str(error)
             if kept:
                 figures["records"] = str(directory)
-                run.write_story()
+                run.write_fault_log()
     finally:
         if not kept:
             shutil.rmtree(directory, ignore_errors=True)
@@ -124,7 +124,7 @@ def torment(
 # --- the report ------------------------------------------------------------------------------------------------------
 
 
-def report(figures: Mapping[str, Any]) -> str:
+def format_report(figures: Mapping[str, Any]) -> str:
     """The figures for people."""
     lines = [
         "",
@@ -137,7 +137,7 @@ def report(figures: Mapping[str, Any]) -> str:
         f"{figures['other']:>8,}  other broken promises",
         f"{figures['unknown']:>8,}  writes whose outcome is unknown: the client was told so",
         "",
-        _outages(figures["outages"]),
+        _outage_table(figures["outages"]),
         "",
         "How long clients waited: the longest call for a few keys that a fault met, or a second later. Of each kind",
         "those faults are counted that came alone. Clients and nodes share this machine's processors: see `no fault`.",
@@ -146,12 +146,12 @@ def report(figures: Mapping[str, Any]) -> str:
         lines.append(f"Besides, nodes of the cache were killed {figures['cache_kills']:,} times.")
     if "records" in figures:
         lines.append(f"Records and logs: {figures['records']}")
-    for text in figures["violations"][:STORIES]:
+    for text in figures["violations"][:VIOLATIONS_SHOWN]:
         lines += ["", text]
     return "\n".join(lines)
 
 
-def _outages(outages: Mapping[str, Mapping[str, Any]]) -> str:
+def _outage_table(outages: Mapping[str, Mapping[str, Any]]) -> str:
     rows: list[tuple[str, ...]] = [("fault", "times", "counted", "p50 ms", "p95 ms", "max ms")]
     for kind, one in sorted(outages.items(), key=lambda item: item[1]["faults"]):
         figures = (one[name] for name in ("faults", "counted", "p50_ms", "p95_ms", "max_ms"))

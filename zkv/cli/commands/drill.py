@@ -18,18 +18,18 @@ from zkv.errors import LaunchError, TimedOut, Unavailable, UsageError
 from zkv.launcher.control.channel import call
 from zkv.launcher.files.rundir import RunDir
 from zkv.monitor.canary import Canary
-from zkv.monitor.fault_guards import check_room, one_at_a_time
-from zkv.monitor.summaries import duration
-from zkv.runtime.client.admin_link import AdminLink, retried
-from zkv.runtime.client.discovery import usual_run_dir
+from zkv.monitor.fault_guards import check_spare_memory, fault_lock
+from zkv.monitor.summaries import format_duration
+from zkv.runtime.client.admin_link import AdminLink, with_retries
+from zkv.runtime.client.discovery import default_run_dir
 from zkv.runtime.clock import now_ms
 
-QUIET_S: Final = 1.0
-NOTICED_S: Final = 60.0
-HEALED_S: Final = 3600.0
+BASELINE_S: Final = 1.0
+DETECT_TIMEOUT_S: Final = 60.0
+HEAL_TIMEOUT_S: Final = 3600.0
 
 
-class Steps:
+class DrillProgress:
     """How far a drill has got. For each step, None means that it was attempted and its outcome is unknown."""
 
     def __init__(self, name: str) -> None:
@@ -48,11 +48,11 @@ class Steps:
         return Report(text, {"outcome_unknown": unknown, "struck": self.struck, "restored": self.restored})
 
 
-def victim_of(status: dict[str, Any], name: str | None, by: str | None) -> dict[str, Any]:
+def choose_target(status: dict[str, Any], name: str | None, by: str | None) -> dict[str, Any]:
     """The node to strike. Raises unless the cluster should bear that, and there is a way to do it."""
     if status["health"] != "healthy":
         raise Unavailable(f"the cluster is {status['health']}, and a drill needs a healthy one")
-    check_room(status)
+    check_spare_memory(status)
     if unknown := re.search(r"(?<!\$)\{(?!name\}|host\})\w+\}", by or ""):
         raise UsageError(f"--by knows {{name}} and {{host}}, but not {unknown[0]}")
     up = {node["name"]: node for node in status["nodes"] if node["state"] == "up"}
@@ -61,61 +61,68 @@ def victim_of(status: dict[str, Any], name: str | None, by: str | None) -> dict[
     node: dict[str, Any] = up[name] if name else max(up.values(), key=lambda one: one["primaries"])
     if by is None:
         with suppress(LaunchError):
-            if any(one["boot"] == node["boot"] for one in _launcher(do="status")["status"]["nodes"]):
+            if any(one["boot"] == node["boot"] for one in _call_launcher(do="status")["status"]["nodes"]):
                 return node
         raise UsageError(
-            f"the launcher in {usual_run_dir()} has not started {node['name']}: name its directory in ZKV_RUN_DIR, or "
+            f"the launcher in {default_run_dir()} has not started {node['name']}: name its directory in ZKV_RUN_DIR, or "
             "say how a node is killed: --by 'ssh {host} systemctl kill -s KILL zkv-node'"
         )
     return node
 
 
-def _check_copies(link: AdminLink, node: dict[str, Any]) -> None:
+def _check_not_last_copy(link: AdminLink, node: dict[str, Any]) -> None:
     """Raises UsageError if something would be lost with it."""
     if any(shard.replicas == (int(node["boot"], 16),) for shard in link.map().shards):
         raise UsageError(f"{node['name']} has the only copy of some keys, and a drill would lose them")
 
 
-def _launcher(**request: Any) -> dict[str, Any]:
-    return call(RunDir(Path(usual_run_dir())), request)
+def _call_launcher(**request: Any) -> dict[str, Any]:
+    return call(RunDir(Path(default_run_dir())), request)
 
 
 @contextmanager
-def _struck(node: dict[str, Any], fault: str, by: str | None, steps: Steps) -> Iterator[None]:
+def _inject_fault(node: dict[str, Any], fault: str, by: str | None, progress: DrillProgress) -> Iterator[None]:
     """The node is away during the block."""
-    name, steps.struck = node["name"], None
+    name, progress.struck = node["name"], None
     if by is not None:
         command = by.replace("{name}", shlex.quote(name)).replace("{host}", shlex.quote(node["host"]))
         if status := subprocess.call(command, shell=True, stdout=2):
             raise UsageError(f"`{command}` has ended with status {status}")
-        steps.struck = True
+        progress.struck = True
         yield
         return
     try:
-        _launcher(do="kill", names=[name], signal="KILL" if fault == "kill" else "STOP")
-        steps.struck = True
+        _call_launcher(do="kill", names=[name], signal="KILL" if fault == "kill" else "STOP")
+        progress.struck = True
         yield
     finally:
-        steps.restored = None
+        progress.restored = None
         with suppress(LaunchError):  # the launcher may have replaced it by itself
             if fault == "kill":
-                _launcher(do="restart", name=name)
+                _call_launcher(do="restart", name=name)
             else:
-                _launcher(do="kill", names=[name], signal="CONT")
-            steps.restored = True
+                _call_launcher(do="kill", names=[name], signal="CONT")
+            progress.restored = True
 
 
-def _until(link: AdminLink, holds: Callable[[dict[str, Any]], bool], most_s: float, what: str) -> dict[str, Any]:
-    deadline_ms = now_ms() + 1000 * most_s
-    while not holds(status := retried(link.status)):
+def _wait_for_status(
+    link: AdminLink, condition: Callable[[dict[str, Any]], bool], timeout_s: float, what: str
+) -> dict[str, Any]:
+    deadline_ms = now_ms() + 1000 * timeout_s
+    while not condition(status := with_retries(link.status)):
         if now_ms() > deadline_ms:
-            raise TimedOut(f"{what} after {most_s:g} s", outcome_unknown=False)
+            raise TimedOut(f"{what} after {timeout_s:g} s", outcome_unknown=False)
         time.sleep(0.05)
     return status
 
 
-def run(
-    link: AdminLink, manager: str, node: dict[str, Any], fault: str, by: str | None, steps: Steps | None = None
+def run_drill(
+    link: AdminLink,
+    manager: str,
+    node: dict[str, Any],
+    fault: str,
+    by: str | None,
+    progress: DrillProgress | None = None,
 ) -> dict[str, Any]:
     """Run the drill, record its progress in `steps`, and return the receipt."""
 
@@ -123,45 +130,52 @@ def run(
         return not any((one["boot"], one["state"]) == (node["boot"], "up") for one in status["nodes"])
 
     with Client(manager) as kv, ExitStack() as stack:
-        canary = Canary(kv, 2 * HEALED_S)
+        canary = Canary(kv, 2 * HEAL_TIMEOUT_S)
         stack.callback(canary.stop)
-        time.sleep(QUIET_S)
-        usual_ms, canary.longest_ms, began_s = canary.longest_ms, 0.0, time.monotonic()
-        with ExitStack() as away:
-            with one_at_a_time(kv):
-                node = victim_of(link.status(), node["name"], by)  # much may have happened since it was chosen
-                _check_copies(link, node)
-                away.enter_context(_struck(node, fault, by, steps or Steps(node["name"])))
+        time.sleep(BASELINE_S)
+        baseline_ms, canary.longest_ms, started_s = canary.longest_ms, 0.0, time.monotonic()
+        with ExitStack() as fault_scope:
+            with fault_lock(kv):
+                node = choose_target(link.status(), node["name"], by)  # much may have happened since it was chosen
+                _check_not_last_copy(link, node)
+                fault_scope.enter_context(_inject_fault(node, fault, by, progress or DrillProgress(node["name"])))
                 if by is not None:
-                    echo(f"waiting {NOTICED_S:g} s at most until {node['name']} is missed", err=True)
-                _until(link, is_missed, NOTICED_S, f"{node['name']} is still up")
-            status = _until(link, lambda status: status["health"] != "healing", HEALED_S, "it has not healed")
+                    echo(f"waiting {DETECT_TIMEOUT_S:g} s at most until {node['name']} is missed", err=True)
+                _wait_for_status(link, is_missed, DETECT_TIMEOUT_S, f"{node['name']} is still up")
+            status = _wait_for_status(
+                link, lambda status: status["health"] != "healing", HEAL_TIMEOUT_S, "it has not healed"
+            )
             healed_s = time.monotonic()
-        if needed_it := status["health"] != "healthy":
-            _until(link, lambda status: status["health"] in ("healing", "healthy"), NOTICED_S, "no node has come back")
-            _until(link, lambda status: status["health"] == "healthy", HEALED_S, "it has not healed")
+        if needed_node := status["health"] != "healthy":
+            _wait_for_status(
+                link,
+                lambda status: status["health"] in ("healing", "healthy"),
+                DETECT_TIMEOUT_S,
+                "no node has come back",
+            )
+            _wait_for_status(link, lambda status: status["health"] == "healthy", HEAL_TIMEOUT_S, "it has not healed")
             healed_s = time.monotonic()
-        time.sleep(QUIET_S)
+        time.sleep(BASELINE_S)
     return {
         "node": node["name"],
         "fault": fault if by is None else by,
         "interrupted_ms": round(canary.longest_ms),
-        "longest_before_ms": round(usual_ms),
-        "replicated_ms": round(1000 * (healed_s - began_s)),
-        "needed_the_node": needed_it,
+        "longest_before_ms": round(baseline_ms),
+        "replicated_ms": round(1000 * (healed_s - started_s)),
+        "needed_the_node": needed_node,
         **{name: getattr(canary, name) for name in ("written", "errors", "lost", "doubled", "vanished")},
     }
 
 
-def receipt_text(receipt: dict[str, Any]) -> str:
-    how = "when it was back: no other node could take them" if receipt["needed_the_node"] else "without it"
+def format_result(result: dict[str, Any]) -> str:
+    how = "when it was back: no other node could take them" if result["needed_the_node"] else "without it"
     rows = {
-        "interrupted": f"{receipt['interrupted_ms']} ms (the slowest write before: {receipt['longest_before_ms']} ms)",
-        "errors": receipt["errors"],
-        "lost writes": f"{receipt['lost']} of {receipt['written']:,}",
-        "done twice": receipt["doubled"],
-        "all copies": f"after {duration(receipt['replicated_ms'])}, {how}",
+        "interrupted": f"{result['interrupted_ms']} ms (the slowest write before: {result['longest_before_ms']} ms)",
+        "errors": result["errors"],
+        "lost writes": f"{result['lost']} of {result['written']:,}",
+        "done twice": result["doubled"],
+        "all copies": f"after {format_duration(result['replicated_ms'])}, {how}",
     }
-    if receipt["vanished"]:
-        rows["keys gone"] = f"{receipt['vanished']}: flushed, evicted, or lost with all copies"
+    if result["vanished"]:
+        rows["keys gone"] = f"{result['vanished']}: flushed, evicted, or lost with all copies"
     return "\n".join(f"  {name:<14}{value}" for name, value in rows.items())

@@ -16,11 +16,19 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from zkv.cli.common.client_context import word
-from zkv.cli.common.options import CONTEXT, Command, UserPath, ask_first, held_by, manager_of, yes_option
+from zkv.cli.common.client_context import decode_argument
+from zkv.cli.common.options import (
+    CONTEXT,
+    Command,
+    UserPath,
+    confirm_or_exit,
+    describe_key_count,
+    resolve_manager,
+    yes_option,
+)
 from zkv.cli.common.output import echo
-from zkv.cli.common.partial_work import announce, report_of, reporting
-from zkv.cli.common.signals import ended_by_signals
+from zkv.cli.common.partial_work import describe_tally, print_result, report_on_failure
+from zkv.cli.common.signals import exit_on_signal
 from zkv.dump.tally import Tally
 from zkv.errors import Unavailable, UsageError
 from zkv.runtime.clock import now_ms
@@ -28,14 +36,14 @@ from zkv.text.render import as_json, byte_count, counted
 
 if TYPE_CHECKING:
     from zkv.core.settings import ClusterSettings
-    from zkv.dump.atomic_file import WholeFile
+    from zkv.dump.atomic_file import AtomicFile
     from zkv.dump.dumping import Dumped
     from zkv.dump.format import Sink
     from zkv.dump.loading import Contents, Loaded
 
-STANDARD: Final = "-"
+STDIO: Final = "-"
 """The FILE that means standard output, or input."""
-MANAGER_S: Final = 5.0
+MANAGER_TIMEOUT_S: Final = 5.0
 """Longest wait for the manager to tell the cluster time."""
 
 
@@ -60,44 +68,44 @@ Examples:
 @click.argument("file", type=UserPath(allow_dash=True))
 def dump(file: str, manager: str | None, timeout: float, json_: bool) -> None:
     """Write all keys of the cluster into FILE, or to standard output (-)."""
-    manager = manager_of(manager)
-    from zkv.dump.atomic_file import WholeFile
+    manager = resolve_manager(manager)
+    from zkv.dump.atomic_file import AtomicFile
 
     started_s = time.monotonic()
     with ExitStack() as stack:
-        if file == STANDARD:
-            stack.enter_context(ended_by_signals())
+        if file == STDIO:
+            stack.enter_context(exit_on_signal())
             if sys.stdout.isatty():
                 raise UsageError("a dump is no text: name a file, or send standard output to one")
             done = _dump(sys.stdout.buffer, manager, timeout, json_)
             sys.stdout.buffer.flush()
         else:
-            whole = WholeFile(file)
-            stack.enter_context(ended_by_signals(lambda: _what_is_left(file, whole)))
-            stack.enter_context(whole)
-            done = _dump(whole, manager, timeout, json_)
-            whole.keep()
+            target = AtomicFile(file)
+            stack.enter_context(exit_on_signal(lambda: _describe_target_file(file, target)))
+            stack.enter_context(target)
+            done = _dump(target, manager, timeout, json_)
+            target.commit()
     seconds = time.monotonic() - started_s
     fields = {
         "file": file,
         "keys": done.keys,
         "bytes": done.bytes,
         "shards": done.shards,
-        "begun_anew": done.begun_anew,
+        "begun_anew": done.restarts,
         "seconds": round(seconds, 3),
     }
-    again = f"; the pictures of {counted(done.begun_anew, 'shard')} were begun anew" if done.begun_anew else ""
+    again = f"; the pictures of {counted(done.restarts, 'shard')} were begun anew" if done.restarts else ""
     text = f"{counted(done.keys, 'key')} of {counted(done.shards, 'shard')} dumped to {file}: "
     text += f"{byte_count(done.bytes)} within {seconds:.1f} s{again}"
     summary = as_json(fields) if json_ else text
-    if file == STANDARD:
+    if file == STDIO:
         echo(summary, err=True)
     else:
-        announce(summary)
+        print_result(summary)
 
 
-def _what_is_left(file: str, whole: WholeFile) -> str:
-    if whole.kept:
+def _describe_target_file(file: str, target: AtomicFile) -> str:
+    if target.committed:
         return f"{file} is there, whole"
     return f"the former {file} is untouched" if os.path.exists(file) else f"nothing is left of {file}"
 
@@ -110,8 +118,10 @@ def _dump(sink: Sink, manager: str, timeout_s: float, quiet: bool) -> Dumped:
     with Client(manager, timeout_s=timeout_s) as kv, _bar("dumped", quiet) as bar:
 
         def show(state: Dumped) -> None:
-            about = f"of {counted(state.of_shards, 'shard')}, {counted(state.keys, 'key')}, {byte_count(state.bytes)}"
-            bar(state.shards, state.of_shards, about)
+            about = (
+                f"of {counted(state.total_shards, 'shard')}, {counted(state.keys, 'key')}, {byte_count(state.bytes)}"
+            )
+            bar(state.shards, state.total_shards, about)
 
         return dump_into(kv, sink, cluster_ms=cluster_ms, show=show)
 
@@ -149,18 +159,18 @@ def load(
     file: str, if_absent: bool, prefix: str, dry_run: bool, yes: bool, manager: str | None, timeout: float, json_: bool
 ) -> None:
     """Put the keys in FILE, or standard input (-), into the cluster."""
-    from zkv.client.arguments import warn_of_pattern
+    from zkv.client.arguments import warn_if_pattern
     from zkv.dump.loading import Spool, check_limits, count, verify
 
     started_s = time.monotonic()
     tally = Tally()
-    report = partial(report_of, tally, "key", "loaded", "repeat the command to load the rest")
-    start = word(prefix)
-    warn_of_pattern(start)
+    report = partial(describe_tally, tally, "key", "loaded", "repeat the command to load the rest")
+    start = decode_argument(prefix)
+    warn_if_pattern(start)
     with ExitStack() as stack:
-        stack.enter_context(reporting(report, json=json_, about=[{"file": file, "dry_run": dry_run}]))
-        to = "" if dry_run else manager_of(manager, changes_keys=True)
-        stream = sys.stdin.buffer if file == STANDARD else stack.enter_context(_opened(file))
+        stack.enter_context(report_on_failure(report, json=json_, about=[{"file": file, "dry_run": dry_run}]))
+        to = "" if dry_run else resolve_manager(manager, changes_keys=True)
+        stream = sys.stdin.buffer if file == STDIO else stack.enter_context(_open_dump(file))
         spool = None if stream.seekable() else stack.enter_context(Spool(stream))
         begin = 0 if spool else stream.tell()
         size = 0 if spool else max(0, os.fstat(stream.fileno()).st_size - begin)
@@ -170,17 +180,17 @@ def load(
                 size=size,
                 show=lambda done, total: bar(done, total, f"of {byte_count(total)}" if total else byte_count(done)),
             )
-        source = spool.again() if spool else stream
+        source = spool.rewind() if spool else stream
         if not dry_run:
             tally.total = None if start else contents.keys
-            settings, cluster_ms = _settings(to, timeout), _known_time(to, timeout, contents)
+            settings, cluster_ms = _settings(to, timeout), _wait_for_cluster_time(to, timeout, contents)
             source.seek(begin)
             with _key_bar("compared with the limits", json_) as show:
                 tally.total = check_limits(source, contents, settings, cluster_ms, prefix=start, show=show)
-        asks = not (dry_run or if_absent or yes or json_) and sys.stdin.isatty()
-        if asks and (held := held_by(to)):
+        should_confirm = not (dry_run or if_absent or yes or json_) and sys.stdin.isatty()
+        if should_confirm and (held := describe_key_count(to)):
             what = f"{counted(contents.keys, 'key')} into the cluster at {to}, which holds {held}"
-            ask_first(f"Load {what}? Those that exist are overwritten.", yes=yes)
+            confirm_or_exit(f"Load {what}? Those that exist are overwritten.", yes=yes)
         source.seek(begin)
         with _key_bar("counted" if dry_run else "loaded", json_) as show:
             if dry_run:
@@ -194,12 +204,12 @@ def load(
             **done._asdict(),
             "bytes": contents.bytes,
             "seconds": round(seconds, 3),
-            "in_file": _about(contents),
+            "in_file": _dump_fields(contents),
         }
-        echo(as_json(fields) if json_ else _text(file, contents, done, dry_run, seconds))
+        echo(as_json(fields) if json_ else _format_load_result(file, contents, done, dry_run, seconds))
 
 
-TIME_S: Final = 0.1
+TIME_POLL_S: Final = 0.1
 """Interval at which a manager that was just started is asked for the cluster's time."""
 
 
@@ -208,26 +218,26 @@ def _load(source: Any, contents: Contents, manager: str, timeout_s: float, **opt
     from zkv.dump.loading import ClusterTime
     from zkv.dump.loading import load as load_from
 
-    clock = ClusterTime(_known_time(manager, timeout_s, contents))
+    clock = ClusterTime(_wait_for_cluster_time(manager, timeout_s, contents))
     with Client(manager, timeout_s=timeout_s) as kv:
         return load_from(kv, source, contents, clock.now_ms, **options)
 
 
-def _known_time(manager: str, timeout_s: float, contents: Contents) -> int:
+def _wait_for_cluster_time(manager: str, timeout_s: float, contents: Contents) -> int:
     """Return the cluster's time. If the dump has expiries, wait until the manager knows it."""
     deadline_ms = now_ms() + 1000 * timeout_s
     while not (cluster_ms := _cluster_ms(manager, timeout_s)) and contents.expiring:
         if now_ms() >= deadline_ms:
             why = "`zkv-admin status` shows what is missing"
             raise Unavailable(f"the manager at {manager} has not learned the cluster's time in {timeout_s:g} s: {why}")
-        time.sleep(TIME_S)
+        time.sleep(TIME_POLL_S)
     return cluster_ms
 
 
 def _settings(manager: str, timeout_s: float) -> ClusterSettings:
     from zkv.runtime.client.admin_link import AdminLink
 
-    with AdminLink(manager, timeout_s=min(timeout_s, MANAGER_S)) as link:
+    with AdminLink(manager, timeout_s=min(timeout_s, MANAGER_TIMEOUT_S)) as link:
         return link.settings()
 
 
@@ -238,14 +248,14 @@ def _key_bar(label: str, quiet: bool) -> Iterator[Callable[[int, int], None]]:
         yield lambda done, total: bar(done, total, f"of {counted(total, 'key')}")
 
 
-def _opened(file: str) -> Any:
+def _open_dump(file: str) -> Any:
     try:
         return open(file, "rb")
     except OSError as error:
         raise UsageError(f"{file} cannot be read: {error.strerror}") from None
 
 
-def _about(contents: Contents) -> dict[str, Any]:
+def _dump_fields(contents: Contents) -> dict[str, Any]:
     head = contents.head
     return {
         "keys": contents.keys,
@@ -257,9 +267,9 @@ def _about(contents: Contents) -> dict[str, Any]:
     }
 
 
-def _text(file: str, contents: Contents, done: Loaded, dry_run: bool, seconds: float) -> str:
+def _format_load_result(file: str, contents: Contents, done: Loaded, dry_run: bool, seconds: float) -> str:
     """The summary for people."""
-    apart = [
+    skipped = [
         f"{number} {what}"
         for number, what in (
             (done.expired, "had expired"),
@@ -268,7 +278,7 @@ def _text(file: str, contents: Contents, done: Loaded, dry_run: bool, seconds: f
         )
         if number
     ]
-    others = f"; of the others {', '.join(apart)}" if apart else ""
+    others = f"; of the others {', '.join(skipped)}" if skipped else ""
     if not dry_run:
         what = f"{counted(done.keys, 'key')} loaded from {file} ({byte_count(contents.bytes)})"
         return f"{what} within {seconds:.1f} s{others}"
@@ -289,7 +299,7 @@ def _text(file: str, contents: Contents, done: Loaded, dry_run: bool, seconds: f
 def _cluster_ms(manager: str, timeout_s: float) -> int:
     from zkv.runtime.client.admin_link import AdminLink
 
-    with AdminLink(manager, timeout_s=min(timeout_s, MANAGER_S)) as link:
+    with AdminLink(manager, timeout_s=min(timeout_s, MANAGER_TIMEOUT_S)) as link:
         return link.cluster_ms()
 
 

@@ -8,20 +8,20 @@ from typing import Any, Final
 import click
 
 from zkv.cli.common.client_context import (
-    Session,
+    ClientContext,
     ack_option,
-    end_missing,
+    decode_argument,
+    exit_missing,
     operation,
+    parse_value,
     raw_option,
     read_option,
     read_stdin,
-    shortened,
+    read_value,
+    truncated_repr,
     ttl_option,
     type_option,
-    typed,
-    value_of,
     version_option,
-    word,
 )
 from zkv.cli.common.output import echo
 from zkv.errors import WrongType, ZkvError
@@ -51,7 +51,7 @@ class _Number(click.ParamType):  # type: ignore[type-arg]  # generic only since 
         try:
             return float(value)
         except ValueError:
-            self.fail(f"{shortened(value)} is no number", param, ctx)
+            self.fail(f"{truncated_repr(value)} is no number", param, ctx)
 
 
 # --- one key ------------------------------------------------------------------------------------------------------
@@ -92,11 +92,11 @@ def put(
     """Store VALUE, or with - standard input, under KEY; prints OK and the server."""
     if if_absent + if_present + (if_version is not None) > 1:
         raise click.UsageError("choose one of --if-absent, --if-present and --if-version")
-    session, name = Session(ctx, options), word(key)
-    with session.client(key=name) as kv:
+    context, name = ClientContext(ctx, options), decode_argument(key)
+    with context.client(key=name) as kv:
         result = kv.put(
             name,
-            value_of(value, kind),
+            read_value(value, kind),
             if_absent=if_absent,
             if_present=if_present,
             if_version=if_version,
@@ -105,11 +105,11 @@ def put(
         )
     if result is None:
         if if_absent:
-            session.end_unmet(name, "if_absent", "the key exists already")
+            context.exit_condition_failed(name, "if_absent", "the key exists already")
         if if_present:
-            session.end_unmet(name, "if_present", "no such key")
-        session.end_unmet(name, "if_version", _not_version(if_version))
-    _show_written(session, name, result)
+            context.exit_condition_failed(name, "if_present", "no such key")
+        context.exit_condition_failed(name, "if_version", _version_mismatch(if_version))
+    _show_written(context, name, result)
 
 
 @operation("""\
@@ -139,19 +139,19 @@ def cas(
     **options: Any,
 ) -> None:
     """Compare and set: store VALUE if KEY has a certain version."""
-    session, name = Session(ctx, options), word(key)
-    with session.client(key=name) as kv:
-        result = kv.cas(name, value_of(value, kind), version=if_version, ttl_s=ttl_s, ack=ack)
+    context, name = ClientContext(ctx, options), decode_argument(key)
+    with context.client(key=name) as kv:
+        result = kv.cas(name, read_value(value, kind), version=if_version, ttl_s=ttl_s, ack=ack)
     if result is None:
-        session.end_unmet(name, "if_version", _not_version(if_version))
-    _show_written(session, name, result)
+        context.exit_condition_failed(name, "if_version", _version_mismatch(if_version))
+    _show_written(context, name, result)
 
 
-def _show_written(session: Session, key: str | bytes, result: PutResult) -> None:
-    session.show(f"OK, {result.server}", key=key, ok=True, server=result.server, version=result.version)
+def _show_written(context: ClientContext, key: str | bytes, result: PutResult) -> None:
+    context.show(f"OK, {result.server}", key=key, ok=True, server=result.server, version=result.version)
 
 
-def _not_version(version: int | None) -> str:
+def _version_mismatch(version: int | None) -> str:
     return f"its version is not {version}" if version else "the key exists already"
 
 
@@ -168,10 +168,10 @@ def _not_version(version: int | None) -> str:
 @read_option
 def get(ctx: click.Context, /, key: str, verbose: bool, read: str | None, **options: Any) -> None:
     """Print KEY, its value, and the server."""
-    session = Session(ctx, options)
-    if session.raw and verbose:
+    context = ClientContext(ctx, options)
+    if context.raw and verbose:
         raise click.UsageError("choose one of --raw and --verbose")
-    _get(session, [word(key)], verbose, read)
+    _get(context, [decode_argument(key)], verbose, read)
 
 
 @operation("""\
@@ -189,14 +189,14 @@ def getset(
     ctx: click.Context, /, key: str, value: str, ttl_s: float | None, kind: str, ack: str | None, **options: Any
 ) -> None:
     """Store VALUE under KEY; prints the former value."""
-    session, name = Session(ctx, options), word(key)
-    with session.client(key=name) as kv:
-        former = kv.getset(name, value_of(value, kind), _MISSING, ttl_s=ttl_s, ack=ack)
-    if former is not _MISSING:
-        session.show(f"{key_text(name)}, {as_text(former)}", key=name, ok=True, found=True, value=former)
+    context, name = ClientContext(ctx, options), decode_argument(key)
+    with context.client(key=name) as kv:
+        previous = kv.getset(name, read_value(value, kind), _MISSING, ttl_s=ttl_s, ack=ack)
+    if previous is not _MISSING:
+        context.show(f"{key_text(name)}, {as_text(previous)}", key=name, ok=True, found=True, value=previous)
         return
-    if session.json:
-        session.show("", key=name, ok=True, found=False)
+    if context.json:
+        context.show("", key=name, ok=True, found=False)
     echo(f"{key_text(name)}: there was no value", err=True)
 
 
@@ -229,16 +229,16 @@ def incr(
 
     BY is 1 if it is not given. A missing key counts from 0. An existing key keeps its expiry.
     """
-    session, name = Session(ctx, options), word(key)
-    with session.client(key=name) as kv:
+    context, name = ClientContext(ctx, options), decode_argument(key)
+    with context.client(key=name) as kv:
         try:
             total = kv.incr(name, by, ttl_s=ttl_s, if_present=if_present, ack=ack)
         except WrongType as error:
             error.args = (f"{error} (put --type int, --type float)",)
             raise
     if total is None:
-        session.end_unmet(name, "if_present", "no such key")
-    session.show(f"{key_text(name)}, {as_text(total)}", key=name, ok=True, value=total)
+        context.exit_condition_failed(name, "if_present", "no such key")
+    context.show(f"{key_text(name)}, {as_text(total)}", key=name, ok=True, value=total)
 
 
 @operation("""\
@@ -255,15 +255,15 @@ def append(ctx: click.Context, /, key: str, piece: str, kind: str, ack: str | No
 
     A missing key becomes the piece. Strings are appended to strings, bytes to bytes.
     """
-    session, name = Session(ctx, options), word(key)
-    with session.client(key=name) as kv:
-        end = value_of(piece, kind)
+    context, name = ClientContext(ctx, options), decode_argument(key)
+    with context.client(key=name) as kv:
+        end = read_value(piece, kind)
         try:
             length = kv.append(name, end, ack=ack)
         except WrongType as error:
             error.args = (f"the value under {name!r} is no {type(end).__name__}, which is what would be appended",)
             raise
-    session.show(f"{key_text(name)}, {length}", key=name, ok=True, length=length)
+    context.show(f"{key_text(name)}, {length}", key=name, ok=True, length=length)
 
 
 @operation("""\
@@ -275,19 +275,19 @@ def append(ctx: click.Context, /, key: str, piece: str, kind: str, ack: str | No
 @ack_option
 def delete(ctx: click.Context, /, key: str, if_version: int | None, ack: str | None, **options: Any) -> None:
     """Delete KEY; prints OK and the server."""
-    session, name = Session(ctx, options), word(key)
-    with session.client(key=name) as kv:
+    context, name = ClientContext(ctx, options), decode_argument(key)
+    with context.client(key=name) as kv:
         result: DeleteResult | None
         if if_version is None:
             result = kv.delete(name, ack=ack)
         else:
             result = kv.delete(name, if_version=if_version, ack=ack)
     if result is None:
-        session.end_unmet(name, "if_version", f"its version is not {if_version}")
+        context.exit_condition_failed(name, "if_version", f"its version is not {if_version}")
     if not result.existed:
-        session.missing(name)
-        end_missing()
-    session.show(f"OK, {result.server}", key=name, ok=True, server=result.server, version=result.version)
+        context.show_missing(name)
+        exit_missing()
+    context.show(f"OK, {result.server}", key=name, ok=True, server=result.server, version=result.version)
 
 
 @operation("""\
@@ -297,13 +297,13 @@ def delete(ctx: click.Context, /, key: str, if_version: int | None, ack: str | N
 @click.argument("key")
 def exists(ctx: click.Context, /, key: str, **options: Any) -> None:
     """Print yes if KEY exists; the exit status says it too."""
-    session, name = Session(ctx, options), word(key)
-    with session.client(key=name) as kv:
+    context, name = ClientContext(ctx, options), decode_argument(key)
+    with context.client(key=name) as kv:
         found = kv.exists(name)
     if not found:
-        session.missing(name)
-        end_missing()
-    session.show("yes", key=name, found=True)
+        context.show_missing(name)
+        exit_missing()
+    context.show("yes", key=name, found=True)
 
 
 # --- how long a key lives ------------------------------------------------------------------------------------------
@@ -317,13 +317,13 @@ def exists(ctx: click.Context, /, key: str, **options: Any) -> None:
 @ack_option
 def touch(ctx: click.Context, /, key: str, ttl_s: float, ack: str | None, **options: Any) -> None:
     """Give KEY a new time to live; prints OK and the server. Its value stays."""
-    session, name = Session(ctx, options), word(key)
-    with session.client(key=name) as kv:
+    context, name = ClientContext(ctx, options), decode_argument(key)
+    with context.client(key=name) as kv:
         result = kv.touch(name, ttl_s, ack=ack)
     if result is None:
-        session.missing(name)
-        end_missing()
-    _show_written(session, name, result)
+        context.show_missing(name)
+        exit_missing()
+    _show_written(context, name, result)
 
 
 @operation("""\
@@ -333,13 +333,13 @@ def touch(ctx: click.Context, /, key: str, ttl_s: float, ack: str | None, **opti
 @ack_option
 def persist(ctx: click.Context, /, key: str, ack: str | None, **options: Any) -> None:
     """Have KEY never expire; prints OK and the server. Its value stays."""
-    session, name = Session(ctx, options), word(key)
-    with session.client(key=name) as kv:
+    context, name = ClientContext(ctx, options), decode_argument(key)
+    with context.client(key=name) as kv:
         result = kv.persist(name, ack=ack)
     if result is None:
-        session.missing(name)
-        end_missing()
-    _show_written(session, name, result)
+        context.show_missing(name)
+        exit_missing()
+    _show_written(context, name, result)
 
 
 @operation("""\
@@ -350,22 +350,22 @@ def persist(ctx: click.Context, /, key: str, ack: str | None, **options: Any) ->
 @click.argument("key")
 def ttl(ctx: click.Context, /, key: str, **options: Any) -> None:
     """Print how long KEY still lives."""
-    session, name = Session(ctx, options), word(key)
-    with session.client(key=name) as kv:
+    context, name = ClientContext(ctx, options), decode_argument(key)
+    with context.client(key=name) as kv:
         left_s = kv.ttl(name)
     if left_s is None:
-        session.missing(name)
-        end_missing()
+        context.show_missing(name)
+        exit_missing()
     expires = left_s != float("inf")
     what = f"{left_s:.3f} s" if expires else "never expires"
-    session.show(f"{key_text(name)}, {what}", key=name, found=True, ttl_s=left_s if expires else None)
+    context.show(f"{key_text(name)}, {what}", key=name, found=True, ttl_s=left_s if expires else None)
 
 
 # --- several keys -------------------------------------------------------------------------------------------------
 
 
 def _key_arguments(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the parameters that `_named_keys` reads."""
+    """Add the parameters that `_collect_keys` reads."""
     for parameter in (
         click.option("--bytes", "of_bytes", is_flag=True, help="The keys are bytes, as those of `keys --bytes`."),
         click.option("--stdin-json", is_flag=True, help="Read the output of `keys --json` or `scan --json`."),
@@ -376,16 +376,16 @@ def _key_arguments(command: Callable[..., Any]) -> Callable[..., Any]:
     return command
 
 
-def _named_keys(session: Session, options: dict[str, Any]) -> list[str | bytes]:
+def _collect_keys(context: ClientContext, options: dict[str, Any]) -> list[str | bytes]:
     """Return the keys that are given as arguments or on standard input."""
     if bool(options["keys"]) + options["stdin"] + options["stdin_json"] != 1:
         raise click.UsageError("give either KEY..., --stdin or --stdin-json")
-    keys = list(map(word, options["keys"]))
+    keys = list(map(decode_argument, options["keys"]))
     if not keys:
         try:
             keys = keys_in(read_stdin("give fewer keys at a time"), is_json=options["stdin_json"])
         except ZkvError as error:
-            session.show_error(error)
+            context.show_error(error)
             raise
     return [key.encode() if options["of_bytes"] and isinstance(key, str) else key for key in keys]
 
@@ -407,15 +407,15 @@ def mput(
         key, equals, value = pair.partition("=")
         if not equals:
             raise click.UsageError(f"{pair!r} has no '=': write KEY=VALUE")
-        values[word(key)] = typed(value, kind)
-    session = Session(ctx, options)
+        values[decode_argument(key)] = parse_value(value, kind)
+    context = ClientContext(ctx, options)
 
     def show(key: str | bytes, result: PutResult) -> None:
-        session.show(
+        context.show(
             f"{key_text(key)}, OK, {result.server}", key=key, ok=True, server=result.server, version=result.version
         )
 
-    session.write_all(
+    context.write_all(
         list(values), "stored", lambda kv: kv.mput(values, ttl_s=ttl_s, ack=ack, return_exceptions=True), show
     )
 
@@ -430,14 +430,14 @@ def mput(
 @read_option
 def mget(ctx: click.Context, /, verbose: bool, read: str | None, **options: Any) -> None:
     """Print several keys, their values and servers."""
-    session = Session(ctx, options)
-    _get(session, _named_keys(session, options), verbose, read)
+    context = ClientContext(ctx, options)
+    _get(context, _collect_keys(context, options), verbose, read)
 
 
-def _get(session: Session, keys: list[str | bytes], verbose: bool, read: str | None) -> None:
+def _get(context: ClientContext, keys: list[str | bytes], verbose: bool, read: str | None) -> None:
     results: list[Any]
     found_all = True
-    with session.client(each=keys) as kv:
+    with context.client(each=keys) as kv:
         if read in (None, "primary"):
             # Not mget(): the server that answered is part of the output.
             with kv.pipeline(return_exceptions=True) as pipeline:
@@ -451,10 +451,10 @@ def _get(session: Session, keys: list[str | bytes], verbose: bool, read: str | N
         nonlocal found_all
         if entry is None:
             found_all = False
-            session.missing(key)
+            context.show_missing(key)
             return
         more = f", {type(entry.value).__name__}, version {entry.version}" if verbose else ""
-        session.show(
+        context.show(
             f"{key_text(key)}, {as_text(entry.value)}, {entry.server}{more}",
             key=key,
             found=True,
@@ -463,9 +463,9 @@ def _get(session: Session, keys: list[str | bytes], verbose: bool, read: str | N
             version=entry.version,
         )
 
-    session.show_all(keys, results, show)
+    context.show_all(keys, results, show)
     if not found_all:
-        end_missing()
+        exit_missing()
 
 
 @operation("""\
@@ -482,23 +482,23 @@ def mdelete(ctx: click.Context, /, ack: str | None, **options: Any) -> None:
     """Delete several keys in one go; prints a line for each."""
     if quoted := next(filter(is_quoted, options["keys"]), None):  # taken literally, it would name another key
         raise click.UsageError(f"{quoted} is a quoted key from a listing: pipe the listing into `mdelete --stdin`")
-    session = Session(ctx, options)
-    names = _named_keys(session, options)
+    context = ClientContext(ctx, options)
+    names = _collect_keys(context, options)
     existed_all = True
 
     def show(key: str | bytes, result: DeleteResult) -> None:
         nonlocal existed_all
         if not result.existed:
             existed_all = False
-            session.missing(key)
+            context.show_missing(key)
             return
-        session.show(
+        context.show(
             f"{key_text(key)}, OK, {result.server}", key=key, ok=True, server=result.server, version=result.version
         )
 
-    session.write_all(names, "deleted", lambda kv: kv.mdelete(names, ack=ack, return_exceptions=True), show)
+    context.write_all(names, "deleted", lambda kv: kv.mdelete(names, ack=ack, return_exceptions=True), show)
     if not existed_all:
-        end_missing()
+        exit_missing()
 
 
 COMMANDS: Final[tuple[click.Command, ...]] = (

@@ -13,8 +13,8 @@ from typing import Any, Final
 
 import click
 
-from zkv.cli.common.client_context import REQUEST_LIMIT_S, Session, operation, word
-from zkv.cli.common.options import ask_first, yes_option
+from zkv.cli.common.client_context import REQUEST_LIMIT_S, ClientContext, decode_argument, operation
+from zkv.cli.common.options import confirm_or_exit, yes_option
 from zkv.cli.common.output import echo
 from zkv.cli.common.progress_line import counter
 from zkv.core.protocol import wire
@@ -33,9 +33,9 @@ _bytes_option = click.option(
 )
 
 
-def _start(prefix: str, of_bytes: bool) -> str | bytes:
+def _parse_prefix(prefix: str, of_bytes: bool) -> str | bytes:
     """The prefix that a word stands for, as a string or as bytes."""
-    start = word(prefix)
+    start = decode_argument(prefix)
     return start.encode() if of_bytes and isinstance(start, str) else start
 
 
@@ -59,22 +59,22 @@ def keys(ctx: click.Context, /, prefix: str, only_count: bool, of_bytes: bool, *
     A page at a time, however many there are. Keys that come or go meanwhile may be missed. A key is a string unless it
     was put as bytes; this lists strings. --timeout is for each page.
     """
-    session, start = Session(ctx, options), _start(prefix, of_bytes)
-    with session.client(prefix=start) as kv:
+    context, start = ClientContext(ctx, options), _parse_prefix(prefix, of_bytes)
+    with context.client(prefix=start) as kv:
         if only_count:
-            _show_count(session, start, kv.count(start))
+            _show_count(context, start, kv.count(start))
         else:
-            _print_keys(session, kv, start)
+            _print_keys(context, kv, start)
 
 
-def _print_keys(session: Session, kv: Client, start: str | bytes) -> None:
-    from zkv.client.scan import Walk
+def _print_keys(context: ClientContext, kv: Client, start: str | bytes) -> None:
+    from zkv.client.scan import Scan
 
-    walk, printed = Walk(wire.SCAN_KEYS, start), 0
+    cursor, printed = Scan(wire.SCAN_KEYS, start), 0
     with counter("{:,} keys", of_output=True) as show:
-        while not walk.over:
-            for found in [page.keys for page in kv._walk_on(walk) if page.keys]:
-                echo("\n".join(as_json({"key": key}) if session.json else key_text(key) for key in found))
+        while not cursor.done:
+            for found in [page.keys for page in kv._next_pages(cursor) if page.keys]:
+                echo("\n".join(as_json({"key": key}) if context.json else key_text(key) for key in found))
                 show(printed := printed + len(found))
     _note_bytes_keys(kv, start)
 
@@ -105,14 +105,14 @@ def scan(ctx: click.Context, /, prefix: str, keys_only: bool, of_bytes: bool, **
     A page at a time, however many there are. Every key that is there all the time is printed once, whatever fails or
     moves meanwhile; what comes, goes or changes may be shown as it is or as it was. --timeout is for each page.
     """
-    session, start = Session(ctx, options), _start(prefix, of_bytes)
-    with session.client(prefix=start) as kv:
+    context, start = ClientContext(ctx, options), _parse_prefix(prefix, of_bytes)
+    with context.client(prefix=start) as kv:
         if keys_only:
-            _print_keys(session, kv, start)
+            _print_keys(context, kv, start)
             return
         with counter("{:,} keys", of_output=True) as show:
             for number, (key, value, version, server) in enumerate(kv.scan(start), 1):
-                session.show(f"{key_text(key)}, {as_text(value)}", key=key, value=value, version=version, server=server)
+                context.show(f"{key_text(key)}, {as_text(value)}", key=key, value=value, version=version, server=server)
                 show(number)
         _note_bytes_keys(kv, start)
 
@@ -128,13 +128,13 @@ def count(ctx: click.Context, /, prefix: str, of_bytes: bool, **options: Any) ->
 
     They are counted where they are. A key is a string unless it was put as bytes; this counts strings.
     """
-    session, start = Session(ctx, options), _start(prefix, of_bytes)
-    with session.client(prefix=start) as kv:
-        _show_count(session, start, kv.count(start))
+    context, start = ClientContext(ctx, options), _parse_prefix(prefix, of_bytes)
+    with context.client(prefix=start) as kv:
+        _show_count(context, start, kv.count(start))
 
 
-def _show_count(session: Session, prefix: str | bytes, number: int) -> None:
-    session.show(str(number), prefix=prefix, count=number)
+def _show_count(context: ClientContext, prefix: str | bytes, number: int) -> None:
+    context.show(str(number), prefix=prefix, count=number)
 
 
 @operation("""\
@@ -156,36 +156,36 @@ def flush(ctx: click.Context, /, prefix: str, everything: bool, yes: bool, of_by
     """
     if everything == bool(prefix):
         raise click.UsageError("name a PREFIX, or say --all to delete every key" + " (not both)" * bool(prefix))
-    session, start = Session(ctx, options), _start(prefix, of_bytes)
+    context, start = ClientContext(ctx, options), _parse_prefix(prefix, of_bytes)
     prefixes: list[str | bytes] = [start] if prefix or of_bytes else ["", b""]
-    from zkv.cli.common.partial_work import report_of, reporting
+    from zkv.cli.common.partial_work import describe_tally, report_on_failure
     from zkv.dump.tally import Tally
 
     tally = Tally()
-    report = partial(report_of, tally, "key", "deleted", "repeat the command to delete the rest")
-    with reporting(report, json=session.json, about=[{"prefix": start}]), session.open() as kv:
-        where = f"from the cluster at {session.manager}"
+    report = partial(describe_tally, tally, "key", "deleted", "repeat the command to delete the rest")
+    with report_on_failure(report, json=context.json, about=[{"prefix": start}]), context.open() as kv:
+        where = f"from the cluster at {context.manager}"
         if not yes:
             what = counted(sum(map(kv.count, prefixes)), "key") + f" that begin with {key_text(start)}" * bool(prefix)
-            if session.json or not sys.stdin.isatty():
+            if context.json or not sys.stdin.isatty():
                 raise UsageError(f"nobody can be asked here: repeat it with --yes to delete {what} {where}")
-            ask_first(f"Delete {what} {where}?", yes=yes)
+            confirm_or_exit(f"Delete {what} {where}?", yes=yes)
         with counter("{:,} keys deleted") as show:
             for each in prefixes:
                 _delete_all(kv, each, tally, show)
         deleted = tally.counts.done
         tally.total = sum(tally.counts)
-        session.show(f"{counted(deleted, 'key')} deleted {where}", prefix=start, ok=True, deleted=deleted)
+        context.show(f"{counted(deleted, 'key')} deleted {where}", prefix=start, ok=True, deleted=deleted)
 
 
 def _delete_all(kv: Client, prefix: str | bytes, tally: Tally, show: Callable[[int], None]) -> None:
     """Delete the keys with a prefix. Unlike `Client.flush`, this also counts the keys of a page that fails in part."""
-    from zkv.client.scan import Walk
+    from zkv.client.scan import Scan
     from zkv.dump.tally import Counts, main_error
 
-    walk = Walk(wire.SCAN_KEYS, prefix)
-    while not walk.over:
-        if found := [key for page in kv._walk_on(walk) for key in page.keys]:
+    cursor = Scan(wire.SCAN_KEYS, prefix)
+    while not cursor.done:
+        if found := [key for page in kv._next_pages(cursor) for key in page.keys]:
             with tally.sending(len(found)):
                 results: list[Any] = kv.mdelete(found, return_exceptions=True)
             # Keys that another client has deleted meanwhile are not counted.
@@ -212,24 +212,24 @@ def watch(ctx: click.Context, /, prefix: str, limit: int | None, of_bytes: bool,
     servers fail meanwhile. A line on stderr says when it has begun. It waits as long as it takes; --timeout is for the
     beginning.
     """
-    session, start = Session(ctx, options), _start(prefix, of_bytes)
-    with session.client(limit_s=REQUEST_LIMIT_S, subscribe=True, prefix=start) as kv:
+    context, start = ClientContext(ctx, options), _parse_prefix(prefix, of_bytes)
+    with context.client(limit_s=REQUEST_LIMIT_S, subscribe=True, prefix=start) as kv:
         try:
             with kv.watch(start) as events:
                 what = f"keys that begin with {key_text(start)}" if prefix else "all keys"
                 echo(f"watching {what}; Ctrl-C ends it", err=True)
                 for number, event in enumerate(events, 1):
-                    _show_event(session, event)
+                    _show_event(context, event)
                     if number == limit:
                         break
         except KeyboardInterrupt:
             pass  # the usual end of this command
 
 
-def _show_event(session: Session, event: Event) -> None:
+def _show_event(context: ClientContext, event: Event) -> None:
     value = {"value": event.value} if event.kind == "put" else {}
     text = ", ".join((event.kind, key_text(event.key), *map(as_text, value.values())))
-    session.show(text, event=event.kind, key=event.key, **value, version=event.version)
+    context.show(text, event=event.kind, key=event.key, **value, version=event.version)
 
 
 COMMANDS: Final[tuple[click.Command, ...]] = (keys, scan, count, flush, watch)

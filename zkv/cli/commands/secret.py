@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from zkv.cli.common.options import SECRET_OPTION, Commands, UserPath, manager_of
+from zkv.cli.common.options import SECRET_OPTION, CommandGroup, UserPath, resolve_manager
 from zkv.cli.common.output import echo
-from zkv.cli.common.partial_work import announce
+from zkv.cli.common.partial_work import print_result
 from zkv.errors import UsageError
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ running processes read it within a second.
 """
 
 
-@click.group(cls=Commands, epilog=EPILOG)
+@click.group(cls=CommandGroup, epilog=EPILOG)
 def secret() -> None:
     """Make and exchange the files that close a cluster."""
 
@@ -41,7 +41,7 @@ def new(file: str) -> None:
     from zkv.runtime.transport.secret import Secret, write_secrets
 
     write_secrets(file, [Secret.new()], replace=False)
-    announce(f"{file} is the secret of a cluster: start its manager and its nodes with --secret {file}")
+    print_result(f"{file} is the secret of a cluster: start its manager and its nodes with --secret {file}")
 
 
 @secret.command()
@@ -53,15 +53,15 @@ def client(file: str, read_only: bool) -> None:
     from zkv.runtime.client.discovery import find_secret
     from zkv.runtime.transport.secret import CLIENT, MEMBER, READER, read_secrets, write_secrets
 
-    source = find_secret("") or find_secret(manager_of(None))
+    source = find_secret("") or find_secret(resolve_manager(None))
     if not source:
         raise UsageError(f"say of which cluster: zkv-admin secret client {file} --secret CLUSTER_SECRET")
     role = READER if read_only else CLIENT
-    if os.path.exists(file) and (had := read_secrets(file)[0].role) != role:
-        advice = {MEMBER: "", CLIENT: ", or leave out --read-only", READER: ", or say --read-only"}[had]
-        raise UsageError(f"{file} holds the secret of a {had}: name another file{advice}")
-    write_secrets(file, [one.narrowed(role) for one in read_secrets(source, of_member=True)], replace=True)
-    announce(f"{file} lets clients {'read' if read_only else 'read and write'}: ZKV_SECRET_FILE={file}")
+    if os.path.exists(file) and (existing := read_secrets(file)[0].role) != role:
+        advice = {MEMBER: "", CLIENT: ", or leave out --read-only", READER: ", or say --read-only"}[existing]
+        raise UsageError(f"{file} holds the secret of a {existing}: name another file{advice}")
+    write_secrets(file, [one.for_role(role) for one in read_secrets(source, of_member=True)], replace=True)
+    print_result(f"{file} lets clients {'read' if read_only else 'read and write'}: ZKV_SECRET_FILE={file}")
 
 
 @secret.command()
@@ -70,13 +70,13 @@ def add(file: str) -> None:
     """Exchange, step 1: put a second secret into the cluster's FILE."""
     from zkv.runtime.transport.secret import Secret, read_secrets, write_secrets
 
-    had = read_secrets(file, of_member=True)
-    if len(had) > 1:
-        step = "switch" if had[0].number < had[1].number else "retire"
+    existing = read_secrets(file, of_member=True)
+    if len(existing) > 1:
+        step = "switch" if existing[0].number < existing[1].number else "retire"
         raise UsageError(f"{file} has two secrets already: go on with `zkv-admin secret {step} {file}`")
-    write_secrets(file, [*had, Secret.new(had[0].number + 1)], replace=True)
-    announce(f"{file} has a second secret. Copy it to all machines, and create new files for the clients.")
-    _say_next(file, "switch")
+    write_secrets(file, [*existing, Secret.new(existing[0].number + 1)], replace=True)
+    print_result(f"{file} has a second secret. Copy it to all machines, and create new files for the clients.")
+    _print_next_step(file, "switch")
 
 
 @secret.command()
@@ -86,9 +86,9 @@ def switch(file: str, back: bool) -> None:
     """Exchange, step 2: listen with the new secret."""
     from zkv.runtime.transport.secret import write_secrets
 
-    write_secrets(file, sorted(_both(file), reverse=not back), replace=True)
-    announce(f"{file} lets in only those who have the {'OLD' if back else 'new'} secret. Copy it to all machines.")
-    _say_next(file, "switch" if back else "retire")
+    write_secrets(file, sorted(_read_two_secrets(file), reverse=not back), replace=True)
+    print_result(f"{file} lets in only those who have the {'OLD' if back else 'new'} secret. Copy it to all machines.")
+    _print_next_step(file, "switch" if back else "retire")
 
 
 @secret.command()
@@ -97,24 +97,24 @@ def retire(file: str) -> None:
     """Exchange, step 3: forget the old secret."""
     from zkv.runtime.transport.secret import write_secrets
 
-    used, other = _both(file)
+    used, other = _read_two_secrets(file)
     if used.number < other.number:
         raise UsageError(f"the old secret is still in use: first `zkv-admin secret switch {file}`")
     write_secrets(file, [used], replace=True)
-    announce(f"{file} has one secret again. Copy it to all machines, and create new files for the clients.")
+    print_result(f"{file} has one secret again. Copy it to all machines, and create new files for the clients.")
 
 
-def _both(file: str) -> tuple[Secret, ...]:
+def _read_two_secrets(file: str) -> tuple[Secret, ...]:
     from zkv.runtime.transport.secret import read_secrets
 
-    had = read_secrets(file, of_member=True)
-    if len(had) < 2:
+    existing = read_secrets(file, of_member=True)
+    if len(existing) < 2:
         raise UsageError(f"{file} has only one secret: begin with `zkv-admin secret add {file}`")
-    return had
+    return existing
 
 
-def _say_next(file: str, step: str) -> None:
+def _print_next_step(file: str, step: str) -> None:
     from zkv.runtime.transport.secret import MEMBER, Keyring
 
-    awaited = f"all have the secrets {Keyring(file, MEMBER).fingerprint():08x}"
-    echo(f'When `zkv-admin status` says "{awaited}": zkv-admin secret {step} {file}')
+    expected = f"all have the secrets {Keyring(file, MEMBER).fingerprint():08x}"
+    echo(f'When `zkv-admin status` says "{expected}": zkv-admin secret {step} {file}')

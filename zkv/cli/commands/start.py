@@ -11,16 +11,16 @@ from typing import Any, Final
 
 import click
 
-from zkv.cli.commands.remote_options import check_options, machine_options, memory_of, remote_of
-from zkv.cli.common.launcher_context import export_lines, process_table, run_dir_of, run_dir_option
-from zkv.cli.common.options import Command, Failure, UserPath, chosen, setting_options, was_given
+from zkv.cli.commands.remote_options import build_remote, check_options, memory_limit_for, remote_options
+from zkv.cli.common.launcher_context import export_lines, process_table, resolve_run_dir, run_dir_option
+from zkv.cli.common.options import Command, Failure, UserPath, select_settings, setting_options, was_given
 from zkv.cli.common.output import echo
 from zkv.core.locations import parse_location
 from zkv.core.settings import SECRET_ENV, ClusterSettings
 from zkv.errors import LaunchError, SettingError
 from zkv.launcher.files.resume import DEFAULT_PORT, Options, resume
-from zkv.launcher.files.rundir import RunDir, shown
-from zkv.launcher.spec import Autoscale, Plan, Remote, web_flags
+from zkv.launcher.files.rundir import RunDir, display_path
+from zkv.launcher.spec import Autoscale, ClusterSpec, Remote, web_flags
 from zkv.runtime.files.atomic import write_atomically
 from zkv.text.render import counted
 
@@ -190,7 +190,7 @@ launcher that is killed, and the next start takes it up.
 @click.option("--web/--no-web", default=None, help="Also start zkv-web: a live page of the cluster, and its metrics.")
 @click.option("--allow-changes", is_flag=True, help="The same, and the page may edit keys.")
 @click.option("--allow-faults", is_flag=True, help="The same, and the page may kill, pause, add and drain nodes.")
-@machine_options
+@remote_options
 @run_dir_option
 @setting_options(ClusterSettings, skip=("nodes", "replicas"))
 @click.pass_context
@@ -224,9 +224,11 @@ def start(
     **settings: Any,
 ) -> None:
     """Start a manager and N storage nodes."""
-    from zkv.launcher.files.datadir import as_before, left_in, security_of
+    from zkv.launcher.files.datadir import merge_spec_fields, previous_cluster, security_of
 
-    given = {name: value for name, value in chosen(ClusterSettings, settings).items() if was_given(context, name)}
+    given = {
+        name: value for name, value in select_settings(ClusterSettings, settings).items() if was_given(context, name)
+    }
     for name, is_on, is_off in (
         ("shard-map", shard_map, no_shard_map),
         ("autoscale", autoscale, no_autoscale),
@@ -236,30 +238,32 @@ def start(
             raise click.UsageError(f"--no-{name} contradicts another option that was given: leave out one of them")
     default_port = DEFAULT_PORT
     # `data_dir` keeps its ~, which with --on means the home directory on each of the other machines.
-    local_dir = str(Path(os.path.expanduser(data_dir or run_dir_of(run_dir).path / "data")).absolute())
+    local_dir = str(Path(os.path.expanduser(data_dir or resolve_run_dir(run_dir).path / "data")).absolute())
     kept = None if durability == "none" else local_dir
     check_options(settings)
     remote = None
-    lasting = run_dir_of(run_dir).read().get("on") or ""
-    if lasting.startswith("ssh:") and not (settings["on"] or "").startswith("ssh:"):
-        raise Failure(f"the cluster in {run_dir_of(run_dir)} still runs --on {lasting}: name another --run-dir", 2)
+    running_on = resolve_run_dir(run_dir).read().get("on") or ""
+    if running_on.startswith("ssh:") and not (settings["on"] or "").startswith("ssh:"):
+        raise Failure(
+            f"the cluster in {resolve_run_dir(run_dir)} still runs --on {running_on}: name another --run-dir", 2
+        )
     if on := settings["on"]:
         if secure is False or shard_map or manager_restart is False or respawn is False:
             raise click.UsageError(
                 "--no-secure, --shard-map, --no-respawn and --no-manager-restart are for one machine only"
             )
-        kept = str(run_dir_of(run_dir).path / ("ssh" if on.startswith("ssh:") else "slurm"))
-        said = durability if was_given(context, "durability") else None
-        remote, size, fresh = _elsewhere(settings, kept, data_dir, said, fresh=fresh)
+        kept = str(resolve_run_dir(run_dir).path / ("ssh" if on.startswith("ssh:") else "slurm"))
+        given_durability = durability if was_given(context, "durability") else None
+        remote, size, fresh = _resolve_remote(settings, kept, data_dir, given_durability, fresh=fresh)
         nodes, secure, respawn = size if nodes is None else nodes, True, True
         default_port = DEFAULT_PORT if on.startswith("ssh:") else 0  # others share Slurm's machines
-    former = left_in(kept or local_dir)
-    left = None if fresh or kept is None else former
+    previous = previous_cluster(kept or local_dir)
+    saved = None if fresh or kept is None else previous
     if settings["mem"] and "memory_limit_bytes" not in given:
-        wanted = dict((left or {}).get("settings", {})) | given
-        given = memory_of(settings["mem"], wanted.get("history_bytes", ClusterSettings().history_bytes)) | given
+        wanted = dict((saved or {}).get("settings", {})) | given
+        given = memory_limit_for(settings["mem"], wanted.get("history_bytes", ClusterSettings().history_bytes)) | given
     times = {"hold_s": hold_s, "cooldown_s": cooldown_s}
-    last = (left or {}).get("options", {})
+    last = (saved or {}).get("options", {})
     if last.get("autoscale"):
         times = {name: s if was_given(context, name) else getattr(last["autoscale"], name) for name, s in times.items()}
     options = Options(
@@ -273,9 +277,9 @@ def start(
         shard_map=False if no_shard_map else shard_map,
         web=False if web is False else web_flags(bool(web), allow_changes, allow_faults),
     )
-    resumed = resume(options, left, None if remote else kept, default_port)
-    shape = as_before(
-        left or security_of(former),
+    resumed = resume(options, saved, None if remote else kept, default_port)
+    shape = merge_spec_fields(
+        saved or security_of(previous),
         given,
         nodes=resumed.nodes,
         replicas=resumed.replicas,
@@ -283,10 +287,10 @@ def start(
         secret=secret,
         durability=durability if durability != "none" and was_given(context, "durability") else None,
         zones=tuple(zones.split(",")) if zones else None,
-        weights=_weights(weights) or None,
+        weights=_parse_weights(weights) or None,
     )
-    plan = Plan(
-        run_dir=str(run_dir_of(run_dir).path),
+    spec = ClusterSpec(
+        run_dir=str(resolve_run_dir(run_dir).path),
         **shape,
         **resumed.fields,
         data_dir=kept,
@@ -296,71 +300,71 @@ def start(
     )
     notes = [f"Kept from the last start: {' '.join(resumed.kept)}"] if resumed.kept else []
     notes += [f"Note: {note}." for note in resumed.notes]
-    if options.port is None and last.get("port") == 0 and plan.port:
-        notes.append(f"Note: --port 0 is not kept, and the manager listens on port {plan.port}.")
-    if left and "options" not in left:
+    if options.port is None and last.get("port") == 0 and spec.port:
+        notes.append(f"Note: --port 0 is not kept, and the manager listens on port {spec.port}.")
+    if saved and "options" not in saved:
         notes.append(
             "Note: this data has no record of --respawn, --no-manager-restart, --autoscale, --web and --port. "
             "Only those given now apply, and they are kept from now on."
         )
 
     def ready(status: dict[str, Any]) -> None:
-        lines = notes + _note_data_dir(plan, was_chosen=bool(data_dir or fresh or was_given(context, "durability")))
-        _announce(plan, status, lines, detached=detach, goes_on=left is not None)
+        lines = notes + _note_data_dir(spec, was_chosen=bool(data_dir or fresh or was_given(context, "durability")))
+        _print_ready(spec, status, lines, detached=detach, has_old_data=saved is not None)
 
     try:
         if detach:
             from zkv.launcher.detached import start_in_background
 
-            ready(start_in_background(plan, echo).status)
+            ready(start_in_background(spec, echo).status)
         else:
-            from zkv.launcher.supervisor import supervisor_of
+            from zkv.launcher.supervisor import create_supervisor
 
-            supervisor_of(plan, on_ready=ready, say=echo).run()
+            create_supervisor(spec, on_ready=ready, say=echo).run()
     except LaunchError as error:
         raise Failure(str(error), error.exit_status) from None
 
 
-def _note_data_dir(plan: Plan, *, was_chosen: bool) -> list[str]:
+def _note_data_dir(spec: ClusterSpec, *, was_chosen: bool) -> list[str]:
     """Record an unusual data directory, and return a note if the last start had one that this start does not use.
 
     It is not used again by itself, because a copy of the run directory would then use the data of the original.
     """
-    if plan.remote is not None:
+    if spec.remote is not None:
         return []
-    file, notes = Path(plan.run_dir, _LAST_START), []
+    file, notes = Path(spec.run_dir, _LAST_START), []
     with suppress(OSError, ValueError, LookupError, TypeError):
         last = json.loads(file.read_bytes())["data_dir"]
-        if last != plan.data_dir and not was_chosen:
+        if last != spec.data_dir and not was_chosen:
             flag = "--durability none" if last is None else f"--data-dir {shlex.quote(last)}"
             notes.append(f"Note: the last start here had {flag}. Neither that nor its other options are kept.")
     with suppress(OSError):
-        if plan.data_dir == str(Path(plan.run_dir, "data")):
+        if spec.data_dir == str(Path(spec.run_dir, "data")):
             file.unlink(missing_ok=True)
         else:
-            write_atomically(file, json.dumps({"version": 1, "data_dir": plan.data_dir}), sync=False)
+            write_atomically(file, json.dumps({"version": 1, "data_dir": spec.data_dir}), sync=False)
     return notes
 
 
-def _elsewhere(
+def _resolve_remote(
     given: dict[str, Any], kept: str, data_dir: str | None, durability: str | None, *, fresh: bool
 ) -> tuple[Remote, int | None, bool]:
     """Return the remote settings, the number of machines (None to keep the last), and whether to start empty."""
-    from zkv.launcher.files.datadir import PLACES_FILE, PLAN_FILE, left_in
-    from zkv.launcher.remote.backends import engine_of
-    from zkv.launcher.remote.data_locations import Places
+    from zkv.launcher.files.datadir import LOCATIONS_FILE, SPEC_FILE, previous_cluster
+    from zkv.launcher.remote.backends import create_backend
+    from zkv.launcher.remote.data_locations import DataLocations
 
-    places = Places.read(Path(kept))
-    if places is None and not fresh and Path(kept, PLAN_FILE).exists():
-        raise SettingError(f"{kept}/{PLACES_FILE} said where the data is, and is gone: restore it, or say --fresh")
+    places = DataLocations.read(Path(kept))
+    if places is None and not fresh and Path(kept, SPEC_FILE).exists():
+        raise SettingError(f"{kept}/{LOCATIONS_FILE} said where the data is, and is gone: restore it, or say --fresh")
     if places is None or not places.hosts or not (places.remote.directory or places.remote.on.startswith("ssh:")):
         fresh = True  # none has run, or it has left nothing
-    remote = remote_of(given, data_dir, durability, places.remote if places and not fresh else None)
-    size = engine_of(remote).size()
-    return remote, size if fresh or left_in(kept) is None else None, fresh
+    remote = build_remote(given, data_dir, durability, places.remote if places and not fresh else None)
+    size = create_backend(remote).size()
+    return remote, size if fresh or previous_cluster(kept) is None else None, fresh
 
 
-_LACKS_DATA: Final = "But some shards are not served: their data is missing. `zkv-admin status` says what to do."
+_MISSING_DATA: Final = "But some shards are not served: their data is missing. `zkv-admin status` says what to do."
 
 
 def _names_other_cluster(named: str | None, manager: str) -> bool:
@@ -370,21 +374,23 @@ def _names_other_cluster(named: str | None, manager: str) -> bool:
         return True
 
 
-def _announce(plan: Plan, status: dict[str, Any], notes: list[str], *, detached: bool, goes_on: bool) -> None:
-    directory = RunDir(Path(plan.run_dir))
+def _print_ready(
+    spec: ClusterSpec, status: dict[str, Any], notes: list[str], *, detached: bool, has_old_data: bool
+) -> None:
+    directory = RunDir(Path(spec.run_dir))
     manager = status["manager"]["endpoint"]
     # What other commands need to find this cluster, if they would choose another by default.
     exports = []
-    if directory.path != run_dir_of(None).path:
+    if directory.path != resolve_run_dir(None).path:
         exports.append(f"  export ZKV_RUN_DIR={shlex.quote(str(directory.path))}")
     if _names_other_cluster(os.environ.get("ZKV_MANAGER"), manager):
         exports.append(f"  export ZKV_MANAGER={manager}")
-    copies = f"with {counted(plan.replicas, 'copy', 'copies')} of each key"
-    if plan.shard_map is not None:
-        copies = f"with its shards where {plan.shard_map} says"
+    copies = f"with {counted(spec.replicas, 'copy', 'copies')} of each key"
+    if spec.shard_map is not None:
+        copies = f"with its shards where {spec.shard_map} says"
     lines = [
-        f"A cluster of {counted(plan.nodes, 'node')} {copies} is ready.",
-        *([_LACKS_DATA] if "lacks_data" in status else []),
+        f"A cluster of {counted(spec.nodes, 'node')} {copies} is ready.",
+        *([_MISSING_DATA] if "lacks_data" in status else []),
         *(f"Warning: {name}: {why}" for name, why in status.get("warnings", {}).items()),
         *notes,
         "",
@@ -396,17 +402,20 @@ def _announce(plan: Plan, status: dict[str, Any], notes: list[str], *, detached:
         "  zkv-admin status",
         "  zkv-launch stop" + ("" if detached else "   (or Ctrl-C here)"),
         "",
-        f"Logs are in {directory}." + _fate(plan, goes_on=goes_on and "lacks_data" not in status),
+        f"Logs are in {directory}."
+        + _describe_data_dir(spec, has_old_data=has_old_data and "lacks_data" not in status),
     ]
-    if plan.remote is not None:
+    if spec.remote is not None:
         kept = f"stays in {status['data']} on its machine" if status["data"] else "is in memory, and ends with it"
         lines[-1] = f"Logs are in {directory}.\nWhat a node stores {kept}."
         lines += ["Clients on other machines need this, and that file (`zkv-launch env` says it again):", ""]
         lines += [f"  {line}" for line in export_lines(manager, status["client_secret"])]
-    elif plan.secure:
-        lines.append(f"It is closed by {shown(Path(plan.secret_file))}, which your own commands and programs find.")
+    elif spec.secure:
+        lines.append(
+            f"It is closed by {display_path(Path(spec.secret_file))}, which your own commands and programs find."
+        )
         lines.append("For others: zkv-admin secret client FILE")
-    if plan.remote is None and any(directory.path.glob("s*/plan.json")):
+    if spec.remote is None and any(directory.path.glob("s*/plan.json")):
         lines.append("This is not the cluster that ran on other machines from here: that one needs --on again.")
     try:
         echo("\n".join(lines))
@@ -414,18 +423,22 @@ def _announce(plan: Plan, status: dict[str, Any], notes: list[str], *, detached:
         pass  # nobody reads the output; the cluster runs all the same
 
 
-def _fate(plan: Plan, *, goes_on: bool) -> str:
+def _describe_data_dir(spec: ClusterSpec, *, has_old_data: bool) -> str:
     """What becomes of the data."""
-    from zkv.launcher.files.datadir import left_in
+    from zkv.launcher.files.datadir import previous_cluster
 
-    if plan.data_dir is None:
-        before = Path(plan.run_dir, "data")
-        return f"\nIt does not use the data in {shown(before)}, which stays." if left_in(str(before)) else ""
-    had = "It has the data of the last time. " if goes_on else ""
-    return f"\n{had}What you store stays in {shown(Path(plan.data_dir))} for the next start."
+    if spec.data_dir is None:
+        before = Path(spec.run_dir, "data")
+        return (
+            f"\nIt does not use the data in {display_path(before)}, which stays."
+            if previous_cluster(str(before))
+            else ""
+        )
+    had = "It has the data of the last time. " if has_old_data else ""
+    return f"\n{had}What you store stays in {display_path(Path(spec.data_dir))} for the next start."
 
 
-def _weights(text: str) -> tuple[float, ...]:
+def _parse_weights(text: str) -> tuple[float, ...]:
     try:
         return tuple(float(word) for word in text.split(",")) if text else ()
     except ValueError:

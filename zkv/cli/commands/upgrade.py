@@ -8,10 +8,10 @@ from typing import Any
 import click
 
 from zkv import __version__
-from zkv.cli.common.launcher_context import ask_launcher, run_dir_of, run_dir_option, secret_of
+from zkv.cli.common.launcher_context import call_launcher, launcher_secret, resolve_run_dir, run_dir_option
 from zkv.cli.common.options import EXIT_UNAVAILABLE, Command, Failure
 from zkv.cli.common.output import echo
-from zkv.cli.common.signals import ended_by_signals
+from zkv.cli.common.signals import exit_on_signal
 from zkv.errors import ZkvError
 from zkv.text.render import as_json
 
@@ -44,10 +44,10 @@ def upgrade(force: bool, timeout_s: float, json_: bool, run_dir: Path | None) ->
     from zkv.launcher.upgrade import RollingUpgrade
     from zkv.runtime.client.admin_link import AdminLink
 
-    manager = ask_launcher(run_dir, do="status")["status"]["manager"]["endpoint"]
-    with AdminLink(manager, timeout_s=30.0, secret=secret_of(run_dir)) as link:
+    manager = call_launcher(run_dir, do="status")["status"]["manager"]["endpoint"]
+    with AdminLink(manager, timeout_s=30.0, secret=launcher_secret(run_dir)) as link:
         rolling = RollingUpgrade(
-            run_dir_of(run_dir), link, timeout_s=timeout_s, say=(lambda _: None) if json_ else echo
+            resolve_run_dir(run_dir), link, timeout_s=timeout_s, announce=(lambda _: None) if json_ else echo
         )
 
         def report(reason: str) -> str:
@@ -58,7 +58,7 @@ def upgrade(force: bool, timeout_s: float, json_: bool, run_dir: Path | None) ->
             return f"restarted so far: {done}{stopped}. Run the command again to continue"
 
         try:
-            with ended_by_signals(lambda: report("interrupted")):
+            with exit_on_signal(lambda: report("interrupted")):
                 status = rolling.run(force=force)
         except (ZkvError, OSError) as error:
             raise Failure(f"{error}; {report(str(error))}", getattr(error, "exit_status", EXIT_UNAVAILABLE)) from None

@@ -16,10 +16,10 @@ from typing import Any, Final, NoReturn, TypeVar
 
 import click
 
-from zkv.cli.common.options import EXIT_CONDITION, EXIT_MISSING, MANAGER_HELP, SECRET_OPTION, Command, location_of
+from zkv.cli.common.options import EXIT_CONDITION, EXIT_MISSING, MANAGER_HELP, SECRET_OPTION, Command, resolve_location
 from zkv.cli.common.output import echo, echo_raw
 from zkv.core.locations import Location, checked_namespace
-from zkv.core.settings import VALUE_BYTES_MOST
+from zkv.core.settings import MAX_VALUE_BYTES
 from zkv.core.text import decode_text
 from zkv.core.units import exact_size
 from zkv.errors import SettingError, TooLarge, ZkvError
@@ -139,7 +139,7 @@ class _Version(click.IntRange):
         return super().convert(text, param, ctx)
 
 
-def with_exact_numbers(fields: dict[str, Any]) -> dict[str, Any]:
+def with_string_numbers(fields: dict[str, Any]) -> dict[str, Any]:
     """Add `version_str` and `token_str`. jq and JavaScript round numbers above 2**53, which these usually are."""
     return fields | {f"{name}_str": str(fields[name]) for name in ("version", "token") if name in fields}
 
@@ -150,7 +150,7 @@ def version_option(name: str, **extra: Any) -> Callable[[F], F]:
     return click.option(name, "if_version", type=kind, metavar="N", **extra)
 
 
-def word(text: str) -> str | bytes:
+def decode_argument(text: str) -> str | bytes:
     """A word of the command line as a string, or as bytes if it is valid neither in the locale nor as UTF-8."""
     try:
         text.encode()
@@ -166,7 +166,7 @@ def _text_or_bytes(data: bytes) -> str | bytes:
         return data
 
 
-def typed(text: str, kind: str) -> Any:
+def parse_value(text: str, kind: str) -> Any:
     """The value that a word of the command line stands for."""
     try:
         if kind == "int":
@@ -179,14 +179,14 @@ def typed(text: str, kind: str) -> Any:
             return json.loads(text.removeprefix("\ufeff"))
     except (ValueError, RecursionError) as error:
         why = f" ({error})" if kind == "json" else ""
-        raise click.UsageError(f"{shortened(text)} is no {kind} value{why}") from None
-    return os.fsencode(text) if kind == "bytes" else word(text)
+        raise click.UsageError(f"{truncated_repr(text)} is no {kind} value{why}") from None
+    return os.fsencode(text) if kind == "bytes" else decode_argument(text)
 
 
-def value_of(text: str, kind: str) -> Any:
+def read_value(text: str, kind: str) -> Any:
     """The value that an argument stands for; `-` is all of standard input, its last line end included."""
     if text != "-":
-        return typed(text, kind)
+        return parse_value(text, kind)
     given = read_stdin("no cluster takes a larger value; split it over several keys")
     if kind in ("bytes", "str"):
         return given if kind == "bytes" else _text_or_bytes(given)
@@ -194,25 +194,25 @@ def value_of(text: str, kind: str) -> Any:
         decoded = decode_text(given)
     except UnicodeDecodeError as error:
         raise click.UsageError(f"standard input is not valid text at byte {error.start}: save it as UTF-8") from None
-    return typed(decoded, kind)
+    return parse_value(decoded, kind)
 
 
 def read_stdin(advice: str) -> bytes:
     """Return all of standard input. Raises TooLarge, with `advice`, as soon as it exceeds the highest value limit."""
     if sys.stdin is None:
         raise click.UsageError("standard input is closed: give the input through a pipe or a file")
-    given = sys.stdin.buffer.read(VALUE_BYTES_MOST + 1)
-    if len(given) > VALUE_BYTES_MOST:
-        raise TooLarge(f"standard input has more than {exact_size(VALUE_BYTES_MOST)}: {advice}")
+    given = sys.stdin.buffer.read(MAX_VALUE_BYTES + 1)
+    if len(given) > MAX_VALUE_BYTES:
+        raise TooLarge(f"standard input has more than {exact_size(MAX_VALUE_BYTES)}: {advice}")
     return given
 
 
-def shortened(text: str) -> str:
+def truncated_repr(text: str) -> str:
     """A word as an error message shows it."""
     return repr(text if len(text) <= 60 else text[:59] + "…")
 
 
-class Session:
+class ClientContext:
     """The common options of one command, and the client that they describe."""
 
     def __init__(self, ctx: click.Context, options: dict[str, Any]) -> None:
@@ -231,12 +231,12 @@ class Session:
             raise click.UsageError("choose one of --raw and --json")
         self._timeout_s: float | None = given["timeout"]
         self._namespace: str | None = given.get("namespace")
-        self._named: str | None = given["manager"]
+        self._manager_option: str | None = given["manager"]
 
     @cached_property
     def location(self) -> Location:
         """The cluster and the namespace. Raises SettingError, ManagerUnreachable."""
-        location = location_of(self._named)
+        location = resolve_location(self._manager_option)
         if self._namespace is None:
             return location
         if location.namespace not in (None, checked_namespace(self._namespace)):
@@ -290,11 +290,11 @@ class Session:
         """Return a new client, for a command that prints its own errors. The arguments are those of `client`."""
         manager = self.manager
         from zkv.client import Client  # after the check, which needs no ZeroMQ
-        from zkv.text.opaque_values import SHOWN
+        from zkv.text.opaque_values import DISPLAY_ENCODING
 
         timeout_s = self.timeout_s if limit_s is None else min(self.timeout_s, limit_s)
         kv = Client(manager, timeout_s=timeout_s, subscribe=subscribe)
-        kv._codec = SHOWN
+        kv._codec = DISPLAY_ENCODING
         return kv
 
     def write_all(
@@ -302,16 +302,16 @@ class Session:
     ) -> None:
         """Run `write`, which returns a result or an error for each key, and show those. If the command does not
         succeed, report how many keys were written; `verb` is the word for that, such as "stored"."""
-        from zkv.cli.common.partial_work import report_of, reporting
+        from zkv.cli.common.partial_work import describe_tally, report_on_failure
         from zkv.dump.tally import Tally, main_error
 
         tally = Tally(len(keys))
-        report = partial(report_of, tally, "key", verb)
-        with reporting(report, json=self.json, about=[{"key": key} for key in keys]), self.open() as kv:
+        report = partial(describe_tally, tally, "key", verb)
+        with report_on_failure(report, json=self.json, about=[{"key": key} for key in keys]), self.open() as kv:
             with tally.sending(len(keys)):
                 results = write(kv)
             tally.end_each(results)
-        with reporting(report, json=False):
+        with report_on_failure(report, json=False):
             totals = {name: value for name, value in report().fields.items() if name != "outcome_unknown"}
             self._show_each(keys, results, show, **totals)
             if error := main_error(results):
@@ -322,7 +322,7 @@ class Session:
         if self.raw:
             echo_raw(as_raw(fields["value"]))
         else:
-            echo(as_json(with_exact_numbers(fields)) if self.json else text)
+            echo(as_json(with_string_numbers(fields)) if self.json else text)
 
     def show_error(self, error: ZkvError, **about: Any) -> None:
         """Print an error as JSON, if --json is given. The exception itself becomes a line on stderr."""
@@ -353,13 +353,13 @@ class Session:
             echo(f"outcome unknown: {', '.join(map(key_text, unknown))}", err=True)
         return [error for _, error in failed]
 
-    def missing(self, key: str | bytes) -> None:
+    def show_missing(self, key: str | bytes) -> None:
         """Say that a key does not exist."""
         if self.json:
             echo(as_json({"key": key, "found": False}))
         echo(f"{key_text(key)}: no such key", err=True)
 
-    def end_unmet(self, key: str | bytes, condition: str, why: str) -> NoReturn:
+    def exit_condition_failed(self, key: str | bytes, condition: str, why: str) -> NoReturn:
         """End, because a condition did not hold."""
         if self.json:
             echo(as_json({"key": key, "ok": False, "condition": condition}))
@@ -367,6 +367,6 @@ class Session:
         raise click.exceptions.Exit(EXIT_CONDITION)
 
 
-def end_missing() -> NoReturn:
+def exit_missing() -> NoReturn:
     """End, because a key does not exist."""
     raise click.exceptions.Exit(EXIT_MISSING)

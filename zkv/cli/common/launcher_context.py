@@ -14,7 +14,7 @@ from zkv.core.settings import SECRET_ENV
 from zkv.errors import LaunchError
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.spec import MANAGER
-from zkv.runtime.client.discovery import usual_run_dir
+from zkv.runtime.client.discovery import default_run_dir
 
 
 def run_dir_option(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -29,9 +29,9 @@ def run_dir_option(command: Callable[..., Any]) -> Callable[..., Any]:
     )(command)
 
 
-def run_dir_of(run_dir: Path | None) -> RunDir:
+def resolve_run_dir(run_dir: Path | None) -> RunDir:
     """Return the run directory that a command is meant for. Raises Failure if a newer release uses it."""
-    directory = RunDir(run_dir or Path(usual_run_dir()))
+    directory = RunDir(run_dir or Path(default_run_dir()))
     try:
         directory.read()
     except LaunchError as error:
@@ -39,18 +39,18 @@ def run_dir_of(run_dir: Path | None) -> RunDir:
     return directory
 
 
-def secret_of(run_dir: Path | None) -> str:
-    return str(run_dir_of(run_dir).read().get("secret", ""))
+def launcher_secret(run_dir: Path | None) -> str:
+    return str(resolve_run_dir(run_dir).read().get("secret", ""))
 
 
-def ask_launcher(
+def call_launcher(
     run_dir: Path | None, *, until_gone: bool = False, timeout_s: float = 15.0, **request: Any
 ) -> dict[str, Any]:
     """Send a request to the launcher and return its answer. Raises Failure."""
     from zkv.launcher.control.channel import call
 
     try:
-        return call(run_dir_of(run_dir), request, until_gone=until_gone, timeout_s=timeout_s)
+        return call(resolve_run_dir(run_dir), request, until_gone=until_gone, timeout_s=timeout_s)
     except LaunchError as error:
         raise Failure(str(error), error.exit_status) from error
 

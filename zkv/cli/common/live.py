@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 from zkv.cli.common.output import echo
-from zkv.cli.common.progress_bars import Meter
+from zkv.cli.common.progress_bars import Bar
 from zkv.core.text import one_line
 from zkv.text.cluster import event_line, headline, node_table, remarks
 
@@ -67,9 +67,9 @@ class Screen:
 
         self._live = Live(auto_refresh=False, vertical_overflow="crop")
 
-    def show(self, status: dict[str, Any], meters: Sequence[Meter], events: Sequence[dict[str, Any]]) -> None:
+    def show(self, status: dict[str, Any], bars: Sequence[Bar], events: Sequence[dict[str, Any]]) -> None:
         """Replace what is shown."""
-        self._live.update(dashboard(status, meters, events), refresh=True)
+        self._live.update(dashboard(status, bars, events), refresh=True)
 
     def __enter__(self) -> Screen:
         self._live.__enter__()
@@ -79,7 +79,7 @@ class Screen:
         self._live.__exit__(*error)
 
 
-def dashboard(status: dict[str, Any], meters: Sequence[Meter], events: Sequence[dict[str, Any]]) -> RenderableType:
+def dashboard(status: dict[str, Any], bars: Sequence[Bar], events: Sequence[dict[str, Any]]) -> RenderableType:
     """What `Screen` shows: health, remarks, nodes, bars, the last events."""
     from rich.console import Group
     from rich.text import Text
@@ -91,8 +91,8 @@ def dashboard(status: dict[str, Any], meters: Sequence[Meter], events: Sequence[
         Text(),
         _nodes(status),
     ]
-    if meters:
-        parts += [Text(), _bars(meters)]
+    if bars:
+        parts += [Text(), _bars(bars)]
     if events:
         lines = (Text(event_line(event), style="dim", no_wrap=True, overflow="ellipsis") for event in events)
         parts += [Text(), *lines]
@@ -114,13 +114,13 @@ def _nodes(status: dict[str, Any]) -> RenderableType:
     return table
 
 
-def _bars(meters: Sequence[Meter]) -> RenderableType:
+def _bars(bars: Sequence[Bar]) -> RenderableType:
     from rich.progress_bar import ProgressBar
     from rich.table import Table
     from rich.text import Text
 
     grid = Table.grid(padding=(0, 2))
-    for meter in meters:
+    for meter in bars:
         bar = ProgressBar(total=max(1, meter.total), completed=meter.done, width=40)
         grid.add_row(Text(one_line(meter.label)), bar, Text(f"{meter.done} of {meter.total}"))
     return grid

@@ -24,13 +24,13 @@ from typing import Any, Final, TypeVar
 import click
 from click.core import ParameterSource
 
-from zkv.cli.common.output import echo, printing_anything
+from zkv.cli.common.output import echo, lenient_output
 from zkv.core.locations import Location
 from zkv.core.settings import DEFAULT_MANAGER, SECRET_ENV, Setting, check_managers, settings_of
 from zkv.core.text import escape_controls
 from zkv.core.units import exact_size, parse_size
 from zkv.errors import (
-    AGAIN,
+    RESTART_ADVICE,
     AccessDenied,
     LockLost,
     ManagerUnreachable,
@@ -57,16 +57,16 @@ __all__ = [
     "MANAGER_HELP",
     "SECRET_OPTION",
     "Command",
-    "Commands",
+    "CommandGroup",
     "Failure",
     "Size",
     "UserPath",
-    "ask_first",
-    "cause_of",
-    "chosen",
-    "held_by",
-    "location_of",
-    "manager_of",
+    "confirm_or_exit",
+    "to_failure",
+    "select_settings",
+    "describe_key_count",
+    "resolve_location",
+    "resolve_manager",
     "setting_options",
     "yes_option",
 ]
@@ -82,7 +82,7 @@ EXIT_NOT_LOCKED: Final = 75
 EXIT_LOCK_LOST: Final = 76
 EXIT_DENIED: Final = 77
 EXIT_INTERRUPTED: Final = 130
-EXIT_UNREAD: Final = 141
+EXIT_BROKEN_PIPE: Final = 141
 """As if SIGPIPE had ended the process."""
 
 CONTEXT: Final = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
@@ -134,16 +134,16 @@ def _one_line_errors() -> Iterator[None]:
         raise click.exceptions.Exit(EXIT_INTERRUPTED) from None
     except BrokenPipeError:  # nobody reads the output any more; 1 would mean that a key does not exist
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # the interpreter flushes the output when it exits
-        raise click.exceptions.Exit(EXIT_UNREAD) from None
+        raise click.exceptions.Exit(EXIT_BROKEN_PIPE) from None
     except Exception as error:
         if os.environ.get("ZKV_DEBUG"):
             raise
-        raise failure_of(error) from None
+        raise single_write_failure(error) from None
 
 
-def failure_of(error: Exception) -> Failure:
+def single_write_failure(error: Exception) -> Failure:
     """Return the line and the status for an error of a command that makes at most one write."""
-    cause = cause_of(error)
+    cause = to_failure(error)
     if isinstance(error, ZkvError) and error.outcome_unknown:
         return Failure(f"{cause.message}: the write may or may not have been done", cause.status)
     if isinstance(error, WrongType | TooLarge):
@@ -151,20 +151,20 @@ def failure_of(error: Exception) -> Failure:
     return cause
 
 
-def cause_of(error: Exception) -> Failure:
+def to_failure(error: Exception) -> Failure:
     """Return the line and the status for an error, without a statement about what was changed."""
     if isinstance(error, ManagerUnreachable):
         text, advice, rest = str(error).partition(": start a cluster")
         if advice:  # the same advice, with the flag that commands have
             text += ": start a cluster with `zkv-launch start`, or name the manager of another with "
-            text += "--manager or ZKV_MANAGER" + AGAIN * rest.endswith(AGAIN)
+            text += "--manager or ZKV_MANAGER" + RESTART_ADVICE * rest.endswith(RESTART_ADVICE)
         return Failure(text, EXIT_UNAVAILABLE)
     if isinstance(error, AccessDenied):
         return Failure(str(error), EXIT_DENIED)
     if isinstance(error, WrongType | TooLarge):  # before UsageError, the base class of TooLarge
         return Failure(str(error), EXIT_VALUE)
     if isinstance(error, UsageError):
-        return Failure(_in_words_of_the_command(str(error)), EXIT_USAGE)
+        return Failure(_use_flag_names(str(error)), EXIT_USAGE)
     if isinstance(error, Unavailable):
         return Failure(f"{error}: `zkv-admin status` shows what is missing", EXIT_UNAVAILABLE)
     if isinstance(error, TimedOut):
@@ -182,12 +182,12 @@ def cause_of(error: Exception) -> Failure:
 
 # Names of settings in error messages: any word with underscores; other words only before a value or in a comparison.
 # A word behind a dash is part of a flag already.
-_NAMED: Final = re.compile(
+_SETTING_NAME: Final = re.compile(
     r"\b[a-z]+(?:_[a-z]+)+\b|(?<!-)\b(?!secret )[a-z]+(?= (?:is|must|[<>]=?) )|(?<=[<>]= )[a-z]+"
 )
 
 
-def _in_words_of_the_command(message: str) -> str:
+def _use_flag_names(message: str) -> str:
     """Replace names of settings such as `lease_ms` by the flag `--lease-ms`, or by ZKV_LEASE_MS if that was used."""
     ctx = click.get_current_context(silent=True)
     if ctx is None:
@@ -198,10 +198,10 @@ def _in_words_of_the_command(message: str) -> str:
             by_environment = ctx.get_parameter_source(option.name) is click.core.ParameterSource.ENVIRONMENT
             shown = str(option.envvar) if by_environment else max(option.opts, key=len)
             names |= {option.name: shown, f"{option.name}_s": shown}  # --timeout is called timeout_s in Python
-    return _NAMED.sub(lambda found: names.get(found[0], found[0]), message)
+    return _SETTING_NAME.sub(lambda found: names.get(found[0], found[0]), message)
 
 
-def location_of(named: str | None) -> Location:
+def resolve_location(named: str | None) -> Location:
     """Return the cluster that a command is meant for, and use the secret in its URL unless --secret is given.
 
     Raises SettingError, ManagerUnreachable.
@@ -222,13 +222,13 @@ def _is_flag(ctx: click.Context, name: str) -> bool:
     return any(one and one.get_parameter_source(name) is ParameterSource.COMMANDLINE for one in (ctx, ctx.parent))
 
 
-def manager_of(named: str | None, *, changes_keys: bool = False) -> str:
-    """Return the managers for a command that concerns the whole cluster. Raises as `location_of`.
+def resolve_manager(named: str | None, *, changes_keys: bool = False) -> str:
+    """Return the managers for a command that concerns the whole cluster. Raises as `resolve_location`.
 
     A namespace in --manager is an error. One in ZKV_MANAGER, which is often set for all programs on a machine, only
     causes a warning, unless the command `changes_keys` outside that namespace.
     """
-    location = location_of(named)
+    location = resolve_location(named)
     if location.namespace is not None:
         problem = f"this command applies to the whole cluster, not only to the namespace {location.namespace!r}"
         if changes_keys or (named and named != os.environ.get("ZKV_MANAGER")):
@@ -240,10 +240,10 @@ def manager_of(named: str | None, *, changes_keys: bool = False) -> str:
 def _export_secret(ctx: click.Context, _: click.Parameter | None, path: str | None) -> None:
     """While the command runs the flag is in the environment, for all its clients and the processes that it starts."""
     if path is not None:
-        former = os.environ.get(SECRET_ENV)
+        previous = os.environ.get(SECRET_ENV)
         os.environ[SECRET_ENV] = path and os.path.abspath(os.path.expanduser(path))
         ctx.call_on_close(
-            lambda: os.environ.pop(SECRET_ENV) if former is None else os.environ.update({SECRET_ENV: former})
+            lambda: os.environ.pop(SECRET_ENV) if previous is None else os.environ.update({SECRET_ENV: previous})
         )
 
 
@@ -260,7 +260,7 @@ class Command(click.Command):
     """A command whose errors are one line each, and whose output no character can end."""
 
     def main(self, *args: Any, **kwargs: Any) -> Any:
-        with printing_anything():
+        with lenient_output():
             return super().main(*args, **kwargs)
 
     def make_context(self, *args: Any, **kwargs: Any) -> click.Context:
@@ -277,7 +277,7 @@ class Command(click.Command):
             formatter.write("\n" + self.epilog.rstrip() + "\n")
 
 
-class Commands(Command, click.Group):
+class CommandGroup(Command, click.Group):
     """A group of such commands, listed in the order in which they are defined."""
 
     command_class = Command
@@ -301,7 +301,7 @@ def _expand_home(_: click.Context, __: click.Parameter, value: str | None) -> st
     return scheme + os.path.expanduser(value.removeprefix(scheme))
 
 
-class Finite(click.FloatRange):
+class FiniteRange(click.FloatRange):
     """A number in a range, which "nan" is not."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
@@ -326,15 +326,15 @@ class Size(click.ParamType):  # type: ignore[type-arg]  # generic only since cli
             self.fail(str(error), param, ctx)
 
 
-def ask_first(question: str, *, yes: bool) -> None:
+def confirm_or_exit(question: str, *, yes: bool) -> None:
     """On a terminal: end the command unless the user agrees. Scripts are not asked."""
     if not yes and sys.stdin.isatty() and not click.confirm(escape_controls(question)):
         echo("Nothing was done.")
         raise click.exceptions.Exit(EXIT_INTERRUPTED)
 
 
-def held_by(manager: str, secret: str | None = None) -> str:
-    """What the cluster of this manager holds, for the question of `ask_first`: "12 keys", or "" if there are none."""
+def describe_key_count(manager: str, secret: str | None = None) -> str:
+    """What the cluster of this manager holds, for the question of `confirm_or_exit`: "12 keys", or "" if there are none."""
     from zkv.client import Client
     from zkv.text.render import counted
 
@@ -368,7 +368,7 @@ def setting_options(
     return decorate
 
 
-def chosen(cls: type, values: Mapping[str, Any]) -> dict[str, Any]:
+def select_settings(cls: type, values: Mapping[str, Any]) -> dict[str, Any]:
     """Those of `values` (a command's keyword arguments) that are settings of `cls`."""
     return {setting.name: values[setting.name] for setting in settings_of(cls) if setting.name in values}
 

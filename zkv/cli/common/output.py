@@ -32,7 +32,7 @@ def echo_raw(data: bytes) -> None:
 
 
 @contextmanager
-def printing_anything() -> Iterator[None]:
+def lenient_output() -> Iterator[None]:
     """Keep encodings and the interpreter's limit on digits from ending a command, also if click or rich prints."""
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):

@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 
 import click
 
-from zkv.cli.common.options import Failure, cause_of
+from zkv.cli.common.options import Failure, to_failure
 from zkv.cli.common.output import echo
-from zkv.cli.common.signals import ended_by_signals
+from zkv.cli.common.signals import exit_on_signal
 from zkv.dump.tally import Tally
 from zkv.text.render import as_json, counted
 
@@ -24,7 +24,7 @@ class Report(NamedTuple):
     """For --json. They include `outcome_unknown`."""
 
 
-def report_of(tally: Tally, noun: str, verb: str, advice: str = "") -> Report:
+def describe_tally(tally: Tally, noun: str, verb: str, advice: str = "") -> Report:
     """Describe a tally, as in "3 keys stored, 1 not stored, 0 unknown". `advice` is added if the work is incomplete."""
     done, unknown, skipped = tally.counts
     fields = {"outcome_unknown": bool(unknown), "done": done, "not_done": tally.not_done, "unknown": unknown}
@@ -44,7 +44,7 @@ def error_fields(error: BaseException) -> dict[str, Any]:
 
 
 @contextmanager
-def reporting(
+def report_on_failure(
     report: Callable[[], Report], *, json: bool, about: Sequence[Mapping[str, Any]] = ({},)
 ) -> Iterator[None]:
     """Add `report()` to the line on stderr if the block ends early. The exit status is that of the cause.
@@ -57,7 +57,7 @@ def reporting(
             for fields in about if json else ():
                 echo(as_json({**fields, **error_fields(error), **report().fields}))
 
-    with ended_by_signals(lambda: report().text):
+    with exit_on_signal(lambda: report().text):
         try:
             yield
         except (click.exceptions.Exit, click.Abort):
@@ -72,11 +72,11 @@ def reporting(
             show_json(error)
             if os.environ.get("ZKV_DEBUG"):
                 raise
-            cause = error if isinstance(error, click.ClickException) else cause_of(error)
+            cause = error if isinstance(error, click.ClickException) else to_failure(error)
             raise Failure(f"{cause.message}; {report().text}", cause.exit_code) from None
 
 
-def announce(text: str) -> None:
+def print_result(text: str) -> None:
     """Print the result of a change that has been made. If stdout is closed, print it on stderr instead."""
     try:
         echo(text)

@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from zkv.text.cluster import shares
+from zkv.text.cluster import target_copies
 from zkv.text.render import counted
 
 
-class Meter(NamedTuple):
+class Bar(NamedTuple):
     """One bar."""
 
     label: str
@@ -21,15 +21,15 @@ class Meter(NamedTuple):
     total: int
 
 
-class Meters:
+class ProgressTracker:
     """The bars for one cluster that is being watched."""
 
     def __init__(self) -> None:
-        self._begun: dict[str, int] = {}
+        self._totals: dict[str, int] = {}
         """label -> the most that has been left to do since this bar appeared."""
         self._sent_before = 0
 
-    def update(self, status: Mapping[str, Any]) -> list[Meter]:
+    def update(self, status: Mapping[str, Any]) -> list[Bar]:
         """Return the bars for this status. To be called with every status."""
         left: dict[str, int] = {}
         if status["short_shards"] > status["lost_shards"]:
@@ -38,23 +38,23 @@ class Meters:
             if node["draining"]:
                 left[f"{node['name']} emptied (copies)"] = node["primaries"] + node["backups"]
         if status["moving"]["shards"] and not status["draining"] and not status["short_shards"]:
-            left |= joining(status)  # else nodes that replace the copies of others would look new, too
-        self._begun = {label: max(count, self._begun.get(label, 0)) for label, count in left.items()}
-        meters = [Meter(label, self._begun[label] - count, self._begun[label]) for label, count in left.items()]
-        return [*meters, *self._keys(status["moving"])]
+            left |= _joining_nodes(status)  # else nodes that replace the copies of others would look new, too
+        self._totals = {label: max(count, self._totals.get(label, 0)) for label, count in left.items()}
+        bars = [Bar(label, self._totals[label] - count, self._totals[label]) for label, count in left.items()]
+        return [*bars, *self._backfill_bar(status["moving"])]
 
-    def _keys(self, moving: Mapping[str, int]) -> list[Meter]:
+    def _backfill_bar(self, moving: Mapping[str, int]) -> list[Bar]:
         """A bar for all fills under way: the entries sent since they began, and those still to be sent."""
         if not moving["shards"]:
             self._sent_before = moving["fill_keys"]
             return []
         sent = max(0, moving["fill_keys"] - self._sent_before)  # less if a node that had sent some has left
-        return [Meter(f"{counted(moving['shards'], 'shard')} filled (keys)", sent, sent + moving["left_keys"])]
+        return [Bar(f"{counted(moving['shards'], 'shard')} filled (keys)", sent, sent + moving["left_keys"])]
 
 
-def joining(status: Mapping[str, Any]) -> dict[str, int]:
+def _joining_nodes(status: Mapping[str, Any]) -> dict[str, int]:
     """How many copies are missing at nodes that have much less than their share, and so seem to be new."""
-    share = shares(status)
+    share = target_copies(status)
     left = {}
     for node in status["nodes"]:
         lacking = round(share.get(node["name"], 0) - node["primaries"] - node["backups"])

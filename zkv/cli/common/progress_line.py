@@ -10,7 +10,7 @@ from typing import Final
 
 import click
 
-PATIENCE_S: Final = 1.0
+DELAY_S: Final = 1.0
 """The counter appears after this time, so short operations show none."""
 INTERVAL_S: Final = 0.2
 
@@ -24,7 +24,7 @@ def counter(text: str, *, of_output: bool = False) -> Iterator[Callable[[int], N
     if not sys.stderr.isatty() or (of_output and sys.stdout.isatty()):
         yield lambda number: None
         return
-    due_s, shown = time.monotonic() + PATIENCE_S, False
+    due_s, shown = time.monotonic() + DELAY_S, False
 
     def show(number: int) -> None:
         nonlocal due_s, shown

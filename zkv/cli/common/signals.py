@@ -14,11 +14,11 @@ import click
 
 from zkv.cli.common.output import echo
 
-_ENDING: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-_AGAIN_S: Final = 0.05
+_EXIT_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_RESEND_DELAY_S: Final = 0.05
 
 
-class _Ended(KeyboardInterrupt):
+class _Interrupted(KeyboardInterrupt):
     """Raised when a signal ends the command."""
 
     def __init__(self, number: int) -> None:
@@ -27,7 +27,7 @@ class _Ended(KeyboardInterrupt):
 
 
 @contextmanager
-def ended_by_signals(remark: Callable[[], str] = str) -> Iterator[None]:
+def exit_on_signal(remark: Callable[[], str] = str) -> Iterator[None]:
     """SIGTERM and SIGHUP end the block by an exception, as Ctrl-C does. Further signals are ignored until it has ended.
 
     Then the command prints "interrupted" and the remark, if there is one, and exits with 128 + the signal's number.
@@ -37,55 +37,57 @@ def ended_by_signals(remark: Callable[[], str] = str) -> Iterator[None]:
         return
 
     def end(number: int, _: FrameType | None) -> NoReturn:
-        for each in former:
+        for each in previous:
             signal.signal(each, signal.SIG_IGN)
-        raise _Ended(number)
+        raise _Interrupted(number)
 
     def swallowed(unraisable: sys.UnraisableHookArgs) -> None:
         """The signal has met a finalizer, from which no exception gets out: send it again when that is over."""
-        if not isinstance(unraisable.exc_value, _Ended):
+        if not isinstance(unraisable.exc_value, _Interrupted):
             hook(unraisable)
             return
-        for each in former:
+        for each in previous:
             signal.signal(each, end)
-        again.append(
-            threading.Timer(_AGAIN_S, signal.pthread_kill, (threading.get_ident(), unraisable.exc_value.number))
+        timers.append(
+            threading.Timer(_RESEND_DELAY_S, signal.pthread_kill, (threading.get_ident(), unraisable.exc_value.number))
         )
-        again[-1].start()
+        timers[-1].start()
 
-    again: list[threading.Timer] = []
+    timers: list[threading.Timer] = []
     hook, sys.unraisablehook = sys.unraisablehook, swallowed
     # Signals that are ignored, for example by nohup, stay ignored.
-    former = {each: found for each in _ENDING if (found := signal.getsignal(each)) is not signal.SIG_IGN}
+    previous = {each: found for each in _EXIT_SIGNALS if (found := signal.getsignal(each)) is not signal.SIG_IGN}
     try:
-        for each in former:
+        for each in previous:
             signal.signal(each, end)
         yield
-    except _Ended as ended:
+    except _Interrupted as interrupt:
         echo(": ".join(filter(None, ("interrupted", remark()))), err=True)
-        raise click.exceptions.Exit(128 + ended.number) from None
+        raise click.exceptions.Exit(128 + interrupt.number) from None
     finally:
         sys.unraisablehook = hook
-        for timer in again:
+        for timer in timers:
             timer.cancel()
-        for each, handler in former.items():
+        for each, handler in previous.items():
             signal.signal(each, handler)
 
 
 @contextmanager
-def stopped_by_signals(remark: Callable[[], str] = str) -> Iterator[Callable[[], bool]]:
+def stop_on_signal(remark: Callable[[], str] = str) -> Iterator[Callable[[], bool]]:
     """For commands that can end early and still have a result: the first signal only makes the yielded function return
-    True. Another one ends the block as in `ended_by_signals`."""
-    asked = False
-    with ended_by_signals(remark):
-        ends = {each: signal.getsignal(each) for each in _ENDING if signal.getsignal(each) is not signal.SIG_IGN}
+    True. Another one ends the block as in `exit_on_signal`."""
+    is_requested = False
+    with exit_on_signal(remark):
+        exit_handlers = {
+            each: signal.getsignal(each) for each in _EXIT_SIGNALS if signal.getsignal(each) is not signal.SIG_IGN
+        }
 
         def stop(number: int, _: FrameType | None) -> None:
-            nonlocal asked
-            asked = True
-            for each, end in ends.items():
+            nonlocal is_requested
+            is_requested = True
+            for each, end in exit_handlers.items():
                 signal.signal(each, end)
 
-        for each in ends:
+        for each in exit_handlers:
             signal.signal(each, stop)
-        yield lambda: asked
+        yield lambda: is_requested

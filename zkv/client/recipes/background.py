@@ -10,7 +10,7 @@ from zkv.client.plans import Blocking
 from zkv.client.recipes.forks import this_process
 from zkv.errors import ClosedError, ZkvError
 
-AGAIN_S: Final = 0.2
+RETRY_S: Final = 0.2
 """After an error."""
 _TASKS: Final[set[Any]] = set()
 """A loop does not keep them alive."""
@@ -28,29 +28,29 @@ def repeat(client: Any, every_s: float, plan: Callable[[], Any]) -> Callable[[],
 
     stop: Callable[[], object]
     if isinstance(client, Blocking):
-        over = threading.Event()
-        threading.Thread(target=_in_thread, args=(client, every_s, steps, over), name="zkv", daemon=True).start()
-        stop = over.set
+        stopped = threading.Event()
+        threading.Thread(target=_run_in_thread, args=(client, every_s, steps, stopped), name="zkv", daemon=True).start()
+        stop = stopped.set
     else:
         import asyncio
 
-        task = asyncio.create_task(_in_task(client, every_s, steps))
+        task = asyncio.create_task(_run_in_task(client, every_s, steps))
         _TASKS.add(task)
         task.add_done_callback(_TASKS.discard)
         stop = task.cancel
     return lambda: this_process() == process and stop()  # in a child, the event's mutex may be locked for ever
 
 
-def _in_thread(client: Any, every_s: float, plan: Callable[[], Any], over: threading.Event) -> None:
+def _run_in_thread(client: Any, every_s: float, plan: Callable[[], Any], stopped: threading.Event) -> None:
     pause_s: float | None = every_s
-    while pause_s is not None and not over.wait(pause_s):
+    while pause_s is not None and not stopped.wait(pause_s):
         try:
             pause_s = every_s if client._run(plan()) else None
         except ZkvError as error:
-            pause_s = _after(error)
+            pause_s = _retry_delay_s(error)
 
 
-async def _in_task(client: Any, every_s: float, plan: Callable[[], Any]) -> None:
+async def _run_in_task(client: Any, every_s: float, plan: Callable[[], Any]) -> None:
     from zkv.runtime.timers import sleep
 
     pause_s: float | None = every_s
@@ -59,8 +59,8 @@ async def _in_task(client: Any, every_s: float, plan: Callable[[], Any]) -> None
         try:
             pause_s = every_s if await client._run(plan()) else None
         except ZkvError as error:
-            pause_s = _after(error)
+            pause_s = _retry_delay_s(error)
 
 
-def _after(error: ZkvError) -> float | None:
-    return None if isinstance(error, ClosedError) else AGAIN_S
+def _retry_delay_s(error: ZkvError) -> float | None:
+    return None if isinstance(error, ClosedError) else RETRY_S

@@ -71,18 +71,18 @@ def _details(value: Any) -> list[Any]:
         zone = value.tzinfo
         is_offset = isinstance(zone, timezone) and zone.tzname(None) == timezone(zone.utcoffset(None)).tzname(None)
         if zone is not None and not is_offset and not getattr(zone, "key", None):
-            details.append(_described(zone))  # the encoding has only its current offset
+            details.append(_describe(zone))  # the encoding has only its current offset
     if dataclasses.is_dataclass(kind):
         fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(kind)}
-        details += [[name, _described(one)] for name, one in _attributes(value).items() if name not in fields]
+        details += [[name, _describe(one)] for name, one in _attributes(value).items() if name not in fields]
         details += [[name, lost] for name, one in fields.items() if (lost := _lost_in_record(one))]
     elif kind.__module__ not in _STANDARD_MODULES and kind is not OrderedDict:
         details.append("__main__" if kind.__module__ in _SCRIPTS else kind.__module__)
-        details += [[name, _described(one)] for name, one in _attributes(value).items()]
+        details += [[name, _describe(one)] for name, one in _attributes(value).items()]
         if isinstance(value, tuple):
-            details.append(_described(getattr(kind, "_fields", None)))
+            details.append(_describe(getattr(kind, "_fields", None)))
         if isinstance(value, dict):  # `items()` of a dict with several values per key shows only one of them
-            details.append([_described(one) for one in dict.values(value)])
+            details.append([_describe(one) for one in dict.values(value)])
         if isinstance(value, defaultdict):
             details.append(_fingerprint(value.default_factory, set()))
     return details
@@ -95,7 +95,7 @@ def _lost_in_record(value: Any) -> list[Any]:
         lost.append(type(value).__qualname__)
     if isinstance(value, dict | list | tuple | set | frozenset):
         items = value.items() if isinstance(value, dict) else value
-        lost += [[place, inner] for place, item in enumerate(items) if (inner := _lost_in_record(item))]
+        lost += [[index, inner] for index, item in enumerate(items) if (inner := _lost_in_record(item))]
     return lost
 
 
@@ -108,17 +108,17 @@ def _attributes(value: Any) -> dict[str, Any]:
     return {name: found[name] for name in names if not isinstance(getattr(type(value), name, None), cached_property)}
 
 
-def _described(value: Any) -> bytes:
+def _describe(value: Any) -> bytes:
     """Return the encoding of any value, or its `repr` without memory addresses if it has no encoding."""
     if isinstance(value, set | frozenset):
-        return wire.pack(sorted(map(_described, value)))
+        return wire.pack(sorted(map(_describe, value)))
     try:
         return wire.pack([type(value).__qualname__, TYPED.encode(value)])
     except UsageError:
         return re.sub(r" at 0x[0-9a-f]+", "", repr(value)).encode(errors="backslashreplace")
 
 
-def name_of(function: Any, key: Callable[..., Any] | None) -> str:
+def cache_name(function: Any, key: Callable[..., Any] | None) -> str:
     """Return the name under which the function's results are stored. Raises UsageError if it has no name of its own.
 
     If this process has already cached a different function under the name (a second `def`, or the same function in
@@ -144,7 +144,7 @@ def _fingerprint(value: Any, seen: set[int]) -> bytes:
     elif type(value) is tuple:
         parts = list(value)
     elif not (inspect.isfunction(value) or (callable(value) and hasattr(value, "__wrapped__"))):
-        return _described(value)
+        return _describe(value)
     elif id(value) in seen:
         return b"recursive"
     else:

@@ -17,9 +17,9 @@ from typing import Any, Final, ParamSpec, Protocol, TypeVar, cast
 
 from zkv.client.plans import Awaiting, Step
 from zkv.client.recipes.background import repeat
-from zkv.client.recipes.cache_keys import digest_of_arguments, digest_of_value, name_of
+from zkv.client.recipes.cache_keys import cache_name, digest_of_arguments, digest_of_value
 from zkv.client.recipes.forks import this_process
-from zkv.client.recipes.raw_ops import answers, checked_ms, exchange
+from zkv.client.recipes.raw_ops import checked_ms, raise_errors, raw_plan
 from zkv.core import operations
 from zkv.core.durations import Duration
 from zkv.errors import OutOfMemory, TimedOut, TooLarge, Unavailable, UsageError, ZkvError
@@ -30,7 +30,7 @@ T_co = TypeVar("T_co", covariant=True)
 
 PREFIX: Final = "zkv:cached:"
 CLAIM_MS: Final = 5000
-LOOK_S: Final = 1.0
+CLAIM_POLL_S: Final = 1.0
 """How often those who wait look whether the claim has expired."""
 _MISSING: Final = object()
 _COMPUTING: Final[ContextVar[tuple[str, ...]]] = ContextVar("computing", default=())
@@ -44,7 +44,7 @@ class Cached(Protocol[P, T_co]):
     def forget(self, *arguments: P.args, **named: P.kwargs) -> Any: ...
 
 
-class _Call:
+class _CachedCall:
     """One call of the function. `finding` gives the result, or else `ending` must follow."""
 
     def __init__(self, client: Any, key: str, ttl_ms: int, stale_ms: int) -> None:
@@ -52,11 +52,11 @@ class _Call:
         self._claim = f"{key}:claim"
         self._token = ""
         """Of our claim; "": we have none."""
-        self._stop: Callable[[], object] = bool
+        self._stop_renewing: Callable[[], object] = bool
         self._process = this_process()
         """If the function forks and returns twice, only this process stores the result and releases the claim."""
 
-    def _ask(
+    def _request_steps(
         self, ops: tuple[int, ...], key: str, value: Any = None, ttl_ms: int = 0, version: int = 0
     ) -> Generator[Step, Any, Any]:
         """These operations on one key, in their order."""
@@ -65,88 +65,94 @@ class _Call:
             "ttls": [ttl_ms * (op in operations.TAKES_TTL) for op in ops] if ttl_ms else None,
             "operands": [version] * len(ops),
         }
-        return answers(
-            (yield exchange(self._client, ops[0] if len(ops) == 1 else bytes(ops), [key] * len(ops), **columns))
+        return raise_errors(
+            (yield raw_plan(self._client, ops[0] if len(ops) == 1 else bytes(ops), [key] * len(ops), **columns))
         )
 
-    def finding(self) -> Generator[Step, Any, Any]:
+    def lookup_steps(self) -> Generator[Step, Any, Any]:
         try:
             while True:
-                result, is_fresh = yield from self._reading()
+                result, is_fresh = yield from self._read_steps()
                 if is_fresh:
                     return result
                 token = secrets.token_hex(8)
-                _, claim = yield from self._ask(
+                _, claim = yield from self._request_steps(
                     (operations.PUT_IF_ABSENT, operations.GET), self._claim, token, CLAIM_MS
                 )
                 if claim.value == token:
                     self._token = token
-                    result, is_fresh = yield from self._reading()  # another may just have finished
+                    result, is_fresh = yield from self._read_steps()  # another may just have finished
                     if is_fresh:
-                        yield from self.ending(_MISSING)
+                        yield from self.finish_steps(_MISSING)
                         return result
-                    self._stop = repeat(self._client, CLAIM_MS / 4000, self._renewing)
+                    self._stop_renewing = repeat(self._client, CLAIM_MS / 4000, self._renew_steps)
                     return _MISSING
                 if result is not _MISSING or claim.value in _COMPUTING.get():
                     return result
                 with suppress(TimedOut):
-                    yield from self._client._wait_steps([f"{self._claim}:{claim.value}"], LOOK_S)
+                    yield from self._client._wait_steps([f"{self._claim}:{claim.value}"], CLAIM_POLL_S)
         except (Unavailable, TimedOut, OutOfMemory) as error:
             warnings.warn(f"computed without the cache: {type(error).__name__}", RuntimeWarning, stacklevel=5)
             return _MISSING
 
     @contextmanager
     def computing(self) -> Iterator[None]:
-        former = _COMPUTING.get()
-        _COMPUTING.set((*former, self._token))
+        previous = _COMPUTING.get()
+        _COMPUTING.set((*previous, self._token))
         try:
             yield
         finally:
-            _COMPUTING.set(former)
+            _COMPUTING.set(previous)
 
-    def _reading(self) -> Generator[Step, Any, tuple[Any, bool]]:
-        found, *life = yield from self._ask((operations.GET, operations.TTL)[: 1 + bool(self._stale_ms)], self._key)
+    def _read_steps(self) -> Generator[Step, Any, tuple[Any, bool]]:
+        found, *ttls = yield from self._request_steps(
+            (operations.GET, operations.TTL)[: 1 + bool(self._stale_ms)], self._key
+        )
         with suppress(ZkvError):  # what another version of the program has left is computed anew
             if found.value is not None:
-                return self._client._codec.decode(found.value), all((one.value or 0) > self._stale_ms for one in life)
+                return self._client._codec.decode(found.value), all((one.value or 0) > self._stale_ms for one in ttls)
         return _MISSING, False
 
-    def _renewing(self) -> Generator[Step, Any, bool]:
-        (claim,) = yield from self._ask((operations.GET,), self._claim)
+    def _renew_steps(self) -> Generator[Step, Any, bool]:
+        (claim,) = yield from self._request_steps((operations.GET,), self._claim)
         is_ours = claim.value == self._token and self._process == this_process()
         if is_ours:
-            yield from self._ask((operations.PUT_IF_VERSION,), self._claim, self._token, CLAIM_MS, claim.version)
+            yield from self._request_steps(
+                (operations.PUT_IF_VERSION,), self._claim, self._token, CLAIM_MS, claim.version
+            )
         return bool(is_ours)
 
-    def ending(self, result: Any) -> Generator[Step, Any, None]:
+    def finish_steps(self, result: Any) -> Generator[Step, Any, None]:
         """Store the result, if there is one, and wake those who wait."""
-        self._stop()
+        self._stop_renewing()
         if not self._token or self._process != this_process():
             return
-        mistake, written = None, 0
+        encode_error, written = None, 0
         with suppress(Unavailable, TimedOut, OutOfMemory):
             try:
-                if result is not _MISSING and (yield from self._renewing()):
-                    stored, life_ms = self._client._codec.encode(result), self._ttl_ms + self._stale_ms
+                if result is not _MISSING and (yield from self._renew_steps()):
+                    stored, stored_ttl_ms = self._client._codec.encode(result), self._ttl_ms + self._stale_ms
                     if type(result) is not str and isinstance(stored, str):
                         raise UsageError(f"a {type(result).__name__} would come back as a plain str: return one")
-                    written = (yield from self._ask((operations.PUT,), self._key, stored, life_ms))[0].version
+                    written = (yield from self._request_steps((operations.PUT,), self._key, stored, stored_ttl_ms))[
+                        0
+                    ].version
             except (OutOfMemory, TooLarge) as error:
                 warnings.warn(f"a result was not kept: {type(error).__name__}", RuntimeWarning, stacklevel=5)
             except UsageError as error:
-                mistake = error
-            (claim,) = yield from self._ask((operations.GET,), self._claim)
+                encode_error = error
+            (claim,) = yield from self._request_steps((operations.GET,), self._claim)
             if claim.value == self._token:
-                yield from self._ask((operations.DELETE_IF_VERSION,), self._claim, version=claim.version)
+                yield from self._request_steps((operations.DELETE_IF_VERSION,), self._claim, version=claim.version)
             elif written:  # it was forgotten at the last moment
-                yield from self._ask((operations.DELETE_IF_VERSION,), self._key, version=written)
-            yield from self._ask((operations.PUT,), f"{self._claim}:{self._token}", True, CLAIM_MS)
-        if mistake is not None:
-            raise mistake
+                yield from self._request_steps((operations.DELETE_IF_VERSION,), self._key, version=written)
+            yield from self._request_steps((operations.PUT,), f"{self._claim}:{self._token}", True, CLAIM_MS)
+        if encode_error is not None:
+            raise encode_error
 
-    def forgetting(self) -> Generator[Step, Any, None]:
+    def forget_steps(self) -> Generator[Step, Any, None]:
         for key in (self._claim, self._key):
-            yield from self._ask((operations.DELETE,), key)
+            yield from self._request_steps((operations.DELETE,), key)
 
 
 def cached(
@@ -160,14 +166,14 @@ def cached(
     def decorate(function: Any) -> Cached[P, T]:
         if inspect.iscoroutinefunction(function) != isinstance(client, Awaiting):
             raise UsageError("a Client caches functions, and an AsyncClient coroutines: take the other one")
-        signature, prefix = inspect.signature(function), f"{PREFIX}{name or name_of(function, key)}:"
+        signature, prefix = inspect.signature(function), f"{PREFIX}{name or cache_name(function, key)}:"
 
-        def call_of(*arguments: Any, **named: Any) -> _Call:
+        def call_of(*arguments: Any, **named: Any) -> _CachedCall:
             bound = signature.bind(*arguments, **named)
             bound.apply_defaults()
-            about = key(*bound.args, **bound.kwargs) if key else None
+            key_value = key(*bound.args, **bound.kwargs) if key else None
             try:
-                digest = digest_of_value(about) if key else digest_of_arguments(bound.arguments)
+                digest = digest_of_value(key_value) if key else digest_of_arguments(bound.arguments)
             except RecursionError:
                 raise UsageError("an argument is nested too deeply or contains itself: pass key=") from None
             except TooLarge:
@@ -177,32 +183,32 @@ def cached(
                 raise UsageError(
                     f"zkv has no type for one of these arguments ({kinds}): say what counts, as key=lambda x: x.id"
                 ) from error
-            return _Call(client, prefix + digest, *times_ms)
+            return _CachedCall(client, prefix + digest, *times_ms)
 
         def blocking(*arguments: Any, **named: Any) -> Any:
             call = call_of(*arguments, **named)
-            if (result := client._run(call.finding())) is _MISSING:
+            if (result := client._run(call.lookup_steps())) is _MISSING:
                 try:
                     with call.computing():
                         result = function(*arguments, **named)
                 finally:
-                    client._run(call.ending(result))
+                    client._run(call.finish_steps(result))
             return result
 
         async def awaiting(*arguments: Any, **named: Any) -> Any:
             call = call_of(*arguments, **named)
-            if (result := await client._run(call.finding())) is _MISSING:
+            if (result := await client._run(call.lookup_steps())) is _MISSING:
                 try:
                     with call.computing():
                         result = await function(*arguments, **named)
                 finally:
-                    await client._run(call.ending(result))
+                    await client._run(call.finish_steps(result))
             return result
 
         def forget(*arguments: Any, **named: Any) -> Any:
             if "self" in signature.parameters and not (arguments and hasattr(arguments[0], function.__name__)):
                 raise UsageError(f"name the object, too: it.{function.__name__}.forget(it, …)")
-            return client._run(call_of(*arguments, **named).forgetting())
+            return client._run(call_of(*arguments, **named).forget_steps())
 
         wrapper: Any = wraps(function)(awaiting if isinstance(client, Awaiting) else blocking)
         wrapper.forget = forget

@@ -13,8 +13,8 @@ from typing import Any, Final, NamedTuple
 
 from zkv.client.events import watch_plan
 from zkv.client.operations import call_error
-from zkv.client.plans import LearnMap, Pause, Step
-from zkv.client.scan import Walk
+from zkv.client.plans import FetchMap, Pause, Step
+from zkv.client.scan import Scan
 from zkv.client.watch import WatchOperations
 from zkv.core.client.calls import Call
 from zkv.core.protocol import wire
@@ -22,62 +22,64 @@ from zkv.core.shardmap import ShardMap
 from zkv.errors import WatchLost
 from zkv.runtime.clock import now_s
 
-FULL_BYTES: Final = 60_000
+COMPLETE_REPLY_BYTES: Final = 60_000
 """A shorter answer for a shard has left nothing out."""
-ROUNDS: Final = 64
+MAX_CATCH_UP_ROUNDS: Final = 64
 RESCAN_S: Final = 0.5
-WAIT_S: Final = 0.5
-REST_S: Final = 2.0
+CHECK_S: Final = 0.5
+IDLE_CHECK_S: Final = 2.0
 """Intervals at which it looks for requests that were answered in part: the second while all are patient."""
 
 
 class Changes(NamedTuple):
-    anew: bool
+    is_snapshot: bool
     """Whether they replace all that was known."""
     rows: list[tuple[Any, int, Any]]
     """(key, version, encoded value; None: it is gone)"""
 
 
-class _Watch(WatchOperations):
+class _FeedWatch(WatchOperations):
     def __init__(self, client: Any, prefix: str, shards: Callable[[int], range]) -> None:
         super().__init__(client, prefix, None)
         self._shards = shards
-        self._may_rest = client._subscribe  # else only a timeout would tell of a node that has fallen silent
+        self._allow_idle_polls = client._subscribe  # else only a timeout would tell of a node that has fallen silent
 
-    def _watched(self, shards: int) -> range:
+    def _watched_shards(self, shards: int) -> range:
         return self._shards(shards)
 
-    def _rest_s(self) -> float:
-        if self._trouble or self._idle:
-            return super()._rest_s()
-        return REST_S if all(poll.is_patient for poll in self._polls.values()) else WAIT_S
+    def _max_wait_s(self) -> float:
+        if self._backoff or self._unpolled:
+            return super()._max_wait_s()
+        return IDLE_CHECK_S if all(poll.is_idle_poll for poll in self._polls.values()) else CHECK_S
 
     def scan_steps(self) -> Generator[Step, Any, list[tuple[Any, int, Any]]]:
         yield from self._begin_steps()
-        walk = Walk(wire.SCAN_ENTRIES, self.prefix)
-        walk.unseen = self._watched(len(self._tokens))
+        scan = Scan(wire.SCAN_ENTRIES, self.prefix)
+        scan.unscanned = self._watched_shards(len(self._tokens))
         rows: list[tuple[Any, int, Any]] = []
-        while not walk.over:
-            for page in (yield from walk.steps(self._client.manager)):
+        while not scan.done:
+            for page in (yield from scan.steps(self._client.manager)):
                 rows += zip(page.keys, page.versions, page.values, strict=True)
         return rows
 
     def catch_up_steps(self) -> Generator[Step, Any, None]:
         """Fetch all that was committed before now."""
-        shards = list(self._watched(len(self._tokens)))
-        for _ in range(ROUNDS):
-            if (yield LearnMap(None)).cluster != self._cluster:
+        shards = list(self._watched_shards(len(self._tokens)))
+        for _ in range(MAX_CATCH_UP_ROUNDS):
+            if (yield FetchMap(None)).cluster != self._cluster:
                 break
             tokens = [self._tokens[shard] for shard in shards]
             plan = watch_plan([self.prefix] * len(shards), tokens, shards, self._columns, None)
-            plan.ack = wire.AT_ONCE
+            plan.ack = wire.WATCH_NO_WAIT
             cluster, (versions, values, statuses, _) = yield plan
             if wire.GONE in statuses or cluster != self._cluster:
                 break
             for answer in zip(shards, versions, values, strict=True):
-                self._take_events(*answer)
+                self._enqueue_events(*answer)
             shards = [
-                one for one, news in zip(shards, values, strict=True) if news and len(wire.pack(news)) > FULL_BYTES
+                one
+                for one, events in zip(shards, values, strict=True)
+                if events and len(wire.pack(events)) > COMPLETE_REPLY_BYTES
             ]
             if not shards:
                 return
@@ -88,49 +90,53 @@ class _Watch(WatchOperations):
             raise call_error(call, self._client.manager)
         return shard_map.cluster, call.columns()
 
-    def wait_steps(self, most_s: float, beside: Sequence[Feed]) -> Generator[Step, Any, None]:
+    def wait_steps(self, max_wait_s: float, other_feeds: Sequence[ChangeFeed]) -> Generator[Step, Any, None]:
         if not self._ready:
-            others = [feed._watch for feed in beside if feed._watch is not None and feed._watch._lost is None]
-            yield from self._fetch_steps(most_s if len(others) == len(beside) else min(most_s, RESCAN_S), others)
+            others = [
+                feed._watch for feed in other_feeds if feed._watch is not None and feed._watch._lost_shard is None
+            ]
+            yield from self._fetch_steps(
+                max_wait_s if len(others) == len(other_feeds) else min(max_wait_s, RESCAN_S), others
+            )
 
-    def rows(self) -> list[tuple[Any, int, Any]]:
+    def take_rows(self) -> list[tuple[Any, int, Any]]:
         rows = [(event[1], version, event[2]) for _, version, event in self._ready if event is not None]
         self._ready.clear()
         return rows
 
 
-class Feed:
+class ChangeFeed:
     """For one caller at a time. `shards(count)`: those in which the keys are."""
 
     def __init__(self, client: Any, prefix: str, shards: Callable[[int], range] = range) -> None:
-        self._new = partial(_Watch, client, prefix, shards)
-        self._watch: _Watch | None = None
-        self._scan_s = 0.0
+        self._new_watch = partial(_FeedWatch, client, prefix, shards)
+        self._watch: _FeedWatch | None = None
+        self._next_scan_s = 0.0
         """Who only waits does not scan again before."""
 
-    def steps(
-        self, apply: Callable[[Changes], None], wait_s: float = 0.0, beside: Sequence[Feed] = ()
+    def update_steps(
+        self, apply: Callable[[Changes], None], wait_s: float = 0.0, other_feeds: Sequence[ChangeFeed] = ()
     ) -> Generator[Step, Any, None]:
         """Apply all that was committed before now; or wait a while, `wait_s` at most, and apply what has come.
         News for a feed `beside` this one ends the wait, too."""
         if self._watch is not None:
             with suppress(WatchLost):
-                yield from (self._watch.wait_steps(wait_s, beside) if wait_s > 0 else self._watch.catch_up_steps())
+                yield from (self._watch.wait_steps(wait_s, other_feeds) if wait_s > 0 else self._watch.catch_up_steps())
                 watch, self._watch = self._watch, None  # after an interrupt in between it begins anew
-                apply(Changes(False, watch.rows()))
+                apply(Changes(False, watch.take_rows()))
                 self._watch = watch
                 return
         self._watch = None
-        if wait_s > 0 and (pause_s := self._scan_s - now_s()) > 0:
+        if wait_s > 0 and (pause_s := self._next_scan_s - now_s()) > 0:
             yield Pause(min(wait_s, pause_s))
             return
-        watch = self._new()
+        watch = self._new_watch()
         rows = yield from watch.scan_steps()
-        self._scan_s = now_s() + RESCAN_S
+        self._next_scan_s = now_s() + RESCAN_S
         try:
             yield from watch.catch_up_steps()
         except WatchLost:
             apply(Changes(True, rows))
         else:
-            apply(Changes(True, rows + watch.rows()))
+            apply(Changes(True, rows + watch.take_rows()))
             self._watch = watch

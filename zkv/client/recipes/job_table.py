@@ -20,20 +20,20 @@ from xxhash import xxh3_64_intdigest
 from zkv.client.recipes.change_feed import Changes
 from zkv.core.protocol import wire
 
-PART: Final = 64
-PRIORITY_MOST: Final = 100
+SHARD_GROUPS: Final = 64
+MAX_PRIORITY: Final = 100
 INLINE_BYTES: Final = 256
 """A longer value has a key of its own, since every worker gets all of these."""
-_HEAD: Final = struct.Struct("<QI?Q")
+_HEADER: Final = struct.Struct("<QI?Q")
 """Always as long, so that jobs can be taken from a cluster that is full."""
 
 
-class State(NamedTuple):
+class JobState(NamedTuple):
     """The value of a job's key."""
 
     due_ms: int
     tries: int
-    is_last: bool
+    is_last_attempt: bool
     """Whether it is a dead letter once it is due."""
     holder: int
     """A random number of whoever has taken it; 0: nobody has."""
@@ -41,101 +41,103 @@ class State(NamedTuple):
     """Encoded; None: it has a key of its own."""
 
     def packed(self) -> bytes:
-        return _HEAD.pack(*self[:4]) + wire.pack(self.value)
+        return _HEADER.pack(*self[:4]) + wire.pack(self.value)
 
-    def name_at(self, now_ms: float) -> str:
+    def status_at(self, now_ms: float) -> str:
         if self.due_ms > now_ms:
             return "taken" if self.holder else "delayed"
-        return "dead" if self.is_last else "ready"
+        return "dead" if self.is_last_attempt else "ready"
 
 
-def state_of(stored: Any) -> State | None:
+def parse_state(stored: Any) -> JobState | None:
     """None for what is no job."""
     try:
-        return State._make((*_HEAD.unpack_from(stored), wire.unpack(stored[_HEAD.size :])))
+        return JobState._make((*_HEADER.unpack_from(stored), wire.unpack(stored[_HEADER.size :])))
     except (struct.error, TypeError, ValueError):
         return None
 
 
-class Names:
+class QueueKeys:
     """Those of one queue."""
 
     def __init__(self, queue: str) -> None:
         self.all = f"zkv:queue:{queue.replace('%', '%25').replace(':', '%3A')}:"
         self.jobs, self.values = f"{self.all}job:", f"{self.all}value:"
-        self._part = xxh3_64_intdigest(queue.encode()) % PART
+        self._group = xxh3_64_intdigest(queue.encode()) % SHARD_GROUPS
         self._last_us = 0
 
     def shards(self, shards: int) -> range:
-        step = math.gcd(PART, shards)
-        return range(self._part % step, shards, step)
+        step = math.gcd(SHARD_GROUPS, shards)
+        return range(self._group % step, shards, step)
 
-    def new(self, priority: int, now_us: int, maker: int) -> str:
+    def new_job_id(self, priority: int, now_us: int, producer: int) -> str:
         """The id of a job. `maker`: a random number."""
         self._last_us = stamp = max(self._last_us + 1, now_us)
-        start = f"{self.jobs}{PRIORITY_MOST - priority:02x}{stamp:014x}{maker:012x}".encode()
-        for ending in count():
-            if xxh3_64_intdigest(key := b"%b%x" % (start, ending)) % PART == self._part:
+        start = f"{self.jobs}{MAX_PRIORITY - priority:02x}{stamp:014x}{producer:012x}".encode()
+        for suffix in count():
+            if xxh3_64_intdigest(key := b"%b%x" % (start, suffix)) % SHARD_GROUPS == self._group:
                 break
         return key.decode().removeprefix(self.jobs)
 
 
-class Table:
+class JobTable:
     """All jobs of a queue, as far as one worker knows. The heaps may name jobs that have changed since."""
 
     def __init__(self) -> None:
-        self.jobs: dict[str, tuple[int, State]] = {}
+        self.jobs: dict[str, tuple[int, JobState]] = {}
         """Key -> its version and state."""
         self._ready: list[tuple[str, int]] = []
-        self._later: list[tuple[int, str, int]] = []
-        self._chance = random.Random()
+        self._scheduled: list[tuple[int, str, int]] = []
+        self._random = random.Random()
 
     def apply(self, changes: Changes) -> None:
-        if changes.anew:
-            self.jobs, self._ready, self._later = {}, [], []
+        if changes.is_snapshot:
+            self.jobs, self._ready, self._scheduled = {}, [], []
         for key, version, stored in {row[0]: row for row in changes.rows}.values():
-            if stored is None or (state := state_of(stored)) is None:
+            if stored is None or (state := parse_state(stored)) is None:
                 self.jobs.pop(key, None)
                 continue
             self.jobs[key] = version, state
-            if not state.is_last:
-                heappush(self._later, (state.due_ms, key, version))
-        if len(self._ready) + len(self._later) > 2 * len(self.jobs) + 1000:
-            self._later = [(one.due_ms, key, version) for key, (version, one) in self.jobs.items() if not one.is_last]
+            if not state.is_last_attempt:
+                heappush(self._scheduled, (state.due_ms, key, version))
+        if len(self._ready) + len(self._scheduled) > 2 * len(self.jobs) + 1000:
+            self._scheduled = [
+                (one.due_ms, key, version) for key, (version, one) in self.jobs.items() if not one.is_last_attempt
+            ]
             self._ready = []
-            heapify(self._later)
+            heapify(self._scheduled)
 
     @property
     def due_ms(self) -> float:
         """No further job is ready before."""
-        return self._later[0][0] if self._later else math.inf
+        return self._scheduled[0][0] if self._scheduled else math.inf
 
     @property
-    def is_waiting(self) -> bool:
+    def has_candidates(self) -> bool:
         """Whether a job may be ready, now or later."""
-        return bool(self._ready or self._later)
+        return bool(self._ready or self._scheduled)
 
-    def first(self, most: int, now_ms: float, rivals: int) -> list[str]:
+    def pick_ready(self, most: int, now_ms: float, contenders: int) -> list[str]:
         """Keys that are ready. With `rivals`, who go for the same, any of as many times more of the same priority."""
-        ready, later = self._ready, self._later
+        ready, later = self._ready, self._scheduled
         while later and later[0][0] <= now_ms:
             heappush(ready, later[0][1:])
             heappop(later)
         found: list[tuple[str, int]] = []
         try:
-            while ready and len(found) < most * (1 + rivals):
+            while ready and len(found) < most * (1 + contenders):
                 key, version = ready[0]
                 if key in self.jobs and self.jobs[key][0] == version:
-                    if len(found) >= most and _rank(key) != _rank(found[0][0]):
+                    if len(found) >= most and _priority_prefix(key) != _priority_prefix(found[0][0]):
                         break
                     found.append(ready[0])
                 heappop(ready)
         finally:
             for one in found:
                 heappush(ready, one)
-        start = most * self._chance.randrange(max(1, len(found) // most))
+        start = most * self._random.randrange(max(1, len(found) // most))
         return list(dict(found[start : start + most]))
 
 
-def _rank(key: str) -> str:
+def _priority_prefix(key: str) -> str:
     return key.rpartition(":")[2][:2]

@@ -13,7 +13,7 @@ from zkv.client.plans import One
 from zkv.client.results import Entry
 from zkv.client.translate import check_status
 from zkv.core import operations
-from zkv.core.client.calls import Answer
+from zkv.core.client.calls import OpResult
 from zkv.core.protocol import wire
 from zkv.core.shardmap import ShardMap
 from zkv.values import TYPED
@@ -22,7 +22,7 @@ LOCK_PREFIX: Final = "zkv:lock:"
 """What the keys of all locks begin with."""
 
 
-class LockKey:
+class LockRecord:
     """The key of the lock `name`, for a new owner of its own."""
 
     def __init__(self, name: str, ttl_s: float) -> None:
@@ -30,10 +30,10 @@ class LockKey:
         self._ttl_s = ttl_s
         self._owner = secrets.token_hex(8)
 
-    def look(self, timeout_s: float | None = None) -> One[Entry | None]:
+    def read(self, timeout_s: float | None = None) -> One[Entry | None]:
         """Read the key."""
 
-        def finish(answer: Answer, shard_map: ShardMap) -> Entry | None:
+        def finish(answer: OpResult, shard_map: ShardMap) -> Entry | None:
             value = TYPED.decode(answer.value)
             return None if value is None else Entry(self._key, value, answer.version, shard_map.name_of(answer.source))
 
@@ -44,7 +44,7 @@ class LockKey:
         return One(
             operations.PUT_IF_VERSION,
             self._key,
-            _changed,
+            _new_version,
             value=TYPED.encode([self._owner, self._ttl_s]),
             operand=version,
             timeout_s=timeout_s,
@@ -54,7 +54,12 @@ class LockKey:
     def delete(self, version: int, timeout_s: float | None = None) -> One[int | None]:
         """Delete the lock, if it still has `version`. The result is None if it had another."""
         return One(
-            operations.DELETE_IF_VERSION, self._key, _changed, operand=version, timeout_s=timeout_s, ack=wire.ACK_ALL
+            operations.DELETE_IF_VERSION,
+            self._key,
+            _new_version,
+            operand=version,
+            timeout_s=timeout_s,
+            ack=wire.ACK_ALL,
         )
 
     def state(self, version: int, value: Any = None) -> str:
@@ -73,7 +78,7 @@ class LockKey:
         return self._ttl_s  # this key was not written by a lock
 
 
-def _changed(answer: Answer, shard_map: ShardMap) -> int | None:
+def _new_version(answer: OpResult, shard_map: ShardMap) -> int | None:
     """The new version; None where the condition did not hold."""
     if answer.status:
         check_status(answer, "", shard_map)
@@ -81,4 +86,4 @@ def _changed(answer: Answer, shard_map: ShardMap) -> int | None:
     return answer.version
 
 
-__all__ = ["LOCK_PREFIX", "LockKey"]
+__all__ = ["LOCK_PREFIX", "LockRecord"]

@@ -13,15 +13,15 @@ from collections.abc import Generator
 from typing import Any, Final, NamedTuple
 
 from zkv.client.plans import Step
-from zkv.client.recipes.raw_ops import exchange
+from zkv.client.recipes.raw_ops import raw_plan
 from zkv.core import operations
-from zkv.core.client.calls import Answer
+from zkv.core.client.calls import OpResult
 from zkv.core.protocol import wire
 from zkv.errors import ZkvError
 
 STAMP_PREFIX: Final = "zkv:held:"
 """As long as the prefix of locks, so that every valid name of a lock is valid here."""
-LIFE_MS: Final = 400 * 86_400_000
+STAMP_TTL_MS: Final = 400 * 86_400_000
 """Time to live of a stamp, long enough for a yearly job. Clients of all versions must agree on it."""
 DRIFT: Final = 0.01
 """The fraction by which cluster time may run faster than a holder's clock."""
@@ -29,7 +29,7 @@ SKEW_S: Final = 0.1
 """By how much cluster time may jump ahead when another node becomes the stamp's primary."""
 
 
-class Reading(NamedTuple):
+class StampReading(NamedTuple):
     """The result of reading a stamp."""
 
     version: int
@@ -39,40 +39,42 @@ class Reading(NamedTuple):
 
 
 class LockStamp:
-    """The stamp of the lock `name`. Each method takes the `state` of the lock from `LockKey.state`."""
+    """The stamp of the lock `name`. Each method takes the `state` of the lock from `LockRecord.state`."""
 
     def __init__(self, client: Any, name: str) -> None:
         self._client = client
         self._key = STAMP_PREFIX + name
 
-    def read(self, state: str, timeout_s: float) -> Generator[Step, Any, Reading | None]:
+    def read(self, state: str, timeout_s: float) -> Generator[Step, Any, StampReading | None]:
         """Read the stamp. Return None if the cluster did not answer."""
-        found = yield from self._ask(bytes((operations.GET, operations.TTL)), 2, timeout_s)
+        found = yield from self._request_steps(bytes((operations.GET, operations.TTL)), 2, timeout_s)
         if not found:
             return None
         stamp, left = found
         if stamp.value != state or left.version != stamp.version or (left.value or 0) <= 0:
-            return Reading(stamp.version, None)
-        return Reading(stamp.version, ((LIFE_MS - left.value) / 1000 - SKEW_S) / (1 + DRIFT))
+            return StampReading(stamp.version, None)
+        return StampReading(stamp.version, ((STAMP_TTL_MS - left.value) / 1000 - SKEW_S) / (1 + DRIFT))
 
     def write(
         self, state: str, timeout_s: float, *, age_s: float = 0.0, if_version: int | None = None
     ) -> Generator[Step, Any, int]:
         """Record that the lock has been in `state` for `age_s`. Return the stamp's version, or 0 after a failure."""
         op, operands = (operations.PUT, None) if if_version is None else (operations.PUT_IF_VERSION, [if_version])
-        ttl_ms = max(1, LIFE_MS - int(1000 * age_s))
-        found = yield from self._ask(op, 1, timeout_s, values=[state], ttls=[ttl_ms], operands=operands)
+        ttl_ms = max(1, STAMP_TTL_MS - int(1000 * age_s))
+        found = yield from self._request_steps(op, 1, timeout_s, values=[state], ttls=[ttl_ms], operands=operands)
         return found[0].version if found and found[0].status == wire.OK else 0
 
     def delete(self, version: int, timeout_s: float) -> Generator[Step, Any, None]:
         """Delete the stamp if it still has `version`. The next holder may already have written its own."""
         if version:
-            yield from self._ask(operations.DELETE_IF_VERSION, 1, timeout_s, operands=[version])
+            yield from self._request_steps(operations.DELETE_IF_VERSION, 1, timeout_s, operands=[version])
 
-    def _ask(self, op: int | bytes, count: int, timeout_s: float, **columns: Any) -> Generator[Step, Any, list[Answer]]:
+    def _request_steps(
+        self, op: int | bytes, count: int, timeout_s: float, **columns: Any
+    ) -> Generator[Step, Any, list[OpResult]]:
         """Return the answers to `count` operations on the stamp, or an empty list if one of them failed."""
         try:
-            found = yield exchange(self._client, op, [self._key] * count, timeout_s=timeout_s, **columns)
+            found = yield raw_plan(self._client, op, [self._key] * count, timeout_s=timeout_s, **columns)
         except ZkvError:
             return []
         return [] if any(isinstance(one, ZkvError) for one in found) else list(found)

@@ -39,11 +39,11 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from zkv.client.plans import Awaiting, Blocking, Pause, Step, operation, run_with
+from zkv.client.plans import Awaiting, Blocking, Pause, Step, bind_operations, operation
 from zkv.client.recipes.forks import PerProcess
-from zkv.client.recipes.lock_record import LockKey
-from zkv.client.recipes.lock_stamp import LockStamp, Reading
-from zkv.client.recipes.waits import LOOK_S, patience
+from zkv.client.recipes.lock_record import LockRecord
+from zkv.client.recipes.lock_stamp import LockStamp, StampReading
+from zkv.client.recipes.waits import POLL_S, checked_wait_s
 from zkv.client.results import Entry
 from zkv.core.durations import Duration, seconds
 from zkv.errors import LockLost, TimedOut, Unavailable, UsageError, ZkvError
@@ -52,30 +52,30 @@ from zkv.runtime.clock import now_s
 if TYPE_CHECKING:
     from asyncio import Task
 
-LOOK_MAX_S: Final = 0.1
+MAX_POLL_S: Final = 0.1
 """Longest pause between two tries to take a lock. The first pause is `LOOK_S`; each is twice as long as the last."""
-SHORTEST_S: Final = 0.2
+MIN_STEP_S: Final = 0.2
 """Shortest deadline of a step of `acquire`: however little time is left, it tries at least once."""
-PARTING_S: Final = 1.0
+CLEANUP_S: Final = 1.0
 """Deadline of each step that gives a lock back after an interrupt: long enough for a takeover."""
 
 
-class _State:
+class _LockState:
     """What one process knows about a lock. A forked child starts with a new one, as another owner."""
 
     def __init__(self, name: str, ttl_s: float) -> None:
-        self.key = LockKey(name, ttl_s)
+        self.key = LockRecord(name, ttl_s)
         self.token: int | None = None
         self.version = self.stamp_version = 0
         self.until_s = 0.0
         self.seen = ""
         self.seen_s = 0.0
         """Another holder's lock has been in the state `seen` since this time, or longer. Kept between attempts."""
-        self.reading: Reading | None = None
+        self.stamp_reading: StampReading | None = None
         """The stamp as it was read for `seen`. None if it has not been read."""
         self.in_doubt = False
         """Whether the lock may have been taken by a write that had no answer."""
-        self.holder: Any = None
+        self.local_owner: Any = None
         """The thread or task whose turn it is: it has taken the lock, or tries to. Others with this object wait."""
         self.in_block = False
         """Whether the turn lasts until the end of a `with` block, even if the lock is released or lost before."""
@@ -96,10 +96,10 @@ class LockOperations:
         self.name = name
         self.ttl_s = ttl_s
         self._stamp = LockStamp(client, name)
-        self._states = PerProcess(partial(_State, name, ttl_s))
+        self._states = PerProcess(partial(_LockState, name, ttl_s))
 
     @property
-    def _state(self) -> _State:
+    def _state(self) -> _LockState:
         return self._states.get()
 
     @property
@@ -123,7 +123,7 @@ class LockOperations:
         """The thread or task that calls."""
         raise NotImplementedError
 
-    def _has_ended(self, holder: Any) -> bool:
+    def _has_exited(self, holder: Any) -> bool:
         """Whether that thread or task is over."""
         raise NotImplementedError
 
@@ -156,7 +156,7 @@ class LockOperations:
         Traceback (most recent call last):
         zkv.errors.TimedOut: the lock 'report' was not free within 0 s
         """
-        return self._acquire_steps(patience(seconds(timeout_s), self._client.timeout_s))
+        return self._acquire_steps(checked_wait_s(seconds(timeout_s), self._client.timeout_s))
 
     @operation
     def renew(self) -> Generator[Step, Any, None]:
@@ -180,65 +180,65 @@ class LockOperations:
         return self._release_steps()
 
     def _acquire_steps(self, limit_s: float) -> Generator[Step, Any, int]:
-        deadline, pause_s = now_s() + limit_s, LOOK_S
+        deadline, pause_s = now_s() + limit_s, POLL_S
         caller = self._caller()
-        if self.held and (self._state.holder in (None, caller) or self._has_ended(self._state.holder)):
+        if self.held and (self._state.local_owner in (None, caller) or self._has_exited(self._state.local_owner)):
             raise UsageError(f"the lock {self.name!r} is held by this very object: release() it first")
-        while not self._take_turn(caller):
+        while not self._claim_locally(caller):
             left_s = deadline - now_s()
             if left_s <= 0:
-                why = "another thread or task that shares this object has not released it"
+                reason = "another thread or task that shares this object has not released it"
                 raise TimedOut(
-                    f"the lock {self.name!r} was not free within {limit_s:g} s: {why}", outcome_unknown=False
+                    f"the lock {self.name!r} was not free within {limit_s:g} s: {reason}", outcome_unknown=False
                 )
             yield Pause(min(pause_s * random.uniform(0.5, 1.0), left_s))
-            pause_s = min(2 * pause_s, LOOK_MAX_S)
+            pause_s = min(2 * pause_s, MAX_POLL_S)
         try:
             return (yield from self._take_steps(deadline, limit_s))
         except BaseException as error:  # GeneratorExit, too: the caller was interrupted
             if not isinstance(error, ZkvError):
                 self._abandon()
-            self._end_turn()
+            self._release_locally()
             raise
 
-    def _take_turn(self, caller: Any) -> bool:
+    def _claim_locally(self, caller: Any) -> bool:
         """Give the caller the turn, unless another has it. Returns whether the caller has it now."""
         with self._state.guard:
-            holder = self._state.holder
-            free = holder in (None, caller) or (self._has_ended(holder) and not self.held)
+            holder = self._state.local_owner
+            free = holder in (None, caller) or (self._has_exited(holder) and not self.held)
             if free:
-                self._state.holder = caller
+                self._state.local_owner = caller
             return free
 
-    def _end_turn(self) -> None:
+    def _release_locally(self) -> None:
         """Let others that share this object try, unless the holder is still in its `with` block."""
         if not self._state.in_block:
-            self._state.holder = None
+            self._state.local_owner = None
 
     def _end_block(self) -> None:
         """End a `with` block. If the lock could not be released, the next `acquire` must check whether it is ours."""
         self._state.in_doubt |= self.token is not None
         self.token = None
         self._state.in_block = False
-        self._state.holder = None
+        self._state.local_owner = None
 
     def _take_steps(self, deadline: float, limit_s: float) -> Generator[Step, Any, int]:
         """Take the lock once no other holder has it, in this process or elsewhere."""
-        pause_s = LOOK_S
-        silence: TimedOut | None = None
-        has_looked = False
-        looks = self._state.in_doubt or not limit_s  # else first write without looking: most locks are free
+        pause_s = POLL_S
+        timeout_error: TimedOut | None = None
+        has_read = False
+        read_first = self._state.in_doubt or not limit_s  # else first write without looking: most locks are free
         while True:
             began_s = now_s()
-            step_s = min(max(deadline - began_s, SHORTEST_S), self._client.timeout_s)
+            step_s = min(max(deadline - began_s, MIN_STEP_S), self._client.timeout_s)
             try:
                 version, is_free = 0, True
-                if looks:
-                    entry = yield self._state.key.look(step_s)
+                if read_first:
+                    entry = yield self._state.key.read(step_s)
                     version = 0 if entry is None else entry.version
-                    has_looked = True
+                    has_read = True
                     is_free = (
-                        entry is None or self._state.key.is_ours(entry) or (yield from self._is_overdue(entry, step_s))
+                        entry is None or self._state.key.is_ours(entry) or (yield from self._has_expired(entry, step_s))
                     )
                 if is_free:
                     self._state.in_doubt = True
@@ -250,30 +250,30 @@ class LockOperations:
                     if taken is not None:
                         yield from self._write_stamp()
                         return taken
-                silence = None
+                timeout_error = None
             except TimedOut as error:
-                silence = error  # if the write was done all the same, the next look finds the lock to be ours
+                timeout_error = error  # if the write was done all the same, the next look finds the lock to be ours
             left_s = deadline - now_s()
-            if left_s <= 0 and silence is not None:
-                raise silence  # it is not known whether another client has the lock
-            if left_s <= 0 and has_looked:
+            if left_s <= 0 and timeout_error is not None:
+                raise timeout_error  # it is not known whether another client has the lock
+            if left_s <= 0 and has_read:
                 yield from self._stamp_for_holder()
                 raise TimedOut(f"the lock {self.name!r} was not free within {limit_s:g} s", outcome_unknown=False)
-            if looks and left_s > 0:
+            if read_first and left_s > 0:
                 yield Pause(min(pause_s * random.uniform(0.5, 1.0), left_s))
-                pause_s = min(2 * pause_s, LOOK_MAX_S)
+                pause_s = min(2 * pause_s, MAX_POLL_S)
             # Alternate: a client that always looks first loses to clients that do not.
-            looks = not looks or self._state.in_doubt
+            read_first = not read_first or self._state.in_doubt
 
-    def _is_overdue(self, entry: Entry, step_s: float) -> Generator[Step, Any, bool]:
+    def _has_expired(self, entry: Entry, step_s: float) -> Generator[Step, Any, bool]:
         """Return whether another holder wrote this version of the lock at least its `ttl_s` ago."""
         state, seen = self._state, self._state.key.state(entry.version, entry.value)
         if seen != state.seen:
             # The time of the answer, not of the request: the holder may have renewed it in between.
-            state.seen, state.seen_s, state.reading = seen, now_s(), None
+            state.seen, state.seen_s, state.stamp_reading = seen, now_s(), None
         lifetime_s = self._state.key.lifetime_s(entry.value)
-        if state.reading is None and now_s() - state.seen_s < lifetime_s:
-            state.reading = reading = yield from self._stamp.read(seen, min(step_s, self._stamp_timeout_s))
+        if state.stamp_reading is None and now_s() - state.seen_s < lifetime_s:
+            state.stamp_reading = reading = yield from self._stamp.read(seen, min(step_s, self._stamp_timeout_s))
             if reading is not None and reading.age_s is not None:
                 state.seen_s = min(state.seen_s, now_s() - reading.age_s)
         return now_s() - state.seen_s >= lifetime_s
@@ -281,7 +281,7 @@ class LockOperations:
     @property
     def _stamp_timeout_s(self) -> float:
         """Deadline of an operation on the stamp. Its shard may be unavailable, which must not use up the lifetime."""
-        return float(min(max(self.ttl_s / 10, SHORTEST_S), PARTING_S, self._client.timeout_s))
+        return float(min(max(self.ttl_s / 10, MIN_STEP_S), CLEANUP_S, self._client.timeout_s))
 
     def _write_stamp(self) -> Generator[Step, Any, None]:
         """Stamp the version of the lock that this holder has just written."""
@@ -291,13 +291,13 @@ class LockOperations:
     def _stamp_for_holder(self) -> Generator[Step, Any, None]:
         """Before giving up, stamp a lock that has no stamp, so that later attempts count the time watched so far."""
         state = self._state
-        if state.reading is None or state.reading.age_s is not None:
+        if state.stamp_reading is None or state.stamp_reading.age_s is not None:
             return
-        version, state.reading = state.reading.version, None
-        timeout_s, age_s = min(SHORTEST_S, self._client.timeout_s), now_s() - state.seen_s
+        version, state.stamp_reading = state.stamp_reading.version, None
+        timeout_s, age_s = min(MIN_STEP_S, self._client.timeout_s), now_s() - state.seen_s
         written = yield from self._stamp.write(state.seen, timeout_s, age_s=age_s, if_version=version)
         with suppress(ZkvError):
-            if written and (yield self._state.key.look(timeout_s)) is None:  # it was released meanwhile
+            if written and (yield self._state.key.read(timeout_s)) is None:  # it was released meanwhile
                 yield from self._stamp.delete(written, timeout_s)
 
     def _renew_steps(self) -> Generator[Step, Any, None]:
@@ -309,7 +309,7 @@ class LockOperations:
                 self._state.version, self._state.until_s = renewed, began_s + self.ttl_s
                 yield from self._write_stamp()
                 return
-            yield from self._find_again()
+            yield from self._refresh_version()
 
     def _release_steps(self) -> Generator[Step, Any, None]:
         self._check_taken()
@@ -326,8 +326,8 @@ class LockOperations:
                     in_doubt = True
                     continue
                 if not in_doubt:
-                    yield from self._find_again()
-                elif self._state.key.is_ours(entry := (yield self._state.key.look())):
+                    yield from self._refresh_version()
+                elif self._state.key.is_ours(entry := (yield self._state.key.read())):
                     self._state.version = entry.version
                 else:
                     break
@@ -337,9 +337,9 @@ class LockOperations:
             raise
         except BaseException:
             self._abandon()
-            self._end_turn()
+            self._release_locally()
             raise
-        self._end_turn()
+        self._release_locally()
 
     # --- after an interrupt ----------------------------------------------------------------------------------------
 
@@ -347,49 +347,49 @@ class LockOperations:
         """After an interrupt: give the lock back if it is taken, or may be."""
         if self._state.in_doubt or self.token is not None:
             # A lock taken from now on is another owner's.
-            left, self._state.key = self._state.key, LockKey(self.name, self.ttl_s)
+            left, self._state.key = self._state.key, LockRecord(self.name, self.ttl_s)
             self.token, self._state.in_doubt = None, False
-            self._see_to(_give_back_steps(left, self._stamp))
+            self._run_cleanup(_cleanup_steps(left, self._stamp))
 
-    def _see_to(self, steps: Generator[Step, Any, None]) -> None:
+    def _run_cleanup(self, steps: Generator[Step, Any, None]) -> None:
         """Run these steps, now or in a task of its own."""
         raise NotImplementedError
 
-    def _find_again(self) -> Generator[Step, Any, None]:
+    def _refresh_version(self) -> Generator[Step, Any, None]:
         """Look at the lock, because it has another version than we know. It is still ours if that comes from an earlier
         write of ours that was done without an answer. Raises LockLost if it is not ours."""
-        entry = yield self._state.key.look()
+        entry = yield self._state.key.read()
         if not self._state.key.is_ours(entry):
-            self._lose()
-            why = "nobody holds it: it was released, or its cluster was started anew"
+            self._mark_lost()
+            reason = "nobody holds it: it was released, or its cluster was started anew"
             if entry is not None:
-                why = f"another client took it after its {self.ttl_s:g} s, or its key was deleted"
-            raise LockLost(f"the lock {self.name!r} is not ours any more: {why}")
+                reason = f"another client took it after its {self.ttl_s:g} s, or its key was deleted"
+            raise LockLost(f"the lock {self.name!r} is not ours any more: {reason}")
         self._state.version = entry.version
 
-    def _lose(self) -> None:
+    def _mark_lost(self) -> None:
         """Note that the lock is not held any more. The thread or task that took it keeps the turn until it finds that
         out itself: otherwise another could take the lock with this object, and the first would think that it has it."""
         self.token = None
-        if self._state.holder is self._caller():
-            self._end_turn()
+        if self._state.local_owner is self._caller():
+            self._release_locally()
 
     def _check_taken(self) -> None:
         if self.token is None:
-            self._lose()
+            self._mark_lost()
             raise UsageError(f"the lock {self.name!r} is not held: acquire() it first")
 
 
-def _give_back_steps(key: LockKey, stamp: LockStamp) -> Generator[Step, Any, None]:
+def _cleanup_steps(key: LockRecord, stamp: LockStamp) -> Generator[Step, Any, None]:
     """Delete a lock if this owner has it. If a write of this owner is still under way, it is done before the look or
     never, because the client has given it up (SAFETY 24)."""
     try:
-        entry = yield key.look(PARTING_S)
+        entry = yield key.read(CLEANUP_S)
         if key.is_ours(entry):
-            yield key.delete(entry.version, PARTING_S)
-            reading = yield from stamp.read(key.state(entry.version), SHORTEST_S)
+            yield key.delete(entry.version, CLEANUP_S)
+            reading = yield from stamp.read(key.state(entry.version), MIN_STEP_S)
             if reading is not None and reading.age_s is not None:
-                yield from stamp.delete(reading.version, SHORTEST_S)
+                yield from stamp.delete(reading.version, MIN_STEP_S)
     except ZkvError:
         pass  # then others get the lock when its time has run out
 
@@ -409,10 +409,10 @@ class Lock(LockOperations, Blocking):
             return current
         return threading.current_thread()
 
-    def _has_ended(self, holder: Any) -> bool:
+    def _has_exited(self, holder: Any) -> bool:
         return bool(holder.dead if hasattr(holder, "dead") else not holder.is_alive())
 
-    def _see_to(self, steps: Generator[Step, Any, None]) -> None:
+    def _run_cleanup(self, steps: Generator[Step, Any, None]) -> None:
         self._client._run(steps)
 
     def __enter__(self) -> Self:
@@ -449,7 +449,7 @@ class AsyncLock(LockOperations, Awaiting):
     True
     """
 
-    _parting: Task[None] | None = None
+    _cleanup_task: Task[None] | None = None
     """The task that gives back what a cancelled task may have taken."""
 
     def _caller(self) -> Task[Any] | None:
@@ -457,7 +457,7 @@ class AsyncLock(LockOperations, Awaiting):
 
         return current_task()
 
-    def _has_ended(self, holder: Task[Any]) -> bool:
+    def _has_exited(self, holder: Task[Any]) -> bool:
         return holder.done()
 
     async def _run(self, plan: Any) -> Any:
@@ -467,21 +467,21 @@ class AsyncLock(LockOperations, Awaiting):
         try:
             return await self._client._run(plan)
         except asyncio.CancelledError:
-            parting, self._parting = self._parting, None
-            if parting is not None:
-                await asyncio.wait((parting,))  # a task of its own, which a second cancellation does not end
+            cleanup, self._cleanup_task = self._cleanup_task, None
+            if cleanup is not None:
+                await asyncio.wait((cleanup,))  # a task of its own, which a second cancellation does not end
             raise
 
-    def _see_to(self, steps: Generator[Step, Any, None]) -> None:
+    def _run_cleanup(self, steps: Generator[Step, Any, None]) -> None:
         from asyncio import get_running_loop
 
         try:
-            self._parting = get_running_loop().create_task(self._client._run(steps))
+            self._cleanup_task = get_running_loop().create_task(self._client._run(steps))
         except RuntimeError:
             return  # the event loop ended before the task did
-        releasing: set[Any] = self._client._releasing
-        releasing.add(self._parting)
-        self._parting.add_done_callback(releasing.discard)
+        releasing: set[Any] = self._client._lock_releases
+        releasing.add(self._cleanup_task)
+        self._cleanup_task.add_done_callback(releasing.discard)
 
     async def __aenter__(self) -> Self:
         await self.acquire()
@@ -493,7 +493,7 @@ class AsyncLock(LockOperations, Awaiting):
     ) -> None:
         from asyncio import get_running_loop
 
-        released, releasing = get_running_loop().create_future(), self._client._releasing
+        released, releasing = get_running_loop().create_future(), self._client._lock_releases
         releasing.add(released)
         try:
             if self.token is not None:
@@ -507,5 +507,5 @@ class AsyncLock(LockOperations, Awaiting):
             self._end_block()
 
 
-run_with(Lock, lambda lock, plan: lock._client._run(plan))
-run_with(AsyncLock, AsyncLock._run)
+bind_operations(Lock, lambda lock, plan: lock._client._run(plan))
+bind_operations(AsyncLock, AsyncLock._run)

@@ -6,7 +6,7 @@ from collections.abc import ItemsView, Iterable, Iterator, Mapping, MutableMappi
 from typing import TYPE_CHECKING, Any, Final
 
 from zkv.client.plans import Blocking
-from zkv.client.scan import Walk
+from zkv.client.scan import Scan
 from zkv.core.protocol import wire
 from zkv.errors import UsageError
 
@@ -39,28 +39,28 @@ class Map(MutableMapping[str, Any]):
         self.prefix = prefix
 
     def __getitem__(self, key: str) -> Any:
-        value = self.client.get(self._full(key), _ABSENT)
+        value = self.client.get(self._full_key(key), _ABSENT)
         if value is _ABSENT:
             raise KeyError(key)
         return value
 
     def __setitem__(self, key: str, value: Any) -> None:
-        self.client.put(self._full(key), value)
+        self.client.put(self._full_key(key), value)
 
     def __delitem__(self, key: str) -> None:
-        if not self.client.delete(self._full(key)).existed:
+        if not self.client.delete(self._full_key(key)).existed:
             raise KeyError(key)
 
     def __contains__(self, key: object) -> bool:
-        return isinstance(key, str) and self.client.exists(self._full(key))
+        return isinstance(key, str) and self.client.exists(self._full_key(key))
 
     def __iter__(self) -> Iterator[str]:
-        cut = len(self.prefix)
-        walk = Walk(wire.SCAN_KEYS, self.prefix)
-        while not walk.over:
-            for page in self.client._walk_on(walk):
+        prefix_length = len(self.prefix)
+        scan = Scan(wire.SCAN_KEYS, self.prefix)
+        while not scan.done:
+            for page in self.client._next_pages(scan):
                 for key in page.keys:
-                    yield key[cut:]  # type: ignore[misc]  # a str prefix finds str keys
+                    yield key[prefix_length:]  # type: ignore[misc]  # a str prefix finds str keys
 
     def __len__(self) -> int:
         return self.client.count(self.prefix)
@@ -96,10 +96,10 @@ class Map(MutableMapping[str, Any]):
         (1815, 1815)
         """
         while True:
-            value = self.client.get(self._full(key), _ABSENT)
+            value = self.client.get(self._full_key(key), _ABSENT)
             if value is not _ABSENT:
                 return value
-            if self.client.put(self._full(key), default, if_absent=True) is not None:
+            if self.client.put(self._full_key(key), default, if_absent=True) is not None:
                 return default
 
     def pop(self, key: str, default: Any = _ABSENT) -> Any:
@@ -111,12 +111,12 @@ class Map(MutableMapping[str, Any]):
         (1815, None)
         """
         while True:
-            entry = self.client.entry(self._full(key))
+            entry = self.client.entry(self._full_key(key))
             if entry is None:
                 if default is _ABSENT:
                     raise KeyError(key)
                 return default
-            if self.client.delete(self._full(key), if_version=entry.version) is not None:
+            if self.client.delete(self._full_key(key), if_version=entry.version) is not None:
                 return entry.value
 
     def update(  # type: ignore[override]  # positional, as in dict
@@ -130,7 +130,7 @@ class Map(MutableMapping[str, Any]):
         ([('ada', 1815), ('alan', 1912)], 1912)
         """
         items = dict(other, **more)
-        self.client.mput({self._full(key): value for key, value in items.items()})
+        self.client.mput({self._full_key(key): value for key, value in items.items()})
 
     def clear(self) -> None:
         """Remove all keys. Those that others put meanwhile may stay.
@@ -143,7 +143,7 @@ class Map(MutableMapping[str, Any]):
         """
         self.client.flush(self.prefix)
 
-    def _full(self, key: str) -> str:
+    def _full_key(self, key: str) -> str:
         if not isinstance(key, str):
             raise UsageError(f"the keys of a Map are str, not {key!r}")
         return self.prefix + key
@@ -155,9 +155,9 @@ class _Items(ItemsView[str, Any]):
     _mapping: Map
 
     def __iter__(self) -> Iterator[tuple[str, Any]]:
-        cut = len(self._mapping.prefix)
+        prefix_length = len(self._mapping.prefix)
         for entry in self._mapping.client.scan(self._mapping.prefix):
-            yield entry.key[cut:], entry.value  # type: ignore[misc]  # a str prefix finds str keys
+            yield entry.key[prefix_length:], entry.value  # type: ignore[misc]  # a str prefix finds str keys
 
 
 class _Values(ValuesView[Any]):

@@ -11,16 +11,16 @@ from math import inf
 from typing import Any, Final, Self
 
 from zkv.client.notebook import brief, table
-from zkv.client.plans import Awaiting, Blocking, Pause, Step, operation, run_with
+from zkv.client.plans import Awaiting, Blocking, Pause, Step, bind_operations, operation
 from zkv.client.recipes.background import repeat
-from zkv.client.recipes.change_feed import Changes, Feed
+from zkv.client.recipes.change_feed import ChangeFeed, Changes
 from zkv.client.recipes.forks import PerProcess, Process, this_process
-from zkv.client.recipes.waits import patience
+from zkv.client.recipes.waits import checked_wait_s
 from zkv.core.durations import Duration, seconds
 from zkv.errors import ClosedError, TimedOut, UsageError, ZkvError
 from zkv.runtime.clock import now_s
 
-LOOK_S: Final = 0.05
+POLL_S: Final = 0.05
 """How soon it notices that somebody waits."""
 CONFIRM_S: Final = 2.0
 """So often it asks all nodes whether there is more: a watch does not tell silence from peace."""
@@ -33,7 +33,7 @@ class MirrorOperations(Mapping[str, Any]):
         if not isinstance(prefix, str):
             raise UsageError(f"the prefix of a mirror is a text, not {type(prefix).__name__}")
         self.prefix = prefix
-        self._client, self._feed = client, Feed(client, prefix)
+        self._client, self._feed = client, ChangeFeed(client, prefix)
         self._values: dict[str, Any] = {}
         self._versions: dict[str, int] = {}
         self._confirmed_s = self._wanted_s = -inf
@@ -43,13 +43,13 @@ class MirrorOperations(Mapping[str, Any]):
         self._starting = PerProcess(threading.Lock)
 
     def __getitem__(self, key: str) -> Any:
-        return self._values[key] if self._running_in == this_process() else self._current()[key]
+        return self._values[key] if self._running_in == this_process() else self._current_values()[key]
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._current().copy())
+        return iter(self._current_values().copy())
 
     def __len__(self) -> int:
-        return len(self._current())
+        return len(self._current_values())
 
     def items(self) -> ItemsView[str, Any]:
         """As they are now: later changes do not show in it.
@@ -58,10 +58,10 @@ class MirrorOperations(Mapping[str, Any]):
         ...     dict(config.items())
         {}
         """
-        return self._current().copy().items()
+        return self._current_values().copy().items()
 
     def values(self) -> ValuesView[Any]:
-        return self._current().copy().values()
+        return self._current_values().copy().values()
 
     values.__doc__ = items.__doc__
 
@@ -102,8 +102,8 @@ class MirrorOperations(Mapping[str, Any]):
         """
         if type(version) is not int:
             raise UsageError(f"version is {version!r}, it must be the `version` of what a write has returned")
-        limit_s, began_s = patience(seconds(timeout_s), self._client.timeout_s), now_s()
-        self._current()
+        limit_s, began_s = checked_wait_s(seconds(timeout_s), self._client.timeout_s), now_s()
+        self._current_values()
         while self._confirmed_s < began_s and (key is None or self._versions.get(key, -1) < version):
             self._wanted_s = max(self._wanted_s, began_s)
             if now_s() - began_s > limit_s:
@@ -117,20 +117,20 @@ class MirrorOperations(Mapping[str, Any]):
         """
         self._running_in, self._is_closed = None, True
 
-    def _current(self) -> dict[str, Any]:
+    def _current_values(self) -> dict[str, Any]:
         if self._is_closed:
             raise ClosedError("this mirror is closed, or its client")
         if self._running_in != this_process():
             if not isinstance(self, Blocking):
                 raise UsageError("this mirror has not begun in this process: enter it with `async with`")
-            self._client._run(self._beginning())
+            self._client._run(self._start_steps())
         return self._values
 
-    def _beginning(self) -> Generator[Step, Any, None]:
-        feed, began_s = Feed(self._client, self.prefix), now_s()
+    def _start_steps(self) -> Generator[Step, Any, None]:
+        feed, began_s = ChangeFeed(self._client, self.prefix), now_s()
         scanned: list[Changes] = []
         try:
-            yield from feed.steps(scanned.append)
+            yield from feed.update_steps(scanned.append)
         except ClosedError:
             self.close()
             raise
@@ -143,20 +143,20 @@ class MirrorOperations(Mapping[str, Any]):
             repeat(self._client, 0.0, partial(_follow, weakref.ref(self), feed))
             self._confirmed_s, self._running_in = began_s, None if self._is_closed else this_process()
 
-    def _following(self, feed: Feed, *, confirms: bool) -> Generator[Step, Any, None]:
+    def _update_steps(self, feed: ChangeFeed, *, confirms: bool) -> Generator[Step, Any, None]:
         began_s = now_s()
         try:
-            yield from feed.steps(partial(self._apply, feed), 0.0 if confirms else LOOK_S)
+            yield from feed.update_steps(partial(self._apply, feed), 0.0 if confirms else POLL_S)
         except ClosedError:
             self.close()
             raise
         if confirms and feed is self._feed:
             self._confirmed_s = began_s
 
-    def _apply(self, feed: Feed, changes: Changes) -> None:
+    def _apply(self, feed: ChangeFeed, changes: Changes) -> None:
         if feed is not self._feed:
             return  # the mirror was started again meanwhile
-        values, versions = ({}, {}) if changes.anew else (self._values, self._versions)
+        values, versions = ({}, {}) if changes.is_snapshot else (self._values, self._versions)
         for key, version, stored in changes.rows:
             name = key[len(self.prefix) :]
             if stored is not None:
@@ -170,11 +170,11 @@ class MirrorOperations(Mapping[str, Any]):
         self._values, self._versions = values, versions
 
 
-def _follow(known: weakref.ref[MirrorOperations], feed: Feed) -> Generator[Step, Any, bool]:
-    mirror = known()
+def _follow(mirror_ref: weakref.ref[MirrorOperations], feed: ChangeFeed) -> Generator[Step, Any, bool]:
+    mirror = mirror_ref()
     if mirror is None or mirror._is_closed or mirror._feed is not feed:
         return False
-    yield from mirror._following(feed, confirms=mirror._wanted_s > mirror._confirmed_s or mirror.age_s > CONFIRM_S)
+    yield from mirror._update_steps(feed, confirms=mirror._wanted_s > mirror._confirmed_s or mirror.age_s > CONFIRM_S)
     return True
 
 
@@ -190,7 +190,7 @@ class Mirror(MirrorOperations, Blocking):
     """
 
     def __enter__(self) -> Self:
-        self._current()
+        self._current_values()
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -201,7 +201,7 @@ class AsyncMirror(MirrorOperations, Awaiting):
     """The same with a task, within `async with`. Only `wait_for` is awaited."""
 
     async def __aenter__(self) -> Self:
-        await self._client._run(self._beginning())
+        await self._client._run(self._start_steps())
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -214,4 +214,4 @@ class AsyncMirror(MirrorOperations, Awaiting):
 
 
 for _face in (Mirror, AsyncMirror):
-    run_with(_face, lambda mirror, plan: mirror._client._run(plan))
+    bind_operations(_face, lambda mirror, plan: mirror._client._run(plan))

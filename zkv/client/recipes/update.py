@@ -7,13 +7,13 @@ from collections.abc import Callable, Generator
 from copy import deepcopy
 from typing import Any, Final, NamedTuple
 
-from zkv.client.arguments import ack_level, checked, lifetime_ms
+from zkv.client.arguments import ack_level, checked_key, checked_ttl_ms
 from zkv.client.operations import call_error
 from zkv.client.plans import Many, One, Pause, Step, operation
 from zkv.client.results import Key
 from zkv.client.translate import check_status
 from zkv.core import operations
-from zkv.core.client.calls import Answer, Call
+from zkv.core.client.calls import Call, OpResult
 from zkv.core.durations import Duration
 from zkv.core.shardmap import ShardMap
 from zkv.errors import TimedOut, Unsupported, UsageError
@@ -73,7 +73,7 @@ class UpdateOperations:
         """
         if not callable(function):
             raise UsageError(f"function is {short(function)}: give a function from the old value to the new one")
-        key, ttl_ms, limit_ms = checked(key), lifetime_ms(ttl_s), self._timeout_ms(timeout_s)
+        key, ttl_ms, limit_ms = checked_key(key), checked_ttl_ms(ttl_s), self._timeout_ms(timeout_s)
         level = self._ack if ack is None else ack_level(ack)
 
         def steps() -> Generator[Step, Any, Any]:
@@ -82,7 +82,7 @@ class UpdateOperations:
                 current = yield attempts.read()
                 if current is not None:
                     missing = current.value is None
-                    value = function(_fresh(default) if missing else self._codec.decode(current.value))
+                    value = function(_copy_default(default) if missing else self._codec.decode(current.value))
                     if (yield from attempts.swap(current, self._codec.encode(value), ttl_ms)):
                         return value
                 yield attempts.back_off()
@@ -90,7 +90,7 @@ class UpdateOperations:
         return steps()
 
 
-def _fresh(default: Any) -> Any:
+def _copy_default(default: Any) -> Any:
     """Copy a container, so that a function which changes its argument affects no later attempt or call."""
     return deepcopy(default) if isinstance(default, list | dict | set) else default
 
@@ -115,7 +115,7 @@ class _Attempts:
             if call.failures:
                 raise call_error(call, self._manager)
             (version, ttl_version), (value, left_ms), _statuses, _sources = call.columns()
-            expires_ms = None if left_ms in (None, operations.FOR_EVER) else now_ms() + left_ms
+            expires_ms = None if left_ms in (None, operations.NO_EXPIRY) else now_ms() + left_ms
             return _Current(version, value, expires_ms) if version == ttl_version else None
 
         return Many(_GET_AND_TTL, [self._key] * 2, finish, timeout_s=self._left_s())
@@ -138,7 +138,7 @@ class _Attempts:
         return Pause(min(pause_ms / 1000, self._left_s()))
 
     def _write(self, op: int, version: int, value: Any, ttl_ms: int) -> One[bool]:
-        def finish(answer: Answer, shard_map: ShardMap) -> bool:
+        def finish(answer: OpResult, shard_map: ShardMap) -> bool:
             check_status(answer, self._key, shard_map)
             return not answer.status
 

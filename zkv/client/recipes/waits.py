@@ -9,7 +9,7 @@ from zkv.client.arguments import checked_keys
 from zkv.client.events import events_of, tokens_plan, watch_plan
 from zkv.client.namespaces import stored_key
 from zkv.client.operations import call_error
-from zkv.client.plans import LearnMap, Many, Pause, Step, operation
+from zkv.client.plans import FetchMap, Many, Pause, Step, operation
 from zkv.client.results import Key
 from zkv.core import operations
 from zkv.core.client.calls import TIMED_OUT, Call
@@ -19,9 +19,9 @@ from zkv.core.shardmap import ShardMap, shards_of
 from zkv.errors import TimedOut, UsageError
 from zkv.runtime.clock import now_ms
 
-LOOK_S: Final = 0.005
+POLL_S: Final = 0.005
 """Pause between two checks, where polling is needed."""
-HURRY_S: Final = 0.1
+MIN_LONG_POLL_S: Final = 0.1
 """With less time than this left, keys are checked every `LOOK_S`."""
 
 
@@ -46,12 +46,12 @@ class WaitOperations:
         zkv.errors.TimedOut: 1 key does not exist after 0.01 s: 'ready:2'
         """
         wanted = checked_keys([keys] if isinstance(keys, str | bytes) else list(keys))
-        return self._wait_steps(wanted, patience(timeout_s, self.timeout_s))
+        return self._wait_steps(wanted, checked_wait_s(timeout_s, self.timeout_s))
 
     def _wait_steps(self, wanted: Sequence[Key], limit_s: float) -> Generator[Step, Any, None]:
         deadline = now_ms() / 1000 + limit_s
         missing = dict.fromkeys(wanted)
-        watched = _Watched()
+        watched = _KeyWatch()
         while missing:
             left_s = deadline - now_ms() / 1000
             if left_s <= 0:
@@ -59,46 +59,46 @@ class WaitOperations:
                 what = f"{len(missing)} keys do" if len(missing) > 1 else "1 key does"
                 raise TimedOut(f"{what} not exist after {limit_s:g} s: {names}", outcome_unknown=False)
             try:
-                found = yield from self._find(list(missing), watched, min(left_s, self.timeout_s))
+                found = yield from self._find_steps(list(missing), watched, min(left_s, self.timeout_s))
             except TimedOut:
                 continue  # no answer in time: the deadline may have passed, too
             for key in found:
                 del missing[key]
 
-    def _find(self, missing: list[Key], watched: _Watched, timeout_s: float) -> Generator[Step, Any, list[Key]]:
+    def _find_steps(self, missing: list[Key], watched: _KeyWatch, timeout_s: float) -> Generator[Step, Any, list[Key]]:
         """Return those keys that exist, or that are put during a short wait."""
         if watched.tokens is not None:
             found = yield watched.plan(missing, self.manager, timeout_s)
-            if not found and timeout_s < HURRY_S:
-                yield Pause(min(timeout_s, LOOK_S))  # with so little time left nodes answer at once
+            if not found and timeout_s < MIN_LONG_POLL_S:
+                yield Pause(min(timeout_s, POLL_S))  # with so little time left nodes answer at once
             return list(found)
         tokens: dict[Key, int] = {}
-        if watched.begun:
+        if watched.has_checked:
             # First get the tokens, then look which keys exist: so no put in between is missed.
-            shard_map: ShardMap = yield LearnMap(timeout_s)
+            shard_map: ShardMap = yield FetchMap(timeout_s)
             stored = [stored_key(self.namespace, key) for key in missing]
             watched.shards = dict(zip(missing, shards_of(stored, len(shard_map.shards)), strict=True))
             shards = sorted(set(watched.shards.values()))
             now = yield tokens_plan(self.manager, ["\0"] * len(shards), shards, timeout_s)
             by_shard = dict(zip(shards, now, strict=True))
             tokens = {key: by_shard[shard] for key, shard in watched.shards.items()}
-        exist = yield Many(operations.EXISTS, missing, self._found, timeout_s=timeout_s)
-        if watched.begun:
+        exist = yield Many(operations.EXISTS, missing, self._exists_flags, timeout_s=timeout_s)
+        if watched.has_checked:
             watched.tokens = tokens
-        watched.begun = True  # keys are only watched if some are missing at the first look
+        watched.has_checked = True  # keys are only watched if some are missing at the first look
         return [key for key, exists in zip(missing, exist, strict=True) if exists]
 
-    def _found(self, call: Call, _: ShardMap) -> list[Any]:
+    def _exists_flags(self, call: Call, _: ShardMap) -> list[Any]:
         if call.failures:
             raise call_error(call, self.manager)
         return list(call.columns()[1])
 
 
-class _Watched:
+class _KeyWatch:
     """The keys to wait for, and how far they were watched."""
 
     def __init__(self) -> None:
-        self.begun = False
+        self.has_checked = False
         """Whether the keys were looked up once."""
         self.shards: dict[Key, int] = {}
         self.tokens: dict[Key, int] | None = None
@@ -112,52 +112,52 @@ class _Watched:
         groups: dict[int, list[Key]] = {}
         for key in missing:
             groups.setdefault(self.shards[key], []).append(key)
-        asked: list[tuple[Key, list[Key]]] = []
+        requested: list[tuple[Key, list[Key]]] = []
         for keys in groups.values():
-            alike = [key for key in keys if type(key) is type(keys[0])]
-            prefix = _beginning(alike)
-            asked.append((prefix, alike) if prefix else (keys[0], keys[:1]))
-        prefixes = [prefix for prefix, _ in asked]
-        since = [min(tokens[key] for key in keys) for _, keys in asked]
+            same_type = [key for key in keys if type(key) is type(keys[0])]
+            prefix = _common_prefix(same_type)
+            requested.append((prefix, same_type) if prefix else (keys[0], keys[:1]))
+        prefixes = [prefix for prefix, _ in requested]
+        since = [min(tokens[key] for key in keys) for _, keys in requested]
 
         def finish(call: Call, _: ShardMap) -> list[Key]:
-            return self._take(call, [keys for _, keys in asked], manager)
+            return self._handle_reply(call, [keys for _, keys in requested], manager)
 
         return watch_plan(prefixes, since, list(groups), finish, timeout_s)
 
-    def _take(self, call: Call, asked: list[list[Key]], manager: str) -> list[Key]:
+    def _handle_reply(self, call: Call, requested: list[list[Key]], manager: str) -> list[Key]:
         """Return the keys that were put, and advance the tokens for the next request."""
         if any(failure.kind != TIMED_OUT for failure in call.failures.values()):
             raise call_error(call, manager)
-        came: list[Key] = []
+        created: list[Key] = []
         gone = False
         versions, values, statuses, _ = call.columns()
-        for place, keys in enumerate(asked):
-            if place in call.failures:
+        for index, keys in enumerate(requested):
+            if index in call.failures:
                 continue
-            gone |= statuses[place] == wire.GONE
-            if values[place] is not None:
-                put = {key for _, kind, key, _ in events_of(values[place], call.keys[place]) if kind == wire.PUT_EVENT}
-                came += [key for key in keys if key in put]
+            gone |= statuses[index] == wire.GONE
+            if values[index] is not None:
+                put = {key for _, kind, key, _ in events_of(values[index], call.keys[index]) if kind == wire.PUT_EVENT}
+                created += [key for key in keys if key in put]
             assert self.tokens is not None
-            self.tokens.update((key, max(self.tokens[key], versions[place])) for key in keys)
+            self.tokens.update((key, max(self.tokens[key], versions[index])) for key in keys)
         if gone:
             self.tokens = None
-        return came
+        return created
 
 
-def _beginning(keys: Sequence[Any]) -> Key:
+def _common_prefix(keys: Sequence[Any]) -> Key:
     """The common prefix of the keys, all of one type."""
     first, last = min(keys), max(keys)
     pairs = enumerate(zip(first, last, strict=False))
-    beginning: Key = first[: next((place for place, (one, other) in pairs if one != other), len(first))]
-    return beginning
+    prefix: Key = first[: next((index for index, (one, other) in pairs if one != other), len(first))]
+    return prefix
 
 
-def patience(timeout_s: Duration | None, usual_s: float) -> float:
+def checked_wait_s(timeout_s: Duration | None, default_s: float) -> float:
     """Return how long to wait. Raises UsageError."""
     if timeout_s is None:
-        return usual_s
+        return default_s
     timeout_s = seconds(timeout_s)
     if not isinstance(timeout_s, int | float) or not timeout_s >= 0:
         raise UsageError(f"timeout_s is {timeout_s!r}, it must be a number of seconds, 0 or more")

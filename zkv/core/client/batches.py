@@ -1,6 +1,6 @@
 """Batches (operations under one identity), tries (the requests that carry them), and operations that wait for a batch.
 
-Operations of small calls are queued in a `Loose`, by node and kind. The next request takes all of them as one batch:
+Operations of small calls are queued in a `OpQueue`, by node and kind. The next request takes all of them as one batch:
 those that were submitted at once, or while earlier ones were under way. A single operation is sent at once, and none
 waits for longer than some milliseconds.
 
@@ -16,20 +16,20 @@ from typing import Any, Final, NamedTuple
 
 from msgpack import ExtType
 
-from zkv.core.client.calls import Answer, Call, Failure
+from zkv.core.client.calls import Call, Failure, OpResult
 from zkv.core.protocol import wire
 
 _DEADLINE_MS: Final = attrgetter("deadline_ms")
 
 
-class Kind(NamedTuple):
+class BatchKind(NamedTuple):
     """What operations of one batch have in common."""
 
     op: int
     ack: int
-    spread: bool
+    any_replica: bool
     """Whether other replicas may answer as well."""
-    patience: int
+    timeout_class: int
     """Magnitude of the calls' timeouts: a batch has one deadline, which must suit all."""
 
 
@@ -41,24 +41,24 @@ class Batch:
 
     __slots__ = (
         "ack",
-        "attempt",
+        "any_replica",
+        "attempts",
         "call",
         "calls",
-        "doubt",
+        "in_doubt",
         "keys",
-        "latest",
-        "left",
+        "latest_attempt",
         "next",
         "number",
         "op",
         "operands",
-        "places",
+        "positions",
+        "remaining",
         "shards",
         "sources",
-        "spread",
         "statuses",
-        "thin",
         "ttls",
+        "under_replicated",
         "values",
         "versions",
         "wire_values",
@@ -68,7 +68,7 @@ class Batch:
         self,
         op: int | bytes,
         ack: int,
-        places: Sequence[int],
+        positions: Sequence[int],
         shards: Sequence[int],
         keys: Sequence[Any],
         wire_values: Sequence[Any] | None,
@@ -78,7 +78,7 @@ class Batch:
         call: Call | None = None,
         calls: Sequence[Call] = (),
         number: int = 0,
-        spread: bool = False,
+        any_replica: bool = False,
     ) -> None:
         self.call = call
         """The call of all operations; None: `calls` has one for each."""
@@ -87,24 +87,24 @@ class Batch:
         self.ack = ack
         self.number = number
         """Identity of a batch of writes; 0 for reads."""
-        self.places = places
+        self.positions = positions
         """Position of each operation in its call."""
         self.shards = shards
         self.keys = keys
         self.wire_values = wire_values
         self.operands = operands
         self.ttls = ttls
-        self.spread = spread
+        self.any_replica = any_replica
         self.next: Batch | None = None
         """The batch to be sent when this one is over, to keep the order of operations."""
-        self.thin = False
+        self.under_replicated = False
         """Whether a try was refused because its shard has too few in-sync copies."""
-        self.attempt = 0
-        self.latest: dict[int, int] = {}
+        self.attempts = 0
+        self.latest_attempt: dict[int, int] = {}
         """index -> newest attempt, for operations that were tried more than once."""
-        self.doubt: set[int] = set()
+        self.in_doubt: set[int] = set()
         """Indices that some try may have done."""
-        self.left: set[int] | None = None
+        self.remaining: set[int] | None = None
         """Indices of open operations; None: all of them, and no try has been answered in part."""
         self.versions: Sequence[int] = ()
         self.values: Sequence[Any] = ()
@@ -112,44 +112,50 @@ class Batch:
         self.sources: Sequence[int] = ()
         """Boot id of the node that answered, by operation."""
 
-    def open(self) -> Sequence[int]:
+    def open_indices(self) -> Sequence[int]:
         """Return the indices of open operations."""
-        return range(len(self.keys)) if self.left is None else sorted(self.left)
+        return range(len(self.keys)) if self.remaining is None else sorted(self.remaining)
 
     @property
-    def over(self) -> bool:
+    def done(self) -> bool:
         """Whether every operation has ended."""
-        return self.left is not None and not self.left
+        return self.remaining is not None and not self.remaining
 
     def owner(self, index: int) -> Call:
         return self.call if self.call is not None else self.calls[index]
 
-    def open_of(self, call: Call) -> Sequence[int]:
+    def open_indices_of(self, call: Call) -> Sequence[int]:
         """Return the indices of the call's open operations."""
-        return self.open() if self.call is call else [index for index in self.open() if self.owner(index) is call]
+        return (
+            self.open_indices()
+            if self.call is call
+            else [index for index in self.open_indices() if self.owner(index) is call]
+        )
 
     def deadline_ms(self) -> float:
         """Return the earliest deadline of the open calls: nothing may be done after its caller was told that it
         failed."""
         if self.call is not None:
             return self.call.deadline_ms
-        if self.left is None:
+        if self.remaining is None:
             nearest_ms: float = min(map(_DEADLINE_MS, self.calls))
             return nearest_ms
-        return min(self.calls[index].deadline_ms for index in self.open())
+        return min(self.calls[index].deadline_ms for index in self.open_indices())
 
     def op_at(self, index: int) -> int:
         return self.op if isinstance(self.op, int) else self.op[index]
 
     def is_latest(self, index: int, attempt: int) -> bool:
         """Whether `attempt` is the newest try of this operation."""
-        return self.latest.get(index, 1) == attempt
+        return self.latest_attempt.get(index, 1) == attempt
 
     # --- answers ---------------------------------------------------------------------------------------------------
 
-    def take_all(self, versions: Sequence[int], values: Sequence[Any] | None, sender: int, ended: list[Call]) -> None:
+    def complete_all(
+        self, versions: Sequence[int], values: Sequence[Any] | None, sender: int, finished: list[Call]
+    ) -> None:
         """Take an answer to the whole batch, with everything done. Calls that end with it are added to `ended`."""
-        self.left = set()
+        self.remaining = set()
         count = len(self.keys)
         if values is None:
             values = (None,) * count
@@ -157,104 +163,104 @@ class Batch:
         if call is not None:
             self.versions, self.values = versions, values
             self.statuses, self.sources = (wire.OK,) * count, (sender,) * count
-            call.open -= 1
-            if not call.open:
-                ended.append(call)
+            call.pending -= 1
+            if not call.pending:
+                finished.append(call)
             return
         make = wire.new_tuple
-        for call, place, version, value in zip(self.calls, self.places, versions, values, strict=True):
-            call.answers[place] = make(Answer, (wire.OK, version, value, sender))
-            call.open -= 1
-            if not call.open:
-                ended.append(call)
+        for call, position, version, value in zip(self.calls, self.positions, versions, values, strict=True):
+            call.results[position] = make(OpResult, (wire.OK, version, value, sender))
+            call.pending -= 1
+            if not call.pending:
+                finished.append(call)
 
     def merge(
         self,
-        current: Try,
+        attempt: Attempt,
         sender: int,
         statuses: bytes,
         versions: Sequence[int],
         values: Sequence[Any] | None,
-        ended: list[Call],
+        finished: list[Call],
     ) -> list[int]:
         """Take the results of one try, one by one (SAFETY 24, 25); returns the indices to be tried again."""
-        self._look_at_each()
-        assert self.left is not None
-        again: list[int] = []
-        for place, index in enumerate(current.indices):
-            if index not in self.left:
+        self._track_individually()
+        assert self.remaining is not None
+        to_retry: list[int] = []
+        for position, index in enumerate(attempt.indices):
+            if index not in self.remaining:
                 continue
-            status = statuses[place]
-            latest = self.is_latest(index, current.attempt)
+            status = statuses[position]
+            latest = self.is_latest(index, attempt.number)
             # A failed condition counts only as the answer to the newest try: that may yet succeed after an older one.
             if status == wire.OK or (status in wire.FAILED and latest):
-                value = None if values is None else values[place]
-                self._settle(index, Answer(status, versions[place], value, sender), ended)
+                value = None if values is None else values[position]
+                self._complete(index, OpResult(status, versions[position], value, sender), finished)
                 continue
             if status not in wire.DEFINITE:
-                self.doubt.add(index)
+                self.in_doubt.add(index)
             if latest:
-                again.append(index)
-        return again
+                to_retry.append(index)
+        return to_retry
 
-    def _look_at_each(self) -> None:
+    def _track_individually(self) -> None:
         """Prepare for operations that end one by one."""
-        if self.left is None:
+        if self.remaining is None:
             count = len(self.keys)
-            self.left = set(range(count))
+            self.remaining = set(range(count))
             if self.call is not None:
                 self.versions, self.values, self.statuses = [0] * count, [None] * count, [0] * count
                 self.sources = [0] * count
 
-    def _settle(self, index: int, answer: Answer, ended: list[Call]) -> None:
-        assert self.left is not None
-        self.left.discard(index)
+    def _complete(self, index: int, result: OpResult, finished: list[Call]) -> None:
+        assert self.remaining is not None
+        self.remaining.discard(index)
         if self.call is None:
             call = self.calls[index]
-            call.answers[self.places[index]] = answer
+            call.results[self.positions[index]] = result
         else:
-            for column, what in zip((self.statuses, self.versions, self.values, self.sources), answer, strict=True):
+            for column, what in zip((self.statuses, self.versions, self.values, self.sources), result, strict=True):
                 column[index] = what  # type: ignore[index]  # they are lists from `_look_at_each` on
-        self._ended(index, ended)
+        self._on_finished(index, finished)
 
-    def fail(self, indices: Sequence[int], failures: Sequence[Failure], ended: list[Call]) -> None:
+    def fail(self, indices: Sequence[int], failures: Sequence[Failure], finished: list[Call]) -> None:
         """End some open operations without an answer. A large call may end with a hundred thousand at once."""
-        self._look_at_each()
-        assert self.left is not None
-        self.left.difference_update(indices)
+        self._track_individually()
+        assert self.remaining is not None
+        self.remaining.difference_update(indices)
         if self.call is not None:
-            self.call.failures.update(zip(map(self.places.__getitem__, indices), failures, strict=True))
+            self.call.failures.update(zip(map(self.positions.__getitem__, indices), failures, strict=True))
             if indices:
-                self._ended(indices[0], ended)
+                self._on_finished(indices[0], finished)
             return
         for index, failure in zip(indices, failures, strict=True):
-            self.calls[index].failures[self.places[index]] = failure
-            self._ended(index, ended)
+            self.calls[index].failures[self.positions[index]] = failure
+            self._on_finished(index, finished)
 
-    def _ended(self, index: int, ended: list[Call]) -> None:
+    def _on_finished(self, index: int, finished: list[Call]) -> None:
         """Note that an operation has ended. With the last one its call ends, too."""
-        if self.call is not None and self.left:
+        if self.call is not None and self.remaining:
             return
         call = self.owner(index)
-        call.open -= 1
-        if not call.open:
-            ended.append(call)
+        call.pending -= 1
+        if not call.pending:
+            finished.append(call)
 
 
-class Try:
+class Attempt:
     """One request under way."""
 
-    __slots__ = ("attempt", "batch", "hedged", "indices", "kind", "large", "offset_ms", "op", "sent_ms", "timeout_ms")
+    __slots__ = ("batch", "hedged", "indices", "kind", "large", "number", "offset_ms", "op", "sent_ms", "timeout_ms")
 
     def __init__(
-        self, batch: Batch, op: int | bytes, indices: Sequence[int], attempt: int, kind: Kind | None = None
+        self, batch: Batch, op: int | bytes, indices: Sequence[int], attempt: int, kind: BatchKind | None = None
     ) -> None:
         self.batch = batch
         self.op = op
         """That of the batch, unless another replica is asked."""
         self.indices = indices
         """A range stands for the whole batch."""
-        self.attempt = attempt
+        self.number = attempt
         self.kind = kind
         """Set if the operations are those of small calls."""
         self.hedged = False
@@ -266,24 +272,28 @@ class Try:
         self.offset_ms = 0.0
         """By how much the node's clock was thought to be ahead when this was sent."""
 
-    def doubt(self) -> None:
+    def mark_in_doubt(self) -> None:
         """Note that the try was sent and not answered: it may be done, now or later."""
-        self.batch.doubt.update(self.indices)
+        self.batch.in_doubt.update(self.indices)
 
     def still_open(self) -> list[int]:
         """Return the indices that are open and have no newer try."""
-        left, is_latest = self.batch.left, self.batch.is_latest
-        return [index for index in self.indices if (left is None or index in left) and is_latest(index, self.attempt)]
+        remaining, is_latest = self.batch.remaining, self.batch.is_latest
+        return [
+            index
+            for index in self.indices
+            if (remaining is None or index in remaining) and is_latest(index, self.number)
+        ]
 
 
-class Loose:
+class OpQueue:
     """Operations that are queued for the next request to their node, as columns."""
 
-    __slots__ = ("calls", "keys", "operands", "places", "shards", "ttls", "values")
+    __slots__ = ("calls", "keys", "operands", "positions", "shards", "ttls", "values")
 
     def __init__(self) -> None:
         self.calls: list[Call] = []
-        self.places: list[int] = []
+        self.positions: list[int] = []
         self.shards: list[int] = []
         self.keys: list[Any] = []
         self.values: list[Any] = []
@@ -293,36 +303,36 @@ class Loose:
     def __len__(self) -> int:
         return len(self.calls)
 
-    def add(self, call: Call, place: int, shard: int) -> None:
+    def add(self, call: Call, position: int, shard: int) -> None:
         self.calls.append(call)
-        self.places.append(place)
+        self.positions.append(position)
         self.shards.append(shard)
-        self.keys.append(call.keys[place])
+        self.keys.append(call.keys[position])
         if call.values is not None:
-            self.values.append(call.values[place])
+            self.values.append(call.values[position])
         if call.operands is not None:
-            self.operands.append(call.operands[place])
-        self.ttls.append(0 if call.ttls is None else call.ttls[place])
+            self.operands.append(call.operands[position])
+        self.ttls.append(0 if call.ttls is None else call.ttls[position])
 
-    def take(self, most: int, most_bytes: int) -> Loose:
+    def take(self, max_ops: int, max_bytes: int) -> OpQueue:
         """Remove and return the first operations that fit into one batch."""
-        first = Loose()
+        first = OpQueue()
         if not self.calls:
             return first
-        sized = self.values if self.values and not are_small(self.values, most_bytes // most) else None
-        taken = len(next(cut(range(len(self)), sized, most, most_bytes)))
+        sized = self.values if self.values and not are_small(self.values, max_bytes // max_ops) else None
+        taken = len(next(split_batches(range(len(self)), sized, max_ops, max_bytes)))
         for name in self.__slots__:
             column = getattr(self, name)
             setattr(first, name, column[:taken])
             del column[:taken]
         return first
 
-    def of_open_calls(self) -> Loose:
+    def without_finished_calls(self) -> OpQueue:
         """Return the operations whose calls are open."""
-        kept = Loose()
-        for call, place, shard in zip(self.calls, self.places, self.shards, strict=True):
-            if call.open:
-                kept.add(call, place, shard)
+        kept = OpQueue()
+        for call, position, shard in zip(self.calls, self.positions, self.shards, strict=True):
+            if call.pending:
+                kept.add(call, position, shard)
         return kept
 
 
@@ -334,18 +344,20 @@ def picker(chosen: Sequence[int]) -> Callable[[Sequence[Any]], Sequence[Any]]:
     return itemgetter(*chosen)
 
 
-def cut(positions: Sequence[int], values: Sequence[Any] | None, most: int, most_bytes: int) -> Iterator[Sequence[int]]:
+def split_batches(
+    positions: Sequence[int], values: Sequence[Any] | None, max_ops: int, max_bytes: int
+) -> Iterator[Sequence[int]]:
     """Cut `positions` into batches of at most `most` operations, and of `most_bytes` unless one value is larger.
     `values`: None if all of them are so small that their number alone counts."""
     if values is None:
-        for start in range(0, len(positions), most):
-            yield positions[start : start + most]
+        for start in range(0, len(positions), max_ops):
+            yield positions[start : start + max_ops]
         return
     batch: list[int] = []
     size = 0
     for position in positions:
         length = _size(values[position])
-        if batch and (len(batch) == most or size + length > most_bytes):
+        if batch and (len(batch) == max_ops or size + length > max_bytes):
             yield batch
             batch, size = [], 0
         batch.append(position)

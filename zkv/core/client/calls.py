@@ -42,13 +42,13 @@ DENIED: Final = "denied"
 """The secret is missing, wrong, or does not allow this."""
 UNSUPPORTED: Final = "unsupported"
 """The cluster lacks a feature, or does not speak this client's protocol."""
-HELPLESS: Final = "helpless"
+OUT_OF_DESCRIPTORS: Final = "helpless"
 """This process can open no more connections."""
 GONE: Final = "gone"
 """The whole cluster is gone; there may be another in its place."""
 
 
-class Answer(NamedTuple):
+class OpResult(NamedTuple):
     """The answer to one operation."""
 
     status: int
@@ -69,15 +69,15 @@ class Call:
 
     __slots__ = (
         "ack",
-        "answers",
         "batches",
         "count",
         "deadline_ms",
         "failures",
         "keys",
         "op",
-        "open",
         "operands",
+        "pending",
+        "results",
         "shards",
         "started_ms",
         "ttls",
@@ -114,12 +114,12 @@ class Call:
         self.ack = ack
         """When writes are acknowledged: one of `wire.ACK_…`."""
         self.count = len(keys)
-        self.open = 1
+        self.pending = 1
         """Number of missing parts: the call itself until it is routed, then its own batches, and its operations in
         shared batches."""
         self.batches: list[Batch] = []
         """Batches that have operations of this call."""
-        self.answers: dict[int, Answer] = {}
+        self.results: dict[int, OpResult] = {}
         """Place -> answer, for operations in shared batches."""
         self.failures: dict[int, Failure] = {}
         """Place -> failure."""
@@ -131,7 +131,7 @@ class Call:
     @property
     def done(self) -> bool:
         """Whether every operation has ended."""
-        return not self.open
+        return not self.pending
 
     @property
     def failure(self) -> Failure | None:
@@ -145,7 +145,7 @@ class Call:
         return self.failures[min(self.failures)]._replace(unknown=unknown)
 
     @property
-    def in_vain(self) -> bool:
+    def can_resubmit(self) -> bool:
         """Whether the cluster is gone and nothing of the call can have been done, so that another cluster may be
         asked."""
         return len(self.failures) >= self.count and all(
@@ -155,36 +155,36 @@ class Call:
     def columns(self) -> tuple[Sequence[int], Sequence[Any], Sequence[int], Sequence[int]]:
         """(versions, values, statuses, boot ids of the nodes that answered) in the order of the operations; zeros and
         None where one failed."""
-        if len(self.batches) == 1 and not self.answers:
+        if len(self.batches) == 1 and not self.results:
             batch = self.batches[0]
-            if batch.call is self and len(batch.places) == self.count:
+            if batch.call is self and len(batch.positions) == self.count:
                 return batch.versions, batch.values, batch.statuses, batch.sources
         own = [batch for batch in self.batches if batch.call is self]
-        if own and sum(len(batch.places) for batch in own) == self.count:
+        if own and sum(len(batch.positions) for batch in own) == self.count:
             return _in_order(own)
         versions, statuses, sources = [0] * self.count, [0] * self.count, [0] * self.count
         values: list[Any] = [None] * self.count
         for batch in own:
-            columns = (batch.places, batch.versions, batch.values, batch.statuses, batch.sources)
-            for place, *answer in zip(*columns, strict=True):
-                versions[place], values[place], statuses[place], sources[place] = answer
-        for place, (status, version, value, source) in self.answers.items():
-            versions[place], values[place], statuses[place], sources[place] = version, value, status, source
+            columns = (batch.positions, batch.versions, batch.values, batch.statuses, batch.sources)
+            for position, *result in zip(*columns, strict=True):
+                versions[position], values[position], statuses[position], sources[position] = result
+        for position, (status, version, value, source) in self.results.items():
+            versions[position], values[position], statuses[position], sources[position] = version, value, status, source
         return versions, values, statuses, sources
 
-    def answer(self) -> Answer:
+    def single_result(self) -> OpResult:
         """The answer of a call of one operation that did not fail."""
-        if self.answers:
-            return self.answers[0]
+        if self.results:
+            return self.results[0]
         versions, values, statuses, sources = self.columns()
-        return Answer(statuses[0], versions[0], values[0], sources[0])
+        return OpResult(statuses[0], versions[0], values[0], sources[0])
 
 
 def _in_order(batches: Sequence[Batch]) -> tuple[Sequence[Any], Sequence[Any], Sequence[Any], Sequence[Any]]:
     """The columns of batches that hold all operations of a call, in the order of the call. The loops run in C, since
     all operations of large calls pass here."""
-    places = list(chain.from_iterable(batch.places for batch in batches))
-    in_order = itemgetter(*sorted(range(len(places)), key=places.__getitem__))  # quick: they ascend in each batch
+    positions = list(chain.from_iterable(batch.positions for batch in batches))
+    in_order = itemgetter(*sorted(range(len(positions)), key=positions.__getitem__))  # quick: they ascend in each batch
 
     def column(name: str) -> Any:
         return in_order(list(chain.from_iterable(map(attrgetter(name), batches))))

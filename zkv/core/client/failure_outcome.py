@@ -8,27 +8,27 @@ from zkv.core import operations
 from zkv.core.client.batches import Batch
 from zkv.core.client.calls import NOT_FORMED, TIMED_OUT, UNAVAILABLE, UNREACHABLE, Call, Failure
 from zkv.core.shardmap import DEAD, UP, ShardMap
-from zkv.errors import NOBODY
+from zkv.errors import NOT_LISTENING
 
 
-def in_doubt(batch: Batch, under_way: Mapping[Batch, Set[int]]) -> Set[int]:
+def in_doubt(batch: Batch, in_flight: Mapping[Batch, Set[int]]) -> Set[int]:
     """Indices of operations that may have been done, if they have no answer: a try was sent and not definitely refused.
 
     `under_way`: batch -> indices of tries that have not been answered.
     """
     if not batch.number:
         return frozenset()  # reads change nothing
-    maybe = batch.doubt | under_way.get(batch, frozenset())
+    maybe = batch.in_doubt | in_flight.get(batch, frozenset())
     return maybe if isinstance(batch.op, int) else {index for index in maybe if batch.op[index] in operations.WRITES}
 
 
-def unrouted(call: Call, *, greeted: bool, mapped: bool) -> Failure:
+def unrouted(call: Call, *, welcomed: bool, mapped: bool) -> Failure:
     """The failure of a call whose deadline passed before it was routed. `greeted`: the manager has answered; `mapped`:
     there was a map, but no time to send the call."""
     waited = _after(call)
     if mapped:
         return Failure(TIMED_OUT, f"it was not sent {waited}: this process was paused, or busy", unknown=False)
-    if not greeted:
+    if not welcomed:
         return Failure(UNREACHABLE, f"whatever listens there has said nothing {waited}", unknown=False)
     return Failure(NOT_FORMED, f"the cluster has not formed {waited}", unknown=False)
 
@@ -51,11 +51,11 @@ def expired(
     if all(state_of(shard_map, boot) != UP for boot in entry.replicas):
         names = ", ".join(map(shard_map.name_of, entry.replicas))
         kind, text = UNAVAILABLE, f"no copy of shard {shard} is reachable {waited}; {names} held it"
-    elif batch is not None and batch.thin:
+    elif batch is not None and batch.under_replicated:
         kind, text = UNAVAILABLE, f"too few in-sync copies to take a write {waited} (min_in_sync)"
     elif absence is not None:
         name, endpoint = shard_map.name_of(entry.primary), shard_map.endpoint_of(entry.primary)
-        problem = "refuses connections" if absence == NOBODY else "cannot be reached"
+        problem = "refuses connections" if absence == NOT_LISTENING else "cannot be reached"
         text = f"no answer {waited}: {name} {problem} at {endpoint} ({absence})"
     elif silent:
         text = f"{shard_map.name_of(entry.primary)} gives no sign of life {waited}"
@@ -66,22 +66,22 @@ def located(kind: str, text: str, shard: int, batch: Batch | None, shard_map: Sh
     """A failure that says where and how often the operation was tried."""
     member = shard_map.members.get(shard_map.shards[shard].primary)
     endpoint = "" if member is None else member.endpoint
-    return Failure(kind, text, unknown, shard, endpoint, 0 if batch is None else batch.attempt)
+    return Failure(kind, text, unknown, shard, endpoint, 0 if batch is None else batch.attempts)
 
 
-def hopeless_shards(shard_map: ShardMap) -> dict[int, str]:
+def unavailable_shards(shard_map: ShardMap) -> dict[int, str]:
     """Shards for which waiting is useless, and why."""
-    why = {}
+    reasons = {}
     dead = {boot for boot, member in shard_map.members.items() if member.state == DEAD}
-    kept = {boot for boot in dead if shard_map.members[boot].disk}
+    with_disk = {boot for boot in dead if shard_map.members[boot].disk}
     for shard, entry in enumerate(shard_map.shards):
         if entry.withheld:
-            why[shard] = f"the operator's placement names no holder for shard {shard}; its data is kept"
+            reasons[shard] = f"the operator's placement names no holder for shard {shard}; its data is kept"
         elif dead.issuperset(entry.replicas):
-            disks = sorted(shard_map.members[boot].name for boot in entry.replicas if boot in kept)
+            disks = sorted(shard_map.members[boot].name for boot in entry.replicas if boot in with_disk)
             rest = f"its keys were on the disks of {', '.join(disks)}" if disks else "its keys are lost"
-            why[shard] = f"every node that held shard {shard} is dead; {rest}"
-    return why
+            reasons[shard] = f"every node that held shard {shard} is dead; {rest}"
+    return reasons
 
 
 def state_of(shard_map: ShardMap, boot: int) -> int:

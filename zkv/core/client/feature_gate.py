@@ -15,12 +15,12 @@ class FeatureGate:
 
     def __init__(self) -> None:
         self.closed_ops = frozenset(operations.FEATURE_OF)
-        self._heard_ms = float("-inf")
+        self._learned_ms = float("-inf")
 
     def learn(self, enabled: frozenset[str], now_ms: float) -> None:
         """Take the enabled features from the WELCOME of a cluster that has formed."""
         self.closed_ops = frozenset(op for op, feature in operations.FEATURE_OF.items() if feature not in enabled)
-        self._heard_ms = now_ms
+        self._learned_ms = now_ms
 
     def missing(self, call: Call) -> str | None:
         """Return a feature that the call needs and that is not known to be enabled, or None."""
@@ -29,7 +29,7 @@ class FeatureGate:
 
     def refusal(self, call: Call, feature: str) -> Failure | None:
         """Return the failure of a call that needs a missing feature, or None while the manager has to be asked."""
-        if self._heard_ms < call.started_ms:
+        if self._learned_ms < call.started_ms:
             return None
         text = (
             f"this operation needs the feature {feature!r}, which the cluster has not enabled: upgrade all of its "

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from zkv.core.client.batches import Kind, Loose, Try
+from zkv.core.client.batches import Attempt, BatchKind, OpQueue
 from zkv.core.transport.rtt import RoundTrip
 
 CLOCK_DRIFT: Final = 0.1
@@ -30,16 +30,16 @@ class Link:
     __slots__ = (
         "clock_ms",
         "hello_ms",
+        "in_flight",
+        "last_large",
         "late",
         "latency_ms",
-        "loose",
         "offset_ms",
         "passed_over",
         "pinged_ms",
         "queue",
         "round_trip",
-        "tries",
-        "worked",
+        "small_ops",
     )
 
     def __init__(self) -> None:
@@ -56,16 +56,16 @@ class Link:
         """Smoothed time of a read that any replica may answer; None: not known yet."""
         self.passed_over = 0
         """Reads that went elsewhere since its latency was last measured."""
-        self.queue: list[Try] = []
-        self.loose: dict[Kind, Loose] = {}
+        self.queue: list[Attempt] = []
+        self.small_ops: dict[BatchKind, OpQueue] = {}
         """Operations of small calls that wait for the next request."""
-        self.tries: dict[int, Try] = {}
+        self.in_flight: dict[int, Attempt] = {}
         """Request number -> try under way."""
-        self.late: dict[int, Try] = {}
+        self.late: dict[int, Attempt] = {}
         """Request number -> try that was given up. Its answer counts if it still comes."""
         self.round_trip = RoundTrip()
         """The round trip to the node."""
-        self.worked = (float("inf"), 0.0)
+        self.last_large = (float("inf"), 0.0)
         """(when it was sent, when it was answered) of the large try that was answered last."""
 
     @property
@@ -76,35 +76,37 @@ class Link:
     @property
     def waiting(self) -> bool:
         """Whether operations wait to be sent."""
-        return bool(self.queue or self.loose)
+        return bool(self.queue or self.small_ops)
 
     def load(self) -> int:
         """Operations under way or waiting."""
-        return sum(len(one.indices) for one in (*self.tries.values(), *self.queue)) + sum(map(len, self.loose.values()))
+        return sum(len(one.indices) for one in (*self.in_flight.values(), *self.queue)) + sum(
+            map(len, self.small_ops.values())
+        )
 
-    def asked(self, request: int) -> Try | None:
+    def attempt_for(self, request: int) -> Attempt | None:
         """Return the try that an answer is for; None if it is unknown, or was answered before."""
-        return self.tries.get(request) or self.late.get(request)
+        return self.in_flight.get(request) or self.late.get(request)
 
-    def answered(self, request: int) -> None:
+    def remove_attempt(self, request: int) -> None:
         """Forget a try that was answered."""
-        if self.tries.pop(request, None) is None:
+        if self.in_flight.pop(request, None) is None:
             self.late.pop(request, None)
 
-    def give_up(self, request: int) -> Try:
+    def mark_late(self, request: int) -> Attempt:
         """Count a try as late."""
-        attempt = self.late[request] = self.tries.pop(request)
+        attempt = self.late[request] = self.in_flight.pop(request)
         if len(self.late) > LATE_LIMIT:
             del self.late[next(iter(self.late))]
         return attempt
 
-    def patience_ms(self, one: Try) -> float:
+    def expiry_ms(self, attempt: Attempt) -> float:
         """Return when a try times out. A node executes the large ones of a client in their order, and those of others
         in between. So the timeout of a large try begins anew when one that was sent before it is answered."""
-        sent_ms, answered_ms = self.worked
-        return (answered_ms if one.large and sent_ms <= one.sent_ms else one.sent_ms) + one.timeout_ms
+        sent_ms, replied_ms = self.last_large
+        return (replied_ms if attempt.large and sent_ms <= attempt.sent_ms else attempt.sent_ms) + attempt.timeout_ms
 
-    def hear_clock(self, sent_ms: float, node_ms: float, now_ms: float) -> None:
+    def record_clock(self, sent_ms: float, node_ms: float, now_ms: float) -> None:
         """Estimate the node's clock from a round trip. The estimate errs on the late side, so that the node drops no
         work that is in time. If the message was delayed on its way, the estimate is bad, and replaces no better one;
         unless the better one is refuted, because a machine has slept."""
@@ -116,7 +118,7 @@ class Link:
         ):
             self.offset_ms, self.clock_ms = offset_ms, sent_ms
 
-    def doubt_clock(self, now_ms: float) -> None:
+    def assume_max_drift(self, now_ms: float) -> None:
         """The node has refused a request as late: perhaps the clocks have drifted apart as far as they can."""
         if self.offset_ms is not None:
             self.offset_ms, self.clock_ms = self._drifted_ms(self.offset_ms, now_ms), now_ms
@@ -124,7 +126,7 @@ class Link:
     def _drifted_ms(self, offset_ms: float, at_ms: float) -> float:
         return offset_ms + CLOCK_DRIFT * (at_ms - self.clock_ms)
 
-    def hear_latency(self, latency_ms: float) -> None:
+    def record_latency(self, latency_ms: float) -> None:
         """Note how long a read took, or has been waiting."""
         self.passed_over = 0
         if self.latency_ms is None or latency_ms > self.latency_ms:

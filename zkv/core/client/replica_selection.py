@@ -20,30 +20,30 @@ from zkv.core.client.links import Link
 
 PROBE_EVERY: Final = 200
 HEDGE_SHARE: Final = 0.05
-HEDGE_TIMES: Final = 3.0
+HEDGE_FACTOR: Final = 3.0
 """A read is late after this many times the usual latency."""
 HEDGE_MIN_MS: Final = 0.5
 HEDGE_BURST: Final = 20.0
 """Most hedges that may be saved up."""
-USUAL_STEP: Final = 0.05
+MEDIAN_STEP: Final = 0.05
 UNKNOWN_MS: Final = 0.0
 """Latency assumed for a node that was never asked: it is tried first."""
 
 
-class Chooser:
+class ReplicaSelector:
     """Choices among replicas, for one client."""
 
     def __init__(self, rng: random.Random, *, sticky: int | None) -> None:
         self.rng = rng
         self.sticky = sticky
         """A number by which this client always prefers the same replica of a shard, while that answers; None: no."""
-        self.usual_ms: float | None = None
+        self.median_ms: float | None = None
         """Median of the latencies of reads, estimated by small steps (Robbins & Monro, 1951)."""
-        self._hedges = 1.0
+        self._hedge_tokens = 1.0
         self._scores: dict[int, float] = {}
         self._loads: dict[int, int] = {}
 
-    def begin(self) -> None:
+    def reset_loads(self) -> None:
         """Forget the loads that were seen in the former turn."""
         self._scores.clear()
         self._loads.clear()
@@ -55,13 +55,13 @@ class Chooser:
             return usable[0]
         if self.sticky is not None:
             return usable[(self.sticky + shard) % len(usable)]
-        best, least = usable[0], float("inf")
+        best, best_score = usable[0], float("inf")
         for boot in self.rng.sample(usable, len(usable)):
             score = self._scores.get(boot)
             if score is None:
                 score = self._score(boot, links)
-            if score < least:
-                best, least = boot, score
+            if score < best_score:
+                best, best_score = boot, score
         self._loads[best] += 1
         del self._scores[best]
         for boot in usable:
@@ -85,25 +85,25 @@ class Chooser:
 
     # --- hedging ---------------------------------------------------------------------------------------------------
 
-    def asked(self, operations: int) -> None:
+    def earn_hedges(self, operations: int) -> None:
         """Note that reads were sent for the first time, which adds to the budget."""
-        self._hedges = min(HEDGE_BURST, self._hedges + HEDGE_SHARE * operations)
+        self._hedge_tokens = min(HEDGE_BURST, self._hedge_tokens + HEDGE_SHARE * operations)
 
-    def heard(self, latency_ms: float) -> None:
+    def record_latency(self, latency_ms: float) -> None:
         """Note the latency of a read."""
-        if self.usual_ms is None:
-            self.usual_ms = latency_ms
+        if self.median_ms is None:
+            self.median_ms = latency_ms
         else:
-            self.usual_ms *= 1 + USUAL_STEP if latency_ms > self.usual_ms else 1 - USUAL_STEP
+            self.median_ms *= 1 + MEDIAN_STEP if latency_ms > self.median_ms else 1 - MEDIAN_STEP
 
     @property
-    def late_ms(self) -> float:
+    def hedge_delay_ms(self) -> float:
         """After how long a read is late enough for a hedge."""
-        return float("inf") if self.usual_ms is None else max(HEDGE_MIN_MS, HEDGE_TIMES * self.usual_ms)
+        return float("inf") if self.median_ms is None else max(HEDGE_MIN_MS, HEDGE_FACTOR * self.median_ms)
 
-    def may_hedge(self, operations: int) -> bool:
+    def take_hedges(self, operations: int) -> bool:
         """Return whether the budget allows these hedges, and charge it."""
-        if self._hedges < operations:
+        if self._hedge_tokens < operations:
             return False
-        self._hedges -= operations
+        self._hedge_tokens -= operations
         return True

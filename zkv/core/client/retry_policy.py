@@ -21,7 +21,7 @@ RETRIES_PER_S: Final = 50.0
 RETRY_BURST: Final = 100.0
 
 
-def pause_ms(attempt: int, rng: random.Random, hint_ms: float = 0) -> float:
+def backoff_ms(attempt: int, rng: random.Random, hint_ms: float = 0) -> float:
     """How long to wait after a try that was refused."""
     own_ms = min(BACKOFF_MS * 2.0 ** min(attempt - 1, 10), BACKOFF_MAX_MS)
     return max(own_ms, 2 * min(hint_ms, HINT_MAX_MS)) * rng.uniform(0.5, 1.0)
@@ -34,7 +34,7 @@ class RetryBudget:
         self._tokens = RETRY_BURST
         self._earned_ms: float | None = None
 
-    def first_try(self) -> None:
+    def on_first_attempt(self) -> None:
         """Note that a request is sent for the first time."""
         if self._tokens < RETRY_BURST:
             self._tokens = min(RETRY_BURST, self._tokens + RETRY_SHARE)

@@ -13,12 +13,12 @@ from collections.abc import Sequence
 from typing import Final
 
 from zkv.core import operations
-from zkv.core.client.batches import Batch, Kind, Loose, Try, are_small, cut, picker
+from zkv.core.client.batches import Attempt, Batch, BatchKind, OpQueue, are_small, picker, split_batches
 from zkv.core.client.calls import Call
 from zkv.core.client.failure_outcome import state_of
 from zkv.core.client.links import Link
-from zkv.core.client.replica_selection import Chooser
-from zkv.core.client.state import Common
+from zkv.core.client.replica_selection import ReplicaSelector
+from zkv.core.client.state import ClientState
 from zkv.core.protocol import wire
 from zkv.core.shardmap import UP, shard_of, shards_of
 
@@ -31,12 +31,12 @@ SMALL_OPS: Final = 64
 """A call of at most so many operations shares batches with others."""
 
 
-class Routing:
+class Router:
     """Queues the operations of one client for their nodes."""
 
-    def __init__(self, common: Common, rng: random.Random, *, sticky: bool) -> None:
-        self.common = common
-        self.chooser = Chooser(rng, sticky=common.client if sticky else None)
+    def __init__(self, state: ClientState, rng: random.Random, *, sticky: bool) -> None:
+        self.state = state
+        self.selector = ReplicaSelector(rng, sticky=state.client if sticky else None)
         self.primaries: list[int] = []
         """The primary of each shard."""
         self._readers: dict[int, Sequence[int]] = {}
@@ -47,41 +47,43 @@ class Routing:
 
     def follow_map(self) -> None:
         """Use a new map."""
-        self.primaries = [shard.primary for shard in self.common.map.shards]
+        self.primaries = [shard.primary for shard in self.state.map.shards]
         self._readers.clear()
-        self.chooser.begin()
+        self.selector.reset_loads()
 
     # --- calls -----------------------------------------------------------------------------------------------------
 
     def route(self, call: Call) -> None:
         """Queue the operations of a call."""
         if isinstance(call.op, bytes) or call.count > SMALL_OPS or call.shards is not None:
-            self._route_alone(call)
+            self._route_own_batches(call)
         else:
-            call.open += call.count
-            for place, key in enumerate(call.keys):
-                self.add_loose(call, place, shard_of(key, len(self.primaries)))
+            call.pending += call.count
+            for position, key in enumerate(call.keys):
+                self.queue_small_op(call, position, shard_of(key, len(self.primaries)))
 
-    def add_loose(self, call: Call, place: int, shard: int) -> None:
+    def queue_small_op(self, call: Call, position: int, shard: int) -> None:
         """Queue one operation of a small call for the next request to its node."""
         op = call.op
         assert isinstance(op, int)
-        spread = op in operations.REPLICA_READS
-        if spread:
+        any_replica = op in operations.REPLICA_READS
+        if any_replica:
             boot = self._any_replica(shard)
-            op = self._read_at(boot, shard, op)
+            op = self._read_op_for(boot, shard, op)
         else:
             boot = self.primaries[shard]
-        kind = wire.new_tuple(Kind, (op, call.ack, spread, int(call.deadline_ms - call.started_ms).bit_length()))
-        link = self.common.links.get(boot)
+        kind = wire.new_tuple(
+            BatchKind, (op, call.ack, any_replica, int(call.deadline_ms - call.started_ms).bit_length())
+        )
+        link = self.state.links.get(boot)
         if link is None:
-            link = self.common.links[boot] = Link()
-        loose = link.loose.get(kind)
-        if loose is None:
-            loose = link.loose[kind] = Loose()
-        loose.add(call, place, shard)
+            link = self.state.links[boot] = Link()
+        queued = link.small_ops.get(kind)
+        if queued is None:
+            queued = link.small_ops[kind] = OpQueue()
+        queued.add(call, position, shard)
 
-    def _route_alone(self, call: Call) -> None:
+    def _route_own_batches(self, call: Call) -> None:
         """Cut a call into batches of its own, by node."""
         op, keys, values, operands, ttls = call.op, call.keys, call.values, call.operands, call.ttls
         shards = shards_of(keys, len(self.primaries)) if call.shards is None else call.shards
@@ -89,7 +91,7 @@ class Routing:
         if op in operations.REPLICA_READS:
             for position, shard in enumerate(shards):
                 boot = self._any_replica(shard)
-                by_target[boot, self._read_at(boot, shard, op)].append(position)
+                by_target[boot, self._read_op_for(boot, shard, op)].append(position)
         else:
             primaries = list(map(self.primaries.__getitem__, shards))
             add_to = {primary: by_target[primary, op].append for primary in dict.fromkeys(primaries)}
@@ -101,7 +103,7 @@ class Routing:
         sized = None if values is None or are_small(values, BATCH_BYTES // BATCH_OPS) else values
         for (target, target_op), positions in by_target.items():
             last: Batch | None = None
-            for chosen in cut(positions, sized, BATCH_OPS, BATCH_BYTES):
+            for chosen in split_batches(positions, sized, BATCH_OPS, BATCH_BYTES):
                 whole = len(chosen) == len(keys)
                 pick = (lambda column: column) if whole else picker(chosen)
                 batch = Batch(
@@ -114,47 +116,47 @@ class Routing:
                     None if operands is None else pick(operands),
                     None if ttls is None else pick(ttls),
                     call=call,
-                    spread=op in operations.REPLICA_READS,
+                    any_replica=op in operations.REPLICA_READS,
                 )
-                self.enter(batch)
-                call.open += 1
+                self.register(batch)
+                call.pending += 1
                 if last is None or not ordered:
                     self._queue(batch, target, batch.op, range(len(chosen)))
                 else:
                     last.next = batch
                 last = batch
 
-    def gather(self, link: Link, kind: Kind) -> Try | None:
+    def gather(self, link: Link, kind: BatchKind) -> Attempt | None:
         """Make a batch of queued operations of small calls; None if all their calls have ended."""
-        loose = link.loose[kind]
-        for call in loose.calls:
-            if not call.open:
-                loose = link.loose[kind] = loose.of_open_calls()
+        queued = link.small_ops[kind]
+        for call in queued.calls:
+            if not call.pending:
+                queued = link.small_ops[kind] = queued.without_finished_calls()
                 break
-        count = len(loose.calls)
-        large = loose.values and count > 1 and not are_small(loose.values, BATCH_BYTES // BATCH_OPS)
+        count = len(queued.calls)
+        large = queued.values and count > 1 and not are_small(queued.values, BATCH_BYTES // BATCH_OPS)
         if count > BATCH_OPS or large:
-            loose = loose.take(BATCH_OPS, BATCH_BYTES)
-        if loose is link.loose[kind] or not link.loose[kind]:
-            del link.loose[kind]
-        if not loose.calls:
+            queued = queued.take(BATCH_OPS, BATCH_BYTES)
+        if queued is link.small_ops[kind] or not link.small_ops[kind]:
+            del link.small_ops[kind]
+        if not queued.calls:
             return None
         batch = Batch(
             kind.op,
             kind.ack,
-            loose.places,
-            loose.shards,
-            loose.keys,
-            loose.values or None,
-            loose.operands or None,
-            loose.ttls if any(loose.ttls) else None,
-            calls=loose.calls,
-            spread=kind.spread,
+            queued.positions,
+            queued.shards,
+            queued.keys,
+            queued.values or None,
+            queued.operands or None,
+            queued.ttls if any(queued.ttls) else None,
+            calls=queued.calls,
+            any_replica=kind.any_replica,
         )
-        self.enter(batch)
-        return self._new_try(batch, kind.op, range(len(loose.calls)), kind)
+        self.register(batch)
+        return self._new_attempt(batch, kind.op, range(len(queued.calls)), kind)
 
-    def enter(self, batch: Batch) -> None:
+    def register(self, batch: Batch) -> None:
         """Give a batch its identity, and add it to its calls."""
         op = batch.op
         if op in operations.WRITES if isinstance(op, int) else not operations.WRITES.isdisjoint(op):
@@ -172,9 +174,9 @@ class Routing:
         """End a batch without open operations: the watermark may rise, and the next batch may be sent."""
         self.open_writes.pop(batch.number, None)
         batch.calls = ()  # breaks a reference cycle, so that the memory is free at once
-        follower, batch.next = batch.next, None
-        if follower is not None and not follower.over:
-            self.retry(follower, follower.open())
+        successor, batch.next = batch.next, None
+        if successor is not None and not successor.done:
+            self.retry(successor, successor.open_indices())
 
     # --- tries -----------------------------------------------------------------------------------------------------
 
@@ -187,28 +189,30 @@ class Routing:
         for primary, chosen in by_primary.items():
             self._queue(batch, primary, op, chosen)
 
-    def _queue(self, batch: Batch, boot: int, op: int | bytes, indices: Sequence[int]) -> Try:
-        one = self._new_try(batch, op, indices)
-        self.common.links.setdefault(boot, Link()).queue.append(one)
-        return one
+    def _queue(self, batch: Batch, boot: int, op: int | bytes, indices: Sequence[int]) -> Attempt:
+        attempt = self._new_attempt(batch, op, indices)
+        self.state.links.setdefault(boot, Link()).queue.append(attempt)
+        return attempt
 
-    def _new_try(self, batch: Batch, op: int | bytes, indices: Sequence[int], kind: Kind | None = None) -> Try:
-        batch.attempt += 1
-        if batch.attempt > 1:
-            batch.latest.update(dict.fromkeys(indices, batch.attempt))
+    def _new_attempt(
+        self, batch: Batch, op: int | bytes, indices: Sequence[int], kind: BatchKind | None = None
+    ) -> Attempt:
+        batch.attempts += 1
+        if batch.attempts > 1:
+            batch.latest_attempt.update(dict.fromkeys(indices, batch.attempts))
         whole = len(indices) == len(batch.keys)
-        return Try(batch, op, range(len(indices)) if whole else indices, batch.attempt, kind)
+        return Attempt(batch, op, range(len(indices)) if whole else indices, batch.attempts, kind)
 
-    def put_elsewhere(self, link: Link) -> None:
+    def reroute_small_ops(self, link: Link) -> None:
         """Move queued operations of small calls from this node to the present primaries."""
-        waiting, link.loose = link.loose, {}
-        for loose in waiting.values():
-            self._add_again(loose)
+        waiting, link.small_ops = link.small_ops, {}
+        for queued in waiting.values():
+            self._requeue(queued)
 
-    def _add_again(self, loose: Loose) -> None:
-        for call, place, shard in zip(loose.calls, loose.places, loose.shards, strict=True):
-            if call.open:
-                self.add_loose(call, place, shard)
+    def _requeue(self, queued: OpQueue) -> None:
+        for call, position, shard in zip(queued.calls, queued.positions, queued.shards, strict=True):
+            if call.pending:
+                self.queue_small_op(call, position, shard)
 
     # --- reads that any replica may answer -------------------------------------------------------------------------
 
@@ -216,41 +220,45 @@ class Routing:
         """Boot id of the replica that a read is sent to."""
         readers = self._readers.get(shard)
         if readers is None:
-            replicas = self.common.map.shards[shard].replicas
-            readers = [boot for boot in replicas if state_of(self.common.map, boot) == UP] or replicas
+            replicas = self.state.map.shards[shard].replicas
+            readers = [boot for boot in replicas if state_of(self.state.map, boot) == UP] or replicas
             self._readers[shard] = readers
-        return self.chooser.choose(shard, readers, self.common.links)
+        return self.selector.choose(shard, readers, self.state.links)
 
-    def _read_at(self, boot: int, shard: int, op: int | bytes) -> int:
+    def _read_op_for(self, boot: int, shard: int, op: int | bytes) -> int:
         """Return the operation by which a replica is asked. The primary gets a normal GET in place of GET_ANY."""
         if op == operations.GET_STALE:
             return operations.GET_STALE
         return operations.GET if boot == self.primaries[shard] else operations.GET_ANY
 
-    def ask_others(self, batch: Batch, asked: int, indices: Sequence[int]) -> None:
+    def hedge(self, batch: Batch, first_replica: int, indices: Sequence[int]) -> None:
         """Send reads to another replica than `asked`, too."""
-        links = self.common.links
+        links = self.state.links
         by_target: dict[tuple[int, int], list[int]] = defaultdict(list)
         for index in indices:
             shard = batch.shards[index]
-            readers = self._readers.get(shard) or self.common.map.shards[shard].replicas
-            others = [boot for boot in readers if boot != asked]
+            readers = self._readers.get(shard) or self.state.map.shards[shard].replicas
+            others = [boot for boot in readers if boot != first_replica]
             if others:
-                boot = self.chooser.choose(shard, others, links)
+                boot = self.selector.choose(shard, others, links)
                 if (link := links.get(boot)) is None or not link.broken:  # on a broken link it would only wait
-                    by_target[boot, self._read_at(boot, shard, batch.op)].append(index)
+                    by_target[boot, self._read_op_for(boot, shard, batch.op)].append(index)
         for (boot, op), chosen in by_target.items():
             self._queue(batch, boot, op, chosen).hedged = True
 
-    def leave_silent(self, boot: int, link: Link) -> None:
+    def reroute_replica_reads(self, boot: int, link: Link) -> None:
         """Move queued reads from a silent replica to others."""
-        for kind in [kind for kind in link.loose if kind.spread]:
-            self._add_again(link.loose.pop(kind))  # silent replicas are chosen only if all are silent
-        stuck = [one for one in link.queue if one.op in operations.REPLICA_READS and not self._is_primary(boot, one)]
+        for kind in [kind for kind in link.small_ops if kind.any_replica]:
+            self._requeue(link.small_ops.pop(kind))  # silent replicas are chosen only if all are silent
+        stuck = [
+            attempt
+            for attempt in link.queue
+            if attempt.op in operations.REPLICA_READS and not self._is_primary(boot, attempt)
+        ]
         if stuck:
-            link.queue = [one for one in link.queue if one not in stuck]
-            for one in stuck:
-                self.retry(one.batch, one.still_open())
+            link.queue = [attempt for attempt in link.queue if attempt not in stuck]
+            for attempt in stuck:
+                self.retry(attempt.batch, attempt.still_open())
 
-    def _is_primary(self, boot: int, one: Try) -> bool:
-        return all(self.primaries[one.batch.shards[index]] == boot for index in one.indices)
+    def _is_primary(self, boot: int, attempt: Attempt) -> bool:
+        return all(self.primaries[attempt.batch.shards[index]] == boot for index in attempt.indices)

@@ -14,7 +14,7 @@ from zkv.core.protocol.messages import KIND_OF, packed
 from zkv.core.shardmap import ShardMap
 
 
-class Common:
+class ClientState:
     """Data without logic. The parts read and write it during a step."""
 
     def __init__(self, client: int) -> None:
@@ -28,7 +28,7 @@ class Common:
         """Calls that ended in the last step."""
         self.counts: Counter[str] = Counter()
         """What was sent: requests, operations, retries, hedges."""
-        self.must_tend = False
+        self.tick_due = False
         """Whether this turn, or the next, must run the periodic tasks, although none of them is due."""
         self.due_ms = float("-inf")
         """When a periodic task is due."""

@@ -9,128 +9,139 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable, Sequence
 
 from zkv.core.client import failure_outcome
-from zkv.core.client.batches import Batch, Loose
+from zkv.core.client.batches import Batch, OpQueue
 from zkv.core.client.calls import REFUSED, UNAVAILABLE, Call, Failure
-from zkv.core.client.routing import Routing
-from zkv.core.client.state import Common
+from zkv.core.client.routing import Router
+from zkv.core.client.state import ClientState
 from zkv.core.shardmap import shard_of
 
-Why = Callable[[int, Batch | None, bool], Failure]
+FailureFactory = Callable[[int, Batch | None, bool], Failure]
 """Makes a failure of (shard, batch, whether the operation is in doubt)."""
 
 
-class Ending:
+class Unanswered:
     """Ends the operations of one client."""
 
-    def __init__(self, common: Common, routing: Routing) -> None:
-        self.common = common
-        self.routing = routing
-        self.hopeless: dict[int, str] = {}
+    def __init__(self, state: ClientState, router: Router) -> None:
+        self.state = state
+        self.router = router
+        self.unavailable: dict[int, str] = {}
         """Shards that no node will serve under this map, and why."""
 
-    def _under_way(self, batches: Container[Batch]) -> dict[Batch, set[int]]:
+    def _in_flight(self, batches: Container[Batch]) -> dict[Batch, set[int]]:
         """Return batch -> indices in its unanswered tries, for batches of writes."""
         found: dict[Batch, set[int]] = {}
-        for link in self.common.links.values():
-            for one in link.tries.values():
-                if one.batch.number and one.batch in batches:
-                    found.setdefault(one.batch, set()).update(one.indices)
+        for link in self.state.links.values():
+            for attempt in link.in_flight.values():
+                if attempt.batch.number and attempt.batch in batches:
+                    found.setdefault(attempt.batch, set()).update(attempt.indices)
         return found
 
-    def _end(self, batch: Batch, indices: Sequence[int], failures: Sequence[Failure]) -> None:
-        batch.fail(indices, failures, self.common.finished)
-        if batch.over:
-            self.routing.close(batch)
+    def _fail_indices(self, batch: Batch, indices: Sequence[int], failures: Sequence[Failure]) -> None:
+        batch.fail(indices, failures, self.state.finished)
+        if batch.done:
+            self.router.close(batch)
 
-    def fail(self, call: Call, why: Why) -> None:
+    def fail(self, call: Call, make_failure: FailureFactory) -> None:
         """End the open operations of a call."""
-        under_way = self._under_way(call.batches if len(call.batches) < 8 else set(call.batches))
+        in_flight = self._in_flight(call.batches if len(call.batches) < 8 else set(call.batches))
         known: dict[tuple[int, bool, int, bool], Failure] = {}
 
         def failure(shard: int, batch: Batch | None, unknown: bool) -> Failure:
             # A failure shows only these two properties of its batch.
-            name = shard, unknown, 0 if batch is None else batch.attempt, batch is not None and batch.thin
+            name = shard, unknown, 0 if batch is None else batch.attempts, batch is not None and batch.under_replicated
             found = known.get(name)
             if found is None:
-                found = known[name] = why(shard, batch, unknown)
+                found = known[name] = make_failure(shard, batch, unknown)
             return found
 
         for batch in list(call.batches):
-            indices = batch.open_of(call)
-            doubt, of = failure_outcome.in_doubt(batch, under_way), batch.shards
-            self._end(batch, indices, [failure(of[index], batch, index in doubt) for index in indices])
-        if call.open:  # the rest is queued for the next request, which leaves out ended calls
-            shards = len(self.common.map.shards)
-            for place, key in enumerate(call.keys):
-                if place not in call.answers and place not in call.failures:
-                    shard = shard_of(key, shards) if call.shards is None else call.shards[place]
-                    call.failures[place] = failure(shard, None, False)
-            call.open = 0
-            self.common.finished.append(call)
+            indices = batch.open_indices_of(call)
+            in_doubt, batch_shards = failure_outcome.in_doubt(batch, in_flight), batch.shards
+            self._fail_indices(
+                batch, indices, [failure(batch_shards[index], batch, index in in_doubt) for index in indices]
+            )
+        if call.pending:  # the rest is queued for the next request, which leaves out ended calls
+            shards = len(self.state.map.shards)
+            for position, key in enumerate(call.keys):
+                if position not in call.results and position not in call.failures:
+                    shard = shard_of(key, shards) if call.shards is None else call.shards[position]
+                    call.failures[position] = failure(shard, None, False)
+            call.pending = 0
+            self.state.finished.append(call)
 
     def refuse(self, batch: Batch, indices: Sequence[int], text: str, kind: str = REFUSED) -> None:
         """End operations that a node has refused for ever. (Another try of them may have been done all the same.)"""
-        doubt = failure_outcome.in_doubt(batch, self._under_way((batch,)))
-        self._end(batch, indices, [self._failure(kind, text, batch, index, index in doubt) for index in indices])
+        in_doubt = failure_outcome.in_doubt(batch, self._in_flight((batch,)))
+        self._fail_indices(
+            batch, indices, [self._failure(kind, text, batch, index, index in in_doubt) for index in indices]
+        )
 
-    def forget(self, kind: str, text: str, batch: Batch, index: int, *, unknown: bool) -> None:
+    def fail_result_lost(self, kind: str, text: str, batch: Batch, index: int, *, unknown: bool) -> None:
         """End an operation whose result cannot be found out any more."""
-        batch.fail((index,), (self._failure(kind, text, batch, index, unknown),), self.common.finished)
+        batch.fail((index,), (self._failure(kind, text, batch, index, unknown),), self.state.finished)
 
     def _failure(self, kind: str, text: str, batch: Batch, index: int, unknown: bool) -> Failure:
-        return failure_outcome.located(kind, text, batch.shards[index], batch, self.common.map, unknown=unknown)
+        return failure_outcome.located(kind, text, batch.shards[index], batch, self.state.map, unknown=unknown)
 
     # --- shards that waiting will not bring back -------------------------------------------------------------------
 
-    def is_hopeless(self, calls: Iterable[Call]) -> bool:
+    def needs_unavailable_shard(self, calls: Iterable[Call]) -> bool:
         """Whether an open operation needs a hopeless shard."""
-        hopeless = self.hopeless
-        return any(batch.shards[index] in hopeless for batch in _open(calls) for index in batch.open()) or any(
-            not hopeless.keys().isdisjoint(loose.shards)
-            for link in self.common.links.values()
-            for loose in link.loose.values()
+        unavailable = self.unavailable
+        return any(
+            batch.shards[index] in unavailable for batch in _open_batches(calls) for index in batch.open_indices()
+        ) or any(
+            not unavailable.keys().isdisjoint(queued.shards)
+            for link in self.state.links.values()
+            for queued in link.small_ops.values()
         )
 
-    def fail_hopeless(self, calls: Iterable[Call]) -> None:
+    def fail_unavailable(self, calls: Iterable[Call]) -> None:
         """End the operations on hopeless shards."""
-        hopeless = self.hopeless
-        if not hopeless:
+        unavailable = self.unavailable
+        if not unavailable:
             return
-        batches = _open(calls)
-        under_way = self._under_way(batches)
+        batches = _open_batches(calls)
+        in_flight = self._in_flight(batches)
         for batch in batches:
-            lost = [index for index in batch.open() if batch.shards[index] in hopeless]
-            doubt, of = failure_outcome.in_doubt(batch, under_way), batch.shards
-            self._end(
-                batch, lost, [self._failure(UNAVAILABLE, hopeless[of[at]], batch, at, at in doubt) for at in lost]
+            lost = [index for index in batch.open_indices() if batch.shards[index] in unavailable]
+            in_doubt, batch_shards = failure_outcome.in_doubt(batch, in_flight), batch.shards
+            self._fail_indices(
+                batch,
+                lost,
+                [
+                    self._failure(UNAVAILABLE, unavailable[batch_shards[failed]], batch, failed, failed in in_doubt)
+                    for failed in lost
+                ],
             )
-        for link in self.common.links.values():
-            for kind, loose in list(link.loose.items()):
-                kept = self._without_hopeless(loose)
+        for link in self.state.links.values():
+            for kind, queued in list(link.small_ops.items()):
+                kept = self._without_unavailable(queued)
                 if kept:
-                    link.loose[kind] = kept
+                    link.small_ops[kind] = kept
                 else:
-                    del link.loose[kind]
+                    del link.small_ops[kind]
 
-    def _without_hopeless(self, loose: Loose) -> Loose:
+    def _without_unavailable(self, queued: OpQueue) -> OpQueue:
         """End queued operations on hopeless shards; return the others."""
-        kept = Loose()
-        for call, place, shard in zip(loose.calls, loose.places, loose.shards, strict=True):
-            why = self.hopeless.get(shard)
-            if not call.open:
+        kept = OpQueue()
+        for call, position, shard in zip(queued.calls, queued.positions, queued.shards, strict=True):
+            reason = self.unavailable.get(shard)
+            if not call.pending:
                 continue
-            if why is None:
-                kept.add(call, place, shard)
+            if reason is None:
+                kept.add(call, position, shard)
                 continue
-            call.failures[place] = failure_outcome.located(
-                UNAVAILABLE, why, shard, None, self.common.map, unknown=False
+            call.failures[position] = failure_outcome.located(
+                UNAVAILABLE, reason, shard, None, self.state.map, unknown=False
             )
-            call.open -= 1
-            if not call.open:
-                self.common.finished.append(call)
+            call.pending -= 1
+            if not call.pending:
+                self.state.finished.append(call)
         return kept
 
 
-def _open(calls: Iterable[Call]) -> dict[Batch, None]:
+def _open_batches(calls: Iterable[Call]) -> dict[Batch, None]:
     """The batches of these calls that are not over."""
-    return {batch: None for call in calls for batch in call.batches if not batch.over}
+    return {batch: None for call in calls for batch in call.batches if not batch.done}

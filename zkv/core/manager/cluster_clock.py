@@ -68,7 +68,7 @@ class ClusterClock:
         self._best_ms = float("-inf")
         """Offset of the largest time heard."""
         self._first_heard_ms: float | None = None
-        self._ignorant: set[int] = set()
+        self._without_time: set[int] = set()
         """Members that do not know cluster time either."""
 
     @property
@@ -80,18 +80,18 @@ class ClusterClock:
         """Cluster time in ms at `now_ms` of the boot clock; 0 while it is not known."""
         return 0 if self._offset_ms is None else max(1, int(now_ms + self._offset_ms))
 
-    def heard(self, boot: int, cluster_ms: int, now_ms: float) -> None:
+    def observe(self, boot: int, cluster_ms: int, now_ms: float) -> None:
         """Note the cluster time in a heartbeat of member `boot`; 0 means that it does not know it."""
         if self._offset_ms is not None:
             return
         if not cluster_ms:
-            self._ignorant.add(boot)
+            self._without_time.add(boot)
             return
         if self._first_heard_ms is None:
             self._first_heard_ms = now_ms
         self._best_ms = max(self._best_ms, cluster_ms - now_ms)
 
-    def settle(self, now_ms: float, wall_ms: int, living: Collection[int] | None) -> str | None:
+    def resolve(self, now_ms: float, wall_ms: int, living: Collection[int] | None) -> str | None:
         """Determine cluster time if possible. Called in each step, after `heard`. `living`: members that are not proven
         dead; None: the map may be old, and lack some.
 
@@ -107,7 +107,11 @@ class ClusterClock:
                 return None
             self._offset_ms = self._best_ms
             return "from its members"
-        if now_ms - self._since_ms < self._settings.dead_ms or living is None or not self._ignorant.issuperset(living):
+        if (
+            now_ms - self._since_ms < self._settings.dead_ms
+            or living is None
+            or not self._without_time.issuperset(living)
+        ):
             return None
         if (cluster_ms := self.anchor.by_boot_clock(now_ms, self._clock_id)) is not None:
             self._offset_ms = cluster_ms - now_ms

@@ -31,7 +31,7 @@ class Event(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Stored:
+class StoredState:
     """The manager's durable state."""
 
     cluster: int
@@ -43,7 +43,7 @@ class Stored:
     """Shards that were re-created empty since the formation."""
     events: tuple[Event, ...] = ()
     """The newest events, oldest first, as far as the host keeps them."""
-    filled: Mapping[int, frozenset[int]] = field(default_factory=dict)
+    backfilled: Mapping[int, frozenset[int]] = field(default_factory=dict)
     """By shard, the learners reported filled under its present epoch (SAFETY 22)."""
     factors: Mapping[str, float] = field(default_factory=dict)
     """Node name -> factor of its weight, for nodes short of memory (`pressure`)."""
@@ -57,12 +57,12 @@ class Persist(NamedTuple):
     """Make these changes of the stored state durable before any later effect is carried out."""
 
     delta: Delta | None
-    created: Stored | None = None
+    created: StoredState | None = None
     """Replaces the stored state, except the events: a new cluster, or what a manager with a lost or old state has
     learned from the members."""
     layout: str | None = None
     """None: unchanged."""
-    filled: Mapping[int, frozenset[int]] = {}
+    backfilled: Mapping[int, frozenset[int]] = {}
     """By shard, learners to add: they are reported filled under the epoch that it has after `delta`."""
     factors: Mapping[str, float] | None = None
     """None: unchanged."""
@@ -72,7 +72,7 @@ class Persist(NamedTuple):
     """None: unchanged."""
 
 
-def applied(stored: Stored | None, persist: Persist) -> Stored:
+def apply_persist(stored: StoredState | None, persist: Persist) -> StoredState:
     """The durable state after `persist`. Raises ValueError if `persist` does not fit `stored`."""
     if persist.created is not None:
         if stored is not None and stored.map.version and not persist.created.map.version:
@@ -90,21 +90,23 @@ def applied(stored: Stored | None, persist: Persist) -> Stored:
         stored = replace(stored, anchor=persist.anchor)
     if persist.delta is not None:
         before = stored.map
-        resets = resets_in(before, persist.delta)
-        kept = {number: boots for number, boots in stored.filled.items() if number not in persist.delta.shards}
+        resets = count_resets(before, persist.delta)
+        kept = {number: boots for number, boots in stored.backfilled.items() if number not in persist.delta.shards}
         after = before.with_changes(persist.delta)
-        stored = replace(stored, map=after, resets=stored.resets + resets, filled=kept)
-    if persist.filled:
-        more = {number: boots | stored.filled.get(number, frozenset()) for number, boots in persist.filled.items()}
-        stored = replace(stored, filled={**stored.filled, **more})
+        stored = replace(stored, map=after, resets=stored.resets + resets, backfilled=kept)
+    if persist.backfilled:
+        more = {
+            number: boots | stored.backfilled.get(number, frozenset()) for number, boots in persist.backfilled.items()
+        }
+        stored = replace(stored, backfilled={**stored.backfilled, **more})
     return stored
 
 
-def resets_in(before: ShardMap, delta: Delta) -> int:
+def count_resets(before: ShardMap, delta: Delta) -> int:
     """How many shards `delta` re-creates empty."""
     if not before.shards:
         return 0
-    return sum(shard.born != before.shards[number].born for number, shard in delta.shards.items())
+    return sum(shard.created_epoch != before.shards[number].created_epoch for number, shard in delta.shards.items())
 
 
 class Send(NamedTuple):

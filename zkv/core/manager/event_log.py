@@ -44,7 +44,7 @@ KINDS: Final = frozenset(
         "disk",
     )
 )
-KEPT: Final = 10_000
+EVENTS_KEPT: Final = 10_000
 """Events that are kept, in memory and by the host."""
 LIST_LIMIT: Final = 1000
 """Most events in an answer."""
@@ -52,7 +52,7 @@ NAMES_SHOWN: Final = 20
 """Nodes that a text lists."""
 
 
-def listed(names: Sequence[str], separator: str = ", ") -> str:
+def join_names(names: Sequence[str], separator: str = ", ") -> str:
     """Join `names` for a text, only the first ones if there are many."""
     return separator.join([*names[:NAMES_SHOWN], *["…"] * (len(names) > NAMES_SHOWN)])
 
@@ -62,10 +62,10 @@ class EventLog:
 
     def __init__(self, stored: Iterable[Event]) -> None:
         self.wall_ms = 0
-        self._kept: deque[Event] = deque(stored, maxlen=KEPT)
+        self._kept: deque[Event] = deque(stored, maxlen=EVENTS_KEPT)
         self.last = self._kept[-1].number if self._kept else 0
         """Number of the newest event."""
-        self._fresh: list[Event] = []
+        self._pending: list[Event] = []
 
     def add(self, kind: str, text: str, **data: Any) -> None:
         """Add an event."""
@@ -73,12 +73,12 @@ class EventLog:
         self.last += 1
         event = Event(kind, text, data, self.last, self.wall_ms)
         self._kept.append(event)
-        self._fresh.append(event)
+        self._pending.append(event)
 
     def take(self) -> list[Event]:
         """Return the events that the host does not have yet."""
-        fresh, self._fresh = self._fresh, []
-        return fresh
+        pending, self._pending = self._pending, []
+        return pending
 
     def after(self, number: int, limit: int) -> list[dict[str, Any]]:
         """The first `limit` events after `number`, as the "events" verb shows them."""

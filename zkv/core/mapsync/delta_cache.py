@@ -16,31 +16,31 @@ SHARD_BYTES: Final = 24
 """About the size of a shard's entry in a whole map."""
 
 
-class RecentDeltas:
+class DeltaCache:
     """The deltas that led to the present map, newest last. Together they are no longer than the map."""
 
-    __slots__ = ("_bytes", "_kept")
+    __slots__ = ("_bytes", "_deltas")
 
     def __init__(self) -> None:
-        self._kept: deque[tuple[int, bytes]] = deque()
+        self._deltas: deque[tuple[int, bytes]] = deque()
         """(version it starts from, packed body), without gaps."""
         self._bytes = 0
 
-    def keep(self, delta: Delta, packed: bytes, map: ShardMap) -> None:
+    def add(self, delta: Delta, packed: bytes, map: ShardMap) -> None:
         """Add `delta`, which has just led to `map`. `packed` is its body as sent."""
-        self._kept.append((delta.base, packed))
+        self._deltas.append((delta.base, packed))
         self._bytes += len(packed)
-        while self._bytes > SHARD_BYTES * len(map.shards) and self._kept:
-            self._bytes -= len(self._kept.popleft()[1])
+        while self._bytes > SHARD_BYTES * len(map.shards) and self._deltas:
+            self._bytes -= len(self._deltas.popleft()[1])
 
-    def forget(self) -> None:
+    def clear(self) -> None:
         """Drop all deltas, because a whole map has replaced the former one."""
-        self._kept.clear()
+        self._deltas.clear()
         self._bytes = 0
 
     def since(self, version: int) -> list[bytes]:
         """Return the bodies that lead from map `version` to the present one, in order. Return none if one of them is
         missing, or if `version` is 0 (no map)."""
-        if not version or not self._kept or version < self._kept[0][0]:
+        if not version or not self._deltas or version < self._deltas[0][0]:
             return []
-        return [packed for base, packed in self._kept if base >= version]
+        return [packed for base, packed in self._deltas if base >= version]

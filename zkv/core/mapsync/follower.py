@@ -10,50 +10,50 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple
 
-from zkv.core.mapsync.delta_cache import RecentDeltas
+from zkv.core.mapsync.delta_cache import DeltaCache
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, Address
 from zkv.core.protocol.wire import Header
 from zkv.core.shardmap import Delta, ShardMap
 
-MOST_MS: Final = 640.0
+MAX_BACKOFF_MS: Final = 640.0
 """The longest pause: questions may be lost."""
-SOURCES: Final = 1024
+SOURCES_LIMIT: Final = 1024
 """Processes that are remembered as asked."""
 
 
-class Pulls:
+class PullBackoff:
     """Remembers who was asked for a map, and when."""
 
-    __slots__ = ("_asked", "_least_ms")
+    __slots__ = ("_last_pull", "_min_backoff_ms")
 
-    def __init__(self, least_ms: float) -> None:
-        self._least_ms = least_ms
-        self._asked: dict[Any, tuple[float, float]] = {}
+    def __init__(self, min_backoff_ms: float) -> None:
+        self._min_backoff_ms = min_backoff_ms
+        self._last_pull: dict[Any, tuple[float, float]] = {}
         """source -> (when it was asked, how long to wait before it is asked again)"""
 
     def next_ms(self, source: Any) -> float:
         """Return when `source` may be asked next."""
-        asked_ms, pause_ms = self._asked.get(source, (float("-inf"), 0.0))
-        return asked_ms + pause_ms
+        pulled_ms, backoff_ms = self._last_pull.get(source, (float("-inf"), 0.0))
+        return pulled_ms + backoff_ms
 
     def begin(self, source: Any, now_ms: float) -> bool:
         """Return whether to ask `source` now. If so, it counts as asked."""
         if now_ms < self.next_ms(source):
             return False
-        if len(self._asked) >= SOURCES:
-            self._asked.clear()
-        _, pause_ms = self._asked.get(source, (0.0, 0.0))
-        self._asked[source] = now_ms, min(max(2 * pause_ms, self._least_ms), MOST_MS)
+        if len(self._last_pull) >= SOURCES_LIMIT:
+            self._last_pull.clear()
+        _, backoff_ms = self._last_pull.get(source, (0.0, 0.0))
+        self._last_pull[source] = now_ms, min(max(2 * backoff_ms, self._min_backoff_ms), MAX_BACKOFF_MS)
         return True
 
-    def answered(self, source: Any) -> None:
+    def on_reply(self, source: Any) -> None:
         """Shorten the pause of `source`, which has sent a map."""
-        if source in self._asked:
-            self._asked[source] = self._asked[source][0], self._least_ms
+        if source in self._last_pull:
+            self._last_pull[source] = self._last_pull[source][0], self._min_backoff_ms
 
 
-class News(NamedTuple):
+class MapUpdate(NamedTuple):
     """A newer map than the one that is known."""
 
     map: ShardMap
@@ -67,22 +67,24 @@ class Follower:
     """Follows the shard map for one process. `ask` sends a MAP_PULL; `least_ms`: shortest pause between two to the same
     address."""
 
-    __slots__ = ("_ask", "_deltas", "_packed", "pulls")
+    __slots__ = ("_deltas", "_packed", "_send_pull", "pulls")
 
-    def __init__(self, ask: Callable[[Address], None], least_ms: float) -> None:
-        self._ask = ask
-        self._deltas = RecentDeltas()
+    def __init__(self, send_pull: Callable[[Address], None], min_backoff_ms: float) -> None:
+        self._send_pull = send_pull
+        self._deltas = DeltaCache()
         self._packed: tuple[ShardMap, bytes] | None = None
         """The map that was sent last: packing it takes a millisecond, and anybody may ask."""
-        self.pulls = Pulls(least_ms)
+        self.pulls = PullBackoff(min_backoff_ms)
 
     def pull(self, sources: Iterable[Address], now_ms: float) -> None:
         """Ask `sources` for a newer map, except those that were asked just now."""
         for source in sources:
             if self.pulls.begin(source, now_ms):
-                self._ask(source)
+                self._send_pull(source)
 
-    def news(self, source: Address, header: Header, frame: bytes, known: ShardMap, now_ms: float) -> News | None:
+    def read_update(
+        self, source: Address, header: Header, frame: bytes, known: ShardMap, now_ms: float
+    ) -> MapUpdate | None:
         """Return the newer map that a MAP or a MAP_DELTA brings, if any. If changes before it are missing, ask the
         manager. Raises `Malformed`."""
         if header.kind == wire.MAP:
@@ -90,38 +92,38 @@ class Follower:
                 # Not newer, so the body is not parsed. On a slow link it has waited behind others like it. Asking again
                 # at once would keep it so, and every map would come seconds late.
                 return None
-            self.pulls.answered(source)
+            self.pulls.on_reply(source)
             new = ShardMap.from_wire(wire.decode_body(frame))
             new.check()
-            return News(new, None, b"")
+            return MapUpdate(new, None, b"")
         delta = Delta.from_wire(wire.decode_body(frame))
         if delta.base == known.version and delta.cluster == known.cluster:
             new = known.with_changes(delta)
             new.check(delta)
-            self.pulls.answered(source)
-            return News(new, delta, frame[wire.HEADER.size :])
+            self.pulls.on_reply(source)
+            return MapUpdate(new, delta, frame[wire.HEADER.size :])
         if delta.version > known.version:
             self.pull((MANAGER,), now_ms)
         return None
 
-    def learned(self, news: News) -> None:
+    def on_installed(self, update: MapUpdate) -> None:
         """Note that the process now uses the map of `news`."""
-        if news.delta is None:
-            self._deltas.forget()
+        if update.delta is None:
+            self._deltas.clear()
         else:
-            self._deltas.keep(news.delta, news.body, news.map)
+            self._deltas.add(update.delta, update.body, update.map)
 
-    def answers(self, asked_by: Header, known: ShardMap) -> list[tuple[int, bytes]]:
+    def replies_to_pull(self, request: Header, known: ShardMap) -> list[tuple[int, bytes]]:
         """(kind, body) of what answers a MAP_PULL: the changes that its sender lacks, or the whole map where that is
         shorter."""
         if not known.version:
             return []
-        lacking = self._deltas.since(asked_by.map_version)
-        if lacking:
-            return [(wire.MAP_DELTA, body) for body in lacking]
+        missing = self._deltas.since(request.map_version)
+        if missing:
+            return [(wire.MAP_DELTA, body) for body in missing]
         if self._packed is None or self._packed[0] is not known:
             self._packed = known, wire.pack(known.to_wire())
         return [(wire.MAP, self._packed[1])]
 
 
-__all__ = ["Follower", "News", "Pulls"]
+__all__ = ["Follower", "MapUpdate", "PullBackoff"]

@@ -14,17 +14,17 @@ from collections.abc import Callable, Iterable, Mapping
 from math import inf
 from typing import Final
 
-from zkv.core.mapsync.follower import Follower, News
+from zkv.core.mapsync.follower import Follower, MapUpdate
 from zkv.core.protocol.addresses import MANAGER, Address
 from zkv.core.protocol.messages import Relay
 from zkv.core.protocol.wire import Header
 from zkv.core.shardmap import UP, Delta, Member, ShardMap, is_large
 
-FAN: Final = 16
+FAN_OUT: Final = 16
 """So many nodes ask the manager, and each relay."""
 SHORT_BYTES: Final = 1024
 URGENT_BYTES: Final = 64 * 1024
-PATIENCE_MS: Final = 400.0
+RELAY_TIMEOUT_MS: Final = 400.0
 """How long a node waits for its relay."""
 WAITING_LIMIT: Final = 1024
 
@@ -36,23 +36,23 @@ def is_published(delta: Delta, size: int, map: ShardMap) -> bool:
     return size <= (URGENT_BYTES if is_urgent else SHORT_BYTES) or not is_large(len(map.members), len(map.shards))
 
 
-class Tree:
+class RelayTree:
     """The members as a heap, in the order in which they have joined."""
 
     def __init__(self) -> None:
         self._boots: list[int] = []
-        self._places: dict[int, int] = {}
+        self._positions: dict[int, int] = {}
 
     def add(self, boot: int) -> None:
         """Add a leaf."""
-        self._places[boot] = len(self._boots)
+        self._positions[boot] = len(self._boots)
         self._boots.append(boot)
 
     def relay_of(self, boot: int, members: Mapping[int, Member]) -> Relay:
         """The nearest ancestor that is up."""
-        place = self._places[boot]
-        while (place := place // FAN - 1) >= 0:
-            if (member := members[self._boots[place]]).state == UP:
+        position = self._positions[boot]
+        while (position := position // FAN_OUT - 1) >= 0:
+            if (member := members[self._boots[position]]).state == UP:
                 return Relay(member.boot, member.endpoint)
         return Relay()
 
@@ -62,8 +62,8 @@ class RelayingFollower(Follower):
 
     __slots__ = ("_behind_ms", "_waiting", "relay")
 
-    def __init__(self, ask: Callable[[Address], None], least_ms: float) -> None:
-        super().__init__(ask, least_ms)
+    def __init__(self, send_pull: Callable[[Address], None], min_backoff_ms: float) -> None:
+        super().__init__(send_pull, min_backoff_ms)
         self.relay = Relay()
         self._behind_ms = inf
         """Since when it has asked for a newer map."""
@@ -72,7 +72,7 @@ class RelayingFollower(Follower):
     def pull(self, sources: Iterable[Address], now_ms: float) -> None:
         if self.relay.boot:
             self._behind_ms = min(self._behind_ms, now_ms)
-            if now_ms < self._behind_ms + PATIENCE_MS:
+            if now_ms < self._behind_ms + RELAY_TIMEOUT_MS:
                 sources = [self.relay.boot if source == MANAGER else source for source in sources]
         super().pull(sources, now_ms)
 
@@ -80,26 +80,26 @@ class RelayingFollower(Follower):
         """Ask the manager itself for the next map."""
         self._behind_ms = -inf
 
-    def learned(self, news: News) -> None:
-        super().learned(news)
+    def on_installed(self, update: MapUpdate) -> None:
+        super().on_installed(update)
         self._behind_ms = inf
         if self.relay.boot:
-            self.pulls.answered(self.relay.boot)  # a peer may have been quicker
-            member = news.map.members.get(self.relay.boot)
+            self.pulls.on_reply(self.relay.boot)  # a peer may have been quicker
+            member = update.map.members.get(self.relay.boot)
             if member is None or member.state != UP:
                 self.relay = Relay()
 
-    def keep(self, source: Address, asked_by: Header) -> None:
+    def defer_pull(self, source: Address, request: Header) -> None:
         """Keep a MAP_PULL until it is `due`."""
-        self._waiting[source] = asked_by
+        self._waiting[source] = request
         if len(self._waiting) > WAITING_LIMIT:
             del self._waiting[next(iter(self._waiting))]
 
-    def due(self, known: ShardMap) -> list[tuple[Address, Header]]:
+    def take_due_pulls(self, known: ShardMap) -> list[tuple[Address, Header]]:
         """Take out the questions to which `known` is an answer. A node's first map has to name it: another one is older
         than its JOIN, or was not made by its manager."""
         return [
             (source, self._waiting.pop(source))
-            for source, asked_by in list(self._waiting.items())
-            if known.version > asked_by.map_version and (asked_by.map_version or asked_by.sender in known.members)
+            for source, request in list(self._waiting.items())
+            if known.version > request.map_version and (request.map_version or request.sender in known.members)
         ]

@@ -12,8 +12,8 @@ if TYPE_CHECKING:
 
 def check_node(node: Node) -> None:
     """Raise AssertionError, naming what is broken."""
-    local, primary, store = node.local, node.primary, node.local.store
-    shards = local.map.shards
+    state, primary, store = node.state, node.primary, node.state.store
+    shards = state.map.shards
     for shard in primary.active:
         entry = shards[shard]
         assert entry.primary == node.boot, f"active for shard {shard}, which belongs to another primary"
@@ -27,8 +27,8 @@ def check_node(node: Node) -> None:
         if node.boot in (*entry.replicas, *entry.learners):
             assert store.committed[shard] <= store.positions[shard], f"shard {shard}: committed beyond its position"
             assert wire.epoch_of(store.positions[shard]) <= entry.epoch, f"shard {shard}: an entry of a future epoch"
-        elif shard in node.memoir.kept:
-            assert node.memoir.belongs(entry), f"shard {shard} is kept for nobody"
+        elif shard in node.recovered.shards:
+            assert node.recovered.is_assigned(entry), f"shard {shard} is kept for nobody"
         else:
             assert not store.tables[shard], f"shard {shard} is held by a node outside its set"
     ours = {shard for shard, entry in enumerate(shards) if node.boot in (*entry.replicas, *entry.learners)}
@@ -37,7 +37,7 @@ def check_node(node: Node) -> None:
         assert group.shards and group.committed <= primary.counter
         assert set(group.backups) <= set(group.members) <= set(group.receivers)
         assert not group.parts, "a batch was left behind at the end of the turn"
-    for stream in local.outgoing.values():
+    for stream in state.outgoing.values():
         assert stream.acked <= stream.last_seq and stream.committed <= stream.last_seq
     for reply in primary.waiting:
         assert reply.pending or reply.blocked, "a reply is held for nothing"

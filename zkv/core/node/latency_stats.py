@@ -21,8 +21,8 @@ SLOWEST: Final = 10
 MINUTES: Final = 5
 """So many requests are kept of each of the last minutes."""
 KEY_CHARS: Final = 100
-ARRIVALS_MOST: Final = 10_000
-TICKET_BYTES: Final = wire.HEADER.size + 10
+MAX_ARRIVALS: Final = 10_000
+REQUEST_ID_BYTES: Final = wire.HEADER.size + 10
 """So much of a REQUEST names its client and its number."""
 MIXED: Final = 0
 REFUSALS: Final = {
@@ -40,11 +40,11 @@ def _add(counts: list[float], took_ms: float) -> None:
     counts[-1] += took_ms
 
 
-class Timings:
+class LatencyStats:
     """Since the start of the node."""
 
     def __init__(self) -> None:
-        self.answered: list[tuple[int | bytes, int, Any, float, float, bytearray | None]] = []
+        self.replied: list[tuple[int | bytes, int, Any, float, float, bytearray | None]] = []
         """Of this turn: (operation, how many, the first key, when it came, when it was executed, statuses)"""
         self.arrivals: dict[bytes, float] = {}
         """Ticket -> when it came, of requests that may have to wait."""
@@ -55,18 +55,18 @@ class Timings:
         self._slowest: dict[int, list[tuple[float, float, float, int, int, str]]] = {}
         """Minute -> a heap."""
 
-    def came(self, frame: bytes, now_ms: float) -> None:
-        if len(self.arrivals) >= ARRIVALS_MOST:
+    def record_arrival(self, frame: bytes, now_ms: float) -> None:
+        if len(self.arrivals) >= MAX_ARRIVALS:
             self.arrivals.clear()  # most of them were never answered
-        self.arrivals.setdefault(frame[:TICKET_BYTES], now_ms)
+        self.arrivals.setdefault(frame[:REQUEST_ID_BYTES], now_ms)
 
-    def sent(self, now_ms: float) -> None:
+    def record_sent(self, now_ms: float) -> None:
         """The answers of the last turn have left."""
         minute = int(now_ms // 60_000)
         if (slowest := self._slowest.get(minute)) is None:
             self._slowest = {one: heap for one, heap in self._slowest.items() if one >= minute - MINUTES}
             slowest = self._slowest[minute] = []
-        for op, count, key, came_ms, executed_ms, statuses in self.answered:
+        for op, count, key, arrived_ms, executed_ms, statuses in self.replied:
             if isinstance(op, bytes):
                 kinds = {kind: op.count(kind) for kind in set(op)}
                 self._operations.update(kinds)
@@ -74,22 +74,22 @@ class Timings:
             elif op == operations.WATCH:
                 continue  # it is meant to wait
             else:
-                self._operations[op] += 1 if op in operations.OF_SHARDS else count
+                self._operations[op] += 1 if op in operations.SHARD_READS else count
                 writes = op in operations.WRITES
             if statuses is not None:
                 self._refusals.update({REFUSALS[one]: statuses.count(one) for one in REFUSALS.keys() & statuses})
-            took_ms = now_ms - came_ms
+            took_ms = now_ms - arrived_ms
             _add(self._requests[op], took_ms)
-            _add(self._waits, executed_ms - came_ms)
+            _add(self._waits, executed_ms - arrived_ms)
             if writes:
                 _add(self._commits, now_ms - executed_ms)
             if len(slowest) < SLOWEST or took_ms > slowest[0][0]:
-                row = took_ms, executed_ms - came_ms, now_ms, op, count, str(key[:KEY_CHARS])
+                row = took_ms, executed_ms - arrived_ms, now_ms, op, count, str(key[:KEY_CHARS])
                 (heappush if len(slowest) < SLOWEST else heappushpop)(slowest, row)
 
     def report(self, now_ms: float) -> dict[str, Any]:
         """As docs/PROTOCOL.md has it for a node's STATUS."""
-        lately = [row for heap in self._slowest.values() for row in heap if now_ms - row[2] < MINUTES * 60_000]
+        recent = [row for heap in self._slowest.values() for row in heap if now_ms - row[2] < MINUTES * 60_000]
         return {
             "operations": {operations.label_of(op): count for op, count in self._operations.items()},
             "requests": {operations.label_of(op): counts for op, counts in self._requests.items()},
@@ -99,6 +99,6 @@ class Timings:
             "slow": [
                 {"took_ms": took, "waited_ms": waited, "ago_ms": now_ms - at, "op": operations.label_of(op)}
                 | {"keys": count, "key": key}
-                for took, waited, at, op, count, key in sorted(lately, reverse=True)[:SLOWEST]
+                for took, waited, at, op, count, key in sorted(recent, reverse=True)[:SLOWEST]
             ],
         }

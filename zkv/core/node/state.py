@@ -1,6 +1,6 @@
 """Holds what the roles of one storage node share: identity, clock, map, data, streams, and frames to send.
 
-`Local` makes no decisions. The roles (`Primary`, `Backup`, and `Takeovers` in between) read and write it during a turn
+`NodeState` makes no decisions. The roles (`Primary`, `Backup`, and `Takeovers` in between) read and write it during a turn
 of the node. Nothing in it outlives the process, and it reads no clock: `now_ms` is what the host read after it had
 drained its sockets (SAFETY 11).
 """
@@ -12,29 +12,29 @@ from collections.abc import Iterable
 from collections.abc import Set as AbstractSet
 from typing import Any
 
-from zkv.core.node.cluster_clock import Clock
-from zkv.core.node.latency_stats import Timings
-from zkv.core.node.replication.backfill_reuse import Remnants
-from zkv.core.node.replication.leases import Given, Leases
+from zkv.core.node.cluster_clock import ClusterClock
+from zkv.core.node.latency_stats import LatencyStats
+from zkv.core.node.replication.backfill_reuse import ReusableValues
+from zkv.core.node.replication.leases import LeaseGrants, Leases
 from zkv.core.node.replication.streams import InStream, OutStream
 from zkv.core.node.replication.tails import ADOPTED, Tails
-from zkv.core.node.serving.replies import TURN_ANSWERS_BYTES, Reply
+from zkv.core.node.serving.replies import MAX_STEP_REPLY_BYTES, Reply
 from zkv.core.node.serving.sessions import SessionPart, Sessions
 from zkv.core.node.serving.watch_history import SYSTEM, History
 from zkv.core.node.storage.overflow import Overflow
 from zkv.core.node.storage.store import Store
 from zkv.core.node.storage.tombstones import Tombstones
-from zkv.core.node.storage.wal_records import Entries, Forgot, Note, Reached
+from zkv.core.node.storage.wal_records import Entries, Positions, ShardsCleared, WalRecord
 from zkv.core.protocol import wire
 from zkv.core.protocol.access import Rejections
 from zkv.core.protocol.addresses import PUBLISH, Address
 from zkv.core.protocol.messages import (
     KIND_OF,
     AdoptPart,
-    AnswersPart,
-    FillPart,
-    Lacking,
+    BackfillPart,
     Load,
+    MissingRows,
+    NoOpResultsPart,
     Row,
     SessionsPart,
     WritesPart,
@@ -44,7 +44,7 @@ from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import ShardMap
 
 
-class Local:
+class NodeState:
     """The shared state of one node."""
 
     def __init__(
@@ -55,11 +55,11 @@ class Local:
         shard_map: ShardMap,
         limit_bytes: int | None = None,
         *,
-        has_log: bool = False,
+        has_wal: bool = False,
     ) -> None:
         self.name = name
         self.boot = boot
-        self.has_log = has_log
+        self.has_wal = has_wal
         self.settings = settings
         self.map = shard_map
         self.now_ms = 0.0
@@ -69,9 +69,9 @@ class Local:
         self.store = Store(settings.shards)
         self.sessions = Sessions(settings.session_ttl_ms)
         self.tails = Tails()
-        self.remnants = Remnants()
+        self.reusable = ReusableValues()
         self.tombstones = Tombstones(settings.tombstone_ms)
-        self.clock = Clock(settings.drift_margin)
+        self.clock = ClusterClock(settings.drift_margin)
         self.history = History(settings.history_bytes)
         self.limit_bytes = 0
         """Memory limit of the entries held here; 0: no limit. It binds this node as a primary: as a backup it takes all
@@ -87,25 +87,25 @@ class Local:
         self.refuses_writes = False
         """Whether no write may be acknowledged here: that would promise a disk which the node does not have."""
         self.leases = Leases(settings.lease_ms)
-        self.given = Given()
+        self.grants = LeaseGrants()
         self.outgoing: dict[int, OutStream] = {}
         self.incoming: dict[int, InStream] = {}
         self.out: list[tuple[Address, bytes]] = []
         """Frames to send at the end of the step, in order."""
-        self.answered_bytes = 0
+        self.reply_bytes = 0
         """Of the long replies in it."""
-        self.must_tend = True
+        self.tick_due = True
         """Whether the end of this turn, or of the next, must run the `tend` of all roles before it is due: something
         has happened, or may happen with the next frame."""
-        self.notes: list[Note] | None = [] if has_log else None
+        self.wal_records: list[WalRecord] | None = [] if has_wal else None
         """What has to be written down before the frames of this turn leave (SAFETY 34); None: there is no log."""
-        self.noted = 0
+        self.wal_appends = 0
         """How many turns have had notes."""
-        self.kept = 0
+        self.wal_synced = 0
         """The notes of so many turns are on the disk. The host sets it."""
         self.must_sync = False
         """Whether somebody waits for the notes of this turn to be there. The host resets it."""
-        self.timings = Timings()
+        self.latency = LatencyStats()
         self.rejections = Rejections()
         self.secrets = 0
         """As in `Load`. The host sets it."""
@@ -117,13 +117,13 @@ class Local:
         self.fill_keys = self.fill_bytes = self.fill_left_keys = 0
         self.expired = self.evicted = self.refused = self.lag_us = 0
         """Entries expired and evicted here, writes refused for want of memory, and how late expiries are."""
-        self.fired: Counter[str] = Counter()
+        self.counters: Counter[str] = Counter()
         """How often each of the protocol's rarer paths ran; for status, and for the simulator's summary."""
 
     def set_limit(self, limit_bytes: int | None) -> None:
         """Set the memory limit; None: that of the settings."""
         self.limit_bytes = self.settings.memory_limit_bytes if limit_bytes is None else limit_bytes
-        self.overflow.set_limit(self.limit_bytes if self.settings.overflow == "disk" and self.has_log else 0)
+        self.overflow.set_limit(self.limit_bytes if self.settings.overflow == "disk" and self.has_wal else 0)
 
     @property
     def cluster_ms(self) -> int:
@@ -133,7 +133,7 @@ class Local:
     @property
     def used_bytes(self) -> int:
         """What counts against the memory limit."""
-        return self.store.bytes + self.overflow.own_bytes
+        return self.store.bytes + self.overflow.overhead_bytes
 
     def load(self) -> Load:
         """The load that this node reports in its heartbeat."""
@@ -151,8 +151,8 @@ class Local:
             lag_us=self.lag_us,
             limit_bytes=self.limit_bytes,
             cluster_ms=self.cluster_ms,
-            away_bytes=self.store.away_bytes,
-            loose_bytes=self.overflow.loose_bytes,
+            away_bytes=self.store.spilled_bytes,
+            loose_bytes=self.overflow.spillable_bytes,
             fetched=self.overflow.fetched,
             secrets=self.secrets,
             rejected=dict(self.rejections.counts) or None,
@@ -161,12 +161,12 @@ class Local:
     def apply(self, part: WritesPart) -> None:
         """Apply outcomes, on any replica, to the store, the sessions, and the history."""
         store = self.store
-        if self.notes is not None:
-            self.notes.append(part)
-        self.history.before(store.positions)
+        if self.wal_records is not None:
+            self.wal_records.append(part)
+        self.history.prepare_append(store.positions)
         size = store.apply(part.shards, part.keys, part.versions, part.values, part.expiries)
         if None in part.values:
-            self._note_deletes(part)
+            self._track_deletes(part)
         if part.client != SYSTEM:
             self.sessions.remember(
                 part.client,
@@ -180,83 +180,85 @@ class Local:
             )
         self.history.add(part, size)
 
-    def restore(self, note: Entries) -> None:
+    def restore(self, record: Entries) -> None:
         """Take entries from the log."""
-        self.store.replace(note.shards, note.keys, note.versions, note.values, note.expiries)
-        if None in note.values:
-            deletes = [row[:3] for row in zip(*note[:4], strict=True) if row[3] is None]
-            self.tombstones.deleted(self.now_ms, *zip(*deletes, strict=True))
+        self.store.replace(record.shards, record.keys, record.versions, record.values, record.expiries)
+        if None in record.values:
+            deletes = [row[:3] for row in zip(*record[:4], strict=True) if row[3] is None]
+            self.tombstones.add_deleted(self.now_ms, *zip(*deletes, strict=True))
 
-    def _note_deletes(self, part: WritesPart) -> None:
+    def _track_deletes(self, part: WritesPart) -> None:
         if part.client == SYSTEM:
             ours = self.map.shards[part.shards[0]].primary == self.boot
-            self.tombstones.removed(self.now_ms, part, here=ours)
+            self.tombstones.add_removed(self.now_ms, part, here=ours)
             return
         deletes = [position for position, value in enumerate(part.values) if value is None]
-        buried = part if len(deletes) == len(part.values) else part.pick(deletes)
-        self.tombstones.deleted(self.now_ms, buried.shards, buried.versions, buried.keys)
+        deleted = part if len(deletes) == len(part.values) else part.pick(deletes)
+        self.tombstones.add_deleted(self.now_ms, deleted.shards, deleted.versions, deleted.keys)
 
     def adopt(self, shard: int, rows: Iterable[Row]) -> None:
         """Apply rows of a tail that a takeover re-sends, if they are new here (SAFETY 16)."""
-        self.history.before(self.store.positions)
+        self.history.prepare_append(self.store.positions)
         fresh = self.store.adopt(shard, rows)
-        if fresh and self.notes is not None:
-            self.notes.append(AdoptPart([Lacking(shard, self.map.shards[shard].epoch, fresh)]))
-        self._bury(shard, [(row.version, row.key) for row in fresh if row.value is None])
+        if fresh and self.wal_records is not None:
+            self.wal_records.append(AdoptPart([MissingRows(shard, self.map.shards[shard].epoch, fresh)]))
+        self._add_tombstones(shard, [(row.version, row.key) for row in fresh if row.value is None])
         for row in fresh:
             if row.client != SYSTEM:
-                self.remember(shard, row)
+                self._remember_adopted(shard, row)
         for part in self.keep_rows({shard: fresh}):
             self.history.add(part, 0)
 
-    def fill(self, part: FillPart) -> None:
+    def apply_chunk(self, part: BackfillPart) -> None:
         """Take a chunk of a copy that is being made (SAFETY 21)."""
-        if self.notes is not None:
-            self.notes.append(part)
-        taken = self.store.fill(part.shard, part.keys, part.versions, part.values, part.expiries)
-        self._bury(part.shard, [(part.versions[at], part.keys[at]) for at in taken if part.values[at] is None])
+        if self.wal_records is not None:
+            self.wal_records.append(part)
+        taken = self.store.apply_chunk(part.shard, part.keys, part.versions, part.values, part.expiries)
+        self._add_tombstones(
+            part.shard, [(part.versions[at], part.keys[at]) for at in taken if part.values[at] is None]
+        )
 
-    def _bury(self, shard: int, deletes: list[tuple[int, Any]]) -> None:
+    def _add_tombstones(self, shard: int, deletes: list[tuple[int, Any]]) -> None:
         if deletes:
-            self.tombstones.deleted(self.now_ms, [shard] * len(deletes), *zip(*deletes, strict=True))
+            self.tombstones.add_deleted(self.now_ms, [shard] * len(deletes), *zip(*deletes, strict=True))
 
-    def sealed(self, stream: InStream) -> None:
+    def seal_backfill(self, stream: InStream) -> None:
         """A fill has ended: its primary asks when all of it is on the disk (SAFETY 34)."""
-        stream.seal = stream.received, self.noted + 1
+        stream.seal = stream.received, self.wal_appends + 1
         self.must_sync = True
 
-    def kept_of(self, stream: InStream | None) -> int:
+    def synced_seq_of(self, stream: InStream | None) -> int:
         """The last end of a fill in this stream that is on the disk with all before it; 0: none."""
-        if stream is None or (self.notes is not None and stream.seal[1] > self.kept):
+        if stream is None or (self.wal_records is not None and stream.seal[1] > self.wal_synced):
             return 0
         return stream.seal[0]
 
-    def forget(self, shards: AbstractSet[int]) -> None:
+    def clear_shards(self, shards: AbstractSet[int]) -> None:
         """Clear the copies of `shards`: entries, tombstones, what sessions say of them, and tails (SAFETY 20)."""
-        if self.notes is not None:
-            self.notes.append(Forgot(sorted(shards)))
+        if self.wal_records is not None:
+            self.wal_records.append(ShardsCleared(sorted(shards)))
         for shard in shards:
             self.store.clear(shard)
-            self.history.begin(shard, self.life_begins(shard))
+            self.history.begin(shard, self.incarnation_floor(shard))
         self.sessions.forget(shards)
         self.tails.forget(shards)
 
-    def reach(self, shard: int, position: int) -> None:
+    def advance_position(self, shard: int, position: int) -> None:
         """Begin a copy at this position: the history goes on from there (SAFETY 21)."""
-        if self.notes is not None:
-            self.notes.append(Reached([shard], [position]))
+        if self.wal_records is not None:
+            self.wal_records.append(Positions([shard], [position]))
         self.store.positions[shard] = max(self.store.positions[shard], position)
 
-    def tell(self, part: AnswersPart) -> None:
+    def record_results(self, part: NoOpResultsPart) -> None:
         """Remember the answers of operations that changed nothing, on any replica."""
-        if self.notes is not None:
-            self.notes.append(part)
-        self.sessions.told(part, self.now_ms)
+        if self.wal_records is not None:
+            self.wal_records.append(part)
+        self.sessions.record_results(part, self.now_ms)
 
-    def inherit(self, part: SessionsPart, ours: AbstractSet[int]) -> None:
+    def import_sessions(self, part: SessionsPart, ours: AbstractSet[int]) -> None:
         """Take the sessions of another replica, as far as they concern the shards `ours` (SAFETY 23)."""
-        if self.notes is not None:
-            self.notes.append(part._replace(shards=sorted(ours), epochs=[0] * len(ours)))
+        if self.wal_records is not None:
+            self.wal_records.append(part._replace(shards=sorted(ours), epochs=[0] * len(ours)))
         for client, watermark, records in part.clients:
             session = self.sessions.open(client, watermark, self.now_ms)
             for batch, indices, shards, versions, results, told in records:
@@ -266,20 +268,20 @@ class Local:
                     columns = SessionPart.of_rows(kept)
                     self.sessions.remember(client, batch, watermark, *columns[:3], self.now_ms, columns.results)
                     record = session.record(batch)
-                    record.forgetful |= results is False
-                    record.told.update((one.index, one) for one in told if one.shard in ours)
+                    record.results_dropped |= results is False
+                    record.noop_results.update((one.index, one) for one in told if one.shard in ours)
 
-    def life_begins(self, shard: int) -> int:
+    def incarnation_floor(self, shard: int) -> int:
         """A version above all that the shard had before it was last created empty, and below all since (SAFETY 33)."""
-        born = self.map.shards[shard].born
+        born = self.map.shards[shard].created_epoch
         return born << wire.COUNTER_BITS if born > 1 else 0
 
-    def remember(self, shard: int, row: Row) -> None:
+    def _remember_adopted(self, shard: int, row: Row) -> None:
         """Remember the write that made an adopted entry (SAFETY 24)."""
         results = None if row.result is None else (row.result,)
         self.sessions.remember(row.client, row.batch, 0, (row.place,), (shard,), (row.version,), self.now_ms, results)
-        if row.told and (session := self.sessions.find(row.client)) is not None:
-            session.record(row.batch).told.update((told.index, told) for told in row.told)
+        if row.no_op_results and (session := self.sessions.find(row.client)) is not None:
+            session.record(row.batch).noop_results.update((told.index, told) for told in row.no_op_results)
 
     def send(self, to: Address, message: tuple[Any, ...]) -> None:
         """Queue one message (`messages`). `to` is a boot id, MANAGER, PUBLISH or a route; the header's target follows
@@ -292,21 +294,21 @@ class Local:
         header = wire.encode_header(kind, self.map.cluster, self.boot, target, self.map.version)
         self.out.append((to, header + packed))
 
-    def answer(self, reply: Reply) -> None:
+    def send_reply(self, reply: Reply) -> None:
         """Queue a REPLY, with as many of its values as there is room for."""
         if self.refuses_writes and reply.writes and (reply.statuses is None or wire.OK in reply.statuses):
             return  # executed before the disk failed: the client retries, or reports an unknown outcome (SAFETY 34)
-        if self.answered_bytes > TURN_ANSWERS_BYTES and (reply.values or reply.entries):
+        if self.reply_bytes > MAX_STEP_REPLY_BYTES and (reply.values or reply.entries):
             reply.withhold()
-        reply.cut()
+        reply.truncate()
         body = reply.body(self.now_ms)
         if len(body) > wire.SMALL_BYTES:
-            self.answered_bytes += len(body)
+            self.reply_bytes += len(body)
         self.send_packed(reply.route, wire.REPLY, body)
-        if reply.timed is not None:
-            op, key, executed_ms, ticket = reply.timed
-            came_ms = self.timings.arrivals.pop(ticket, executed_ms)
-            self.timings.answered.append((op, len(reply.shards), key, came_ms, executed_ms, reply.statuses))
+        if reply.timing is not None:
+            op, key, executed_ms, request_id = reply.timing
+            arrived_ms = self.latency.arrivals.pop(request_id, executed_ms)
+            self.latency.replied.append((op, len(reply.shards), key, arrived_ms, executed_ms, reply.statuses))
 
     def stream_to(self, peer: int) -> OutStream:
         """The outgoing stream to `peer`."""
@@ -339,7 +341,7 @@ class Local:
             stream.committed = seq
         return seq
 
-    def strand(self, shards: Iterable[int]) -> None:
+    def orphan_tails(self, shards: Iterable[int]) -> None:
         """Keep the tails of `shards` apart from the batches in which they came.
 
         A batch is released when its sender says that it is committed. For a shard whose epoch has changed (or is about
@@ -359,7 +361,9 @@ class Local:
             for place, row in enumerate(rows):
                 if (row.client, row.batch) not in batches:
                     batches.add((row.client, row.batch))
-                    rows[place] = row._replace(told=self.sessions.told_of(row.client, row.batch, shard))
+                    rows[place] = row._replace(
+                        no_op_results=self.sessions.noop_results_of(row.client, row.batch, shard)
+                    )
         return tails
 
     def keep_rows(self, tails: dict[int, list[Any]]) -> list[WritesPart]:

@@ -12,9 +12,9 @@ from fractions import Fraction
 
 from zkv.core.placement.initial import Candidate, hosts_of, shares, zone_limits
 
-__all__ = ["NOBODY", "Copies"]
+__all__ = ["NO_NODE", "Copies"]
 
-NOBODY = -1
+NO_NODE = -1
 """In place of a node: the giver of a missing copy, or the taker of a dropped one."""
 
 
@@ -31,7 +31,7 @@ class Copies:
         self.low = [math.floor(ideal) for ideal in ideals]
         self.high = [math.ceil(ideal) for ideal in ideals]
         scale = len(current) / sum((Fraction(node.weight) for node in nodes), Fraction())
-        self.lead_ideals = [Fraction(node.weight) * scale for node in nodes]  # never more than its copies
+        self.primary_ideals = [Fraction(node.weight) * scale for node in nodes]  # never more than its copies
 
         found = hosts_of(nodes, replicas)
         numbers = {zone: number for number, zone in enumerate(found.zones)}
@@ -43,7 +43,7 @@ class Copies:
             for size, (low, high) in zip(found.sizes, self.limits, strict=True)
         )
         self.host = {node: host[0] for hosts in found.zones.values() for host in hosts for node in host}
-        self.host_limit = found.most
+        self.host_limit = found.host_limit
         self.hosted = total < len(nodes)  # else the limit adds nothing to "one copy a node"
 
         # Many shards share few distinct sets.
@@ -56,10 +56,10 @@ class Copies:
         """By shard: the nodes that will hold a copy."""
         self.leaderless = {shard for shard, boots in enumerate(current) if not led[boots]}
         self.changed = {shard for shard, boots in enumerate(current) if len(known[boots]) != len(boots)}
-        self.leads = [0] * len(nodes)
+        self.primaries = [0] * len(nodes)
         for boots, times in Counter(current).items():
             if led[boots]:
-                self.leads[known[boots][0]] += times
+                self.primaries[known[boots][0]] += times
         # Dictionaries serve as ordered sets.
         self.held: list[dict[int, None]] = [{} for _ in nodes]
         for shard, members in enumerate(self.members):
@@ -68,7 +68,7 @@ class Copies:
         self.pool, self.spare = self._pools(ideals, len(current))
         """By node: its pool. By pool: how many more of its nodes may round up; if negative, how many have to round
         down."""
-        self._company: dict[int, set[int]] = {}
+        self._peers: dict[int, set[int]] = {}
         self._open_zones: dict[tuple[tuple[int, ...], int], list[int]] = {}
         self.work = 0
         """Grows with the time that planning takes, as there is no clock here."""
@@ -98,45 +98,45 @@ class Copies:
         """How many copies the node should give (at most 0: none)."""
         return len(self.held[node]) - (self.low if self.spare[self.pool[node]] < 0 else self.high)[node]
 
-    def lead_lack(self, node: int) -> float:
+    def primary_deficit(self, node: int) -> float:
         """How many more shards it should be the primary of (negative: fewer)."""
-        return float(self.lead_ideals[node]) - self.leads[node]
+        return float(self.primary_ideals[node]) - self.primaries[node]
 
-    def company(self, node: int) -> set[int]:
+    def peers(self, node: int) -> set[int]:
         """The node and all that share a shard with it, or did so earlier in the plan."""
-        if node not in self._company:
+        if node not in self._peers:
             sets = {self.members[shard] for shard in self.held[node]}
-            self._company[node] = {node}.union(*sets)
-        return self._company[node]
+            self._peers[node] = {node}.union(*sets)
+        return self._peers[node]
 
-    def fits(self, shard: int, taker: int, giver: int = NOBODY) -> bool:
+    def fits(self, shard: int, receiver: int, donor: int = NO_NODE) -> bool:
         """Whether the shard may go to `taker`, from `giver` or as a copy that was missing."""
-        return self.fits_host(shard, taker, giver) and self.fits_zone(shard, self.zone[taker], giver)
+        return self.fits_host(shard, receiver, donor) and self.fits_zone(shard, self.zone[receiver], donor)
 
-    def fits_host(self, shard: int, taker: int, giver: int) -> bool:
+    def fits_host(self, shard: int, receiver: int, donor: int) -> bool:
         """Whether `taker` has no copy yet, and in place of `giver` keeps to the limit of its host."""
         self.work += 2
         members, host = self.members[shard], self.host
-        if taker in members:
+        if receiver in members:
             return False
-        return not self.hosted or [host[one] for one in members if one != giver].count(host[taker]) < self.host_limit
+        return not self.hosted or [host[one] for one in members if one != donor].count(host[receiver]) < self.host_limit
 
-    def fits_zone(self, shard: int, zone: int, giver: int) -> bool:
+    def fits_zone(self, shard: int, zone: int, donor: int) -> bool:
         """Whether a new holder in this zone, in place of `giver`, keeps to the limits of all zones."""
-        if not self.zoned or (giver != NOBODY and self.zone[giver] == zone):
+        if not self.zoned or (donor != NO_NODE and self.zone[donor] == zone):
             return True
-        zones = [self.zone[member] for member in self.members[shard] if member != giver]
+        zones = [self.zone[member] for member in self.members[shard] if member != donor]
         if zones.count(zone) >= self.limits[zone][1]:
             return False
         return self.demand([*zones, zone]) <= self.replicas
 
-    def open_zones(self, shard: int, giver: int) -> list[int]:
+    def open_zones(self, shard: int, donor: int) -> list[int]:
         """The zones for which `fits_zone` holds."""
         self.work += 1
-        key = self.members[shard], giver
+        key = self.members[shard], donor
         if key not in self._open_zones:
             self.work += len(self.limits)
-            self._open_zones[key] = [zone for zone in range(len(self.limits)) if self.fits_zone(shard, zone, giver)]
+            self._open_zones[key] = [zone for zone in range(len(self.limits)) if self.fits_zone(shard, zone, donor)]
         return self._open_zones[key]
 
     def demand(self, zones: Sequence[int]) -> int:
@@ -145,28 +145,28 @@ class Copies:
             return len(zones)  # no zone has to have one
         return sum(max(zones.count(zone), low) for zone, (low, _) in enumerate(self.limits))
 
-    def hand(self, shard: int, giver: int, taker: int) -> None:
+    def move(self, shard: int, donor: int, receiver: int) -> None:
         """Move a copy. `giver` is `NOBODY` for a missing copy, `taker` for a dropped one."""
         members = self.members[shard]
         self.work += 10
-        if members[:1] == (giver,):
+        if members[:1] == (donor,):
             self.leaderless.add(shard)
-        if giver != NOBODY:
-            members = tuple(member for member in members if member != giver)
-            self.spare[self.pool[giver]] += self.rounds_up(giver)
-            del self.held[giver][shard]
-            self.spare[self.pool[giver]] -= self.rounds_up(giver)
-        if taker != NOBODY:
+        if donor != NO_NODE:
+            members = tuple(member for member in members if member != donor)
+            self.spare[self.pool[donor]] += self.rounds_up(donor)
+            del self.held[donor][shard]
+            self.spare[self.pool[donor]] -= self.rounds_up(donor)
+        if receiver != NO_NODE:
             for member in members:
-                self.company(member).add(taker)
-            self.company(taker).update(members)
-            members = (*members, taker)
-            self.spare[self.pool[taker]] += self.rounds_up(taker)
-            self.held[taker][shard] = None
-            self.spare[self.pool[taker]] -= self.rounds_up(taker)
+                self.peers(member).add(receiver)
+            self.peers(receiver).update(members)
+            members = (*members, receiver)
+            self.spare[self.pool[receiver]] += self.rounds_up(receiver)
+            self.held[receiver][shard] = None
+            self.spare[self.pool[receiver]] -= self.rounds_up(receiver)
         self.members[shard] = members
         self.changed.add(shard)
 
-    def distance(self) -> float:
+    def max_deviation(self) -> float:
         """The largest difference between a node's number of copies and its ideal."""
         return max(abs(len(held) - ideal) for held, ideal in zip(self.held, self.ideals, strict=True))

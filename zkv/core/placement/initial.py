@@ -32,11 +32,11 @@ from typing import NamedTuple
 
 __all__ = [
     "Candidate",
-    "form",
+    "initial_placement",
     "natural_order",
     "successor",
     "check_nodes",
-    "even_out",
+    "balance_primaries",
     "hosts_of",
     "shares",
     "zone_limits",  # shared with rearrange
@@ -58,13 +58,13 @@ class Hosts(NamedTuple):
 
     zones: dict[str, list[list[int]]]
     """Zone, in the order of their names -> its hosts -> their nodes (positions in the list of nodes)."""
-    most: int
+    host_limit: int
     """How many copies of a shard one host may hold: 1 if there are enough hosts."""
 
     @property
     def sizes(self) -> list[int]:
         """By zone, how many copies of a shard its hosts may hold together."""
-        return [sum(min(self.most, len(host)) for host in hosts) for hosts in self.zones.values()]
+        return [sum(min(self.host_limit, len(host)) for host in hosts) for hosts in self.zones.values()]
 
 
 class _Run(NamedTuple):
@@ -85,7 +85,9 @@ def natural_order(name: str) -> tuple[tuple[int, int, str], ...]:
     return tuple((0, int(part), part) if part[0] in "0123456789" else (1, 0, part) for part in parts)
 
 
-def form(nodes: Sequence[Candidate], shards: int, replicas: int, scatter_width: int) -> list[tuple[int, ...]]:
+def initial_placement(
+    nodes: Sequence[Candidate], shards: int, replicas: int, scatter_width: int
+) -> list[tuple[int, ...]]:
     """The boots that hold each shard, its primary first: a list of `shards` tuples of `replicas` boots.
 
     Each node's numbers of primaries and of copies are within one of its share by weight, as far as the priorities above
@@ -115,7 +117,7 @@ def form(nodes: Sequence[Candidate], shards: int, replicas: int, scatter_width: 
     leads = [dict.fromkeys(run.members if everyone_leads else run.entering or run.members, 0) for run in runs]
     weights = [Fraction(node.weight) for node in nodes]
     scale = shards / sum(weights, Fraction())
-    _elect(runs, leads, [weight * scale for weight in weights])
+    _assign_primaries(runs, leads, [weight * scale for weight in weights])
 
     placed: list[tuple[int, ...]] = []
     for run, counts in zip(runs, leads, strict=True):
@@ -184,7 +186,7 @@ def shares(nodes: Sequence[Candidate], replicas: int) -> list[Fraction]:
     of_zones = _divide([sum(zone, Fraction()) for zone in zones], limits, Fraction(replicas))
     parts = [Fraction()] * len(nodes)
     for hosts, zone, of_zone in zip(found.zones.values(), zones, of_zones, strict=True):
-        of_hosts = _divide(zone, [(0, min(found.most, len(host))) for host in hosts], of_zone)
+        of_hosts = _divide(zone, [(0, min(found.host_limit, len(host))) for host in hosts], of_zone)
         for host, of_host in zip(hosts, of_hosts, strict=True):
             inner = _divide([weights[i] for i in host], [(0, 1)] * len(host), of_host)
             for index, value in zip(host, inner, strict=True):
@@ -226,12 +228,12 @@ def _order(nodes: Sequence[Candidate], replicas: int, layer: int) -> list[int]:
     if len(rows) == 1:
         size = -(-len(rows[0]) // replicas)
         rows = [rows[0][at : at + size] for at in range(0, len(rows[0]), size)]
-    turned: list[int] = []
+    rotated: list[int] = []
     for number, row in enumerate(rows):
-        rounds, turn = divmod(number * layer, len(row))
-        for host in row[turn:] + row[:turn]:
-            turned += host[rounds % len(host) :] + host[: rounds % len(host)]
-    return turned
+        rounds, offset = divmod(number * layer, len(row))
+        for host in row[offset:] + row[:offset]:
+            rotated += host[rounds % len(host) :] + host[: rounds % len(host)]
+    return rotated
 
 
 def _lay_out(
@@ -249,7 +251,7 @@ def _lay_out(
     for index, start, end in zip(order, [0, *ends], ends, strict=False):
         if end > start:
             entering.setdefault(start % length, []).append(index)
-    at = [_holder(ends, point * length) for point in range(replicas)]
+    at = [_segment_at(ends, point * length) for point in range(replicas)]
     starts = sorted({0, *entering})
     for start, stop in zip(starts, [*starts[1:], length], strict=True):
         for point in range(replicas):
@@ -259,18 +261,18 @@ def _lay_out(
         yield _Run(first + start, stop - start, members, tuple(entering.get(start, ())))
 
 
-def _holder(ends: Sequence[int], point: int) -> int:
+def _segment_at(ends: Sequence[int], point: int) -> int:
     return next(place for place, end in enumerate(ends) if end > point)
 
 
 # --- primaries ----------------------------------------------------------------------------------------------------
 
 
-def _elect(runs: Sequence[_Run], leads: list[dict[int, int]], ideals: Sequence[Fraction]) -> None:
+def _assign_primaries(runs: Sequence[_Run], leads: list[dict[int, int]], ideals: Sequence[Fraction]) -> None:
     """Fill in how many shards of each run each of its eligible members leads, so that all come within one of `ideals`.
 
     `leads[r]` names the eligible members of run r. They start with equal parts. The remainder goes to those that lack
-    most. `even_out` then corrects what is still unbalanced.
+    most. `balance_primaries` then corrects what is still unbalanced.
     """
     counts = [0] * len(ideals)
     wanted = [float(ideal) for ideal in ideals]
@@ -284,10 +286,10 @@ def _elect(runs: Sequence[_Run], leads: list[dict[int, int]], ideals: Sequence[F
             member = max(lead, key=lambda i: wanted[i] - counts[i])
             lead[member] += 1
             counts[member] += 1
-    list(even_out([run.members for run in runs], leads, counts, ideals))
+    list(balance_primaries([run.members for run in runs], leads, counts, ideals))
 
 
-def even_out(
+def balance_primaries(
     sets: Sequence[Sequence[int]], leads: Sequence[dict[int, int]], counts: list[int], ideals: Sequence[Fraction]
 ) -> Iterator[int]:
     """Move primaries between nodes until each node's number of them is its ideal rounded up or down, or as near as the
@@ -324,7 +326,7 @@ def _shift(
     With `sign` 1 that node has more primaries than its `bound`, with -1 fewer. Returns how many nodes were
     looked at; 0 if there is no such chain.
     """
-    came: dict[int, tuple[int, int]] = {start: (-1, -1)}  # node -> the set, and the node before it in the chain
+    came_from: dict[int, tuple[int, int]] = {start: (-1, -1)}  # node -> the set, and the node before it in the chain
     queue = deque([start])
     while queue:
         node = queue.popleft()
@@ -332,16 +334,16 @@ def _shift(
             counts[start] += sign
             counts[node] -= sign
             while node != start:
-                number, before = came[node]
-                giver, taker = (node, before) if sign > 0 else (before, node)
-                leads[number][giver] -= 1
-                leads[number][taker] = leads[number].get(taker, 0) + 1
+                number, before = came_from[node]
+                donor, receiver = (node, before) if sign > 0 else (before, node)
+                leads[number][donor] -= 1
+                leads[number][receiver] = leads[number].get(receiver, 0) + 1
                 node = before
-            return len(came)
+            return len(came_from)
         for number in sets_of[node]:
             for other in sets[number]:
-                giver = other if sign > 0 else node
-                if other not in came and leads[number].get(giver, 0) > 0:
-                    came[other] = (number, node)
+                donor = other if sign > 0 else node
+                if other not in came_from and leads[number].get(donor, 0) > 0:
+                    came_from[other] = (number, node)
                     queue.append(other)
     return 0

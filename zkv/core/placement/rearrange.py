@@ -32,22 +32,22 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice, pairwise
 from typing import Final, NamedTuple
 
-from zkv.core.placement.copies import NOBODY, Copies
-from zkv.core.placement.initial import Candidate, check_nodes, even_out, natural_order
+from zkv.core.placement.copies import NO_NODE, Copies
+from zkv.core.placement.initial import Candidate, balance_primaries, check_nodes, natural_order
 from zkv.core.shardmap import is_large
 
-__all__ = ["Arrangement", "Bound", "in_slices", "rearrange"]
+__all__ = ["Arrangement", "Bound", "rearrange_in_slices", "rearrange"]
 
 SLICE_WORK: Final = 60_000
-"""`Copies.work` between two pauses of `in_slices`."""
+"""`Copies.work` between two pauses of `rearrange_in_slices`."""
 
-_NOTHING = -1
+_NO_SHARD = -1
 """In place of a shard: no copy moves, but one node rounds down so that another may round up."""
 
-# The passes of `_chain`: only steps that make no new copy; these first, then the others; all steps alike.
+# The passes of `_find_chain`: only steps that make no new copy; these first, then the others; all steps alike.
 _FREE: Final = (True,)
-_THRIFTY: Final = (True, False)
-_SHORT: Final = (False,)
+_CHEAPEST: Final = (True, False)
+_SHORTEST: Final = (False,)
 
 
 class Bound(NamedTuple):
@@ -78,12 +78,12 @@ def rearrange(
     draining). The result names only `nodes`: `replicas` for each shard, or all if there are fewer. Equal input gives
     equal output, and a result passed as `current` comes back unchanged. Raises ValueError for impossible requests.
     """
-    *_, last = in_slices(nodes, current, replicas, scatter_width)
+    *_, last = rearrange_in_slices(nodes, current, replicas, scatter_width)
     assert last is not None
     return last
 
 
-def in_slices(
+def rearrange_in_slices(
     nodes: Sequence[Candidate], current: Sequence[tuple[int, ...]], replicas: int, scatter_width: int
 ) -> Iterator[Arrangement | None]:
     """`rearrange` for who must not be away for long: yields at each pause, and last the result. At the first pause at
@@ -109,11 +109,13 @@ def in_slices(
                 copies.work = 0
                 yield
 
-    yield from pauses(_trim(copies), _fill(copies))
+    yield from pauses(_trim(copies), _place_missing(copies))
     repaired = Arrangement(sets(), Bound(), is_final=False)
-    for number, _ in enumerate(pauses(_relieve(copies), _lead(copies))):
+    for number, _ in enumerate(pauses(_balance_copies(copies), _choose_primaries(copies))):
         yield None if number else repaired
-    yield Arrangement(sets(), Bound(copies.distance(), max(abs(copies.lead_lack(node)) for node in range(len(nodes)))))
+    yield Arrangement(
+        sets(), Bound(copies.max_deviation(), max(abs(copies.primary_deficit(node)) for node in range(len(nodes))))
+    )
 
 
 # --- copies ---------------------------------------------------------------------------------------------------------
@@ -125,12 +127,12 @@ def _trim(copies: Copies) -> Iterator[None]:
     for shard, members in enumerate(copies.origin):
         while surplus[members] and (choice := _surplus(copies, copies.members[shard])):
             # The last among equals, as the first is the primary.
-            giver = max(reversed(choice), key=lambda member: len(copies.held[member]) - copies.ideals[member])
-            copies.hand(shard, giver, NOBODY)
+            donor = max(reversed(choice), key=lambda member: len(copies.held[member]) - copies.ideals[member])
+            copies.move(shard, donor, NO_NODE)
             yield
     # If another copy had better gone, the two can still be exchanged at no cost.
-    while copies.changed and (path := _chain(copies, None, _FREE)) and not _winds(path):
-        _hand_all(copies, path)
+    while copies.changed and (path := _find_chain(copies, None, _FREE)) and not _repeats_shard(path):
+        _apply_chain(copies, path)
         yield
 
 
@@ -148,7 +150,7 @@ def _surplus(copies: Copies, members: tuple[int, ...]) -> list[int]:
     return [member for member, is_over in zip(members, over, strict=True) if is_over]
 
 
-def _fill(copies: Copies) -> Iterator[None]:
+def _place_missing(copies: Copies) -> Iterator[None]:
     """Give each missing copy to a node with room for it."""
     alike: dict[tuple[int, ...], list[int]] = {}
     for shard, members in enumerate(copies.members):
@@ -163,46 +165,46 @@ def _fill(copies: Copies) -> Iterator[None]:
             heapq.heappush(heaps[zone], (-copies.room(node), node))
     for _, shard in sorted(turns):
         while len(copies.members[shard]) < copies.replicas:
-            taker = _companion(copies, shard)
-            if taker == NOBODY:
-                taker = _roomiest(copies, shard, heaps)
-            if taker != NOBODY:
-                copies.hand(shard, NOBODY, taker)
+            receiver = _pick_peer(copies, shard)
+            if receiver == NO_NODE:
+                receiver = _pick_emptiest(copies, shard, heaps)
+            if receiver != NO_NODE:
+                copies.move(shard, NO_NODE, receiver)
             else:
-                _hand_along(copies, shard)
+                _move_along_chain(copies, shard)
         yield
 
 
-def _companion(copies: Copies, shard: int) -> int:
+def _pick_peer(copies: Copies, shard: int) -> int:
     """The node to take the missing copy, so that members with enough peers get few new ones; or nobody."""
     members = copies.members[shard]
-    companies = [copies.company(member) for member in members]
+    peer_sets = [copies.peers(member) for member in members]
     # Members that have all nodes as peers do not matter.
-    crowded = [company for company in companies if copies.scatter_width < len(company) < len(copies.held)]
+    crowded = [peers for peers in peer_sets if copies.scatter_width < len(peers) < len(copies.held)]
     if not crowded:
-        return NOBODY
+        return NO_NODE
     known = [node for node in sorted(set().union(*crowded)) if copies.room(node) > 0 and copies.fits(shard, node)]
     return min(
         known,
         key=lambda node: (
-            node not in companies[0],  # the primary's peers first
-            sum(node not in company for company in crowded),
+            node not in peer_sets[0],  # the primary's peers first
+            sum(node not in peers for peers in crowded),
             -copies.room(node),
         ),
-        default=NOBODY,
+        default=NO_NODE,
     )
 
 
-def _roomiest(copies: Copies, shard: int, heaps: Sequence[list[tuple[int, int]]]) -> int:
+def _pick_emptiest(copies: Copies, shard: int, heaps: Sequence[list[tuple[int, int]]]) -> int:
     """The node with the most room for a copy of the shard, or nobody."""
     blocked: list[tuple[int, int]] = []
-    found = NOBODY
-    fitting = [heaps[zone] for zone in copies.open_zones(shard, NOBODY)]
-    while found == NOBODY and (heap := min(filter(None, fitting), default=None)):
+    found = NO_NODE
+    fitting = [heaps[zone] for zone in copies.open_zones(shard, NO_NODE)]
+    while found == NO_NODE and (heap := min(filter(None, fitting), default=None)):
         room, node = heapq.heappop(heap)
         if copies.room(node) == -room:
             blocked.append((room, node))
-            found = node if copies.fits(shard, node) else NOBODY
+            found = node if copies.fits(shard, node) else NO_NODE
         elif copies.room(node) > 0:
             heapq.heappush(heap, (-copies.room(node), node))
     for entry in blocked:
@@ -210,62 +212,64 @@ def _roomiest(copies: Copies, shard: int, heaps: Sequence[list[tuple[int, int]]]
     return found
 
 
-def _relieve(copies: Copies) -> Iterator[None]:
+def _balance_copies(copies: Copies) -> Iterator[None]:
     """Move copies from nodes that have too many to nodes that have too few."""
     nodes = range(len(copies.held))
-    barren: set[tuple[int, int]] = set()  # (giver, zone): no shard of the giver fits there
-    for taker in sorted(nodes, key=lambda node: -copies.room(node)):
+    blocked: set[tuple[int, int]] = set()  # (giver, zone): no shard of the giver fits there
+    for receiver in sorted(nodes, key=lambda node: -copies.room(node)):
         # First a part from each of several givers, so that many take part; then from any that has more.
-        for part in (-(-copies.room(taker) // max(1, copies.scatter_width)), len(copies.members)):
-            givers = [node for node in nodes if copies.excess(node) > 0] if copies.room(taker) > 0 else []
-            for giver in _around(copies, taker, givers):
-                amount = min(copies.excess(giver), copies.room(taker), part)
-                if amount > 0 and (giver, copies.zone[taker]) not in barren:
-                    if not _take(copies, giver, taker, amount) and _is_barren(copies, giver, copies.zone[taker]):
-                        barren.add((giver, copies.zone[taker]))
-                elif copies.room(taker) <= 0:
+        for part in (-(-copies.room(receiver) // max(1, copies.scatter_width)), len(copies.members)):
+            donors = [node for node in nodes if copies.excess(node) > 0] if copies.room(receiver) > 0 else []
+            for donor in _order_donors(copies, receiver, donors):
+                amount = min(copies.excess(donor), copies.room(receiver), part)
+                if amount > 0 and (donor, copies.zone[receiver]) not in blocked:
+                    if not _transfer(copies, donor, receiver, amount) and _is_zone_blocked(
+                        copies, donor, copies.zone[receiver]
+                    ):
+                        blocked.add((donor, copies.zone[receiver]))
+                elif copies.room(receiver) <= 0:
                     break
-            copies.work += 2 * len(givers)
+            copies.work += 2 * len(donors)
             yield
     while any(copies.excess(node) > 0 for node in nodes) or any(copies.room(node) > 0 for node in nodes):
-        path = _hand_along(copies)
+        path = _move_along_chain(copies)
         yield
-        while is_large(len(nodes), len(copies.members)) and (path := _alike(copies, path)):
-            _hand_all(copies, path)
+        while is_large(len(nodes), len(copies.members)) and (path := _repeat_chain(copies, path)):
+            _apply_chain(copies, path)
             yield
 
 
-def _alike(copies: Copies, path: Sequence[tuple[int, int, int]]) -> list[tuple[int, int, int]]:
+def _repeat_chain(copies: Copies, path: Sequence[tuple[int, int, int]]) -> list[tuple[int, int, int]]:
     """Another chain through the same nodes, if one is wanted: a search for each copy would look at most shards."""
     is_joined = all(later[1] == earlier[2] for later, earlier in pairwise(path))
     if not is_joined or copies.room(path[0][2]) <= 0 or copies.excess(path[-1][1]) <= 0:
         return []
     steps = []
-    for _, giver, taker in path:
+    for _, donor, receiver in path:
         # The latest first: a copy that is only planned moves at no cost.
-        shard = next((one for one in reversed(copies.held[giver]) if copies.fits(one, taker, giver)), None)
+        shard = next((one for one in reversed(copies.held[donor]) if copies.fits(one, receiver, donor)), None)
         if shard is None:
             return []
-        steps.append((shard, giver, taker))
-    return [] if _winds(steps) else steps
+        steps.append((shard, donor, receiver))
+    return [] if _repeats_shard(steps) else steps
 
 
-def _is_barren(copies: Copies, giver: int, zone: int) -> bool:
+def _is_zone_blocked(copies: Copies, donor: int, zone: int) -> bool:
     """Whether to give up a whole zone, as no shard of the giver fits one of its nodes. That may be due to the host."""
     if copies.hosted:
-        return not any(copies.fits_zone(shard, zone, giver) for shard in copies.held[giver])
-    return copies.zone[giver] != zone
+        return not any(copies.fits_zone(shard, zone, donor) for shard in copies.held[donor])
+    return copies.zone[donor] != zone
 
 
-def _around(copies: Copies, taker: int, givers: Iterable[int]) -> Iterator[int]:
+def _order_donors(copies: Copies, receiver: int, donors: Iterable[int]) -> Iterator[int]:
     """The givers, each followed by those among its peers, so that the taker will be in few sets."""
-    waiting = set(givers)
-    queue = deque(sorted(copies.company(taker)))
+    waiting = set(donors)
+    queue = deque(sorted(copies.peers(receiver)))
     seen = set(queue)
-    for giver in sorted(waiting, key=lambda node: -copies.excess(node)):
-        if giver not in seen:
-            queue.append(giver)
-            seen.add(giver)
+    for donor in sorted(waiting, key=lambda node: -copies.excess(node)):
+        if donor not in seen:
+            queue.append(donor)
+            seen.add(donor)
         # A longer search would cost more than it is worth.
         for _ in range(8 * copies.scatter_width):
             if not queue:
@@ -274,63 +278,63 @@ def _around(copies: Copies, taker: int, givers: Iterable[int]) -> Iterator[int]:
             if node in waiting:
                 waiting.discard(node)
                 yield node
-            further = sorted(copies.company(node) - seen)
+            further = sorted(copies.peers(node) - seen)
             queue.extend(further)
             seen.update(further)
-        if giver in waiting:
-            waiting.discard(giver)
-            yield giver
+        if donor in waiting:
+            waiting.discard(donor)
+            yield donor
 
 
-def _take(copies: Copies, giver: int, taker: int, amount: int) -> bool:
+def _transfer(copies: Copies, donor: int, receiver: int, amount: int) -> bool:
     """Move up to `amount` copies, preferably of shards whose other members are peers of the taker. Returns whether any
     fit.
 
     As many of them are led by the giver as bring its number of primaries nearer to the ideal. So fewer primaries have
     to change later among copies that stay.
     """
-    fitting = (shard for shard in copies.held[giver] if copies.fits(shard, taker, giver))
-    known = copies.company(taker)
+    fitting = (shard for shard in copies.held[donor] if copies.fits(shard, receiver, donor))
+    known = copies.peers(receiver)
     ranked = sorted(  # enough to choose from, without looking through all shards of a large giver
         islice(fitting, 64 + 4 * amount),
         key=lambda shard: (sum(member not in known for member in copies.members[shard]), copies.members[shard]),
     )
-    led = [shard for shard in ranked if copies.members[shard][0] == giver and shard not in copies.leaderless]
-    others = [shard for shard in ranked if copies.members[shard][0] != giver or shard in copies.leaderless]
-    wish = round(min(-copies.lead_lack(giver), copies.lead_lack(taker)))
-    leads = max(0, amount - len(others), min(wish, amount))
+    led = [shard for shard in ranked if copies.members[shard][0] == donor and shard not in copies.leaderless]
+    others = [shard for shard in ranked if copies.members[shard][0] != donor or shard in copies.leaderless]
+    wanted = round(min(-copies.primary_deficit(donor), copies.primary_deficit(receiver)))
+    leads = max(0, amount - len(others), min(wanted, amount))
     for shard in led[:leads]:
-        copies.hand(shard, giver, taker)
-        copies.leads[giver] -= 1
-        copies.leads[taker] += 1  # it will most likely lead them, as it lacks primaries
+        copies.move(shard, donor, receiver)
+        copies.primaries[donor] -= 1
+        copies.primaries[receiver] += 1  # it will most likely lead them, as it lacks primaries
     for shard in others[: amount - min(leads, len(led))]:
-        copies.hand(shard, giver, taker)
+        copies.move(shard, donor, receiver)
     return bool(ranked)
 
 
-def _hand_along(copies: Copies, lacking: int | None = None) -> list[tuple[int, int, int]]:
+def _move_along_chain(copies: Copies, lacking: int | None = None) -> list[tuple[int, int, int]]:
     """Move one copy along the cheapest chain to a node with room, from a node with too many, or from the shard
     `lacking` one. There always is such a chain: see the top of this module."""
-    path = _chain(copies, lacking, _THRIFTY)
-    if _winds(path):
-        path = _chain(copies, lacking, _SHORT)
+    path = _find_chain(copies, lacking, _CHEAPEST)
+    if _repeats_shard(path):
+        path = _find_chain(copies, lacking, _SHORTEST)
     assert path, "balance is always within reach"
-    _hand_all(copies, path)
+    _apply_chain(copies, path)
     return path
 
 
-def _hand_all(copies: Copies, path: Sequence[tuple[int, int, int]]) -> None:
-    for shard, giver, taker in path:
-        assert copies.fits(shard, taker, giver)
-        copies.hand(shard, giver, taker)
+def _apply_chain(copies: Copies, path: Sequence[tuple[int, int, int]]) -> None:
+    for shard, donor, receiver in path:
+        assert copies.fits(shard, receiver, donor)
+        copies.move(shard, donor, receiver)
 
 
-def _winds(path: Sequence[tuple[int, int, int]]) -> bool:
+def _repeats_shard(path: Sequence[tuple[int, int, int]]) -> bool:
     """Whether a shard occurs twice. Two steps of one shard may conflict, except in a chain of the fewest steps."""
     return len({shard for shard, _, _ in path}) < len(path)
 
 
-def _chain(copies: Copies, lacking: int | None, passes: Sequence[bool]) -> list[tuple[int, int, int]]:
+def _find_chain(copies: Copies, lacking: int | None, passes: Sequence[bool]) -> list[tuple[int, int, int]]:
     """The steps (shard, giver, taker) of a chain, last step first; empty if there is none. The search is breadth first,
     by the number of new copies, or by the number of steps if `passes` treats them alike.
 
@@ -338,87 +342,87 @@ def _chain(copies: Copies, lacking: int | None, passes: Sequence[bool]) -> list[
     up, rounds down. So it can pass between zones even where no shard can.
     """
     nodes = range(len(copies.held))
-    level = [node for node in nodes if copies.excess(node) > 0] if lacking is None else [NOBODY]
+    level = [node for node in nodes if copies.excess(node) > 0] if lacking is None else [NO_NODE]
     copies.work += len(nodes)
     first = () if lacking is None else (lacking,)
     left: list[dict[int, None]] = [{} for _ in copies.limits]  # nodes not reached yet, by zone
     for node in sorted(set(nodes).difference(level)):
         left[copies.zone[node]][node] = None
-    came: dict[int, tuple[int, int]] = {}
+    came_from: dict[int, tuple[int, int]] = {}
     while level:
         following: list[int] = []
         for free in passes:
-            for giver in level:  # grows by nodes that are reached at no cost
-                for node in _exchangeable(copies, giver, left):
-                    came[node] = (_NOTHING, giver)
+            for donor in level:  # grows by nodes that are reached at no cost
+                for node in _exchangeable(copies, donor, left):
+                    came_from[node] = (_NO_SHARD, donor)
                     del left[copies.zone[node]][node]
                     level.append(node)
-                shards: Iterable[int] = first if giver == NOBODY else copies.held[giver]
-                if free and giver != NOBODY:
+                shards: Iterable[int] = first if donor == NO_NODE else copies.held[donor]
+                if free and donor != NO_NODE:
                     # Only a changed shard can move at no cost. If there are very many, the latest are enough.
-                    shards = islice(filter(copies.changed.__contains__, reversed(copies.held[giver])), 64)
+                    shards = islice(filter(copies.changed.__contains__, reversed(copies.held[donor])), 64)
                 for shard in shards:
-                    for taker in _reached(copies, shard, giver, left, free):
-                        came[taker] = (shard, giver)
-                        if copies.room(taker) > 0:
-                            return _steps(came, taker)
-                        del left[copies.zone[taker]][taker]
-                        (level if free else following).append(taker)
+                    for receiver in _reachable(copies, shard, donor, left, free):
+                        came_from[receiver] = (shard, donor)
+                        if copies.room(receiver) > 0:
+                            return _steps(came_from, receiver)
+                        del left[copies.zone[receiver]][receiver]
+                        (level if free else following).append(receiver)
         level = following
     return []
 
 
 def _exchangeable(copies: Copies, node: int, left: Sequence[dict[int, None]]) -> list[int]:
     """Nodes of `left` that can round down so that `node` may keep one more, and round up."""
-    if node == NOBODY or not copies.low[node] == len(copies.held[node]) < copies.high[node]:
+    if node == NO_NODE or not copies.low[node] == len(copies.held[node]) < copies.high[node]:
         return []
     copies.work += sum(map(len, left)) // 4
     others = (other for zone in left for other in zone if copies.pool[other] == copies.pool[node])
     return [other for other in others if copies.rounds_up(other)]
 
 
-def _reached(copies: Copies, shard: int, giver: int, left: Sequence[dict[int, None]], free: bool) -> list[int]:
+def _reachable(copies: Copies, shard: int, donor: int, left: Sequence[dict[int, None]], free: bool) -> list[int]:
     """Nodes of `left` that may take the shard from `giver`; if `free`, only if that makes no new copy."""
-    if free and (giver == NOBODY or giver in copies.origin[shard]):
+    if free and (donor == NO_NODE or donor in copies.origin[shard]):
         copies.work += 2
-        takers = [node for node in copies.origin[shard] if node in left[copies.zone[node]]]
-        return [node for node in takers if copies.fits(shard, node, giver)]
+        receivers = [node for node in copies.origin[shard] if node in left[copies.zone[node]]]
+        return [node for node in receivers if copies.fits(shard, node, donor)]
     return [
-        node for zone in copies.open_zones(shard, giver) for node in left[zone] if copies.fits_host(shard, node, giver)
+        node for zone in copies.open_zones(shard, donor) for node in left[zone] if copies.fits_host(shard, node, donor)
     ]
 
 
-def _steps(came: dict[int, tuple[int, int]], end: int) -> list[tuple[int, int, int]]:
+def _steps(came_from: dict[int, tuple[int, int]], end: int) -> list[tuple[int, int, int]]:
     """The chain that leads to `end`, last step first."""
     steps: list[tuple[int, int, int]] = []
-    while end in came:
-        shard, giver = came[end]
-        if shard != _NOTHING:
-            steps.append((shard, giver, end))
-        end = giver
+    while end in came_from:
+        shard, donor = came_from[end]
+        if shard != _NO_SHARD:
+            steps.append((shard, donor, end))
+        end = donor
     return steps
 
 
 # --- primaries ------------------------------------------------------------------------------------------------------
 
 
-def _lead(copies: Copies) -> Iterator[None]:
+def _choose_primaries(copies: Copies) -> Iterator[None]:
     """Put each shard's primary first in its members."""
-    copies.leads = [0] * len(copies.held)
+    copies.primaries = [0] * len(copies.held)
     for shard, members in enumerate(copies.members):
         if shard not in copies.leaderless:
-            copies.leads[members[0]] += 1
+            copies.primaries[members[0]] += 1
     for shard in sorted(copies.leaderless):
         # The first among equals, as it has a copy already.
-        _promote(copies, shard, max(copies.members[shard], key=copies.lead_lack))
-        copies.leads[copies.members[shard][0]] += 1
+        _promote(copies, shard, max(copies.members[shard], key=copies.primary_deficit))
+        copies.primaries[copies.members[shard][0]] += 1
         copies.work += 5
         yield
-    if any(abs(copies.lead_lack(node)) >= 1 for node in range(len(copies.held))):
-        yield from _shift_leads(copies)
+    if any(abs(copies.primary_deficit(node)) >= 1 for node in range(len(copies.held))):
+        yield from _shift_primaries(copies)
 
 
-def _shift_leads(copies: Copies) -> Iterator[None]:
+def _shift_primaries(copies: Copies) -> Iterator[None]:
     """Balance the primaries, without a change of copies."""
     alike = {members: tuple(sorted(members)) for members in set(copies.members)}
     shards_of: dict[tuple[int, ...], list[int]] = {}
@@ -427,17 +431,17 @@ def _shift_leads(copies: Copies) -> Iterator[None]:
     before = [Counter(copies.members[shard][0] for shard in shards) for shards in shards_of.values()]
     after = [dict(leads) for leads in before]
     copies.work += 5 * len(after)
-    for seen in even_out(list(shards_of), after, copies.leads, copies.lead_ideals):
+    for seen in balance_primaries(list(shards_of), after, copies.primaries, copies.primary_ideals):
         copies.work += 3 * seen
         yield
     for shards, old, new in zip(shards_of.values(), before, after, strict=True):
         surplus = old - Counter(new)
-        heirs = (Counter(new) - old).elements()
+        successors = (Counter(new) - old).elements()
         for shard in shards if surplus else ():
             leader = copies.members[shard][0]
             if surplus[leader] > 0:
                 surplus[leader] -= 1
-                _promote(copies, shard, next(heirs))
+                _promote(copies, shard, next(successors))
 
 
 def _promote(copies: Copies, shard: int, leader: int) -> None:

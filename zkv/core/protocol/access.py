@@ -12,20 +12,20 @@ from collections.abc import Container
 from typing import Final
 
 from zkv import __version__
-from zkv.core.limits import OFFENCES
+from zkv.core.limits import BAD_FRAMES_PER_S
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address
 from zkv.core.protocol.messages import Refused, packed
 from zkv.core.shardmap import ShardMap
-from zkv.core.transport.token_bucket import Rations
+from zkv.core.transport.token_bucket import TokenBuckets
 
 CLIENT_TO_MANAGER: Final = frozenset((wire.HELLO, wire.MAP_PULL, wire.ACCUSE, wire.LEADER_PULL))
 CLIENT_TO_NODE: Final = frozenset((wire.HELLO, wire.MAP_PULL, wire.REQUEST, wire.FRAGMENT, wire.FRAGMENT_ACK))
-QUESTIONS_OF_PEERS: Final = frozenset(
+PEER_REQUESTS: Final = frozenset(
     (wire.BATCH, wire.LEASE, wire.TAIL_PULL, wire.FENCE, wire.READ_LEASE, wire.READ_RECALL, wire.OFFER)
 )
-ANSWERS_OF_PEERS: Final = frozenset((wire.ACK, wire.GRANT, wire.TAILS, wire.FENCED, wire.READ_GRANT, wire.READ_RETURN))
-OF_PEERS: Final = QUESTIONS_OF_PEERS | ANSWERS_OF_PEERS
+PEER_REPLIES: Final = frozenset((wire.ACK, wire.GRANT, wire.TAILS, wire.FENCED, wire.READ_GRANT, wire.READ_RETURN))
+PEER_KINDS: Final = PEER_REQUESTS | PEER_REPLIES
 
 ONLY_DATA: Final = "this secret is a client's, and opens nothing but data: use that of the cluster's members"
 ONLY_READS: Final = "this secret is read-only: `zkv-admin secret client FILE` makes one that can write"
@@ -47,10 +47,10 @@ def check_client(header: wire.Header, kinds: Container[int], members: Container[
         raise Forbidden(ONLY_DATA)
 
 
-def is_of_peer(source: Address, header: wire.Header, shard_map: ShardMap) -> bool:
-    """Whether a frame of `OF_PEERS` comes from another node of this map."""
+def is_from_peer(source: Address, header: wire.Header, shard_map: ShardMap) -> bool:
+    """Whether a frame of `PEER_KINDS` comes from another node of this map."""
     is_member = header.cluster == shard_map.cluster and header.sender in shard_map.members
-    return is_member and (header.kind in QUESTIONS_OF_PEERS or source == header.sender)
+    return is_member and (header.kind in PEER_REQUESTS or source == header.sender)
 
 
 def code_of(error: Exception) -> int:
@@ -86,12 +86,12 @@ class Rejections:
         """Frames by their kind; the host adds handshakes and connections."""
         self.offenders: set[bytes] = set()
         """Routes whose connections the host is to end. It takes them out."""
-        self._patience = Rations(OFFENCES, every_ms=1000 / OFFENCES)
+        self._allowance = TokenBuckets(BAD_FRAMES_PER_S, every_ms=1000 / BAD_FRAMES_PER_S)
 
     def add(self, source: Address, frame: bytes, now_ms: float) -> None:
         """Count a frame that is malformed or forbidden."""
         self.counts[self._kind_of(frame)] += 1
-        if isinstance(source, bytes) and not self._patience.take(source, now_ms):
+        if isinstance(source, bytes) and not self._allowance.take(source, now_ms):
             self.offenders.add(source)
 
     def _kind_of(self, frame: bytes) -> str:

@@ -28,19 +28,19 @@ class Codec(NamedTuple):
     is_column: bool = False
 
 
-def number_to(most: int) -> Codec:
+def number_up_to(maximum: int) -> Codec:
     """The codec of a whole number from 0 to `most`."""
-    return Codec(test=f"type({{0}}) is int and 0 <= {{0}} <= {most}")
+    return Codec(test=f"type({{0}}) is int and 0 <= {{0}} <= {maximum}")
 
 
-Number = Annotated[int, number_to(2**64 - 1)]
+Number = Annotated[int, number_up_to(2**64 - 1)]
 Real = Annotated[float, Codec(read=wire.real)]
 Text = Annotated[str, Codec(test="type({0}) is str")]
 Flag = Annotated[bool, Codec(test="type({0}) is bool")]
 Octets = Annotated[bytes, Codec(test="type({0}) is bytes")]
-Numbers = Annotated[Sequence[int], Codec(list, lambda item: [wire.number(one) for one in _listed(item)])]
+Numbers = Annotated[Sequence[int], Codec(list, lambda item: [wire.number(one) for one in _as_list(item)])]
 """An array of numbers."""
-Texts = Annotated[Sequence[str], Codec(list, lambda item: [wire.text(one) for one in _listed(item)])]
+Texts = Annotated[Sequence[str], Codec(list, lambda item: [wire.text(one) for one in _as_list(item)])]
 Table = Annotated[dict[str, Any], Codec(test="type({0}) is dict")]
 """Names with values that their reader checks."""
 Counts = Annotated[
@@ -57,18 +57,18 @@ Items = Annotated[Sequence[Any], Codec(test="type({0}) is list", is_column=True)
 Keys = Annotated[Sequence[Any], Codec(test="type({0}) is list and are_keys(map(type, {0}))", is_column=True)]
 
 
-class Form(NamedTuple):
+class RecordCodec(NamedTuple):
     """The two functions of a record: to and from what MessagePack packs."""
 
-    fields_of: Callable[[Any], Any]
-    record_of: Callable[[Any], Any]
+    encode: Callable[[Any], Any]
+    decode: Callable[[Any], Any]
     """Raises one of `wire.UNPARSABLE`."""
 
 
-def form_of(record: type[tuple[Any, ...]], apart: Collection[str] = ()) -> Form:
+def as_array(record: type[tuple[Any, ...]], apart: Collection[str] = ()) -> RecordCodec:
     """Compile the functions of a record that is sent as an array. `apart`: columns that have a length of their own."""
     hints = get_type_hints(record, include_extras=True)
-    scope: dict[str, Any] = {"new": tuple.__new__, "record": record, "listed": _listed, "refuse": _refuse}
+    scope: dict[str, Any] = {"new": tuple.__new__, "record": record, "listed": _as_list, "refuse": _refuse}
     scope["are_keys"] = frozenset((str, bytes)).issuperset
     packed: list[str] = []
     steps: list[str] = []
@@ -97,26 +97,26 @@ def form_of(record: type[tuple[Any, ...]], apart: Collection[str] = ()) -> Form:
         f"def record_of(body):\n    {fields}= listed(body)\n{body}    return new(record, ({fields}))\n",
         scope,
     )
-    return Form(scope["fields_of"], scope["record_of"])
+    return RecordCodec(scope["fields_of"], scope["record_of"])
 
 
-_AS_IT_IS: Final = Codec()
+_IDENTITY: Final = Codec()
 
 
 def _codec_of(hint: Any) -> tuple[Codec, bool]:
     """The codec of a field, and whether it may be nil."""
     for one in (hint, *get_args(hint)):
-        for about in getattr(one, "__metadata__", ()):
-            if isinstance(about, Codec):
-                return about, type(None) in get_args(hint)
-    return _AS_IT_IS, False
+        for annotation in getattr(one, "__metadata__", ()):
+            if isinstance(annotation, Codec):
+                return annotation, type(None) in get_args(hint)
+    return _IDENTITY, False
 
 
 def _refuse(record: type[tuple[Any, ...]], name: str) -> None:
     raise Malformed(f"{record.__name__}: {name} has the wrong type, range or length")
 
 
-def _listed(item: object) -> list[Any]:
+def _as_list(item: object) -> list[Any]:
     if type(item) is list:
         return item
     raise Malformed("an array is wanted")
@@ -127,33 +127,33 @@ def _listed(item: object) -> list[Any]:
 
 def array_of(record: type[tuple[Any, ...]]) -> Codec:
     """The codec of a field that is an array of `record`."""
-    fields_of, record_of = form_of(record)
-    return Codec(lambda rows: list(map(fields_of, rows)), lambda item: list(map(record_of, _listed(item))))
+    fields_of, record_of = as_array(record)
+    return Codec(lambda rows: list(map(fields_of, rows)), lambda item: list(map(record_of, _as_list(item))))
 
 
-def alone(record: type[tuple[Any, ...]]) -> Form:
+def as_single_field(record: type[tuple[Any, ...]]) -> RecordCodec:
     """The functions of a record that is sent as its only field, without an array around it."""
-    fields_of, record_of = form_of(record)
-    return Form(lambda one: fields_of(one)[0], lambda body: record_of([body]))
+    fields_of, record_of = as_array(record)
+    return RecordCodec(lambda one: fields_of(one)[0], lambda body: record_of([body]))
 
 
-def open_ended(record: type[tuple[Any, ...]]) -> Form:
+def open_ended(record: type[tuple[Any, ...]]) -> RecordCodec:
     """The functions of a record that is sent as an array to which later releases may append fields."""
     length = len(record._fields)  # type: ignore[attr-defined]
-    fields_of, record_of = form_of(record)
-    return Form(fields_of, lambda body: record_of(_listed(body)[:length]))
+    fields_of, record_of = as_array(record)
+    return RecordCodec(fields_of, lambda body: record_of(_as_list(body)[:length]))
 
 
-def nil(record: type[tuple[Any, ...]]) -> Form:
+def as_nil(record: type[tuple[Any, ...]]) -> RecordCodec:
     """The functions of a record without fields."""
-    return Form(lambda _: None, lambda _: record())
+    return RecordCodec(lambda _: None, lambda _: record())
 
 
-def as_map(record: type[tuple[Any, ...]]) -> Form:
+def as_map(record: type[tuple[Any, ...]]) -> RecordCodec:
     """The functions of a record that is sent as a map from the names of its fields. Fields that are None are left out,
     and readers ignore unknown names, so fields can be added later."""
     names: tuple[str, ...] = record._fields  # type: ignore[attr-defined]
-    fields_of, record_of = form_of(record)
+    fields_of, record_of = as_array(record)
 
     def map_of(one: Any) -> Any:
         return {name: item for name, item in zip(names, fields_of(one), strict=True) if item is not None}
@@ -163,4 +163,4 @@ def as_map(record: type[tuple[Any, ...]]) -> Form:
             raise Malformed("a map is wanted")
         return record_of(list(record(**{name: body[name] for name in names if name in body})))
 
-    return Form(map_of, one_of)
+    return RecordCodec(map_of, one_of)

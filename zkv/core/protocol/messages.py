@@ -20,25 +20,25 @@ from zkv.core.protocol.codegen import (
     Codec,
     Counts,
     Flag,
-    Form,
     Items,
     Keys,
     Number,
     Numbers,
     Octets,
     Real,
+    RecordCodec,
     Table,
     Text,
     Texts,
     U8s,
     U16s,
     U64s,
-    alone,
     array_of,
+    as_array,
     as_map,
-    form_of,
-    nil,
-    number_to,
+    as_nil,
+    as_single_field,
+    number_up_to,
     open_ended,
 )
 from zkv.core.protocol.wire import Malformed
@@ -49,28 +49,28 @@ KIND_OF: Final[dict[Record, int]] = {}
 """Record -> the kind of frame in whose body it travels."""
 
 
-class _Forms(dict[Record, Form]):
+class _Codecs(dict[Record, RecordCodec]):
     """Record -> its functions, made when they are first needed. To make all takes 25 ms, an eighth of the start of
     `zkv-client`, which needs few."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.makers: dict[Record, Callable[[Any], Form]] = {}
+        self.factories: dict[Record, Callable[[Any], RecordCodec]] = {}
 
-    def __missing__(self, record: Record) -> Form:
-        form = self[record] = self.makers[record](record)
+    def __missing__(self, record: Record) -> RecordCodec:
+        form = self[record] = self.factories[record](record)
         return form
 
 
-FORMS: Final = _Forms()
+CODECS: Final = _Codecs()
 """The functions of each record. The key is the record's type."""
 
 
-def _body(kind: int, make: Callable[[Any], Form] = form_of) -> Callable[[type[M]], type[M]]:
+def _body(kind: int, make: Callable[[Any], RecordCodec] = as_array) -> Callable[[type[M]], type[M]]:
     """Register a record as the body of frames of this kind."""
 
     def enter(record: type[M]) -> type[M]:
-        KIND_OF[record], FORMS.makers[record] = kind, make
+        KIND_OF[record], CODECS.factories[record] = kind, make
         return record
 
     return enter
@@ -78,7 +78,7 @@ def _body(kind: int, make: Callable[[Any], Form] = form_of) -> Callable[[type[M]
 
 def packed(message: tuple[Any, ...]) -> bytes:
     """The body of a message."""
-    return wire.pack(FORMS[type(message)].fields_of(message))
+    return wire.pack(CODECS[type(message)].encode(message))
 
 
 def encode(message: tuple[Any, ...], cluster: int, sender: int, target: int, map_version: int) -> bytes:
@@ -88,16 +88,16 @@ def encode(message: tuple[Any, ...], cluster: int, sender: int, target: int, map
 
 def read(record: type[M], frame: bytes) -> M:
     """Return the message in a frame, which must be of the record's kind. Raises one of `wire.UNPARSABLE`."""
-    message: M = FORMS[record].record_of(wire.decode_body(frame))
+    message: M = CODECS[record].decode(wire.decode_body(frame))
     return message
 
 
-COUNT_MOST: Final = 2**50
+MAX_COUNT: Final = 2**50
 """Highest count or measurement. The sum over all members still fits 64 bits."""
-_Count = Annotated[int, number_to(COUNT_MOST)]
-_Name = Annotated[int, number_to(2**63 - 1)]
+_Count = Annotated[int, number_up_to(MAX_COUNT)]
+_Id = Annotated[int, number_up_to(2**63 - 1)]
 """An identifier. Some places store it as a signed number."""
-_Word = Annotated[str, Codec(test="type({0}) is str and len({0}) <= 64")]
+_ShortText = Annotated[str, Codec(test="type({0}) is str and len({0}) <= 64")]
 """A short text that the manager keeps for each member."""
 
 
@@ -121,7 +121,7 @@ class Fragment(NamedTuple):
     number: Number
     index: Number  # type: ignore[assignment]  # (a tuple has methods of these names)
     count: Number  # type: ignore[assignment]
-    piece: Octets
+    data: Octets
 
 
 @_body(wire.FRAGMENT_ACK)
@@ -147,10 +147,10 @@ class Rest(NamedTuple):
     """The manager is running, and the cluster is idle."""
 
     manager_boot: Number
-    lasting_ms: Annotated[float, Codec(read=partial(wire.real, most=COUNT_MOST))]
+    duration_ms: Annotated[float, Codec(read=partial(wire.real, most=MAX_COUNT))]
 
 
-@_body(wire.LEADER_PULL, nil)
+@_body(wire.LEADER_PULL, as_nil)
 class LeaderPull(NamedTuple):
     """Asks a manager whether it leads."""
 
@@ -161,23 +161,23 @@ class Leader(NamedTuple):
 
     leads: Flag
     managers: Texts = ()
-    trouble: Text = ""
+    store_error: Text = ""
     """Why its register does not answer."""
 
 
-@_body(wire.VERSION_PULL, nil)
+@_body(wire.VERSION_PULL, as_nil)
 class VersionPull(NamedTuple):
     """Asks a standby manager for its version."""
 
 
-@_body(wire.VERSION, alone)
+@_body(wire.VERSION, as_single_field)
 class Version(NamedTuple):
     """The version of zkv that a standby manager runs."""
 
-    version: _Word
+    version: _ShortText
 
 
-@_body(wire.MAP_PULL, alone)
+@_body(wire.MAP_PULL, as_single_field)
 class MapPull(NamedTuple):
     """Asks for the changes since the map in the header."""
 
@@ -189,14 +189,14 @@ class MapPull(NamedTuple):
 class Relay(NamedTuple):
     """Whom a node of a large cluster asks for maps, instead of the manager. `boot` 0: nobody."""
 
-    boot: _Name = 0
+    boot: _Id = 0
     endpoint: Text = ""
 
 
 # --- clients (section 8) --------------------------------------------------------------------------------------------
 
 
-@_body(wire.HELLO, alone)
+@_body(wire.HELLO, as_single_field)
 class Hello(NamedTuple):
     """Asks for the receiver's clock."""
 
@@ -228,17 +228,17 @@ class Welcome(NamedTuple):
 class Request(NamedTuple):
     """Operations for one node."""
 
-    request: _Name
-    attempt: _Name
-    batch: _Name
-    watermark: _Name
+    request: _Id
+    attempt: _Id
+    batch: _Id
+    watermark: _Id
     deadline_ms: Annotated[float, Codec(test="type({0}) in (int, float) and {0} == {0}")]
     op: int | bytes
     indices: U16s | None
     shards: U16s
     keys: Keys
     values: Items | None
-    ack: Annotated[int, number_to(wire.PATIENT)]
+    ack: Annotated[int, number_up_to(wire.WATCH_IDLE_POLL)]
     operands: U64s | None
     ttls: U64s | None
 
@@ -260,7 +260,7 @@ class Reply(NamedTuple):
 # them what `packed` and `read` do for all, in a part of the time.
 
 
-def request_of_one(
+def pack_single_request(
     request: int,
     batch: int,
     watermark: int,
@@ -282,7 +282,7 @@ def request_of_one(
     return wire.pack((request, 1, batch, watermark, deadline_ms, op, None, shards, keys, values, ack, operands, ttls))
 
 
-def answer_to_one(frame: bytes) -> tuple[int, int, int, int, int, Any] | None:
+def read_single_reply(frame: bytes) -> tuple[int, int, int, int, int, Any] | None:
     """What a REPLY says to a single operation: cluster, sender, map version, request, version, value. None if it is not
     simply done, or `frame` is no such reply."""
     try:
@@ -301,12 +301,12 @@ def answer_to_one(frame: bytes) -> tuple[int, int, int, int, int, Any] | None:
 _KEYS: Final = Request._fields.index("keys")
 
 
-def names_one_key(body: Any) -> bool:
+def has_single_key(body: Any) -> bool:
     """Whether the body of a REQUEST has a single operation. Raises one of `wire.UNPARSABLE`."""
     return len(body[_KEYS]) == 1
 
 
-def single_get(body: Any) -> tuple[int, int, float, int, Any] | None:
+def read_single_get(body: Any) -> tuple[int, int, float, int, Any] | None:
     """What the body of a REQUEST of a single get says: request, attempt, deadline, shard and key. None for any other.
     Raises one of `wire.UNPARSABLE`."""
     request, attempt, _, _, deadline_ms, op, indices, shards, keys, _, _, _, _ = body
@@ -317,23 +317,23 @@ def single_get(body: Any) -> tuple[int, int, float, int, Any] | None:
     return request, attempt, deadline_ms, wire.ONE_U16.unpack(shards)[0], keys[0]
 
 
-def request_of(body: Any) -> Request:
+def read_request(body: Any) -> Request:
     """The record of a REQUEST's body. Raises one of `wire.UNPARSABLE`."""
-    asked: Request = FORMS[Request].record_of(body)
-    return asked
+    request: Request = CODECS[Request].decode(body)
+    return request
 
 
-def single_write(frame: bytes) -> tuple[int, int, WritesPart] | None:
+def read_single_write(frame: bytes) -> tuple[int, int, WritesPart] | None:
     """What a BATCH of a single write says: its number, the stream's commit point, and the write. None for any other.
     Raises one of `wire.UNPARSABLE`."""
     seq, committed = wire.STREAM.unpack_from(frame, wire.HEADER.size)
     parts = wire.decode_body(frame, wire.HEADER.size + wire.STREAM.size)
     if len(parts) != 1 or parts[0][0] != _NUMBER_OF[WritesPart] or len(parts[0][7]) != 1:
         return None
-    return seq, committed, FORMS[WritesPart].record_of(parts[0][1:])
+    return seq, committed, CODECS[WritesPart].decode(parts[0][1:])
 
 
-def plain_ack(received: int) -> bytes:
+def pack_plain_ack(received: int) -> bytes:
     """The body of an ACK without gap and refusals."""
     return wire.pack((received, False, ()))
 
@@ -351,7 +351,7 @@ class Page(NamedTuple):
     count: int | None = None  # type: ignore[assignment]
 
 
-class News(NamedTuple):
+class WatchEvents(NamedTuple):
     """The result of a WATCH, in `Reply.values`."""
 
     versions: bytes
@@ -373,7 +373,7 @@ class Join(NamedTuple):
     zone: Text = ""
     weight: Real = 1.0
     bound: Flag = False
-    stack: _Name = 0
+    stack: _Id = 0
     member: Flag = False
     lives: Flag = False
     settings: Table | None = None
@@ -388,7 +388,7 @@ class Join(NamedTuple):
     reading: Real | None = None
     """It does not join yet: it is still reading its data, and has read this part of it."""
     host: Text | None = None
-    version: _Word | None = None
+    version: _ShortText | None = None
     """The version of zkv that it runs; None: 0.1."""
     features: Texts | None = None
     """The features that it supports (`zkv.core.features`)."""
@@ -398,10 +398,10 @@ class Join(NamedTuple):
 class Announcement(NamedTuple):
     """The body of the HELLO that a member regularly sends to its manager. A manager of zkv 0.1 ignores it."""
 
-    version: _Word
+    version: _ShortText
     features: Texts
-    disk_trouble: _Word
-    """As in `Local`."""
+    disk_error: _ShortText
+    """As in `NodeState`."""
 
 
 @_body(wire.HEARTBEAT)
@@ -456,7 +456,7 @@ class Load(NamedTuple):
     """What it did not take, counted by kind."""
 
 
-@_body(wire.REST, nil)
+@_body(wire.REST, as_nil)
 class Awake(NamedTuple):
     """A node's answer to REST if clients use it."""
 
@@ -528,26 +528,26 @@ class Accuse(NamedTuple):
     boots: Numbers
 
 
-@_body(wire.DEAD, alone)
+@_body(wire.DEAD, as_single_field)
 class Dead(NamedTuple):
     """The sender has seen these processes end."""
 
     boots: Numbers
 
 
-@_body(wire.DEAD_ACK, alone)
+@_body(wire.DEAD_ACK, as_single_field)
 class DeadAck(Dead):
     """The manager has stored this."""
 
     __slots__ = ()
 
 
-@_body(wire.STATUS_PULL, nil)
+@_body(wire.STATUS_PULL, as_nil)
 class StatusPull(NamedTuple):
     """Asks for the status of the cluster."""
 
 
-@_body(wire.STATUS, alone)
+@_body(wire.STATUS, as_single_field)
 class Status(NamedTuple):
     """The status of the cluster."""
 
@@ -557,7 +557,7 @@ class Status(NamedTuple):
 # --- node and node (section 11) -------------------------------------------------------------------------------------
 
 
-class Told(NamedTuple):
+class NoOpResult(NamedTuple):
     """The answer of an operation that changed nothing."""
 
     index: Number  # type: ignore[assignment]
@@ -580,7 +580,7 @@ class Row(NamedTuple):
     result: Any = None
     """What it returned besides the version."""
     expires_ms: Number = 0
-    told: Annotated[Sequence[Told], array_of(Told)] = ()
+    no_op_results: Annotated[Sequence[NoOpResult], array_of(NoOpResult)] = ()
     """In the first row of a batch: the answers of its other operations on this shard that changed nothing."""
 
 
@@ -615,7 +615,7 @@ def _picked(column: Sequence[Any], chosen: Sequence[int]) -> Sequence[Any]:
     return itemgetter(*chosen)(column) if len(chosen) > 1 else (column[chosen[0]],)
 
 
-class Lacking(NamedTuple):
+class MissingRows(NamedTuple):
     """Entries that a member of a shard's new set lacks."""
 
     shard: Number
@@ -626,7 +626,7 @@ class Lacking(NamedTuple):
 class AdoptPart(NamedTuple):
     """Entries that the receiver lacks, from a takeover."""
 
-    lacking: Annotated[Sequence[Lacking], array_of(Lacking)]
+    missing: Annotated[Sequence[MissingRows], array_of(MissingRows)]
 
 
 class ActivePart(NamedTuple):
@@ -645,7 +645,7 @@ class DropPart(NamedTuple):
     keys: Keys
 
 
-class FillPart(NamedTuple):
+class BackfillPart(NamedTuple):
     """A chunk of a shard's copy, for a learner."""
 
     shard: Number
@@ -656,7 +656,7 @@ class FillPart(NamedTuple):
     expiries: U64s
 
 
-class Remembered(NamedTuple):
+class BatchRecord(NamedTuple):
     """The outcome of a client's batch."""
 
     batch: Number
@@ -665,7 +665,7 @@ class Remembered(NamedTuple):
     versions: U64s
     results: Any
     """None: there are none; False: they were dropped."""
-    told: Annotated[Sequence[Told], array_of(Told)]
+    no_op_results: Annotated[Sequence[NoOpResult], array_of(NoOpResult)]
 
 
 class Session(NamedTuple):
@@ -673,7 +673,7 @@ class Session(NamedTuple):
 
     client: Number
     watermark: Number
-    records: Annotated[Sequence[Remembered], array_of(Remembered)]
+    records: Annotated[Sequence[BatchRecord], array_of(BatchRecord)]
 
 
 class SessionsPart(NamedTuple):
@@ -699,7 +699,7 @@ class HistoryPart(NamedTuple):
     expiries: U64s
 
 
-class AnswersPart(NamedTuple):
+class NoOpResultsPart(NamedTuple):
     """Answers of operations that changed nothing, and were followed by a write of the same key in the same batch. A
     retry gets the same answers: executed again, the operations would see the later write."""
 
@@ -712,23 +712,23 @@ class AnswersPart(NamedTuple):
     versions: U64s
     results: Items
 
-    def pick(self, chosen: Sequence[int]) -> AnswersPart:
+    def pick(self, chosen: Sequence[int]) -> NoOpResultsPart:
         """Its rows at `chosen`, of which there is at least one."""
-        return AnswersPart(*self[:3], *(_picked(column, chosen) for column in self[3:]))  # type: ignore[arg-type]
+        return NoOpResultsPart(*self[:3], *(_picked(column, chosen) for column in self[3:]))  # type: ignore[arg-type]
 
 
-Part = WritesPart | AdoptPart | ActivePart | DropPart | FillPart | SessionsPart | HistoryPart | AnswersPart
-PARTS: Final = (WritesPart, AdoptPart, ActivePart, DropPart, FillPart, SessionsPart, HistoryPart, AnswersPart)
+Part = WritesPart | AdoptPart | ActivePart | DropPart | BackfillPart | SessionsPart | HistoryPart | NoOpResultsPart
+PARTS: Final = (WritesPart, AdoptPart, ActivePart, DropPart, BackfillPart, SessionsPart, HistoryPart, NoOpResultsPart)
 """By number, which comes first in each."""
-_OF_EVENTS: Final = ("of", "versions", "kinds", "keys", "values", "expiries")
+_EVENT_COLUMNS: Final = ("of", "versions", "kinds", "keys", "values", "expiries")
 _NUMBER_OF: Final = {part: number for number, part in enumerate(PARTS)}
-FORMS.makers.update(dict.fromkeys(PARTS, form_of))
-FORMS.makers[HistoryPart] = partial(form_of, apart=_OF_EVENTS)
+CODECS.factories.update(dict.fromkeys(PARTS, as_array))
+CODECS.factories[HistoryPart] = partial(as_array, apart=_EVENT_COLUMNS)
 
 
 def packed_parts(parts: Iterable[Part]) -> bytes:
     """The body of a BATCH, behind the header of its stream."""
-    return wire.pack([[_NUMBER_OF[type(part)], *FORMS[type(part)].fields_of(part)] for part in parts])
+    return wire.pack([[_NUMBER_OF[type(part)], *CODECS[type(part)].encode(part)] for part in parts])
 
 
 def read_parts(frame: bytes) -> list[Part]:
@@ -737,7 +737,7 @@ def read_parts(frame: bytes) -> list[Part]:
     for number, *fields in wire.decode_body(frame, wire.HEADER.size + wire.STREAM.size):
         if type(number) is not int or not 0 <= number < len(PARTS):
             raise Malformed(f"there is no part {number}")
-        parts.append(FORMS[PARTS[number]].record_of(fields))
+        parts.append(CODECS[PARTS[number]].decode(fields))
     return parts
 
 
@@ -746,7 +746,7 @@ class Refusal(NamedTuple):
 
     shard: Number
     batch: Number
-    epoch: Annotated[int, number_to(wire.EPOCH_MOST)]
+    epoch: Annotated[int, number_up_to(wire.MAX_EPOCH)]
 
 
 @_body(wire.ACK)
@@ -777,7 +777,7 @@ class Grant(NamedTuple):
     """A backup grants the lease."""
 
     token: Number
-    kept: Number
+    synced: Number
     """The last end of a fill in the asker's stream that is on the backup's disk, if it has one."""
 
 
@@ -797,7 +797,7 @@ class Tail(NamedTuple):
     rows: Rows
 
 
-@_body(wire.TAILS, alone)
+@_body(wire.TAILS, as_single_field)
 class Tails(NamedTuple):
     """The answer to TAIL_PULL, where both know the same epoch."""
 
@@ -830,7 +830,7 @@ class ReadGrant(NamedTuple):
     """The primary grants a read lease for these shards."""
 
     token: Number
-    lasting_ms: Real
+    duration_ms: Real
     shards: U64s
     epochs: U64s
 

@@ -141,10 +141,10 @@ ACK_DEFAULT: Final = 0
 """As the cluster's settings say."""
 ACK_ALL: Final = 1
 ACK_PRIMARY: Final = 2
-AT_ONCE: Final = ACK_PRIMARY
+WATCH_NO_WAIT: Final = ACK_PRIMARY
 """In that place of a WATCH: it does not wait for events."""
-PATIENT: Final = 3
-PATIENT_MS: Final = 10_000.0
+WATCH_IDLE_POLL: Final = 3
+IDLE_POLL_MS: Final = 10_000.0
 """In that place of a WATCH: its first try waits this long, and lets the cluster rest."""
 ACK_LEVELS: Final = {"all": ACK_ALL, "primary": ACK_PRIMARY}
 
@@ -202,7 +202,7 @@ FAR: Final = 15
 client's estimate of the clock is wrong (definite, SAFETY 26)."""
 FAILED: Final = frozenset((UNMET, WRONG_TYPE, TOO_LARGE, NO_ROOM, GONE))
 """Answers that depend on the state, changed nothing, and count only for the latest try."""
-ANSWERS: Final = FAILED | {OK}
+FINAL_STATUSES: Final = FAILED | {OK}
 DEFINITE: Final = frozenset((MOVED, NOT_READY, OLD_ROUTE, BUSY, LATE, THIN, FAR))
 """Statuses that say for certain that this try did nothing and never will."""
 
@@ -283,7 +283,7 @@ _FLAT: Final = frozenset((HELLO, MAP_PULL, REQUEST, ACCUSE, FRAGMENT, FRAGMENT_A
 """What clients may send. These bodies have no maps, and arrays two deep at most."""
 _FLAT_ITEMS: Final = (16, 16_384)
 """Most items of an array in them, by depth."""
-_HARMLESS_BYTES: Final = 512
+_UNCHECKED_BYTES: Final = 512
 """So short a frame cannot cost much, whatever it says."""
 _ARRAYS: Final = frozenset((*range(0x90, 0xA0), 0xDC, 0xDD))
 
@@ -296,7 +296,7 @@ def decode_body(frame: bytes, offset: int = HEADER.size) -> Any:
     announces is there; that of a client is read level by level.
     """
     try:
-        if len(frame) <= _HARMLESS_BYTES:
+        if len(frame) <= _UNCHECKED_BYTES:
             return _unpackb(frame[offset:], strict_map_key=False)
         body, size = memoryview(frame)[offset:], len(frame) - offset
         if frame[3] == REPLY:  # of a node that was asked; a copy would cost a fifth of the time of a long get
@@ -306,7 +306,7 @@ def decode_body(frame: bytes, offset: int = HEADER.size) -> Any:
         if frame[3] not in _FLAT:
             reader.skip()
             return _unpackb(body, strict_map_key=False)
-        found = _flat(reader, body, 0)
+        found = _read_flat(reader, body, 0)
         if reader.tell() < size:
             raise ValueError("something follows on it")
         return found
@@ -314,14 +314,14 @@ def decode_body(frame: bytes, offset: int = HEADER.size) -> Any:
         raise Malformed(f"the body does not parse: {error}") from error
 
 
-def _flat(reader: msgpack.Unpacker, body: memoryview, depth: int) -> Any:
+def _read_flat(reader: msgpack.Unpacker, body: memoryview, depth: int) -> Any:
     """The next item. The reader itself takes no array and no map that has items."""
     if body[reader.tell()] not in _ARRAYS:
         return reader.unpack()
     count = reader.read_array_header()
     if count > _FLAT_ITEMS[depth]:
         raise ValueError(f"an array has {count} items, and may have {_FLAT_ITEMS[depth]}")
-    items = list(islice(reader, count)) if depth else [_flat(reader, body, 1) for _ in range(count)]
+    items = list(islice(reader, count)) if depth else [_read_flat(reader, body, 1) for _ in range(count)]
     if len(items) < count:
         raise ValueError("it ends within an array")
     return items
@@ -371,7 +371,7 @@ def pack(body: Any) -> bytes:
     return packed
 
 
-def packing() -> Callable[[Any], bytes]:
+def reusable_packer() -> Callable[[Any], bytes]:
     """Return a `pack` that keeps its buffer, for many small objects. Use it in one loop and one thread."""
     pack_one: Callable[[Any], bytes] = _Packer().pack
     return pack_one
@@ -439,7 +439,7 @@ def unpack_u64(packed: object) -> list[int]:
 # A version is (epoch, counter) in 64 bits.
 COUNTER_BITS: Final = 40
 COUNTER_MASK: Final = (1 << COUNTER_BITS) - 1
-EPOCH_MOST: Final = (1 << (64 - COUNTER_BITS)) - 1
+MAX_EPOCH: Final = (1 << (64 - COUNTER_BITS)) - 1
 
 
 def epoch_of(version: int) -> int:

@@ -20,82 +20,82 @@ WINDOW: Final = 4
 """The window at first, and its minimum, in pieces."""
 WINDOW_BYTES: Final = 8 * 2**20
 """Maximum of the window."""
-PIECE_BYTES: Final = 32 * 2**10
+SMALL_FRAGMENT_BYTES: Final = 32 * 2**10
 """Length of pieces where the link is not known to be quick. A new TCP connection sends hardly more in a round trip, and
 one of 1 Mbit/s in a quarter of a second."""
 QUEUE_MS: Final = 20.0
 """Queueing delay up to which the window grows; a quarter of the quickest round trip if that is more."""
-SHRINKING: Final = 0.7
-QUICK_MS: Final = 10.0
+SHRINK_FACTOR: Final = 0.7
+FAST_RTT_MS: Final = 10.0
 """A link is quick if a piece is acknowledged within this time."""
-SLOW_MS: Final = 100.0
+SLOW_RTT_MS: Final = 100.0
 """A link is slow if every piece takes longer than this."""
-QUICK_LASTS_MS: Final = 10_000.0
+FAST_LINK_TTL_MS: Final = 10_000.0
 LINKS_LIMIT: Final = 4096
 """Links that are remembered as quick, or as slow. The oldest are forgotten."""
 
 
-class Pace:
+class FragmentWindow:
     """The window of pieces that are under way to one peer."""
 
-    __slots__ = ("_round_ms", "_soonest_ms", "quickest_ms", "under_way", "window")
+    __slots__ = ("_round_min_rtt_ms", "_round_start_ms", "in_flight", "min_rtt_ms", "size")
 
     def __init__(self) -> None:
-        self.window = WINDOW
-        self.under_way = 0
+        self.size = WINDOW
+        self.in_flight = 0
         """Pieces that were sent and not acknowledged."""
-        self.quickest_ms = float("inf")
-        self._soonest_ms = float("inf")
+        self.min_rtt_ms = float("inf")
+        self._round_min_rtt_ms = float("inf")
         """Quickest round trip of this round."""
-        self._round_ms = float("-inf")
+        self._round_start_ms = float("-inf")
         """When the round began. It ends when a piece that was sent since then is acknowledged."""
 
-    def returned(self, sent_ms: float, piece_bytes: int, now_ms: float) -> None:
+    def on_ack(self, sent_ms: float, fragment_bytes: int, now_ms: float) -> None:
         """Note that a piece was acknowledged, and adjust the window."""
-        self.under_way -= 1
-        took_ms = now_ms - sent_ms
-        self.quickest_ms = min(self.quickest_ms, took_ms)
-        self._soonest_ms = min(self._soonest_ms, took_ms)
-        if sent_ms < self._round_ms:
+        self.in_flight -= 1
+        rtt_ms = now_ms - sent_ms
+        self.min_rtt_ms = min(self.min_rtt_ms, rtt_ms)
+        self._round_min_rtt_ms = min(self._round_min_rtt_ms, rtt_ms)
+        if sent_ms < self._round_start_ms:
             return
-        queued_ms, allowed_ms = self._soonest_ms - self.quickest_ms, max(QUEUE_MS, self.quickest_ms / 4)
+        queued_ms, allowed_ms = self._round_min_rtt_ms - self.min_rtt_ms, max(QUEUE_MS, self.min_rtt_ms / 4)
         if queued_ms <= allowed_ms:
-            self.window = min(2 * self.window, WINDOW_BYTES // piece_bytes)
+            self.size = min(2 * self.size, WINDOW_BYTES // fragment_bytes)
         elif queued_ms > 2 * allowed_ms:
-            self.window = max(int(SHRINKING * self.window), WINDOW)
-        self._round_ms, self._soonest_ms = now_ms, float("inf")
+            self.size = max(int(SHRINK_FACTOR * self.size), WINDOW)
+        self._round_start_ms, self._round_min_rtt_ms = now_ms, float("inf")
 
 
-class Paths:
+class LinkSpeeds:
     """Remembers which links of one process are quick and which are slow."""
 
-    __slots__ = ("_quick_until_ms", "_slow")
+    __slots__ = ("_fast_until_ms", "_slow")
 
     def __init__(self) -> None:
-        self._quick_until_ms: dict[Address, float] = {}
+        self._fast_until_ms: dict[Address, float] = {}
         self._slow: dict[Address, None] = {}
 
-    def is_quick(self, peer: Address, now_ms: float) -> bool:
+    def is_fast(self, peer: Address, now_ms: float) -> bool:
         """Whether pieces have shown lately that the link to `peer` is quick."""
-        return now_ms < self._quick_until_ms.get(peer, 0.0)
+        return now_ms < self._fast_until_ms.get(peer, 0.0)
 
-    def piece_bytes(self, peer: Address, now_ms: float, *, doubted: bool) -> int:
+    def fragment_bytes(self, peer: Address, now_ms: float, *, assume_slow: bool) -> int:
         """Return the length of pieces for a peer. `doubted`: short unless the link is known to be quick."""
-        short = peer in self._slow or (doubted and not self.is_quick(peer, now_ms))
-        return PIECE_BYTES if short else FRAGMENT_BYTES
+        short = peer in self._slow or (assume_slow and not self.is_fast(peer, now_ms))
+        return SMALL_FRAGMENT_BYTES if short else FRAGMENT_BYTES
 
-    def learn(self, peer: Address, quickest_ms: float, now_ms: float) -> None:
+    def record_rtt(self, peer: Address, min_rtt_ms: float, now_ms: float) -> None:
         """Note the quickest round trip of a piece, at the end of a transfer."""
-        if quickest_ms <= QUICK_MS:
+        if min_rtt_ms <= FAST_RTT_MS:
             self._slow.pop(peer, None)
-            self._quick_until_ms.pop(peer, None)
-            self._quick_until_ms[peer] = now_ms + QUICK_LASTS_MS
-        elif quickest_ms > SLOW_MS:
-            self._quick_until_ms.pop(peer, None)
+            self._fast_until_ms.pop(peer, None)
+            self._fast_until_ms[peer] = now_ms + FAST_LINK_TTL_MS
+        elif min_rtt_ms > SLOW_RTT_MS:
+            self._fast_until_ms.pop(peer, None)
             self._slow[peer] = None
-        for known in (self._quick_until_ms, self._slow):
+        for known in (self._fast_until_ms, self._slow):
             if len(known) > LINKS_LIMIT:
                 del known[next(iter(known))]
 
 
-__all__ = ["Pace", "Paths"]
+__all__ = ["FragmentWindow", "LinkSpeeds"]

@@ -10,31 +10,31 @@ from __future__ import annotations
 
 from typing import Final
 
-from zkv.core.limits import PARTIAL_BYTES, PARTIAL_MS, REQUEST_BYTES, TRANSFER_BYTES
+from zkv.core.limits import REASSEMBLY_BYTES, REASSEMBLY_TIMEOUT_MS, REQUEST_BYTES, TRANSFER_BYTES
 from zkv.core.protocol import wire
 from zkv.core.protocol.access import ONLY_DATA, Forbidden
 from zkv.core.protocol.addresses import Address, ClientRoute
 from zkv.core.protocol.messages import Fragment, FragmentAck
 from zkv.core.protocol.wire import FRAGMENT_BYTES, Malformed
 
-PIECES_LIMIT: Final = TRANSFER_BYTES // FRAGMENT_BYTES
+FRAGMENTS_LIMIT: Final = TRANSFER_BYTES // FRAGMENT_BYTES
 
 
 class _Partial:
     """An incomplete frame."""
 
-    __slots__ = ("bytes", "count", "grown_ms", "number", "pieces", "sender")
+    __slots__ = ("bytes", "chunks", "count", "number", "progress_ms", "sender")
 
     def __init__(self, sender: int, number: int, count: int) -> None:
         self.sender = sender
         self.number = number
         self.count = count
-        self.pieces: list[bytes] = []
+        self.chunks: list[bytes] = []
         self.bytes = 0
-        self.grown_ms = 0.0
+        self.progress_ms = 0.0
 
 
-class Partials:
+class Reassembler:
     """All incomplete frames of one process."""
 
     __slots__ = ("_bytes", "by_source")
@@ -44,40 +44,40 @@ class Partials:
         """The frame that has not grown for the longest time is first."""
         self._bytes = 0
 
-    def take(
+    def add(
         self, source: Address, sender: int, fragment: Fragment, now_ms: float
     ) -> tuple[FragmentAck, bytes | None] | None:
         """Take a piece. Return (its acknowledgement, the whole frame if it was the last), or None if it continues no
         frame. Raises `Malformed`."""
-        number, index, count, piece = fragment
-        if not index < count <= PIECES_LIMIT or count < 2 or len(piece) > FRAGMENT_BYTES:
+        number, index, count, chunk = fragment
+        if not index < count <= FRAGMENTS_LIMIT or count < 2 or len(chunk) > FRAGMENT_BYTES:
             raise Malformed("a fragment with impossible numbers, or one that is too long")
         partial = self.by_source.get(source)
         if index == 0 and (partial is None or (partial.sender, partial.number) != (sender, number)):
             if partial is not None and partial.sender == sender and number < partial.number:
                 return None  # a late duplicate, of a frame before this one
-            _check_beginning(source, piece, count)
+            _check_first_fragment(source, chunk, count)
             self.forget(source)
             partial = _Partial(sender, number, count)
         elif partial is None or (partial.sender, partial.number, partial.count) != (sender, number, count):
             return None
-        if index != len(partial.pieces):
+        if index != len(partial.chunks):
             return None  # a piece before this one was lost, or this one is a duplicate
-        if index and len(piece) > len(partial.pieces[0]):
+        if index and len(chunk) > len(partial.chunks[0]):
             raise Malformed("a piece that is longer than the first")
         self.by_source.pop(source, None)
         self.by_source[source] = partial
-        partial.pieces.append(piece)
-        partial.grown_ms = now_ms
-        partial.bytes += len(piece)
-        self._bytes += len(piece)
-        while self._bytes > PARTIAL_BYTES:
+        partial.chunks.append(chunk)
+        partial.progress_ms = now_ms
+        partial.bytes += len(chunk)
+        self._bytes += len(chunk)
+        while self._bytes > REASSEMBLY_BYTES:
             clients = (one for one in self.by_source if isinstance(one, ClientRoute))
             self.forget(next(clients, next(iter(self.by_source))))
-        if len(partial.pieces) < count:
+        if len(partial.chunks) < count:
             return FragmentAck(number, index + 1), None
         self.forget(source)
-        return FragmentAck(number, count), b"".join(partial.pieces)
+        return FragmentAck(number, count), b"".join(partial.chunks)
 
     def forget(self, source: Address) -> None:
         """Drop the incomplete frame of `source`."""
@@ -85,29 +85,29 @@ class Partials:
         if partial is not None:
             self._bytes -= partial.bytes
 
-    def forget_old(self, now_ms: float) -> None:
+    def drop_stalled(self, now_ms: float) -> None:
         """Drop the frames that do not grow any more."""
         while self.by_source and now_ms >= self.next_wake_ms():
             self.forget(next(iter(self.by_source)))
 
-    def grown_ms(self, source: Address) -> float:
+    def progress_ms(self, source: Address) -> float:
         """Return when the frame of `source` last grew (-inf: there is none)."""
         partial = self.by_source.get(source)
-        return float("-inf") if partial is None else partial.grown_ms
+        return float("-inf") if partial is None else partial.progress_ms
 
     def next_wake_ms(self) -> float:
         """Return when a frame is to be dropped, if no piece arrives."""
         for partial in self.by_source.values():
-            return partial.grown_ms + PARTIAL_MS
+            return partial.progress_ms + REASSEMBLY_TIMEOUT_MS
         return float("inf")
 
 
-def _check_beginning(source: Address, piece: bytes, count: int) -> None:
+def _check_first_fragment(source: Address, chunk: bytes, count: int) -> None:
     """Check by its first piece what the whole frame will be."""
-    kind = wire.decode_header(piece).kind
+    kind = wire.decode_header(chunk).kind
     if kind not in wire.LONG or kind == wire.FRAGMENT:
         raise Malformed(f"a frame of kind {kind} does not come in pieces")
     if kind != wire.REQUEST and isinstance(source, ClientRoute):
         raise Forbidden(ONLY_DATA)
-    if kind == wire.REQUEST and (count - 1) * len(piece) > REQUEST_BYTES:
+    if kind == wire.REQUEST and (count - 1) * len(chunk) > REQUEST_BYTES:
         raise Malformed("a request that is longer than any value may be")

@@ -14,25 +14,25 @@ from typing import Final
 
 GROWTH: Final = 1.5
 """Factor by which the estimate may grow with one answer."""
-ALLOWED: Final = 2.0
+BOUND_FACTOR: Final = 2.0
 """An answer that nothing delays takes at most this many times the estimate."""
 
 
 class RoundTrip:
     """The round trip to one peer."""
 
-    __slots__ = ("bound_ms", "least_ms")
+    __slots__ = ("bound_ms", "estimate_ms")
 
     def __init__(self) -> None:
-        self.least_ms = 0.0
+        self.estimate_ms = 0.0
         """The estimate; 0.0 before the first answer."""
         self.bound_ms = 0.0
         """An answer that nothing delays arrives within this time."""
 
-    def heard(self, took_ms: float) -> None:
+    def record(self, took_ms: float) -> None:
         """Note that an answer took this long."""
-        self.least_ms = min(took_ms, GROWTH * self.least_ms or took_ms)
-        self.bound_ms = ALLOWED * self.least_ms
+        self.estimate_ms = min(took_ms, GROWTH * self.estimate_ms or took_ms)
+        self.bound_ms = BOUND_FACTOR * self.estimate_ms
 
 
 __all__ = ["RoundTrip"]

@@ -9,7 +9,7 @@ PEERS: Final = 4096
 """Peers that are remembered. The one that was served longest ago begins anew."""
 
 
-class Rations:
+class TokenBuckets:
     """Each peer gets `burst` at once, and then one for every `every_ms`."""
 
     def __init__(self, burst: int, every_ms: float) -> None:
@@ -21,8 +21,8 @@ class Rations:
     def take(self, peer: Hashable, now_ms: float) -> bool:
         """Whether this peer may have another one now. If so, that counts."""
         full_ms = max(now_ms, self._full_ms.pop(peer, now_ms))
-        may = full_ms - now_ms <= self._ahead_ms
-        self._full_ms[peer] = full_ms + may * self._every_ms
+        allowed = full_ms - now_ms <= self._ahead_ms
+        self._full_ms[peer] = full_ms + allowed * self._every_ms
         if len(self._full_ms) > PEERS:
             del self._full_ms[next(iter(self._full_ms))]
-        return may
+        return allowed

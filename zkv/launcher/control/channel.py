@@ -30,20 +30,20 @@ class Reply:
     def __init__(self, connection: socket.socket) -> None:
         self._connection: socket.socket | None = connection
 
-    def ok(self, **answer: Any) -> None:
-        self._send({"ok": True, **answer})
+    def ok(self, **reply_body: Any) -> None:
+        self._send({"ok": True, **reply_body})
 
     def error(self, message: str, *, exit_status: int = 3, **details: Any) -> None:
         self._send({"ok": False, "error": message, "exit_status": exit_status, **details})
 
-    def _send(self, answer: dict[str, Any]) -> None:
+    def _send(self, reply_body: dict[str, Any]) -> None:
         connection, self._connection = self._connection, None
         if connection is None:
             return
         # The caller may be gone. Its request was carried out all the same.
         with contextlib.suppress(OSError):
             connection.settimeout(_SEND_TIMEOUT_S)
-            connection.sendall(json.dumps(answer).encode() + b"\n")
+            connection.sendall(json.dumps(reply_body).encode() + b"\n")
             connection.setblocking(False)
 
 
@@ -85,7 +85,7 @@ class ControlServer:
         self._loop.remove(self._socket.fileno())
         self._socket.close()
 
-    def hang_up(self) -> None:
+    def close_connections(self) -> None:
         """Close the open connections too. Only needed if the process goes on after `close`, as in tests."""
         for connection in self._connections:
             self._loop.remove(connection.fileno())
@@ -159,8 +159,8 @@ def call(
                     lines.read()  # the connection is closed only by the end of the launcher process
         except (FileNotFoundError, NotADirectoryError, ConnectionError):
             if (on := run_dir.read().get("on") or "").startswith("ssh:"):
-                again = f"`zkv-launch start --detach --on {on}` takes it up again"
-                raise NotRunning(f"the launcher in {run_dir} has ended, and its cluster goes on: {again}") from None
+                advice = f"`zkv-launch start --detach --on {on}` takes it up again"
+                raise NotRunning(f"the launcher in {run_dir} has ended, and its cluster goes on: {advice}") from None
             raise NotRunning(
                 f"no cluster runs in {run_dir}: start one with `zkv-launch start`, or name its directory with --run-dir"
             ) from None
@@ -173,9 +173,9 @@ def call(
             raise LaunchError(f"cannot talk to the launcher in {run_dir}: {error.strerror}") from None
         if not line:
             raise LaunchError(f"the launcher in {run_dir} ended before it answered: look at {run_dir}/launcher.log")
-        answer: dict[str, Any] = json.loads(line)
-        if not answer.pop("ok"):
-            failure = LaunchError(answer["error"], exit_status=answer["exit_status"])
-            failure.nodes = answer.get("nodes", [])
+        reply_body: dict[str, Any] = json.loads(line)
+        if not reply_body.pop("ok"):
+            failure = LaunchError(reply_body["error"], exit_status=reply_body["exit_status"])
+            failure.nodes = reply_body.get("nodes", [])
             raise failure
-        return answer
+        return reply_body

@@ -11,7 +11,7 @@ from zkv.core.settings import NodeConfig
 from zkv.errors import LaunchError, SettingError, UsageError
 from zkv.launcher.control.channel import Reply
 from zkv.launcher.spec import MANAGER
-from zkv.runtime.partition_file import CLIENTS, Cut
+from zkv.runtime.partition_file import CLIENTS, Partition
 
 if TYPE_CHECKING:
     from zkv.launcher.supervisor import Supervisor
@@ -25,9 +25,9 @@ def handle(supervisor: Supervisor, request: dict[str, Any], reply: Reply) -> Non
     """Answer one request, now or when it is done."""
     match request.get("do"):
         case "status":
-            reply.ok(status=supervisor.status(), phase=supervisor.phase, heard=_heard(supervisor))
+            reply.ok(status=supervisor.status(), phase=supervisor.phase, heard=_reachability(supervisor))
         case "stop":
-            supervisor.answer_when_stopped(reply)
+            supervisor.reply_when_stopped(reply)
             supervisor.stop("asked to stop")
         case "kill":
             _kill(supervisor, request, reply)
@@ -42,7 +42,7 @@ def handle(supervisor: Supervisor, request: dict[str, Any], reply: Reply) -> Non
         case "partition":
             _partition(supervisor, request, reply)
         case "reconnect":
-            supervisor.partitions.reconnect(_awake(supervisor), reply)
+            supervisor.partitions.reconnect(_responsive_nodes(supervisor), reply)
         case do:
             reply.error(f"the launcher knows no request {do!r}: is it of another version of zkv?", exit_status=2)
 
@@ -67,7 +67,7 @@ def _add(supervisor: Supervisor, request: dict[str, Any], reply: Reply) -> None:
     except LaunchError as error:
         reply.error(str(error), exit_status=error.exit_status, nodes=error.nodes)
         return
-    supervisor.nodes.answer_when_ready(reply, names)
+    supervisor.nodes.reply_when_ready(reply, names)
 
 
 def _kill(supervisor: Supervisor, request: dict[str, Any], reply: Reply) -> None:
@@ -88,7 +88,7 @@ def _kill(supervisor: Supervisor, request: dict[str, Any], reply: Reply) -> None
             return
     pids = {name: children[name].pid for name in names}
     if after_s > 0:
-        supervisor.later(after_s, lambda: supervisor.send_signal(names, signal_name))
+        supervisor.call_later(after_s, lambda: supervisor.send_signal(names, signal_name))
         reply.ok(pids=pids)
     elif signal_name == "KILL":
         # Answer only when all have been reaped, so that the caller can rely on their death.
@@ -122,20 +122,22 @@ def _partition(supervisor: Supervisor, request: dict[str, Any], reply: Reply) ->
             reply.error(f"there is no {name!r} here: there are {', '.join(known)}", exit_status=2)
             return
     try:
-        cut = Cut(tuple(names), None if apart_from is None else tuple(apart_from))
+        cut = Partition(tuple(names), None if apart_from is None else tuple(apart_from))
     except UsageError as error:
         reply.error(str(error), exit_status=2)
         return
-    supervisor.partitions.cut(cut, _awake(supervisor), reply)
+    supervisor.partitions.add(cut, _responsive_nodes(supervisor), reply)
 
 
-def _heard(supervisor: Supervisor) -> dict[str, bool | None]:
-    """Node -> whether the manager can hear it, as `Cuts.hears`."""
+def _reachability(supervisor: Supervisor) -> dict[str, bool | None]:
+    """Node -> whether the manager can hear it, as `PartitionTable.reaches_manager`."""
     children = supervisor.nodes.children()
-    return {child.name: False if child.stopped else supervisor.partitions.hears(child.name) for child in children}
+    return {
+        child.name: False if child.stopped else supervisor.partitions.reaches_manager(child.name) for child in children
+    }
 
 
-def _awake(supervisor: Supervisor) -> dict[int, str]:
+def _responsive_nodes(supervisor: Supervisor) -> dict[int, str]:
     """The nodes that can confirm a change of the cuts: boot id -> name. A stopped one applies it when it goes on."""
     return {
         child.boot_id: child.name

@@ -18,31 +18,31 @@ from zkv.errors import ManagerUnreachable, ZkvError
 if TYPE_CHECKING:
     from zkv.runtime.client.admin_link import AdminLink
 
-__all__ = ["ManagerTalk"]
+__all__ = ["ManagerLink"]
 
 # Time for one try. The next one follows at once: the message may be lost, or the manager restarted.
-_TRY_TIMEOUT_S: Final = 0.5
-_ERRANDS_LIMIT: Final = 4096
+_ATTEMPT_TIMEOUT_S: Final = 0.5
+_QUEUE_LIMIT: Final = 4096
 
 
-class _Errand(NamedTuple):
-    what: Callable[[AdminLink], Any]
-    then: Callable[[Any], None]
-    refused: Callable[[str], None]
+class _Request(NamedTuple):
+    send: Callable[[AdminLink], Any]
+    on_result: Callable[[Any], None]
+    on_refused: Callable[[str], None]
 
 
-class ManagerTalk:
+class ManagerLink:
     """Sends the requests. To be called from the launcher's loop: all methods but `close` return at once."""
 
     def __init__(
-        self, *, post: Callable[[Callable[[], None]], None], on_trouble: Callable[[str], None], secret: str = ""
+        self, *, post: Callable[[Callable[[], None]], None], on_error: Callable[[str], None], secret: str = ""
     ) -> None:
         """`post(callback)` has the loop call `callback`; `on_trouble(message)` is called from the thread."""
         self._secret = secret
         self._post = post
-        self._on_trouble = on_trouble
+        self._on_error = on_error
         self._changed = threading.Condition()
-        self._errands: deque[_Errand] = deque()
+        self._requests: deque[_Request] = deque()
         self._endpoint: str | None = None
         self._generation = 0
         self._closed = False
@@ -62,25 +62,25 @@ class ManagerTalk:
         with self._changed:
             self._endpoint = None
 
-    def ask(
-        self, what: Callable[[AdminLink], Any], then: Callable[[Any], None], refused: Callable[[str], None]
+    def request(
+        self, send: Callable[[AdminLink], Any], on_result: Callable[[Any], None], on_refused: Callable[[str], None]
     ) -> None:
         """Do `what` in the thread once a manager answers, then call `then` with its result from the loop, or `refused`
         with the reason. Errands are done in order."""
         with self._changed:
-            full = len(self._errands) >= _ERRANDS_LIMIT
+            full = len(self._requests) >= _QUEUE_LIMIT
             if not full:
-                self._errands.append(_Errand(what, then, refused))
+                self._requests.append(_Request(send, on_result, on_refused))
                 self._changed.notify()
         if full:
-            self._post(lambda: refused("too much waits for the manager already"))
+            self._post(lambda: on_refused("too much waits for the manager already"))
 
     def close(self) -> None:
         """Forget what has not been done yet."""
         with self._changed:
             self._closed = True
             self._changed.notify()
-        self._thread.join(2 * _TRY_TIMEOUT_S)
+        self._thread.join(2 * _ATTEMPT_TIMEOUT_S)
 
     def _run(self) -> None:
         from zkv.runtime.client.admin_link import (
@@ -88,47 +88,47 @@ class ManagerTalk:
         )
 
         link: AdminLink | None = None
-        linked = 0
+        link_generation = 0
         try:
-            while (turn := self._next(linked)) is not None:
-                endpoint, generation, errand = turn
-                if generation != linked or link is None:
+            while (work := self._next(link_generation)) is not None:
+                endpoint, generation, request = work
+                if generation != link_generation or link is None:
                     # A new connection for a new manager: the old one would reconnect, too, but later.
                     if link is None:
-                        link = AdminLink(endpoint, timeout_s=_TRY_TIMEOUT_S, secret=self._secret)
+                        link = AdminLink(endpoint, timeout_s=_ATTEMPT_TIMEOUT_S, secret=self._secret)
                     else:
                         link.close()
                         link.connect(endpoint)
-                    linked = generation
-                if errand is not None and not self._do(link, errand):
-                    linked = 0
+                    link_generation = generation
+                if request is not None and not self._send(link, request):
+                    link_generation = 0
         except Exception as error:  # noqa: BLE001  # the launcher goes on without (deaths are found by silence), and says so
-            self._on_trouble(f"the launcher talks no longer to the manager: {type(error).__name__}: {error}")
+            self._on_error(f"the launcher talks no longer to the manager: {type(error).__name__}: {error}")
         finally:
             if link is not None:
                 link.close()
 
-    def _next(self, linked: int) -> tuple[str, int, _Errand | None] | None:
+    def _next(self, link_generation: int) -> tuple[str, int, _Request | None] | None:
         """Wait for something to do: (endpoint, generation of the manager, oldest errand if any). None after `close`."""
         with self._changed:
             while not self._closed:
                 # A link is made before it is needed: then a report of a death is not held up by connecting.
-                if self._endpoint is not None and (self._errands or self._generation != linked):
-                    return self._endpoint, self._generation, self._errands[0] if self._errands else None
+                if self._endpoint is not None and (self._requests or self._generation != link_generation):
+                    return self._endpoint, self._generation, self._requests[0] if self._requests else None
                 self._changed.wait()
             return None
 
-    def _do(self, link: AdminLink, errand: _Errand) -> bool:
+    def _send(self, link: AdminLink, request: _Request) -> bool:
         """Do one errand. Returns False if nobody answered: then it has to be tried again."""
         try:
-            result = errand.what(link)
+            result = request.send(link)
         except ManagerUnreachable:
             return False
         except ZkvError as error:
             reason = str(error)
-            self._post(lambda: errand.refused(reason))
+            self._post(lambda: request.on_refused(reason))
         else:
-            self._post(lambda: errand.then(result))
+            self._post(lambda: request.on_result(result))
         with self._changed:
-            self._errands.popleft()
+            self._requests.popleft()
         return True

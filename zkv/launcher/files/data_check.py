@@ -11,7 +11,7 @@ from typing import Final
 
 from zkv.core.placement.initial import natural_order
 from zkv.errors import LaunchError, ZkvError
-from zkv.launcher.spec import MANAGER, Plan
+from zkv.launcher.spec import MANAGER, ClusterSpec
 from zkv.runtime.wal import node_directory
 
 _NODE_NAME: Final = re.compile(r"server[0-9]+")
@@ -39,14 +39,14 @@ def recovery_advice(data_dir: object) -> str:
     )
 
 
-def check_data(plan: Plan, data_dir: Path, *, had_cluster: bool) -> None:
+def check_data(spec: ClusterSpec, data_dir: Path, *, had_cluster: bool) -> None:
     """Raise LaunchError unless a node can use its data, or the directory is meant for a new cluster.
 
     `had_cluster`: whether other files than the WALs show that a cluster has stored data here.
     """
     nodes = node_directories(data_dir)
     stored = [node for node in nodes if node_directory.has_segments(node)]
-    copies = [] if plan.restore else [node for node in stored if node_directory.is_copy(node)]
+    copies = [] if spec.restore else [node for node in stored if node_directory.is_copy(node)]
     problems = []
     for node in (one for one in stored if one not in copies):
         if not (problem := _problem(node)):
@@ -71,7 +71,7 @@ def check_data(plan: Plan, data_dir: Path, *, had_cluster: bool) -> None:
             f"{data_dir} is not the data directory of a cluster, but there is data in {nearby}: name the directory "
             "that holds server1, server2 and so on with --data-dir, or use --fresh to start an empty cluster here"
         )
-    elif plan.restore:
+    elif spec.restore:
         why = f"there is no data to restore in {data_dir}: name the copy with --data-dir or --run-dir"
     else:
         return
@@ -83,7 +83,7 @@ def _problem(node: Path) -> str:
     found = node_directory.inspect(node)
     if found.set_aside and not found.problem and found.bytes <= _EMPTY_WAL_BYTES:
         with suppress(ZkvError, OSError):  # the node reports that itself
-            if not any(node_directory.holdings(node).positions.values()):
+            if not any(node_directory.replay(node).positions.values()):
                 return f"its WAL was set aside in {found.set_aside[-1]}"
     return found.problem
 

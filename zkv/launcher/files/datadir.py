@@ -25,76 +25,80 @@ from zkv.errors import LaunchError, SettingError, UsageError
 from zkv.launcher.files.data_check import check_data, node_directories
 from zkv.launcher.files.dir_lock import DirectoryLock
 from zkv.launcher.files.disk_writer import Content
-from zkv.launcher.files.spec_recovery import is_migrated, is_stray, rebuilt, traits_of
-from zkv.launcher.spec import MANAGER, Autoscale, Plan, Traits
+from zkv.launcher.files.spec_recovery import is_migrated, is_stray, rebuild_spec_fields, traits_of
+from zkv.launcher.spec import MANAGER, Autoscale, ClusterSpec, NodeTraits
 from zkv.runtime.files.format_version import check_version
 from zkv.runtime.files.origin import is_copied, origin_of
 from zkv.runtime.wal.node_directory import adopt_copy, has_segments, is_copy
 
-PLAN_VERSION: Final = 2
+SPEC_VERSION: Final = 2
 """Version 1 has no "version", "options", "origin", "run_dir" or "formed"."""
-PLAN_FILE: Final = "plan.json"
-PLACES_FILE: Final = "places.json"
+SPEC_FILE: Final = "plan.json"
+LOCATIONS_FILE: Final = "places.json"
 """Instead of the data of nodes, if that is on other machines: where (`zkv.launcher.remote.data_locations`)."""
-_CLOSED_FILE: Final = ".zkv-closed"
-"""Says it a second time, so that the loss of `PLAN_FILE` opens no cluster."""
-_LEAST_BYTES: Final = 16 * 1024
+_SECURE_MARKER: Final = ".zkv-closed"
+"""Says it a second time, so that the loss of `SPEC_FILE` opens no cluster."""
+_MIN_MEMORY_BYTES: Final = 16 * 1024
 """A lower memory limit for data that is there has lost its unit."""
 
 
-REMEMBERED: Final = ("replicas", "settings", "durability", "zones", "weights", "secure", "secret")
+STORED_FIELDS: Final = ("replicas", "settings", "durability", "zones", "weights", "secure", "secret")
 """Fields of a plan that stay as they were, unless the next start gives them."""
 _OPTIONS: Final = ("port", "manager_restart", "respawn", "autoscale", "shard_map", "web")
 """Further fields that stay, by the rules of `zkv.launcher.files.resume`."""
 
 
-def _read_plan(data_dir: Path) -> dict[str, Any]:
-    """Return the content of `PLAN_FILE`, or {} if it is unreadable. Raises SettingError for a newer version."""
+def _read_spec_file(data_dir: Path) -> dict[str, Any]:
+    """Return the content of `SPEC_FILE`, or {} if it is unreadable. Raises SettingError for a newer version."""
     try:
-        stored = json.loads((data_dir / PLAN_FILE).read_bytes())
+        stored = json.loads((data_dir / SPEC_FILE).read_bytes())
     except (OSError, ValueError):
         return {}
     if not isinstance(stored, dict):
         return {}
-    check_version(stored, PLAN_VERSION, data_dir / PLAN_FILE)
+    check_version(stored, SPEC_VERSION, data_dir / SPEC_FILE)
     return stored
 
 
-def left_in(data_dir: str) -> dict[str, Any] | None:
+def previous_cluster(data_dir: str) -> dict[str, Any] | None:
     """Describe the cluster that left its data in a directory; None if there is none.
 
-    The result has the `REMEMBERED` fields, the "members" with their `Traits`, and the number of "nodes". If they were
+    The result has the `REMEMBERED` fields, the "members" with their `NodeTraits`, and the number of "nodes". If they were
     recorded, it has the launcher's "options" and whether the directory "is_copy". Raises SettingError if a newer
     release wrote the directory.
     """
     directory = Path(data_dir)
-    told = _read_plan(directory)
+    stored = _read_spec_file(directory)
     nodes = [node for node in node_directories(directory) if has_segments(node)]
-    was_secure = told.get("secure") is True
+    was_secure = stored.get("secure") is True
     if any(map(is_migrated, nodes)):
         nodes = [node for node in nodes if not is_stray(node)]
         # Release 0.1 takes such a directory for empty, and writes its defaults before its processes refuse to start.
-        if "version" not in told and all(map(is_migrated, nodes)):
-            told = {}
+        if "version" not in stored and all(map(is_migrated, nodes)):
+            stored = {}
     found = {node.name: traits_of(node) for node in nodes}
-    if not found and not all((directory / name).exists() for name in (PLAN_FILE, PLACES_FILE)):
+    if not found and not all((directory / name).exists() for name in (SPEC_FILE, LOCATIONS_FILE)):
         return None
     try:
-        left = {name: tuple(told[name]) if isinstance(told[name], list) else told[name] for name in REMEMBERED}
-        found |= {name: Traits(*traits) for name, traits in told["members"].items()}  # directories may be lost
-        if "options" in told:
-            options = {name: told["options"][name] for name in _OPTIONS}
+        previous = {
+            name: tuple(stored[name]) if isinstance(stored[name], list) else stored[name] for name in STORED_FIELDS
+        }
+        found |= {name: NodeTraits(*traits) for name, traits in stored["members"].items()}  # directories may be lost
+        if "options" in stored:
+            options = {name: stored["options"][name] for name in _OPTIONS}
             options["autoscale"] = options["autoscale"] and Autoscale(**options["autoscale"])
-            options["shard_map"] = options["shard_map"] and _relocated(options["shard_map"], told, directory)
-            left["secret"] = left["secret"] and _relocated(told["secret"], told, directory)
-            left |= {"options": options, "is_copy": is_copied(told["origin"], directory)}
+            options["shard_map"] = options["shard_map"] and _relocated(options["shard_map"], stored, directory)
+            previous["secret"] = previous["secret"] and _relocated(stored["secret"], stored, directory)
+            previous |= {"options": options, "is_copy": is_copied(stored["origin"], directory)}
     except (ValueError, TypeError, LookupError, AttributeError):
         if not found:
             return None
-        secure = any((directory / name).exists() for name in ("secret", _CLOSED_FILE))
-        known = rebuilt(directory, nodes)
-        left = known | {"secure": known.get("secure", secure) or was_secure or (directory / _CLOSED_FILE).exists()}
-    return left | {"members": {name: found[name] for name in sorted(found, key=natural_order)}, "nodes": len(found)}
+        secure = any((directory / name).exists() for name in ("secret", _SECURE_MARKER))
+        known = rebuild_spec_fields(directory, nodes)
+        previous = known | {
+            "secure": known.get("secure", secure) or was_secure or (directory / _SECURE_MARKER).exists()
+        }
+    return previous | {"members": {name: found[name] for name in sorted(found, key=natural_order)}, "nodes": len(found)}
 
 
 def _relocated(file: str, stored: Mapping[str, Any], data_dir: Path) -> str:
@@ -110,16 +114,16 @@ def _relocated(file: str, stored: Mapping[str, Any], data_dir: Path) -> str:
     return file
 
 
-def security_of(left: Mapping[str, Any] | None) -> dict[str, Any]:
+def security_of(previous: Mapping[str, Any] | None) -> dict[str, Any]:
     """Return the part of `left` that stays even if its data is not used, so that no start opens a closed cluster."""
-    return {name: value for name, value in (left or {}).items() if name in ("secure", "secret")}
+    return {name: value for name, value in (previous or {}).items() if name in ("secure", "secret")}
 
 
-def as_before(left: Mapping[str, Any] | None, settings: Mapping[str, Any], **given: Any) -> dict[str, Any]:
+def merge_spec_fields(previous: Mapping[str, Any] | None, settings: Mapping[str, Any], **given: Any) -> dict[str, Any]:
     """The fields of a plan: as they are given; where that is None as they were `left`; else as usual."""
-    usual = ClusterSettings()
-    had = {name: value for name, value in (left or {}).items() if name in (*REMEMBERED, "nodes")}
-    fields = {"nodes": usual.nodes} | had | {name: value for name, value in given.items() if value is not None}
+    defaults = ClusterSettings()
+    inherited = {name: value for name, value in (previous or {}).items() if name in (*STORED_FIELDS, "nodes")}
+    fields = {"nodes": defaults.nodes} | inherited | {name: value for name, value in given.items() if value is not None}
     if not isinstance(given.get("secure"), bool | None):
         raise SettingError("secure must be True or False: a file is named with secret=")
     if given.get("secret") and given.get("secure") is False:
@@ -131,58 +135,58 @@ def as_before(left: Mapping[str, Any] | None, settings: Mapping[str, Any], **giv
     elif not fields.get("secure"):
         fields["secret"] = ""
     if given.get("replicas") is None:
-        fields["replicas"] = min(had.get("replicas", usual.replicas), fields["nodes"])
-    return fields | {"settings": {**had.get("settings", {}), **settings}}
+        fields["replicas"] = min(inherited.get("replicas", defaults.replicas), fields["nodes"])
+    return fields | {"settings": {**inherited.get("settings", {}), **settings}}
 
 
-def plan_files(plan: Plan, members: Mapping[str, Traits], *, formed: bool) -> dict[Path, Content]:
+def spec_files(spec: ClusterSpec, members: Mapping[str, NodeTraits], *, formed: bool) -> dict[Path, Content]:
     """Return the files that the next start needs. `formed`: whether the cluster has ever served. Raises OSError."""
-    if plan.data_dir is None:
+    if spec.data_dir is None:
         return {}
-    fields = asdict(plan)
-    about = {
-        "version": PLAN_VERSION,
-        **{name: fields[name] for name in REMEMBERED},
+    fields = asdict(spec)
+    content = {
+        "version": SPEC_VERSION,
+        **{name: fields[name] for name in STORED_FIELDS},
         "members": members,
         "options": {name: fields[name] for name in _OPTIONS},
-        "origin": origin_of(plan.data_dir),
-        "run_dir": str(Path(plan.run_dir).resolve()),
+        "origin": origin_of(spec.data_dir),
+        "run_dir": str(Path(spec.run_dir).resolve()),
         "formed": formed,
     }
-    files = {Path(plan.data_dir, PLAN_FILE): Content(json.dumps(about).encode())}
-    if plan.secure:
-        files[Path(plan.data_dir, _CLOSED_FILE)] = Content(b"")
+    files = {Path(spec.data_dir, SPEC_FILE): Content(json.dumps(content).encode())}
+    if spec.secure:
+        files[Path(spec.data_dir, _SECURE_MARKER)] = Content(b"")
     else:
-        Path(plan.data_dir, _CLOSED_FILE).unlink(missing_ok=True)
+        Path(spec.data_dir, _SECURE_MARKER).unlink(missing_ok=True)
     return files
 
 
 @contextmanager
-def kept(
-    plan: Plan, lock: DirectoryLock | None = None, before_changes: Callable[[], None] = lambda: None
-) -> Iterator[dict[str, Traits]]:
+def open_data_dir(
+    spec: ClusterSpec, lock: DirectoryLock | None = None, before_changes: Callable[[], None] = lambda: None
+) -> Iterator[dict[str, NodeTraits]]:
     """Lock and prepare the data directory of a plan. The block gets the nodes of the cluster that it continues.
 
     `before_changes` is called after all checks, and may still refuse the start. Raises LaunchError if the plan does
     not fit the data, or the directory cannot be used.
     """
-    if plan.data_dir is None:
+    if spec.data_dir is None:
         before_changes()
         yield {}
         return
-    data_dir = Path(plan.data_dir)
+    data_dir = Path(spec.data_dir)
     with closing(lock or DirectoryLock(data_dir)) as held:
         try:
             held.take()
-            _check_ours(data_dir)
-            stored = _read_plan(data_dir)
-            if not plan.fresh and plan.remote is None:
-                check_data(plan, data_dir, had_cluster=_had_cluster(stored, data_dir))
-            members = {} if plan.fresh else _prepared(plan, data_dir)
+            _check_not_foreign(data_dir)
+            stored = _read_spec_file(data_dir)
+            if not spec.fresh and spec.remote is None:
+                check_data(spec, data_dir, had_cluster=_had_cluster(stored, data_dir))
+            members = {} if spec.fresh else _resumed_members(spec, data_dir)
             before_changes()
-            if plan.fresh:
+            if spec.fresh:
                 delete(data_dir)
-            for node in filter(is_copy, node_directories(data_dir)) if plan.restore else ():
+            for node in filter(is_copy, node_directories(data_dir)) if spec.restore else ():
                 adopt_copy(node)
         except BlockingIOError:
             raise LaunchError(
@@ -208,12 +212,12 @@ def _had_cluster(stored: Mapping[str, Any], data_dir: Path) -> bool:
     return is_marked or (data_dir / MANAGER / "manager.sqlite").exists()
 
 
-def _check_ours(data_dir: Path) -> None:
+def _check_not_foreign(data_dir: Path) -> None:
     """Raise LaunchError if a file of somebody else would be overwritten."""
-    file, was_used = data_dir / PLAN_FILE, any(data_dir.glob("server*/format")) or (data_dir / PLACES_FILE).exists()
-    if not file.exists() or was_used or _read_plan(data_dir).keys() >= {*REMEMBERED}:
+    file, was_used = data_dir / SPEC_FILE, any(data_dir.glob("server*/format")) or (data_dir / LOCATIONS_FILE).exists()
+    if not file.exists() or was_used or _read_spec_file(data_dir).keys() >= {*STORED_FIELDS}:
         return
-    if not all(name.encode() in file.read_bytes() for name in REMEMBERED):
+    if not all(name.encode() in file.read_bytes() for name in STORED_FIELDS):
         raise LaunchError(f"{file} is not zkv's: name an empty directory with --data-dir", exit_status=2)
 
 
@@ -224,27 +228,27 @@ def delete(data_dir: Path) -> None:
             shutil.rmtree(node)
     for file in data_dir.glob("manager/manager.sqlite*"):
         file.unlink()
-    (data_dir / PLAN_FILE).unlink(missing_ok=True)
+    (data_dir / SPEC_FILE).unlink(missing_ok=True)
 
 
-def _prepared(plan: Plan, data_dir: Path) -> dict[str, Traits]:
-    left = left_in(str(data_dir))
-    if left is None:
+def _resumed_members(spec: ClusterSpec, data_dir: Path) -> dict[str, NodeTraits]:
+    previous = previous_cluster(str(data_dir))
+    if previous is None:
         return {}
-    given = plan.cluster_settings().to_wire()
+    given = spec.cluster_settings().to_wire()
     limit = int(given["memory_limit_bytes"])
-    if 0 < limit < _LEAST_BYTES and limit != left["settings"].get("memory_limit_bytes"):
+    if 0 < limit < _MIN_MEMORY_BYTES and limit != previous["settings"].get("memory_limit_bytes"):
         raise LaunchError(f"{limit} bytes of memory hold none of the data: do you mean {limit}MiB?", exit_status=2)
-    had = ClusterSettings().to_wire() | left["settings"]
-    other = [name for name in given if given[name] != had[name] and name not in (*CHANGEABLE, "nodes")]
-    if left["nodes"] > plan.nodes:
-        what = f"{left['nodes']} nodes, and this start has {plan.nodes}"
+    inherited = ClusterSettings().to_wire() | previous["settings"]
+    other = [name for name in given if given[name] != inherited[name] and name not in (*CHANGEABLE, "nodes")]
+    if previous["nodes"] > spec.nodes:
+        what = f"{previous['nodes']} nodes, and this start has {spec.nodes}"
     elif other:
-        what = "; ".join(f"{name} = {had[name]}, and this start has {given[name]}" for name in other)
+        what = "; ".join(f"{name} = {inherited[name]}, and this start has {given[name]}" for name in other)
     else:
-        anew: dict[str, Any] = {"zone": ""} if plan.zones != left.get("zones") else {}
-        anew |= {"weight": None} if plan.weights != left.get("weights") else {}
-        return {name: traits._replace(**anew) for name, traits in left["members"].items()}
+        reset: dict[str, Any] = {"zone": ""} if spec.zones != previous.get("zones") else {}
+        reset |= {"weight": None} if spec.weights != previous.get("weights") else {}
+        return {name: traits._replace(**reset) for name, traits in previous["members"].items()}
     raise LaunchError(
         f"{data_dir} holds the data of a cluster with {what}: leave these options out to go on with it. "
         "(`zkv-admin dump` and `load` take it into a cluster with others; --fresh deletes it.)",
@@ -252,4 +256,4 @@ def _prepared(plan: Plan, data_dir: Path) -> dict[str, Traits]:
     )
 
 
-__all__ = ["as_before", "delete", "kept", "left_in", "plan_files", "security_of"]
+__all__ = ["merge_spec_fields", "delete", "open_data_dir", "previous_cluster", "spec_files", "security_of"]

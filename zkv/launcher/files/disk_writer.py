@@ -30,9 +30,9 @@ class Content(NamedTuple):
 class FileWriter:
     """Keeps files at their wanted content. A file is written only if it is missing or its content has changed."""
 
-    def __init__(self, note: Callable[[str], None]) -> None:
+    def __init__(self, log: Callable[[str], None]) -> None:
         """`note(message)` is called from the thread when a file cannot be written, and when it can again."""
-        self._note = note
+        self._log = log
         self._changed = threading.Condition()
         self._wanted: Mapping[Path, Content] | None = None
         self._is_writing = self._is_closed = False
@@ -79,10 +79,10 @@ class FileWriter:
             except OSError as error:
                 failures[path] = error.strerror or str(error)
                 if path not in self.failures:
-                    self._note(f"cannot write {path} ({failures[path]}); the launcher keeps trying")
+                    self._log(f"cannot write {path} ({failures[path]}); the launcher keeps trying")
             else:
                 if path in self.failures:
-                    self._note(f"{path} is written again")
+                    self._log(f"{path} is written again")
         self.failures = failures
 
 

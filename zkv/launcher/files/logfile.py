@@ -7,17 +7,17 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-__all__ = ["Journal", "last_line"]
+__all__ = ["LauncherLog", "last_line"]
 
 
-class Journal:
+class LauncherLog:
     """The launcher's log. May be used from several threads: each line is one write."""
 
-    def __init__(self, log: Path, aloud: Callable[[str], None]) -> None:
+    def __init__(self, log: Path, echo: Callable[[str], None]) -> None:
         self._log = log
-        self._aloud = aloud
+        self._echo = echo
 
-    def note(self, message: str) -> None:
+    def write(self, message: str) -> None:
         """Write a line to the log."""
         now = time.time()
         stamp = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(now))
@@ -25,11 +25,11 @@ class Journal:
         with contextlib.suppress(OSError), self._log.open("a", encoding="utf-8") as log:
             log.write(f"{stamp}.{int(now * 1000) % 1000:03d} launcher: {message}\n")
 
-    def say(self, message: str) -> None:
+    def announce(self, message: str) -> None:
         """Write a line to the log, and tell the user who started the cluster."""
-        self.note(message)
+        self.write(message)
         with contextlib.suppress(OSError):  # the terminal may be gone
-            self._aloud(message)
+            self._echo(message)
 
 
 def last_line(log: Path) -> str:

@@ -50,21 +50,21 @@ class Resumed:
     """What could not be taken over."""
 
 
-def resume(given: Options, left: Mapping[str, Any] | None, data_dir: str | None, default_port: int) -> Resumed:
-    """Combine the given options with those in `left`, the result of `left_in`. Raises SettingError."""
-    last = dict(left.get("options", {})) if left else {}
-    if left and data_dir and "options" not in left and given.shard_map is None and not given.autoscale:
+def resume(given: Options, previous: Mapping[str, Any] | None, data_dir: str | None, default_port: int) -> Resumed:
+    """Combine the given options with those in `left`, the result of `previous_cluster`. Raises SettingError."""
+    last = dict(previous.get("options", {})) if previous else {}
+    if previous and data_dir and "options" not in previous and given.shard_map is None and not given.autoscale:
         last["shard_map"] = _export_placement(Path(data_dir))
-    result = Resumed(given.nodes, given.replicas, {"resumes": left is not None})
+    result = Resumed(given.nodes, given.replicas, {"resumes": previous is not None})
     for name, default, flag in (("respawn", False, "--respawn"), ("manager_restart", True, "--no-manager-restart")):
         value = getattr(given, name)
         result.fields[name] = last.get(name, default) if value is None else value
         if value is None and result.fields[name] != default:
             result.kept.append(flag)
-    is_copy = bool(left and left.get("is_copy"))
+    is_copy = bool(previous and previous.get("is_copy"))
     result.fields |= {
         "port": _port(given, last.get("port"), default_port, result, is_copy=is_copy),
-        "shard_map": _shard_map(given, last.get("shard_map"), left["nodes"] if left else 0, data_dir, result),
+        "shard_map": _shard_map(given, last.get("shard_map"), previous["nodes"] if previous else 0, data_dir, result),
         "autoscale": _autoscale(given, last.get("autoscale"), result),
         "web": _web(given, last.get("web"), result),
     }
@@ -144,12 +144,12 @@ def _export_placement(data_dir: Path) -> str | None:
 
     This is for data whose `plan.json` is lost, or is from release 0.1, which did not record --shard-map.
     """
-    from zkv.core.manager.state.pages import Book, Damaged
+    from zkv.core.manager.state.pages import DamagedState, StatePages
     from zkv.runtime.manager.stores.sqlite import FILE_NAME, Sqlite
 
     if (data_dir / MANAGER / FILE_NAME).exists():
-        with suppress(ZkvError, Damaged, OSError), closing(Sqlite(data_dir / MANAGER)) as state:
-            stored = Book(state.read()[1]).stored
+        with suppress(ZkvError, DamagedState, OSError), closing(Sqlite(data_dir / MANAGER)) as state:
+            stored = StatePages(state.read()[1]).stored
             if stored is not None and stored.layout:
                 write_atomically(data_dir / "shard-map.json", stored.layout)
                 return str(data_dir / "shard-map.json")

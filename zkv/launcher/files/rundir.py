@@ -27,14 +27,14 @@ from typing import Any
 from zkv.errors import LaunchError, SettingError
 from zkv.launcher.files.dir_lock import DirectoryLock
 from zkv.launcher.processes import works_in
-from zkv.runtime.client.discovery import CLUSTER_FILE, CONTROL_SOCKET, usual_run_dir
+from zkv.runtime.client.discovery import CLUSTER_FILE, CONTROL_SOCKET, default_run_dir
 from zkv.runtime.clock import now_ms
 from zkv.runtime.files.atomic import TEMPORARY_SUFFIX, write_atomically
 from zkv.runtime.files.format_version import check_version
 from zkv.runtime.files.origin import is_copied_cluster
 from zkv.runtime.system import signal_process, start_time_of
 
-__all__ = ["RunDir", "shown"]
+__all__ = ["RunDir", "display_path"]
 
 FORMAT = 1
 """The version of `cluster.json`."""
@@ -42,7 +42,7 @@ _SWEEP_TIMEOUT_S = 5.0
 _OLD_LOG = ".log.old"
 
 
-def shown(path: Path) -> str:
+def display_path(path: Path) -> str:
     """The path for messages, with `~` for the home directory."""
     with contextlib.suppress(ValueError, RuntimeError):
         return f"~/{path.relative_to(Path.home())}"
@@ -56,14 +56,14 @@ class RunDir:
         self.path = Path(os.path.expanduser(path)).absolute()
         self.lock_file = self.path / "lock"
         self.cluster_file = self.path / CLUSTER_FILE
-        self.cuts_file = self.path / "cuts.json"
+        self.partitions_file = self.path / "cuts.json"
         self.socket = self.path / CONTROL_SOCKET
         self.state = self.path / "state"
         self.lock = DirectoryLock(self.path)
 
     def __str__(self) -> str:
         """The path for messages, with `~` for the home directory."""
-        return shown(self.path)
+        return display_path(self.path)
 
     def log(self, name: str) -> Path:
         """The log of one process: `manager.log`, `server1.log`, `launcher.log`."""
@@ -84,7 +84,7 @@ class RunDir:
         except BlockingIOError:
             launcher = self.read().get("supervisor")
             pid = launcher.get("pid") if isinstance(launcher, dict) else None
-            where = "" if str(self.path) == usual_run_dir() else f" --run-dir {self}"
+            where = "" if str(self.path) == default_run_dir() else f" --run-dir {self}"
             raise LaunchError(
                 f"a cluster already runs in {self}{f' (launcher pid {pid})' if pid else ''}: end it with "
                 f"`zkv-launch stop{where}`, or start this one beside it with --run-dir OTHER --port 0",
@@ -94,7 +94,7 @@ class RunDir:
             raise LaunchError(
                 f"cannot use {self} as run directory ({error.strerror}): name another with --run-dir", exit_status=2
             ) from None
-        self._sweep()
+        self._kill_leftovers()
         self._clear(logs=True)
 
     def _is_usable(self) -> bool:
@@ -117,9 +117,9 @@ class RunDir:
         """Replace `cluster.json`."""
         write_atomically(self.cluster_file, json.dumps(cluster, indent=1), sync=False)
 
-    def write_cuts(self, text: str) -> None:
+    def write_partitions(self, text: str) -> None:
         """Replace `cuts.json`. Raises OSError."""
-        write_atomically(self.cuts_file, text, sync=False)
+        write_atomically(self.partitions_file, text, sync=False)
 
     def read(self) -> dict[str, Any]:
         """Return the content of `cluster.json`; an empty dict if there is none, or it was copied from elsewhere.
@@ -148,13 +148,13 @@ class RunDir:
         """Whether `cluster.json` describes the cluster of another run directory."""
         return is_copied_cluster(self.read_any(), self.path)
 
-    def _sweep(self) -> None:
+    def _kill_leftovers(self) -> None:
         """End what is left of a cluster whose launcher was killed.
 
         On Linux the kernel is killing it already. The new cluster has to wait until it is gone, because both may use
         the same port.
         """
-        left = []
+        killed = []
         cluster = self.read()
         with contextlib.suppress(TypeError, KeyError, ValueError):
             launcher = cluster["supervisor"]
@@ -166,16 +166,21 @@ class RunDir:
             with contextlib.suppress(TypeError, KeyError, ValueError, AttributeError):
                 pid, start_time = int(entry["pid"]), entry["start_time"]
                 if works_in(pid, self.path) and signal_process(pid, start_time, signal.SIGKILL):
-                    left.append((pid, start_time))
+                    killed.append((pid, start_time))
         deadline_ms = now_ms() + 1000 * _SWEEP_TIMEOUT_S
-        for pid, start_time in left:
+        for pid, start_time in killed:
             # They are not children of this process, so it cannot wait for them, only look whether they are gone.
             while start_time_of(pid) == start_time and now_ms() < deadline_ms:
                 time.sleep(0.002)
 
     def _clear(self, *, logs: bool) -> None:
         shutil.rmtree(self.state, ignore_errors=True)
-        for path in [self.cluster_file, self.cuts_file, self.socket, *self.path.glob(f"*.json*{TEMPORARY_SUFFIX}")]:
+        for path in [
+            self.cluster_file,
+            self.partitions_file,
+            self.socket,
+            *self.path.glob(f"*.json*{TEMPORARY_SUFFIX}"),
+        ]:
             with contextlib.suppress(OSError):
                 path.unlink()
         for log in self.path.glob("*.log") if logs else ():

@@ -9,7 +9,7 @@ from typing import Any
 
 from zkv.core.settings import ClusterSettings
 from zkv.errors import ZkvError
-from zkv.launcher.spec import MANAGER, Traits
+from zkv.launcher.spec import MANAGER, NodeTraits
 from zkv.runtime.wal.node_options import read_options
 from zkv.runtime.wal.segments import SUFFIXES, all_segment_files, read_segment, segment_files
 
@@ -27,16 +27,16 @@ def is_stray(node: Path) -> bool:
     return False
 
 
-def traits_of(node: Path) -> Traits:
+def traits_of(node: Path) -> NodeTraits:
     """Return the zone, weight and memory limit that a node has recorded."""
     options = read_options(node)
-    return Traits() if options is None else Traits(options.zone, options.weight, options.memory_limit_bytes)
+    return NodeTraits() if options is None else NodeTraits(options.zone, options.weight, options.memory_limit_bytes)
 
 
-def rebuilt(data_dir: Path, nodes: list[Path]) -> dict[str, Any]:
+def rebuild_spec_fields(data_dir: Path, nodes: list[Path]) -> dict[str, Any]:
     """Return those fields of the plan that the manager's state and the nodes' directories still tell."""
-    usual, known = ClusterSettings().to_wire(), _settings(data_dir, nodes)
-    special = {name: value for name, value in known.items() if value != usual.get(name, value)}
+    defaults, known = ClusterSettings().to_wire(), _settings(data_dir, nodes)
+    special = {name: value for name, value in known.items() if value != defaults.get(name, value)}
     fields: dict[str, Any] = {"settings": {name: special[name] for name in special.keys() - {"nodes", "replicas"}}}
     if known:
         fields["replicas"] = known["replicas"]
@@ -68,8 +68,10 @@ def _settings(data_dir: Path, nodes: list[Path]) -> dict[str, Any]:
 
 def _starts(node: Path) -> Iterable[tuple[int, dict[str, Any]]]:
     """Yield the cluster and the settings of each start in a WAL, from the newest segment to the oldest."""
-    from zkv.core.node.storage.wal_records import Began, read_notes
+    from zkv.core.node.storage.wal_records import NodeStarted, unpack_records
 
     for number, file in reversed(segment_files(node).items()):
         for _, _, body in read_segment(number, file):
-            yield from ((note.cluster, note.settings) for note in read_notes(body) if isinstance(note, Began))
+            yield from (
+                (record.cluster, record.settings) for record in unpack_records(body) if isinstance(record, NodeStarted)
+            )

@@ -43,10 +43,10 @@ from zkv.runtime.wal.node_directory import adopt_copy, is_copy
 
 VERSION: Final = f"{__version__} (protocol {PROTOCOL})"
 SECRET: Final = "secret"
-REGISTER: Final = "register.sock"
+STORE_SOCKET: Final = "register.sock"
 """Files in the keeper's directory, which is the working directory of its processes."""
-LOOK_S: Final = 0.2
-END_S: Final = 2.0
+POLL_S: Final = 0.2
+EXIT_TIMEOUT_S: Final = 2.0
 LOG_BYTES: Final = 65_536
 """Most of a log that is passed on at each look."""
 _RECORD: Final = "processes.json"
@@ -64,7 +64,7 @@ class _Adopted(Process):
         self.pid, self.start_time, self.endpoint = record["pid"], record["start_time"], record.get("endpoint")
 
     @property
-    def runs(self) -> bool:
+    def is_running(self) -> bool:
         return self.start_time is not None and start_time_of(self.pid) == self.start_time
 
     def signal(self, number: int) -> None:
@@ -73,8 +73,8 @@ class _Adopted(Process):
     def kill(self) -> None:
         """Returns when its ports and locks are free."""
         self.signal(signal.SIGKILL)
-        until_s = time.monotonic() + END_S
-        while self.runs and time.monotonic() < until_s:
+        until_s = time.monotonic() + EXIT_TIMEOUT_S
+        while self.is_running and time.monotonic() < until_s:
             time.sleep(0.01)
 
 
@@ -90,7 +90,7 @@ def _running_in(directory: Path) -> list[_Adopted]:
     try:
         records = json.loads((directory / _RECORD).read_bytes())
         check_version(records if isinstance(records, dict) else records[0], _RECORD_VERSION, directory / _RECORD)
-        found |= {one.pid: one for one in map(_Adopted, records) if one.runs and works_in(one.pid, directory)}
+        found |= {one.pid: one for one in map(_Adopted, records) if one.is_running and works_in(one.pid, directory)}
     except SettingError:
         raise
     except (OSError, ValueError, LookupError, TypeError, AttributeError):
@@ -98,35 +98,35 @@ def _running_in(directory: Path) -> list[_Adopted]:
     return [one for one in found.values() if one.pid != os.getpid()]
 
 
-class Keeper:
+class Agent:
     """Its `on_` methods are what the launcher may say."""
 
     def __init__(self) -> None:
         self._loop = Loop()
         self._pipes = Pipes(self._loop, 0, 1, self)
         self._directory: Path | None = None
-        self._lasting = self._is_ending = False
+        self._persistent = self._is_stopping = False
         self._processes: dict[str, Process] = {}
-        self._dismissed: set[str] = set()
+        self._terminated: set[str] = set()
         self._logged_bytes: dict[str, int] = {}
-        self._asking: socket.socket | None = None
+        self._store_client: socket.socket | None = None
         """A manager that waits for the launcher's register,"""
-        self._asked = 0
+        self._store_request_id = 0
         """and the number of its request."""
 
     def run(self) -> None:
-        self._loop.on_signals((signal.SIGTERM, signal.SIGINT, signal.SIGHUP), self._interrupted)
+        self._loop.on_signals((signal.SIGTERM, signal.SIGINT, signal.SIGHUP), self._on_signal)
         self._pipes.send("hello", version=VERSION)
-        self._look()
+        self._poll()
         try:
-            while self._pipes.is_open and (self._processes or not self._is_ending):
-                self._loop.turn()
+            while self._pipes.is_open and (self._processes or not self._is_stopping):
+                self._loop.run_once()
         finally:
-            if self._directory is not None and not (self._lasting and self._processes):
+            if self._directory is not None and not (self._persistent and self._processes):
                 shutil.rmtree(self._directory, ignore_errors=True)
 
-    def _interrupted(self) -> None:
-        if self._lasting:
+    def _on_signal(self) -> None:
+        if self._persistent:
             self._pipes.close()
         else:
             self.on_end()
@@ -136,11 +136,11 @@ class Keeper:
 
     def on_begin(self, directory: str, retired: list[str], address: str) -> None:
         """`directory`: for lasting processes, else "". `retired`: those of clusters that were given up."""
-        for former in map(Path, map(os.path.expanduser, retired)):
-            for process in [one for run in former.glob("*/run") for one in _running_in(run)]:
+        for old_directory in map(Path, map(os.path.expanduser, retired)):
+            for process in [one for run in old_directory.glob("*/run") for one in _running_in(run)]:
                 process.kill()
-            shutil.rmtree(former, ignore_errors=True)
-        self._lasting = bool(directory)
+            shutil.rmtree(old_directory, ignore_errors=True)
+        self._persistent = bool(directory)
         own = Path(directory).expanduser().absolute() / "run" if directory else Path(tempfile.mkdtemp(prefix="zkv-"))
         own.mkdir(mode=0o700, parents=True, exist_ok=True)
         wanted, address = address, address or _own_address()
@@ -152,8 +152,8 @@ class Keeper:
         self._directory = own
         os.chdir(own)  # so that the next keeper recognizes this one
         self._logged_bytes = {log.stem: log.stat().st_size for log in own.glob("*.log")}
-        self._record()
-        self._listen(own / REGISTER)
+        self._write_record()
+        self._listen(own / STORE_SOCKET)
         job = ".".join(filter(None, map(os.environ.get, ("SLURM_JOB_ID", "SLURM_STEP_ID"))))
         host = os.environ.get("SLURMD_NODENAME", "")
         self._pipes.send("here", address=address, host=host, job=job, running=[*self._processes], stack=stack_id())
@@ -174,33 +174,33 @@ class Keeper:
     def on_start(self, name: str, module: str, arguments: list[str], environment: dict[str, str]) -> None:
         """Start a process, unless it runs."""
         if name in self._processes:
-            self._ready(self._processes[name])
-        elif not self._is_ending:
+            self._report_ready(self._processes[name])
+        elif not self._is_stopping:
             boot = random_id()
             self._processes[name] = Child(
                 self._loop,
                 name,
                 python_command(module, *map(os.path.expanduser, arguments), "--secret", str(self._file(SECRET))),
                 log=self._file(f"{name}.log"),
-                on_ready=self._ready,
-                on_exit=self._ended,
+                on_ready=self._report_ready,
+                on_exit=self._report_exit,
                 boot_id=boot,
                 environment={BOOT_ID_ENV: f"{boot:016x}"} | environment,
-                lasting=self._lasting,
+                persistent=self._persistent,
             )
-            self._record()
+            self._write_record()
 
     def on_signal(self, name: str, number: int) -> None:
         if name in self._processes:
             if number == signal.SIGTERM:
-                self._dismissed.add(name)
+                self._terminated.add(name)
             self._processes[name].signal(number)
 
     def on_end(self) -> None:
-        self._is_ending = True
+        self._is_stopping = True
         for process in self._processes.values():
             process.terminate()
-        self._loop.later(END_S, self._kill)
+        self._loop.call_later(EXIT_TIMEOUT_S, self._kill)
 
     def _kill(self) -> None:
         for process in self._processes.values():
@@ -210,39 +210,39 @@ class Keeper:
         assert self._directory is not None
         return self._directory / name
 
-    def _record(self) -> None:
+    def _write_record(self) -> None:
         own = {"name": "keeper", "pid": os.getpid(), "start_time": start_time_of(os.getpid())}
         records = [own | {"version": _RECORD_VERSION}, *(one.record() for one in self._processes.values())]
         with suppress(OSError):  # a full disk must not end what runs
             write_atomically(self._file(_RECORD), json.dumps(records), sync=False)
 
-    def _ready(self, process: Process) -> None:
-        self._record()
-        self._pass_log(process.name)
+    def _report_ready(self, process: Process) -> None:
+        self._write_record()
+        self._forward_log(process.name)
         self._pipes.send("ready", name=process.name, pid=process.pid, endpoint=process.endpoint, boot=process.boot_id)
 
-    def _ended(self, process: Process) -> None:
+    def _report_exit(self, process: Process) -> None:
         """Status 0 says that it is to stay away. That is not so for one that somebody else has asked to end."""
         name, status = process.name, process.exit_status
         del self._processes[name]
-        self._pass_log(name)
+        self._forward_log(name)
         if not status:
-            has_left = name in self._dismissed or DRAINED in last_line(self._file(f"{name}.log"))
+            has_left = name in self._terminated or DRAINED in last_line(self._file(f"{name}.log"))
             status = 0 if has_left else None if status is None else -signal.SIGTERM
-        self._dismissed.discard(name)
-        self._pipes.send("ended", name=name, status=status, last=self._is_ending)
+        self._terminated.discard(name)
+        self._pipes.send("ended", name=name, status=status, last=self._is_stopping)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         for process in [*self._processes.values()]:
             if not self._pipes.unsent:
-                self._pass_log(process.name)
+                self._forward_log(process.name)
             if isinstance(process, Child):
                 process.reap()
-            elif isinstance(process, _Adopted) and not process.runs:
-                self._ended(process)
-        self._loop.later(LOOK_S, self._look)
+            elif isinstance(process, _Adopted) and not process.is_running:
+                self._report_exit(process)
+        self._loop.call_later(POLL_S, self._poll)
 
-    def _pass_log(self, name: str) -> None:
+    def _forward_log(self, name: str) -> None:
         with suppress(OSError), self._file(f"{name}.log").open("rb") as log:
             log.seek(self._logged_bytes.get(name, 0))
             if text := log.read(LOG_BYTES):
@@ -260,17 +260,17 @@ class Keeper:
         self._loop.add(listener.fileno(), lambda: self._relay(listener.accept()[0]))
 
     def _relay(self, manager: socket.socket) -> None:
-        if self._asking is not None:
-            self._asking.close()
-        self._asking, self._asked = manager, self._asked + 1
+        if self._store_client is not None:
+            self._store_client.close()
+        self._store_client, self._store_request_id = manager, self._store_request_id + 1
         manager.settimeout(1.0)
         with suppress(OSError, ValueError), manager.makefile("rb") as stream:
-            self._pipes.send("request", number=self._asked, request=msgpack.unpackb(stream.read()))
+            self._pipes.send("request", number=self._store_request_id, request=msgpack.unpackb(stream.read()))
 
     def on_answer(self, number: int, answer: list[Any]) -> None:
-        if number == self._asked and self._asking is not None:
-            with suppress(OSError), self._asking:
-                self._asking.sendall(msgpack.packb(answer))
+        if number == self._store_request_id and self._store_client is not None:
+            with suppress(OSError), self._store_client:
+                self._store_client.sendall(msgpack.packb(answer))
 
 
 def _is_usable(endpoint: str | None, wanted: str) -> bool:
@@ -315,7 +315,7 @@ def _outward_address() -> str:
 def main() -> None:
     """Run the agent until its launcher disconnects."""
     try:
-        Keeper().run()
+        Agent().run()
     except OSError as error:
         sys.exit(f"{error.filename or socket.gethostname()}: {error.strerror}")
     except ZkvError as error:

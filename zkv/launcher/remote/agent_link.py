@@ -15,48 +15,48 @@ from zkv.core.manager.state.election import Read, Swap
 from zkv.launcher.files.logfile import last_line
 from zkv.launcher.loop import Loop
 from zkv.launcher.processes import Process
-from zkv.launcher.remote.agent import END_S, VERSION
-from zkv.launcher.remote.backends import end, spawn
+from zkv.launcher.remote.agent import EXIT_TIMEOUT_S, VERSION
+from zkv.launcher.remote.backends import spawn, stop_command
 from zkv.launcher.remote.hostfile import Host
 from zkv.launcher.remote.pipes import Pipes
 
 if TYPE_CHECKING:
-    from zkv.launcher.remote.supervisor import ManyMachines
+    from zkv.launcher.remote.supervisor import RemoteSupervisor
 
 
-class Distant(Process):
+class RemoteProcess(Process):
     """A process on another machine. It counts as up from the moment in which it is wanted."""
 
-    def __init__(self, name: str, machine: Machine, arguments: list[str]) -> None:
+    def __init__(self, name: str, machine: AgentLink, arguments: list[str]) -> None:
         super().__init__(name)
         self.machine = machine
         self.arguments = arguments
-        self.is_ordered = False
-        self.loss = ""
+        self.start_requested = False
+        self.exit_reason = ""
         """What has become of it, if there is no exit status."""
         machine.processes[name] = self
 
-    def order(self, module: str, arguments: list[str], environment: dict[str, str]) -> None:
-        self.is_ordered = True
+    def start(self, module: str, arguments: list[str], environment: dict[str, str]) -> None:
+        self.start_requested = True
         arguments = self.arguments + arguments
         self.machine.pipes.send("start", name=self.name, module=module, arguments=arguments, environment=environment)
 
     def signal(self, number: int) -> None:
         if number in (signal.SIGSTOP, signal.SIGCONT):
             self.stopped = number == signal.SIGSTOP
-        if self.up and self.is_ordered:
+        if self.up and self.start_requested:
             self.machine.pipes.send("signal", name=self.name, number=number)
         elif self.up and number in (signal.SIGTERM, signal.SIGKILL):
-            self.machine.give_up(self.name)
+            self.machine.cancel_start(self.name)
 
     def describe_exit(self) -> str:
-        return self.loss or super().describe_exit()
+        return self.exit_reason or super().describe_exit()
 
 
-class Machine:
+class AgentLink:
     """That of the node `name`. Its `on_` methods are what the keeper may say. Raises OSError."""
 
-    def __init__(self, launcher: ManyMachines, loop: Loop, name: str, host: Host, command: list[str]) -> None:
+    def __init__(self, launcher: RemoteSupervisor, loop: Loop, name: str, host: Host, command: list[str]) -> None:
         self._launcher, self._loop = launcher, loop
         self.name, self.host = name, host
         self.is_queued = not host.name
@@ -64,11 +64,11 @@ class Machine:
         self.address = self.job = ""
         self.running: list[str] = []
         """Processes that the keeper has found there."""
-        self.processes: dict[str, Distant] = {}
+        self.processes: dict[str, RemoteProcess] = {}
         self.stack = 0
-        self.silence = 0
+        self.missed_pings = 0
         """Pings in a row without an answer."""
-        self.is_ending = False
+        self.is_closing = False
         self._log = launcher.run_dir.log(name)
         self._command = spawn(command, self._log)
         assert self._command.stdout is not None
@@ -76,54 +76,54 @@ class Machine:
         self.pipes = Pipes(loop, self._command.stdout.fileno(), self._command.stdin.fileno(), self)
 
     @property
-    def is_here(self) -> bool:
+    def is_ready(self) -> bool:
         """Whether processes can be started."""
-        return bool(self.address) and not self.is_ending
+        return bool(self.address) and not self.is_closing
 
     def release(self) -> None:
         """End all that runs there, and let go of the machine."""
-        self.is_ending = True
+        self.is_closing = True
         self.pipes.send("end")
-        self._loop.later(END_S + 1 if self.address else 0, self.pipes.close)
+        self._loop.call_later(EXIT_TIMEOUT_S + 1 if self.address else 0, self.pipes.close)
 
-    def hand_over(self, other: Machine) -> None:
+    def hand_over(self, other: AgentLink) -> None:
         """Let `other` start the processes that wait here, and release this machine."""
         other.processes, self.processes = self.processes, {}
         for process in other.processes.values():
             process.machine = other
         self.release()
 
-    def give_up(self, name: str) -> None:
+    def cancel_start(self, name: str) -> None:
         """A process that still waits for its start is wanted no more."""
-        self._loop.later(0, lambda: self.on_ended(name, 0, last=False))
+        self._loop.call_later(0, lambda: self.on_ended(name, 0, last=False))
 
     def on_hello(self, version: str) -> None:
         if version == VERSION:
-            self._launcher.greet(self)
+            self._launcher.on_agent_started(self)
         else:
             self.on_log(self.name, f"zkv there is {version}, here {VERSION}: install the same\n".encode())
             self.pipes.close()
 
     def on_here(self, address: str, host: str, job: str, running: list[str], stack: int) -> None:
-        self.address, self.job, self.running, self.stack, self.silence = address, job, running, stack, 0
+        self.address, self.job, self.running, self.stack, self.missed_pings = address, job, running, stack, 0
         self.host = self.host._replace(name=self.host.name or host)
-        self._launcher.arrived(self)
+        self._launcher.on_agent_ready(self)
 
     def on_pong(self, closed: list[int]) -> None:
-        self.silence = 0
-        self._launcher.found_closed(self.stack, closed)
+        self.missed_pings = 0
+        self._launcher.on_ports_closed(self.stack, closed)
 
     def on_ready(self, name: str, pid: int, endpoint: str, boot: int) -> None:
         if (process := self.processes.get(name)) is not None:
             process.pid, process.endpoint, process.boot_id = pid, endpoint, boot
-            self._launcher.child_ready(process)
+            self._launcher.on_child_ready(process)
 
     def on_ended(self, name: str, status: int | None, last: bool) -> None:
-        self.is_ending |= last
+        self.is_closing |= last
         if (process := self.processes.pop(name, None)) is not None:
             process.up, process.exit_status = False, status
-            process.loss = process.loss or "has ended" * (status is None)
-            self._launcher.child_ended(process)
+            process.exit_reason = process.exit_reason or "has ended" * (status is None)
+            self._launcher.on_child_exit(process)
 
     def on_log(self, name: str, text: bytes) -> None:
         if name in self.processes:
@@ -131,24 +131,24 @@ class Machine:
                 log.write(text)
 
     def on_request(self, number: int, request: dict[str, Any]) -> None:
-        answer = self._launcher.serve(Read(**request) if "whole" in request else Swap(**request))
+        answer = self._launcher.serve_store_request(Read(**request) if "whole" in request else Swap(**request))
         self.pipes.send("answer", number=number, answer=answer)
 
     def on_closed(self) -> None:
-        self.is_ending = True
+        self.is_closing = True
         threading.Thread(target=self._reap).start()
 
     def _reap(self) -> None:
         """The engine's last words may say why it has ended."""
-        end(self._command, patience_s=1.0)
-        self._loop.post(self._gone)
+        stop_command(self._command, grace_s=1.0)
+        self._loop.post(self._on_disconnected)
 
-    def _gone(self) -> None:
-        self._launcher.departed(self)
+    def _on_disconnected(self) -> None:
+        self._launcher.on_agent_lost(self)
         where = self.host.name or "another machine"
         for process in [*self.processes.values()]:
             process.was_reaped = False
-            process.loss = f"is out of reach on {where}" if self.address else f"could not be started on {where}"
+            process.exit_reason = f"is out of reach on {where}" if self.address else f"could not be started on {where}"
             if not self.address and self._launcher.phase == "running":
-                process.loss += f" ({last_line(self._log)})"
+                process.exit_reason += f" ({last_line(self._log)})"
             self.on_ended(process.name, None, last=True)

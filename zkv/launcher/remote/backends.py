@@ -25,9 +25,9 @@ from zkv.launcher.remote.hostfile import Host, read_hosts
 from zkv.launcher.spec import Remote
 
 SSH_OPTIONS: Final = ("BatchMode=yes", "ConnectTimeout=8", "ServerAliveInterval=2", "ServerAliveCountMax=5")
-SHUNNED_S: Final = 30.0
+EXCLUDE_S: Final = 30.0
 """A machine of a job on which nothing could be started is not tried again for so long."""
-ASK_AGAIN_S: Final = 10.0
+JOB_POLL_S: Final = 10.0
 """Interval between questions about a job whose salloc has ended."""
 _FIND_PYTHON: Final = (
     'for p in {}; do "$p" -P -c "import zkv.remote" 2>/dev/null && exec "$p" -P -m zkv.remote.keeper; done; '
@@ -35,10 +35,10 @@ _FIND_PYTHON: Final = (
 )
 
 
-class Engine(ABC):
+class Backend(ABC):
     """Raises SettingError if it is not there."""
 
-    lasting = False
+    persistent = False
     """Whether processes outlive their keeper."""
 
     def __init__(self, remote: Remote, program: str) -> None:
@@ -52,43 +52,49 @@ class Engine(ABC):
         """How many machines there are; None: as many as are asked for."""
 
     @abstractmethod
-    def place(self, name: str, former: str, taken: Counter[str]) -> tuple[Host, list[str]]:
+    def place(self, name: str, previous: str, taken: Counter[str]) -> tuple[Host, list[str]]:
         """Where a node is to run, and the command for its keeper. `former`: where it was; `taken`: host -> other nodes
         there. A host without a name is the engine's to choose. Raises SettingError."""
 
-    def begin(self, loop: Loop, nodes: int, log: Path, then: Callable[[], None], lost: Callable[[str], None]) -> None:
+    def begin(
+        self, loop: Loop, nodes: int, log: Path, on_done: Callable[[], None], on_lost: Callable[[str], None]
+    ) -> None:
         """Call `then` when there are machines, and `lost` when there are none any more."""
-        then()
+        on_done()
 
-    def failed(self, host: str) -> None:
+    def record_failure(self, host: str) -> None:
         """No keeper could be started there, or the one there has stopped answering."""
         self._failed_s[host] = time.monotonic()
 
-    def reached(self, host: str) -> None:
+    def record_success(self, host: str) -> None:
         """A keeper has started there, so earlier failures no longer count."""
         self._failed_s.pop(host, None)
 
-    def check(self, former: Collection[str], copies: int) -> None:  # noqa: B027
+    def check(self, previous: Collection[str], copies: int) -> None:  # noqa: B027
         """Raise SettingError unless a cluster that was on these hosts can go on."""
 
     def close(self) -> None:  # noqa: B027
         """Give the machines back."""
 
-    def _keeper(self, host: Host) -> list[str]:
-        if said := host.python or self._remote.python:
-            tried = f"~/{shlex.quote(said[2:])}" if said.startswith("~/") else shlex.quote(said)
-            lack = f"{said} is no Python with this zkv"
+    def _agent_command(self, host: Host) -> list[str]:
+        if python := host.python or self._remote.python:
+            candidates = f"~/{shlex.quote(python[2:])}" if python.startswith("~/") else shlex.quote(python)
+            problem = f"{python} is no Python with this zkv"
         else:
             beside = '"$(dirname "$(readlink -f "$(command -v zkv-node || echo ~/.local/bin/zkv-node)")")/python"'
-            tried = f"{shlex.quote(sys.executable)} {beside} ~/.venv/bin/python python3"
-            lack = "no Python with zkv was found"
-        return ["sh", "-c", _FIND_PYTHON.format(tried, shlex.quote(f"{lack}: install it there, or say --python PATH"))]
+            candidates = f"{shlex.quote(sys.executable)} {beside} ~/.venv/bin/python python3"
+            problem = "no Python with zkv was found"
+        return [
+            "sh",
+            "-c",
+            _FIND_PYTHON.format(candidates, shlex.quote(f"{problem}: install it there, or say --python PATH")),
+        ]
 
 
-class Ssh(Engine):
+class Ssh(Backend):
     """The hosts of a file, which is read anew each time. A node stays where its data is."""
 
-    lasting = True
+    persistent = True
 
     def __init__(self, remote: Remote) -> None:
         super().__init__(remote, "ssh")
@@ -97,21 +103,21 @@ class Ssh(Engine):
     def size(self) -> int:
         return len(read_hosts(self._file))
 
-    def check(self, former: Collection[str], copies: int) -> None:
-        if len(gone := sorted({*former} - {*read_hosts(self._file)})) >= copies:
+    def check(self, previous: Collection[str], copies: int) -> None:
+        if len(gone := sorted({*previous} - {*read_hosts(self._file)})) >= copies:
             raise SettingError(f"the cluster has its data on {', '.join(gone)}: {self._file} must name them so")
 
-    def place(self, name: str, former: str, taken: Counter[str]) -> tuple[Host, list[str]]:
+    def place(self, name: str, previous: str, taken: Counter[str]) -> tuple[Host, list[str]]:
         hosts = read_hosts(self._file)
-        if former and former not in self._failed_s:
-            hosts.setdefault(former, Host(former))  # as long as it answers
-        host = hosts.get(former) or hosts[min(hosts, key=taken.__getitem__)]
+        if previous and previous not in self._failed_s:
+            hosts.setdefault(previous, Host(previous))  # as long as it answers
+        host = hosts.get(previous) or hosts[min(hosts, key=taken.__getitem__)]
         options = [*self._remote.options, *(f"-o{option}" for option in SSH_OPTIONS)]
         login = ["-l", host.user] * bool(host.user) + ["-p", host.port] * bool(host.port)
-        return host, ["ssh", "-T", *options, *login, host.name, shlex.join(["exec", *self._keeper(host)])]
+        return host, ["ssh", "-T", *options, *login, host.name, shlex.join(["exec", *self._agent_command(host)])]
 
 
-class Allocation(Engine):
+class Allocation(Backend):
     """The job of Slurm in which the launcher runs. Each keeper is a step, beside those of the job's own work.
 
     The job counts as ended only when the controller says so. The messages of srun prove nothing: it also prints
@@ -134,47 +140,49 @@ class Allocation(Engine):
         self._cluster_flags = slurm.cluster_flags(self._remote.options, os.environ.get("SLURM_CLUSTER_NAME", ""))
         return len(self._hosts)
 
-    def begin(self, loop: Loop, nodes: int, log: Path, then: Callable[[], None], lost: Callable[[str], None]) -> None:
-        self._loop, self._lost = loop, lost
+    def begin(
+        self, loop: Loop, nodes: int, log: Path, on_done: Callable[[], None], on_lost: Callable[[str], None]
+    ) -> None:
+        self._loop, self._on_lost = loop, on_lost
         try:
             self.size()
         except SettingError as error:
-            lost(str(error))
+            on_lost(str(error))
             return
-        then()
+        on_done()
 
-    def failed(self, host: str) -> None:
+    def record_failure(self, host: str) -> None:
         if host in self._hosts:
             if not self._suspects:
-                self._ask_state(self._explain_failures)
+                self._query_state(self._attribute_failures)
             self._suspects.add(host)
 
-    def reached(self, host: str) -> None:
-        super().reached(host)
+    def record_success(self, host: str) -> None:
+        super().record_success(host)
         self._suspects.discard(host)
 
-    def _explain_failures(self, state: slurm.JobState) -> None:
+    def _attribute_failures(self, state: slurm.JobState) -> None:
         hosts, self._suspects = self._suspects, set()
         if state == "ended":
-            self._lost(f"job {self._job} has ended")
+            self._on_lost(f"job {self._job} has ended")
         elif state == "alive":  # otherwise the controller is at fault, and the same machines are tried again
             for host in hosts:
-                super().failed(host)
+                super().record_failure(host)
 
-    def _ask_state(self, then: Callable[[slurm.JobState], None]) -> None:
+    def _query_state(self, on_done: Callable[[slurm.JobState], None]) -> None:
         """Ask for the job's state in a thread, and call `then` from the loop."""
 
         def ask() -> None:
             state = slurm.job_state(self._job, self._cluster_flags)
-            self._loop.post(lambda: then(state))
+            self._loop.post(lambda: on_done(state))
 
         threading.Thread(target=ask, name="squeue", daemon=True).start()
 
-    def _sound(self) -> list[str]:
-        return [host for host in self._hosts if time.monotonic() - self._failed_s.get(host, -SHUNNED_S) >= SHUNNED_S]
+    def _usable_hosts(self) -> list[str]:
+        return [host for host in self._hosts if time.monotonic() - self._failed_s.get(host, -EXCLUDE_S) >= EXCLUDE_S]
 
-    def place(self, name: str, former: str, taken: Counter[str]) -> tuple[Host, list[str]]:
-        host = Host(min(self._sound() or self._hosts, key=lambda one: (taken[one], one != former)))
+    def place(self, name: str, previous: str, taken: Counter[str]) -> tuple[Host, list[str]]:
+        host = Host(min(self._usable_hosts() or self._hosts, key=lambda one: (taken[one], one != previous)))
         step = [
             f"--jobid={self._job}",
             f"--nodelist={host.name}",
@@ -184,61 +192,69 @@ class Allocation(Engine):
             "--immediate=10",
             *self._cluster_flags,
         ]
-        return host, [*_srun(name), *step, *self._keeper(host)]
+        return host, [*_srun(name), *step, *self._agent_command(host)]
 
 
 class Slurm(Allocation):
     """A job of the launcher's own, so that all machines come at once. Each one that is needed later is another job."""
 
-    _holder: subprocess.Popen[bytes] | None = None
+    _salloc: subprocess.Popen[bytes] | None = None
     _is_orphaned = False
     """Whether salloc has ended, and the job may still exist."""
 
     def size(self) -> None:
         return None
 
-    def begin(self, loop: Loop, nodes: int, log: Path, then: Callable[[], None], lost: Callable[[str], None]) -> None:
-        self._loop, self._lost = loop, lost
+    def begin(
+        self, loop: Loop, nodes: int, log: Path, on_done: Callable[[], None], on_lost: Callable[[str], None]
+    ) -> None:
+        self._loop, self._on_lost = loop, on_lost
         # The job lasts while `cat` does, and that ends with the launcher, however this ends.
-        holds = 'echo "$SLURM_JOB_ID:$SLURM_CLUSTER_NAME" $(unset SLURM_CLUSTERS; scontrol show hostnames); exec cat'
-        asks = ["salloc", f"--nodes={nodes}", "--job-name=zkv", "--no-kill", "--kill-command", *self._remote.options]
-        self._holder = holder = spawn([*asks, "sh", "-c", holds], log)
-        assert holder.stdout is not None
-        said = holder.stdout
+        script = 'echo "$SLURM_JOB_ID:$SLURM_CLUSTER_NAME" $(unset SLURM_CLUSTERS; scontrol show hostnames); exec cat'
+        command = ["salloc", f"--nodes={nodes}", "--job-name=zkv", "--no-kill", "--kill-command", *self._remote.options]
+        self._salloc = salloc = spawn([*command, "sh", "-c", script], log)
+        assert salloc.stdout is not None
+        output = salloc.stdout
 
         def hear() -> None:
-            if words := said.readline().decode().split():
+            if words := output.readline().decode().split():
                 self._job, _, cluster = words[0].partition(":")
                 self._hosts = words[1:]
                 self._cluster_flags = slurm.cluster_flags(self._remote.options, cluster)
-                then()
+                on_done()
                 return
-            loop.remove(said.fileno())
+            loop.remove(output.fileno())
             if self._job:  # the job and its steps outlive a salloc that was killed
                 self._is_orphaned = True
-                self._ask_state(confirm)
+                self._query_state(confirm)
             else:
-                lost(f"Slurm gives no machines ({last_line(log)})")
+                on_lost(f"Slurm gives no machines ({last_line(log)})")
 
         def confirm(state: slurm.JobState) -> None:
             if state == "ended":
                 self._is_orphaned = False
-                lost(f"job {self._job} has ended ({last_line(log)})")
+                on_lost(f"job {self._job} has ended ({last_line(log)})")
             else:
-                loop.later(ASK_AGAIN_S, lambda: self._ask_state(confirm))
+                loop.call_later(JOB_POLL_S, lambda: self._query_state(confirm))
 
-        loop.add(said.fileno(), hear)
+        loop.add(output.fileno(), hear)
 
-    def place(self, name: str, former: str, taken: Counter[str]) -> tuple[Host, list[str]]:
-        if any(not taken[host] for host in self._sound()):
-            return super().place(name, former, taken)
+    def place(self, name: str, previous: str, taken: Counter[str]) -> tuple[Host, list[str]]:
+        if any(not taken[host] for host in self._usable_hosts()):
+            return super().place(name, previous, taken)
         avoided = sorted({*taken, *self._hosts})  # those of the first job have a node, or have just failed
         others = [f"--exclude={','.join(avoided)}"] * bool(avoided)
-        return Host(""), [*_srun(name), *others, *self._remote.options, *self._cluster_flags, *self._keeper(Host(""))]
+        return Host(""), [
+            *_srun(name),
+            *others,
+            *self._remote.options,
+            *self._cluster_flags,
+            *self._agent_command(Host("")),
+        ]
 
     def close(self) -> None:
-        if self._holder is not None:
-            end(self._holder, patience_s=2.0 if self._job else 0.0)
+        if self._salloc is not None:
+            stop_command(self._salloc, grace_s=2.0 if self._job else 0.0)
         if self._is_orphaned:
             slurm.cancel(self._job, self._cluster_flags)
 
@@ -247,9 +263,9 @@ def _srun(name: str) -> list[str]:
     return ["srun", "--nodes=1", "--ntasks=1", "--mpi=none", "--export=ALL", f"--job-name=zkv-{name}"]
 
 
-def engine_of(remote: Remote) -> Engine:
+def create_backend(remote: Remote) -> Backend:
     """Raises SettingError."""
-    kinds: Mapping[str, Callable[[Remote], Engine]] = {"ssh:": Ssh, "slurm": Slurm, "allocation": Allocation}
+    kinds: Mapping[str, Callable[[Remote], Backend]] = {"ssh:": Ssh, "slurm": Slurm, "allocation": Allocation}
     kind = kinds.get("".join(remote.on.partition(":")[:2]))
     if kind is None:
         raise SettingError(f"--on takes ssh:FILE, slurm or allocation, not {remote.on!r}")
@@ -265,12 +281,12 @@ def spawn(command: list[str], log: Path) -> subprocess.Popen[bytes]:
         )
 
 
-def end(process: subprocess.Popen[bytes], patience_s: float) -> None:
+def stop_command(process: subprocess.Popen[bytes], grace_s: float) -> None:
     """Close its pipes, and see to it that it ends."""
     for pipe in filter(None, (process.stdin, process.stdout)):
         pipe.close()
-    for wait_s, urge in ((patience_s, process.terminate), (2.0, process.kill)):
+    for wait_s, escalate in ((grace_s, process.terminate), (2.0, process.kill)):
         with suppress(subprocess.TimeoutExpired):
             process.wait(wait_s)
-        urge()
+        escalate()
     process.wait()

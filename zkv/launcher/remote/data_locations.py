@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from zkv.errors import SettingError
-from zkv.launcher.files.datadir import PLACES_FILE
+from zkv.launcher.files.datadir import LOCATIONS_FILE
 from zkv.launcher.spec import Remote
 from zkv.runtime.files.atomic import write_atomically
 from zkv.runtime.files.format_version import check_version
@@ -22,12 +22,12 @@ from zkv.runtime.files.origin import origin_of
 VERSION: Final = 2
 """Version 1 has no "version" or "origin"."""
 HOME: Final = "~/.zkv/clusters"
-RETIRED_MOST: Final = 16
+RETIRED_LIMIT: Final = 16
 
 
 @dataclass
-class Places:
-    """What is in `PLACES_FILE`."""
+class DataLocations:
+    """What is in `LOCATIONS_FILE`."""
 
     remote: Remote
     name: str = field(default_factory=lambda: secrets.token_hex(4))
@@ -43,9 +43,9 @@ class Places:
         """On each machine; each node has one of its own in it."""
         return f"{self.remote.directory or HOME}/{self.name}"
 
-    def anew(self, remote: Remote) -> Places:
+    def successor(self, remote: Remote) -> DataLocations:
         """Those of a cluster that takes the place of this one."""
-        return Places(remote, retired=[*self.retired, self.directory][-RETIRED_MOST:])
+        return DataLocations(remote, retired=[*self.retired, self.directory][-RETIRED_LIMIT:])
 
     def to_json(self, data_dir: Path) -> bytes:
         """Return the content of the file for this directory. Raises OSError."""
@@ -53,14 +53,14 @@ class Places:
 
     def write(self, data_dir: Path) -> None:
         """Raises OSError."""
-        write_atomically(data_dir / PLACES_FILE, self.to_json(data_dir))
+        write_atomically(data_dir / LOCATIONS_FILE, self.to_json(data_dir))
 
     @classmethod
-    def read(cls, data_dir: Path) -> Places | None:
+    def read(cls, data_dir: Path) -> DataLocations | None:
         """Raises SettingError."""
         try:
-            found = json.loads((data_dir / PLACES_FILE).read_bytes())
-            check_version(found, VERSION, data_dir / PLACES_FILE)
+            found = json.loads((data_dir / LOCATIONS_FILE).read_bytes())
+            check_version(found, VERSION, data_dir / LOCATIONS_FILE)
             found.pop("version", None)
             return cls(**found | {"remote": Remote(*found["remote"])})
         except SettingError:
@@ -69,5 +69,5 @@ class Places:
             return None
         except (OSError, ValueError, TypeError, LookupError, AttributeError) as error:
             raise SettingError(
-                f"{data_dir / PLACES_FILE} cannot be read ({error}): restore it, or delete it and say --fresh"
+                f"{data_dir / LOCATIONS_FILE} cannot be read ({error}): restore it, or delete it and say --fresh"
             ) from None

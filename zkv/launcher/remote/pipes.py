@@ -16,9 +16,9 @@ import msgpack
 from zkv.launcher.loop import Loop
 
 MARK: Final = b"zkv>"
-MOST_BYTES: Final = 32 * 2**20
+BUFFER_LIMIT_BYTES: Final = 32 * 2**20
 """With more than this unsent, or in one line, the other end counts as gone."""
-AGAIN_S: Final = 0.005
+RETRY_S: Final = 0.005
 
 
 class Pipes:
@@ -35,10 +35,10 @@ class Pipes:
         os.set_blocking(writing_fd, False)
         loop.add(reading_fd, self._read)
 
-    def send(self, verb: str, /, **named: Any) -> None:
+    def send(self, verb: str, /, **fields: Any) -> None:
         is_waiting = bool(self.unsent)
         if self.is_open:
-            self.unsent += MARK + b64encode(msgpack.packb((verb, named))) + b"\n"
+            self.unsent += MARK + b64encode(msgpack.packb((verb, fields))) + b"\n"
             if not is_waiting:
                 self._write()
 
@@ -57,7 +57,7 @@ class Pipes:
         except OSError:
             self.unsent.clear()  # reading comes to its end, too
         if self.unsent and self.is_open:
-            self._loop.later(AGAIN_S, self._write if len(self.unsent) < MOST_BYTES else self.close)
+            self._loop.call_later(RETRY_S, self._write if len(self.unsent) < BUFFER_LIMIT_BYTES else self.close)
 
     def _read(self) -> None:
         try:
@@ -69,11 +69,11 @@ class Pipes:
         *lines, self._received = (self._received + data).split(b"\n")
         for line in lines:
             try:
-                verb, named = msgpack.unpackb(b64decode(line.partition(MARK)[2]))
+                verb, fields = msgpack.unpackb(b64decode(line.partition(MARK)[2]))
                 handle: Callable[..., None] = getattr(self._listener, f"on_{verb}")
             except (ValueError, TypeError, AttributeError):
                 continue
             if self.is_open:
-                handle(**named)
-        if not data or len(self._received) > MOST_BYTES:
+                handle(**fields)
+        if not data or len(self._received) > BUFFER_LIMIT_BYTES:
             self.close()

@@ -46,21 +46,21 @@ from zkv.runtime.client.discovery import find_location, find_secret
 from zkv.runtime.clock import now_s
 from zkv.runtime.parent_process import random_id
 from zkv.runtime.transport import address_selection, sockets
-from zkv.runtime.transport.diagnose import FULL, look_at
+from zkv.runtime.transport.diagnose import FULL, diagnose
 from zkv.runtime.transport.links import Links
 from zkv.runtime.transport.secret import MEMBER, Keyring
 
 T = TypeVar("T")
 M = TypeVar("M", bound=tuple[Any, ...])
 
-_KNOCK_S: Final = 0.1
+_PROBE_S: Final = 0.1
 """How long a connection may take before the reason is looked for."""
 _STANDBYS_S: Final = 1.0
 """How long standby managers have to report their versions. The list of managers may name some that have ended."""
 _PLANNING_S: Final = 120
-_TRY_S: Final = 0.5
+_RESEND_S: Final = 0.5
 """Time after which a request is sent again. It doubles each time, because the manager may just be slow."""
-SILENCE_S: Final = 30.0
+GRACE_S: Final = 30.0
 """How much longer a manager is given after it has missed a deadline in the middle of a change or a wait."""
 _RETRY_S: Final = 0.1
 
@@ -69,15 +69,15 @@ class AdminRefused(UsageError):
     """The manager refuses the request; the text says why, and what to do instead."""
 
 
-def retried(ask: Callable[[], T]) -> T:
-    """Return what `ask` returns. If it raises ManagerUnreachable, repeat it for up to `SILENCE_S` before raising."""
+def with_retries(ask: Callable[[], T]) -> T:
+    """Return what `ask` returns. If it raises ManagerUnreachable, repeat it for up to `GRACE_S` before raising."""
     deadline: float | None = None
     while True:
         try:
             return ask()
         except ManagerUnreachable:
             if deadline is None:
-                deadline = now_s() + SILENCE_S
+                deadline = now_s() + GRACE_S
             if now_s() >= deadline:
                 raise
         time.sleep(_RETRY_S)
@@ -113,7 +113,7 @@ class AdminLink:
         except zmq.ZMQError as error:
             raise ManagerUnreachable(f"{self._endpoint} cannot be connected to: {error}") from error
 
-    def _own_links(self) -> Links:
+    def _current_links(self) -> Links:
         """Return the links; new ones if this process was forked since they were made."""
         if self._links.poller.is_inherited:
             self.close()
@@ -125,56 +125,56 @@ class AdminLink:
 
         Raises ManagerUnreachable, ProtocolError.
         """
-        return self._ask(StatusPull(), Status).report
+        return self._request(StatusPull(), Status).report
 
     def timings(self, status: dict[str, Any], wait_s: float | None = None) -> dict[str, dict[str, Any]]:
         """By boot id as in `status`, what those of its nodes report of themselves that are up, and answer in time."""
-        asked = {int(node["boot"], 16): node["endpoint"] for node in status["nodes"] if node["state"] == "up"}
-        questions = {boot: encode(StatusPull(), 0, random_id(), boot, 0) for boot in asked}
-        replies = self._ask_each(asked, questions, (wire.STATUS,), self._timeout_s if wait_s is None else wait_s)
-        return {f"{boot:016x}": _parsed(partial(read, Status), reply).report for boot, reply in replies.items()}
+        endpoints = {int(node["boot"], 16): node["endpoint"] for node in status["nodes"] if node["state"] == "up"}
+        requests = {boot: encode(StatusPull(), 0, random_id(), boot, 0) for boot in endpoints}
+        replies = self._request_each(endpoints, requests, (wire.STATUS,), self._timeout_s if wait_s is None else wait_s)
+        return {f"{boot:016x}": _parse(partial(read, Status), reply).report for boot, reply in replies.items()}
 
     def standbys(self, status: dict[str, Any]) -> list[dict[str, str]]:
         """Return {"endpoint", "version"} of each standby manager that answers. Raises as `status`."""
         if "leader" not in status:
             return []
         # The leader's answer lists all managers, and `Links` keeps that list to itself.
-        self._own_links().send(MANAGER, encode(LeaderPull(), 0, random_id(), 0, 0))
+        self._current_links().send(MANAGER, encode(LeaderPull(), 0, random_id(), 0, 0))
         self.status()
         others = [
             one for one in self._links.leaders.known if one not in (status["leader"], self._links.leaders.current)
         ]
-        asked = {random_id(): endpoint for endpoint in sorted(others)}
-        questions = dict.fromkeys(asked, encode(VersionPull(), 0, 0, 0, 0))
+        endpoints = {random_id(): endpoint for endpoint in sorted(others)}
+        requests = dict.fromkeys(endpoints, encode(VersionPull(), 0, 0, 0, 0))
         # A standby of zkv 0.1 answers every question with LEADER.
-        replies = self._ask_each(asked, questions, (wire.VERSION, wire.LEADER), _STANDBYS_S)
+        replies = self._request_each(endpoints, requests, (wire.VERSION, wire.LEADER), _STANDBYS_S)
         versions = {
-            address: _parsed(partial(read, Version), reply).version
+            address: _parse(partial(read, Version), reply).version
             for address, reply in replies.items()
             if reply[3] == wire.VERSION
         }
         return [
             {"endpoint": endpoint, "version": versions.get(address, UNANNOUNCED_VERSION)}
-            for address, endpoint in asked.items()
+            for address, endpoint in endpoints.items()
             if address in replies
         ]
 
-    def _ask_each(
-        self, endpoints: dict[int, str], questions: dict[int, bytes], kinds: Container[int | None], wait_s: float
+    def _request_each(
+        self, endpoints: dict[int, str], requests: dict[int, bytes], kinds: Container[int | None], wait_s: float
     ) -> dict[int, bytes]:
         """Send each process its question once, and return the replies of these kinds that arrive in time."""
-        links, deadline = self._own_links(), now_s() + wait_s
+        links, deadline = self._current_links(), now_s() + wait_s
         # A link that was refused never tries again.
         links.keep_only(endpoints.keys() - dict(links.unconnected()))
         for address, endpoint in endpoints.items():
             with suppress(zmq.ZMQError):
                 links.open(address, endpoint)
-                links.send(address, questions[address])
+                links.send(address, requests[address])
         found: dict[int, bytes] = {}
         while len(found) < len(endpoints) and (left_s := deadline - now_s()) > 0:
             replies: list[tuple[Address, bytes]] = []
-            links.follow_names()
-            links.drain(links.poller.poll(_ms(min(left_s, _KNOCK_S))), replies)
+            links.refresh_addresses()
+            links.drain(links.poller.poll(_ms(min(left_s, _PROBE_S))), replies)
             found |= {
                 source: reply
                 for source, reply in replies
@@ -184,18 +184,18 @@ class AdminLink:
 
     def map(self) -> ShardMap:
         """The present shard map. Raises ManagerUnreachable, ProtocolError."""
-        return _parsed(lambda frame: ShardMap.from_wire(wire.decode_body(frame)), self._exchange(MapPull(), wire.MAP))
+        return _parse(lambda frame: ShardMap.from_wire(wire.decode_body(frame)), self._exchange(MapPull(), wire.MAP))
 
     def cluster_ms(self) -> int:
         """The cluster's time, in which expiries are kept: milliseconds since the Unix epoch; 0: not known yet.
 
         Raises ManagerUnreachable, ProtocolError.
         """
-        return self._ask(Hello(None), Welcome).cluster_ms
+        return self._request(Hello(None), Welcome).cluster_ms
 
     def settings(self) -> ClusterSettings:
         """Return the cluster's settings. Raises ManagerUnreachable, ProtocolError."""
-        return ClusterSettings.from_wire(self._ask(Hello(None), Welcome).settings)
+        return ClusterSettings.from_wire(self._request(Hello(None), Welcome).settings)
 
     def ask(self, verb: str, **args: Any) -> dict[str, Any]:
         """Send an operator's request, and return the manager's answer. docs/PROTOCOL.md lists the verbs and their
@@ -203,14 +203,14 @@ class AdminLink:
 
         Raises AdminRefused if the manager refuses, ManagerUnreachable, ProtocolError.
         """
-        ok, result = self._ask(Admin(verb, args), AdminReply)
+        ok, result = self._request(Admin(verb, args), AdminReply)
         if not ok:
             raise AdminRefused(str(result))
         if not isinstance(result, dict):
             raise ProtocolError("the manager's ADMIN_REPLY is not a map")
         return result
 
-    def _change(self, verb: str, recover: Callable[[], dict[str, Any] | None], **args: Any) -> dict[str, Any]:
+    def _request_change(self, verb: str, recover: Callable[[], dict[str, Any] | None], **args: Any) -> dict[str, Any]:
         """Like `ask`, for a request that changes the cluster. Errors have `outcome_unknown` set unless it was refused.
 
         If a reply is lost, the manager may refuse the repeated request because it has carried out the first one. Then
@@ -219,16 +219,16 @@ class AdminLink:
         sends = self._sends
         try:
             try:
-                return retried(lambda: self.ask(verb, **args))
+                return with_retries(lambda: self.ask(verb, **args))
             except AdminRefused:
-                if self._sends - sends > 1 and (answer := retried(recover)) is not None:
+                if self._sends - sends > 1 and (answer := with_retries(recover)) is not None:
                     return answer
                 raise
         except ZkvError as error:
             error.outcome_unknown |= not isinstance(error, AdminRefused | AccessDenied)
             raise
 
-    def _members(self, name: str) -> dict[str, dict[str, Any]]:
+    def _nodes_named(self, name: str) -> dict[str, dict[str, Any]]:
         """Return the status of each node with this name, by boot id."""
         return {node["boot"]: node for node in self.status()["nodes"] if node["name"] == name}
 
@@ -236,39 +236,39 @@ class AdminLink:
         """Begin to drain a node; returns {"name", "boot", "shards": copies that it holds, "bytes"}. "boot" is None if
         the node was not up just before. `force`: even if the other nodes are too few to hold all copies. Raises as
         `ask`."""
-        node = next((one for one in self._members(name).values() if one["state"] == "up"), None)
+        node = next((one for one in self._nodes_named(name).values() if one["state"] == "up"), None)
 
         def recover() -> dict[str, Any] | None:
             if node is None or (node["draining"] and not force):
                 return None
-            now = self._members(name).get(node["boot"])
+            now = self._nodes_named(name).get(node["boot"])
             if now is not None and not now["draining"]:
                 return None
             return {"name": name, "shards": node["primaries"] + node["backups"], "bytes": node["bytes"]}
 
-        return {**self._change("drain", recover, name=name, force=force), "boot": node and node["boot"]}
+        return {**self._request_change("drain", recover, name=name, force=force), "boot": node and node["boot"]}
 
     def join(self, name: str) -> dict[str, Any]:
         """Cancel a drain; returns {"name"}. Raises as `ask`."""
-        boots = [boot for boot, node in self._members(name).items() if node["draining"]]
+        boots = [boot for boot, node in self._nodes_named(name).items() if node["draining"]]
 
         def recover() -> dict[str, Any] | None:
-            now = self._members(name)
+            now = self._nodes_named(name)
             return {"name": name} if any(boot in now and not now[boot]["draining"] for boot in boots) else None
 
-        return self._change("join", recover, name=name)
+        return self._request_change("join", recover, name=name)
 
     def plan(self) -> dict[str, Any]:
         """What `rebalance` would do now: {"moves": [{"shard", "from", "to", "keys", "bytes"}], "copies", "primaries",
         "keys", "bytes", "balanced", "bound"}. Raises as `ask`."""
-        return self._planned(lambda: self.ask("plan"))
+        return self._wait_for_placement(lambda: self.ask("plan"))
 
     def rebalance(self) -> dict[str, Any]:
         """Place all shards anew; returns what moves, as `plan` does. Raises as `ask`."""
         self.events(limit=0)  # if no manager answers this, it is certain that nothing was changed
-        return self._planned(lambda: self._change("rebalance", lambda: None))
+        return self._wait_for_placement(lambda: self._request_change("rebalance", lambda: None))
 
-    def _planned(self, ask: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+    def _wait_for_placement(self, ask: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         deadline = now_s() + _PLANNING_S
         while "planning" in (answer := ask()):
             if now_s() > deadline:
@@ -283,18 +283,20 @@ class AdminLink:
     def reset(self, shards: Sequence[int] | None) -> list[int]:
         """Create lost shards anew, empty (None: all that are lost); returns their numbers. Raises as `ask`."""
         last = self.events(limit=0)[1]
-        asked = None if shards is None else sorted(set(shards))
+        requested = None if shards is None else sorted(set(shards))
 
         def recover() -> dict[str, Any] | None:
             resets = [(one["first"], one["shards"]) for one in self.events(last)[0] if one["kind"] == "reset"]
-            if asked and (asked[0], len(asked)) in resets:
-                return {"reset": asked}
+            if requested and (requested[0], len(requested)) in resets:
+                return {"reset": requested}
             if resets:
                 text = "the manager's reply was lost, and shards were reset meanwhile: see `zkv-admin events`"
                 raise Unavailable(text, outcome_unknown=True)
             return None
 
-        numbers: list[int] = self._change("reset", recover, shards=None if shards is None else list(shards))["reset"]
+        numbers: list[int] = self._request_change("reset", recover, shards=None if shards is None else list(shards))[
+            "reset"
+        ]
         return numbers
 
     def declare_dead(self, boots: Sequence[int]) -> list[dict[str, str]]:
@@ -308,7 +310,7 @@ class AdminLink:
                 return {"dead": [{"name": members[boot].name, "boot": f"{boot:016x}"} for boot in boots]}
             return None
 
-        dead: list[dict[str, str]] = self._change("declare-dead", recover, boots=list(boots))["dead"]
+        dead: list[dict[str, str]] = self._request_change("declare-dead", recover, boots=list(boots))["dead"]
         return dead
 
     def events(self, after: int = 0, limit: int = 1000) -> tuple[list[dict[str, Any]], int]:
@@ -322,7 +324,7 @@ class AdminLink:
 
         Raises ManagerUnreachable, ProtocolError. May be repeated.
         """
-        self._ask(Dead([boot]), DeadAck)
+        self._request(Dead([boot]), DeadAck)
 
     def close(self) -> None:
         """Close the connection. Idempotent."""
@@ -337,13 +339,13 @@ class AdminLink:
     ) -> None:
         self.close()
 
-    def _ask(self, question: tuple[Any, ...], answer: type[M]) -> M:
+    def _request(self, request: tuple[Any, ...], reply_type: type[M]) -> M:
         """The manager's answer. Raises ManagerUnreachable, ProtocolError."""
-        return _parsed(partial(read, answer), self._exchange(question, KIND_OF[answer]))
+        return _parse(partial(read, reply_type), self._exchange(request, KIND_OF[reply_type]))
 
-    def _absence(self) -> str | None:
+    def _diagnose(self) -> str | None:
         """Why nobody answers, if that is certain. Connects anew if other keys fit. Raises AccessDenied."""
-        why, keys = look_at(self._links.managers, self._keyring)
+        why, keys = diagnose(self._links.managers, self._keyring)
         if isinstance(why, Denial) or why == FULL or keys not in (None, self._keys):
             self.close()  # after a refusal ZeroMQ would not try again
             self.connect()
@@ -351,52 +353,52 @@ class AdminLink:
             raise AccessDenied(why, endpoint=self._endpoint)
         return why
 
-    def _exchange(self, question: tuple[Any, ...], answer: int) -> bytes:
+    def _exchange(self, request: tuple[Any, ...], reply_kind: int) -> bytes:
         """The reply of kind `answer` to `question`."""
         sender = random_id()
-        frame = encode(question, 0, sender, 0, 0)
-        look = now_s() + self._absent_s
+        frame = encode(request, 0, sender, 0, 0)
+        absent_at = now_s() + self._absent_s
         deadline = now_s() + self._timeout_s
-        try_s, again, trouble = _TRY_S, 0.0, ""
-        knock = now_s() + _KNOCK_S
+        resend_s, resend_at, trouble = _RESEND_S, 0.0, ""
+        probe_at = now_s() + _PROBE_S
         try:
             while (now := now_s()) < deadline:
-                links = self._own_links()
-                if now >= knock and MANAGER in dict(links.unconnected()):
-                    if (absent := self._absence()) is not None and now_s() >= look:
-                        trouble = trouble or self._links.leaders.trouble or absent
+                links = self._current_links()
+                if now >= probe_at and MANAGER in dict(links.unconnected()):
+                    if (absent := self._diagnose()) is not None and now_s() >= absent_at:
+                        trouble = trouble or self._links.leaders.no_leader_reason or absent
                         break
-                    try_s, again, knock = _TRY_S, 0.0, now_s() + _KNOCK_S
+                    resend_s, resend_at, probe_at = _RESEND_S, 0.0, now_s() + _PROBE_S
                 links = self._links
-                if now >= again or links.moved:
-                    links.drop_waiting(lambda address: address == MANAGER)
+                if now >= resend_at or links.manager_changed:
+                    links.drop_queued(lambda address: address == MANAGER)
                     links.send(MANAGER, frame)
                     self._sends += 1
-                    links.moved, again, try_s = False, now + try_s, 2 * try_s
-                links.seek()
-                links.follow_names()
-                stood_by = bool(links.leaders.trouble)
+                    links.manager_changed, resend_at, resend_s = False, now + resend_s, 2 * resend_s
+                links.find_leader()
+                links.refresh_addresses()
+                had_no_leader = bool(links.leaders.no_leader_reason)
                 replies: list[tuple[Address, bytes]] = []
-                links.drain(links.poller.poll(_ms(min(deadline - now, _KNOCK_S))), replies)
-                if stood_by and not links.leaders.trouble:
-                    again = 0.0
+                links.drain(links.poller.poll(_ms(min(deadline - now, _PROBE_S))), replies)
+                if had_no_leader and not links.leaders.no_leader_reason:
+                    resend_at = 0.0
                 for _, reply in replies:
                     kind = _kind_for(sender, reply)
-                    if kind == answer:
+                    if kind == reply_kind:
                         return reply
                     if kind == wire.REFUSED:
-                        trouble = self._passing(read(Refused, reply))
+                        trouble = self._transient_reason(read(Refused, reply))
         finally:
-            self._links.drop_waiting(lambda _: True)  # or the next call would send what this one has given up
+            self._links.drop_queued(lambda _: True)  # or the next call would send what this one has given up
         why = (
             trouble
-            or self._links.leaders.trouble
-            or self._absence()
-            or address_selection.unresolved(self._links.leaders.known)
+            or self._links.leaders.no_leader_reason
+            or self._diagnose()
+            or address_selection.unresolved_reason(self._links.leaders.known)
         )
         raise unreachable(self._endpoint, why or f"whatever listens there has said nothing for {self._timeout_s:g} s")
 
-    def _passing(self, refused: Refused) -> str:
+    def _transient_reason(self, refused: Refused) -> str:
         """The reason of a refusal that may pass. Raises for any other."""
         _, code, text = refused
         if code == wire.FORBIDDEN:
@@ -419,7 +421,7 @@ def _ms(duration_s: float) -> int:
     return max(1, int(duration_s * 1000))
 
 
-def _parsed(parse: Callable[[bytes], T], frame: bytes) -> T:
+def _parse(parse: Callable[[bytes], T], frame: bytes) -> T:
     try:
         return parse(frame)
     except wire.UNPARSABLE as error:

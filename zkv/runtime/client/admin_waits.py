@@ -12,9 +12,9 @@ from typing import Any, Final
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, ShardMap
 from zkv.errors import Unavailable
-from zkv.runtime.client.admin_link import AdminLink, AdminRefused, retried
+from zkv.runtime.client.admin_link import AdminLink, AdminRefused, with_retries
 
-LOOK_S: Final = 0.1
+POLL_S: Final = 0.1
 """Interval of polling."""
 MAP_POLL_S: Final = 0.25
 """Interval of polling for the whole shard map."""
@@ -25,22 +25,22 @@ Processes = Callable[[], Iterable[Mapping[str, Any]]]
 the manager can hear it, so it is neither stopped nor cut off."""
 
 
-def settling(link: AdminLink, processes: Processes, *, healthy: bool = False) -> Iterator[dict[str, Any]]:
+def poll_until_settled(link: AdminLink, processes: Processes, *, healthy: bool = False) -> Iterator[dict[str, Any]]:
     """Yield the cluster's status until the manager knows the state of all `processes`, and all shards are placed as
     well as possible; with `healthy` until it is healthy, too. The last status is the final one.
 
     Raises ManagerUnreachable if the manager stays silent (see `retried`).
     """
     while True:
-        status = retried(link.status)
+        status = with_retries(link.status)
         yield status
         well = status["health"] == "healthy" or not healthy
-        if well and _knows(status, processes()) and _is_at_rest(link, status):
+        if well and _matches_processes(status, processes()) and _is_settled(link, status):
             return
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
 
 
-def _knows(status: Mapping[str, Any], processes: Iterable[Mapping[str, Any]]) -> bool:
+def _matches_processes(status: Mapping[str, Any], processes: Iterable[Mapping[str, Any]]) -> bool:
     """Whether the manager takes those processes to be up that it can hear, and no others."""
     states = {node["boot"]: node["state"] for node in status["nodes"]}
     for one in processes:
@@ -50,22 +50,22 @@ def _knows(status: Mapping[str, Any], processes: Iterable[Mapping[str, Any]]) ->
     return True
 
 
-def _is_at_rest(link: AdminLink, status: Mapping[str, Any]) -> bool:
+def _is_settled(link: AdminLink, status: Mapping[str, Any]) -> bool:
     if status["health"] in ("forming", "healing") or status["moving"]["shards"] or status["draining"]:
         return False
     if status["inactive_shards"] > status["lost_shards"]:
         return False
     # Nothing moves between two steps of a move either. (Checked last: in a large cluster the plan takes a while.)
     try:
-        return bool(status["lost_shards"] or retried(link.plan)["balanced"])
+        return bool(status["lost_shards"] or with_retries(link.plan)["balanced"])
     except AdminRefused:
         # The status may be out of date: a manager that was paused, or has restarted, can have no plan for a moment.
-        if retried(link.status)["health"] == status["health"]:
+        if with_retries(link.status)["health"] == status["health"]:
             raise
         return False
 
 
-def draining(link: AdminLink, name: str, boot: str | None = None) -> Iterator[int]:
+def poll_until_drained(link: AdminLink, name: str, boot: str | None = None) -> Iterator[int]:
     """Yield the number of copies that the draining node still holds, until it has left. `boot`: its boot id, which
     tells it from earlier and later processes with the same name.
 
@@ -74,7 +74,7 @@ def draining(link: AdminLink, name: str, boot: str | None = None) -> Iterator[in
     """
     left: int | None = None
     while True:
-        nodes = retried(link.status)["nodes"]
+        nodes = with_retries(link.status)["nodes"]
         found = [one for one in nodes if one["name"] == name and boot in (None, one["boot"])]
         node = next((one for one in found if one["draining"]), None)
         if node is None:
@@ -86,7 +86,7 @@ def draining(link: AdminLink, name: str, boot: str | None = None) -> Iterator[in
             return
         boot, left = node["boot"], node["primaries"] + node["backups"]
         yield left
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
 
 
 def shards_needing(shard_map: ShardMap, name: str, settings: ClusterSettings) -> int:
@@ -106,7 +106,7 @@ def shards_needing(shard_map: ShardMap, name: str, settings: ClusterSettings) ->
     )
 
 
-def preparing_stop(link: AdminLink, name: str) -> Iterator[int]:
+def poll_until_stoppable(link: AdminLink, name: str) -> Iterator[int]:
     """Begin to drain a node, and yield the number of shards that still need it until there are none.
 
     The drain begins before the first check. So of several nodes that stop at once, no two rely on each other's copies.

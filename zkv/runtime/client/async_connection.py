@@ -18,22 +18,22 @@ from zkv.core.client.calls import Call
 from zkv.core.protocol.addresses import Address
 from zkv.errors import ClosedError, Unavailable, UsageError, ZkvError
 from zkv.runtime import timers
-from zkv.runtime.client.shared_connections import ClientHost, Retired, User
-from zkv.runtime.client.sync_connection import CALLS_LIMIT, MANY_UNDER_WAY
+from zkv.runtime.client.shared_connections import BaseConnection, ConnectionRetired, ConnectionUser
+from zkv.runtime.client.sync_connection import CALLS_LIMIT, TOO_MANY_CALLS
 from zkv.runtime.clock import now_ms
 
-ROUNDS: Final = 8
+MAX_STEPS: Final = 8
 """Most turns in a row while frames keep coming; then the loop runs its other tasks."""
 TIMER_MAX_MS: Final = 60_000.0
 
 
-class AsyncStanding:
+class AsyncPendingCall:
     """A standing call: it runs without anybody having to wait for it."""
 
-    __slots__ = ("call", "home")
+    __slots__ = ("call", "connection")
 
-    def __init__(self, home: AsyncConnection, call: Call) -> None:
-        self.home = home
+    def __init__(self, connection: AsyncConnection, call: Call) -> None:
+        self.connection = connection
         self.call = call
 
     @property
@@ -42,7 +42,7 @@ class AsyncStanding:
         return self.call.done
 
 
-class AsyncConnection(ClientHost):
+class AsyncConnection(BaseConnection):
     """The sockets of one loop. The `waiter` of each call is a future, which is set when the call has ended."""
 
     def __init__(self, manager: str, *, loop: asyncio.AbstractEventLoop, **options: Any) -> None:
@@ -58,18 +58,18 @@ class AsyncConnection(ClientHost):
         """When the timer fires."""
         self._closed = False
 
-    async def perform(self, call: Call, user: User) -> None:
+    async def perform(self, call: Call, user: ConnectionUser) -> None:
         """Run a call until all its operations have answers or failures. Raises Retired if the connection has ended with
         its loop or its cluster, and nothing of the call was done."""
         self._start(call, user)
         try:
             await call.waiter
         except asyncio.CancelledError:
-            self._forget(call)
+            self._abandon(call)
             raise
-        self.look_at(call)
+        self.check_retired(call)
 
-    def begin(self, call: Call, user: User) -> AsyncStanding:
+    def begin(self, call: Call, user: ConnectionUser) -> AsyncPendingCall:
         """Start a call and return; the loop completes it."""
         self._start(call, user)
 
@@ -78,31 +78,31 @@ class AsyncConnection(ClientHost):
                 future.exception()  # retrieved, so that the loop does not warn of an exception that nobody awaited
 
         call.waiter.add_done_callback(over)
-        return AsyncStanding(self, call)
+        return AsyncPendingCall(self, call)
 
-    def _start(self, call: Call, user: User) -> None:
+    def _start(self, call: Call, user: ConnectionUser) -> None:
         loop = asyncio.get_running_loop()
         if self._loop is not loop:
             self._check_loop()
         core = self.core
         if len(core.calls) >= CALLS_LIMIT:
-            raise UsageError(MANY_UNDER_WAY)
+            raise UsageError(TOO_MANY_CALLS)
         call.user = user
         call.waiter = loop.create_future()  # before `submit`: after an interrupt no call in the core lacks a waiter
-        if not (self._scheduled or self.crowded) and (asked := core.ask(call, now_ms())) is not None:
-            self.links.send(*asked)
+        if not (self._scheduled or self.is_batching) and (request := core.send_fast(call, now_ms())) is not None:
+            self.links.send(*request)
             self._set_timer()
             return
         core.submit(call)
         if not self._scheduled:
             self._schedule()
 
-    def _forget(self, call: Call) -> None:
+    def _abandon(self, call: Call) -> None:
         """Abandon a call for which nobody waits any more."""
         if not call.done:
             self.core.abandon(call)
 
-    async def wait_any(self, standing: Sequence[AsyncStanding], timeout_ms: float, user: User) -> None:
+    async def wait_any(self, pending: Sequence[AsyncPendingCall], timeout_ms: float, user: ConnectionUser) -> None:
         """Wait until one of these calls is done or given up, or the time has passed. If the wait is cancelled the calls
         go on.
 
@@ -111,18 +111,18 @@ class AsyncConnection(ClientHost):
         """
         if self._loop is not asyncio.get_running_loop():
             self._check_loop()
-        if any(one.done for one in standing):
+        if any(one.done for one in pending):
             return
-        futures = {one.call.waiter for one in standing}
+        futures = {one.call.waiter for one in pending}
         await timers.wait_first(futures, timeout_ms / 1000)
         for future in futures:
             if future.done() and not future.cancelled() and isinstance(error := future.exception(), ZkvError):
                 raise error
 
-    def give_up(self, standing: Sequence[AsyncStanding]) -> None:
+    def give_up(self, pending: Sequence[AsyncPendingCall]) -> None:
         """Abandon these calls, and end every wait for them."""
-        for one in standing:
-            self._forget(one.call)
+        for one in pending:
+            self._abandon(one.call)
             if not one.call.waiter.get_loop().is_closed():
                 one.call.waiter.cancel()
 
@@ -132,18 +132,18 @@ class AsyncConnection(ClientHost):
             raise UsageError("this client belongs to another event loop: make one for each loop")
         self.failed = True
         self.close()
-        raise Retired("the event loop of this connection has ended")
+        raise ConnectionRetired("the event loop of this connection has ended")
 
     def _schedule(self) -> None:
         if not self._scheduled:
             self._scheduled = True
-            self._loop.call_soon(self._turns)
+            self._loop.call_soon(self._on_ready)
 
-    def rouse(self) -> None:
+    def request_step(self) -> None:
         """Schedule a turn."""
         self._loop.call_soon_threadsafe(self._schedule)
 
-    def _turns(self) -> None:
+    def _on_ready(self) -> None:
         """Take turns until no socket has a message left."""
         self._scheduled = False
         if self.notice_fork():
@@ -152,7 +152,7 @@ class AsyncConnection(ClientHost):
         if self._closed:
             return
         try:
-            self._take_turns()
+            self._run_steps()
         except BaseException as error:
             # The core may be in an inconsistent state: it cannot be used any more.
             self.failed = True
@@ -167,23 +167,23 @@ class AsyncConnection(ClientHost):
                 failure.__cause__ = cause
                 call.waiter.set_exception(failure)
 
-    def _take_turns(self) -> None:
+    def _run_steps(self) -> None:
         poll, drain, core = self.links.poller.poll, self.links.drain, self.core
         first = True
-        for _ in range(ROUNDS):
+        for _ in range(MAX_STEPS):
             events = poll(0)
             if not events and not first:
                 break
             first = False
             frames: list[tuple[Address, bytes]] = []
             drain(events, frames)
-            alone = core.alone.asked
-            if alone is not None and len(frames) == 1 and not self.links.broken and core.answer(frames[0][1]):
-                ended = [alone.call]
+            request = core.fast_path.in_flight
+            if request is not None and len(frames) == 1 and not self.links.broken and core.receive_fast(frames[0][1]):
+                finished = [request.call]
             else:
                 self.step(frames)
-                ended = core.finished
-            for call in ended:
+                finished = core.finished
+            for call in finished:
                 if not call.waiter.done():
                     call.waiter.set_result(None)
             if self.failed:
@@ -191,10 +191,10 @@ class AsyncConnection(ClientHost):
                 return
         else:
             self._schedule()
-        self._watch()
+        self._update_readers()
         self._set_timer()
 
-    def _watch(self) -> None:
+    def _update_readers(self) -> None:
         """Have the loop watch exactly the sockets that exist now."""
         sockets: list[Any] = self.links.poller.zmq_sockets
         wakeup: Any = self.links.wakeup
@@ -209,7 +209,7 @@ class AsyncConnection(ClientHost):
                 descriptor = self._watched[socket] = int(
                     socket.getsockopt(zmq.FD) if socket is not wakeup else socket.fd
                 )
-                self._loop.add_reader(descriptor, self._turns)
+                self._loop.add_reader(descriptor, self._on_ready)
 
     def _set_timer(self) -> None:
         """Set a timer for the core's next turn, while calls are under way. A timer that fires too early is kept: one
@@ -224,28 +224,28 @@ class AsyncConnection(ClientHost):
             self._timer.cancel()
         delay_ms = min(max(0.0, due_ms - now_ms()), TIMER_MAX_MS)
         self._timer_ms = now_ms() + delay_ms
-        self._timer, self._timer_is_thread = timers.call_later(self._loop, delay_ms / 1000, self._wake), is_frozen
+        self._timer, self._timer_is_thread = timers.call_later(self._loop, delay_ms / 1000, self._on_timer), is_frozen
 
-    def _wake(self) -> None:
+    def _on_timer(self) -> None:
         self._timer = None
         if self.core.calls:
             self._schedule()
 
-    def part(self, user: User) -> None:
+    def remove_user(self, user: ConnectionUser) -> None:
         """Remove a client: its calls under way end with ClosedError, those of others go on."""
         if not self._loop.is_closed():
             for call in [call for call in self.core.calls if call.user is user]:
-                self._forget(call)
+                self._abandon(call)
                 if not call.waiter.done():
                     call.waiter.set_exception(ClosedError("this client was closed meanwhile", outcome_unknown=True))
-        super().part(user)
+        super().remove_user(user)
 
-    def part_soon(self, user: User) -> None:
+    def remove_user_soon(self, user: ConnectionUser) -> None:
         """As `part`, but run by the loop if that runs."""
         if not self.notice_fork() and self._loop.is_running():
-            self._loop.call_soon_threadsafe(self.part, user)
+            self._loop.call_soon_threadsafe(self.remove_user, user)
         else:
-            self.part(user)
+            self.remove_user(user)
 
     def leave_to_parent(self) -> None:
         super().leave_to_parent()

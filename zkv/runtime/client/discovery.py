@@ -32,7 +32,7 @@ __all__ = [
     "find_location",
     "find_manager",
     "find_secret",
-    "usual_run_dir",
+    "default_run_dir",
 ]
 
 CLUSTER_FILE: Final = "cluster.json"
@@ -42,7 +42,7 @@ CONTROL_SOCKET: Final = "control.sock"
 _PATH_LIMIT_BYTES: Final = 100
 
 
-def usual_run_dir() -> str:
+def default_run_dir() -> str:
     """The directory in ZKV_RUN_DIR, or `~/.zkv/default`, which is the same in every working directory and login
     session."""
     return os.path.abspath(os.path.expanduser(os.environ.get("ZKV_RUN_DIR") or "~/.zkv/default"))
@@ -58,12 +58,12 @@ def find_location(named: str | None) -> Location:
     given = Location("") if named is None else parse_location(named)
     if given.managers:
         return given
-    usual = _location_in_environment()
+    default = _location_in_environment()
     return Location(
-        usual.managers or _local_manager(),
-        given.namespace or usual.namespace,
-        usual.secret if given.secret is None else given.secret,
-        usual.timeout_s if given.timeout_s is None else given.timeout_s,
+        default.managers or _local_manager(),
+        given.namespace or default.namespace,
+        default.secret if given.secret is None else given.secret,
+        default.timeout_s if given.timeout_s is None else given.timeout_s,
     )
 
 
@@ -78,9 +78,9 @@ def _location_in_environment() -> Location:
 
 
 def _local_manager() -> str:
-    found = _manager_in(usual_run_dir())
+    found = _manager_in(default_run_dir())
     if found is None and os.environ.get("ZKV_RUN_DIR"):
-        where = f"{usual_run_dir()}, which ZKV_RUN_DIR names"
+        where = f"{default_run_dir()}, which ZKV_RUN_DIR names"
         error = ManagerUnreachable(f"no cluster runs in {where}: start a cluster there")
         error.certain = True
         raise error
@@ -92,12 +92,12 @@ def find_secret(manager: str) -> str:
     if named := os.environ.get(SECRET_ENV):
         return os.path.abspath(os.path.expanduser(named))
     with suppress(SettingError):  # a malformed ZKV_MANAGER does not concern a caller that names its own manager
-        usual = _location_in_environment()
-        if usual.secret and not set(managers_in(manager)).isdisjoint(managers_in(usual.managers)):
-            return os.path.abspath(os.path.expanduser(usual.secret))
+        default = _location_in_environment()
+        if default.secret and not set(managers_in(manager)).isdisjoint(managers_in(default.managers)):
+            return os.path.abspath(os.path.expanduser(default.secret))
     with (
         suppress(OSError, ValueError, TypeError, KeyError),
-        open(os.path.join(usual_run_dir(), CLUSTER_FILE), "rb") as file,
+        open(os.path.join(default_run_dir(), CLUSTER_FILE), "rb") as file,
     ):
         cluster = json.load(file)
         if cluster["secret"] and is_launched(manager):
@@ -108,7 +108,7 @@ def find_secret(manager: str) -> str:
 def is_launched(manager: str) -> bool:
     """Whether this names the cluster in the usual run directory."""
     meant = set(managers_in(manager.replace("//localhost:", "//127.0.0.1:")))
-    return not meant.isdisjoint(managers_in(_manager_in(usual_run_dir()) or ""))
+    return not meant.isdisjoint(managers_in(_manager_in(default_run_dir()) or ""))
 
 
 def _manager_in(run_dir: str) -> str | None:

@@ -16,17 +16,17 @@ from zkv.core.settings import ClusterSettings
 from zkv.core.text import decode_text
 from zkv.errors import SettingError
 
-LOOK_MS: Final = 500.0
+CHECK_MS: Final = 500.0
 SIZE_LIMIT: Final = 64 * 2**20
 """No placement is longer."""
 
 
-class LayoutFile:
+class PlacementFile:
     """One watched file."""
 
     def __init__(self, path: str) -> None:
         self._path = Path(path)
-        self._look_ms = float("-inf")
+        self._checked_ms = float("-inf")
         self._seen: tuple[int, int, int] | None = None
         self._first: str | None = None
         self.trouble = ""
@@ -57,13 +57,13 @@ class LayoutFile:
             scatter_width=max(settings.scatter_width, replicas - 1),
         )
 
-    def changed(self, now_ms: float) -> str | None:
+    def read_if_changed(self, now_ms: float) -> str | None:
         """Return the text if it has changed since the last call, or at the first; else None. Checks the file every
         `LOOK_MS`."""
-        if now_ms - self._look_ms < LOOK_MS:
+        if now_ms - self._checked_ms < CHECK_MS:
             return None
-        first = self._look_ms == float("-inf")
-        self._look_ms = now_ms
+        first = self._checked_ms == float("-inf")
+        self._checked_ms = now_ms
         before = self._seen
         try:
             seen = _identity(os.stat(self._path))

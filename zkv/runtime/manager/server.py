@@ -22,25 +22,25 @@ import zmq
 from zkv.core.limits import HEARTBEAT_BYTES, MANAGER_FRAMES
 from zkv.core.manager.effects import Effect, Event, Probe, Publish, Send
 from zkv.core.manager.manager import Manager
-from zkv.core.manager.state.pages import Book
+from zkv.core.manager.state.pages import StatePages
 from zkv.core.settings import WILDCARDS, ManagerConfig, join_endpoint, split_endpoint
 from zkv.errors import SettingError
 from zkv.runtime.clock import now_ms
 from zkv.runtime.descriptors import occupy_standard_streams, raise_limit
-from zkv.runtime.manager.disk_full_responder import explain
-from zkv.runtime.manager.placement_file import LayoutFile
-from zkv.runtime.manager.state_ownership import Elected, Sole, Turn, Unwritable
+from zkv.runtime.manager.disk_full_responder import refuse_requests
+from zkv.runtime.manager.placement_file import PlacementFile
+from zkv.runtime.manager.state_ownership import ElectedOwnership, SoleOwnership, StateUnwritable, StepInput
 from zkv.runtime.parent_process import parent_is_gone, random_id
 from zkv.runtime.signals import Termination
 from zkv.runtime.system import clock_id
 from zkv.runtime.transport import sockets
-from zkv.runtime.transport.auth import Gate
+from zkv.runtime.transport.auth import Listeners
 from zkv.runtime.transport.probes import Probes
 
 logger = logging.getLogger("zkv.manager")
 
-STRANDED_S: Final = 1.0
-STRANDED_MAX_S: Final = 8.0
+WRITE_RETRY_S: Final = 1.0
+WRITE_RETRY_MAX_S: Final = 8.0
 """How long a manager that cannot write waits before it tries again; doubled each time."""
 DRAIN_LIMIT: Final = 20_000
 """Most frames taken from one socket in a turn. All that wait after a long pause should fit in."""
@@ -56,35 +56,35 @@ def run(config: ManagerConfig) -> None:
     raise_limit()
     occupy_standard_streams()
     with Termination() as termination:
-        pause_s = STRANDED_S
-        while not termination.asked and not parent_is_gone():
-            host: _Host | None = None
+        pause_s = WRITE_RETRY_S
+        while not termination.requested and not parent_is_gone():
+            server: _ManagerServer | None = None
             try:
-                host = _Host(config)
-                config = replace(config, bind=host.endpoint, ready_fd=None)
-                host.serve(termination)
-            except Unwritable as error:
+                server = _ManagerServer(config)
+                config = replace(config, bind=server.endpoint, ready_fd=None)
+                server.serve(termination)
+            except StateUnwritable as error:
                 trouble = str(error)
             else:
                 return
             finally:
-                if host is not None:
-                    host.close()
+                if server is not None:
+                    server.close()
             logger.error("%s: nothing of the cluster changes until there is room", trouble)
             why = f"{trouble}: make room there; until then nodes serve without it"
-            explain(config, why, termination, pause_s)
-            pause_s = min(2 * pause_s, STRANDED_MAX_S)
+            refuse_requests(config, why, termination, pause_s)
+            pause_s = min(2 * pause_s, WRITE_RETRY_MAX_S)
 
 
-class _Host:
+class _ManagerServer:
     """Sockets and state of one manager process."""
 
     def __init__(self, config: ManagerConfig) -> None:
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-        self._gate = Gate(self._context, config)
+        self._gate = Listeners(self._context, config)
         self._config = config
-        self._tenure: Sole | Elected | None = None
-        self._file: LayoutFile | None = None
+        self._ownership: SoleOwnership | ElectedOwnership | None = None
+        self._placement_file: PlacementFile | None = None
         self._probes = Probes()
         try:
             self._open(config)
@@ -98,31 +98,31 @@ class _Host:
         self._maps = sockets.publisher(self._context, zmq.XPUB)
         # The port comes first: it gives the clearest error to an operator who starts a second manager by mistake.
         self.endpoint = endpoint = _bind_router(self._gate, self._router, config.bind, config.listen_fd)
-        self._tenure = tenure = _tenure_of(config, endpoint)
+        self._ownership = ownership = _open_ownership(config, endpoint)
         host = endpoint[: endpoint.rindex(":")]
-        self._beside = (
-            _bind(partial(self._gate.bind, self._heartbeats, for_clients=False), host, tenure.ports[0]),
-            _bind(partial(self._gate.bind, self._maps), host, tenure.ports[1]),
+        self._pubsub_endpoints = (
+            _bind(partial(self._gate.bind, self._heartbeats, for_clients=False), host, ownership.ports[0]),
+            _bind(partial(self._gate.bind, self._maps), host, ownership.ports[1]),
         )
-        tenure.begin(self._appoint, [split_endpoint(one)[1] for one in self._beside], now_ms())
+        ownership.begin(self._create_manager, [split_endpoint(one)[1] for one in self._pubsub_endpoints], now_ms())
         logger.info("the manager listens on %s", endpoint)
         if config.ready_fd is not None:
             with os.fdopen(config.ready_fd, "w") as ready:
                 ready.write(endpoint + "\n")
 
-    def _appoint(self, book: Book, now: float) -> Manager:
+    def _create_manager(self, pages: StatePages, now: float) -> Manager:
         config, settings = self._config, self._config.cluster
         if config.amend:
-            book.amend(settings)
-        self._file = LayoutFile(config.shard_map) if config.shard_map else None
-        if self._file is not None and book.stored is None:
-            settings = self._file.settings(settings)
-        elected = self._tenure if isinstance(self._tenure, Elected) else None
+            pages.amend(settings)
+        self._placement_file = PlacementFile(config.shard_map) if config.shard_map else None
+        if self._placement_file is not None and pages.stored is None:
+            settings = self._placement_file.settings(settings)
+        elected = self._ownership if isinstance(self._ownership, ElectedOwnership) else None
         return Manager(
             settings,
             random_id(),
-            *self._beside,
-            book.stored,
+            *self._pubsub_endpoints,
+            pages.stored,
             random_id(),
             now,
             config.shard_map,
@@ -133,40 +133,47 @@ class _Host:
 
     def serve(self, termination: Termination) -> None:
         """Take turns until a signal comes."""
-        tenure, gate = self._tenure, self._gate
-        assert tenure is not None
+        ownership, gate = self._ownership, self._gate
+        assert ownership is not None
         now = now_ms()
-        while not termination.asked and not parent_is_gone():
+        while not termination.requested and not parent_is_gone():
             timeout_ms = (
-                0.0 if self._probes.waiting else max(0.0, min(tenure.core.next_wake_ms, gate.connections.due_ms) - now)
+                0.0
+                if self._probes.has_results
+                else max(0.0, min(ownership.core.next_wake_ms, gate.connections.due_ms) - now)
             )
-            ready = self._wait(tenure, termination.fd, timeout_ms)
+            ready = self._wait(ownership, termination.fd, timeout_ms)
             frames: list[tuple[bytes, bytes]] = []
-            gate.admit()
-            gate.intake.routed(self._router, frames, DRAIN_LIMIT, MANAGER_FRAMES)
-            gate.intake.published(self._heartbeats, frames, DRAIN_LIMIT)
-            gate.intake.subscriptions(self._maps)
+            gate.authenticate()
+            gate.receiver.read_router(self._router, frames, DRAIN_LIMIT, MANAGER_FRAMES)
+            gate.receiver.read_subscriber(self._heartbeats, frames, DRAIN_LIMIT)
+            gate.receiver.read_subscriptions(self._maps)
             now = now_ms()
-            gate.tend(tenure.core.rejections, now)
+            gate.tick(ownership.core.rejections, now)
             layout = None
-            if (manager := tenure.manager) is not None:
+            if (manager := ownership.manager) is not None:
                 manager.secrets = gate.fingerprint
-                if self._file is not None:
-                    layout, manager.placement.trouble = self._file.changed(now), self._file.trouble
+                if self._placement_file is not None:
+                    layout, manager.placement.read_error = (
+                        self._placement_file.read_if_changed(now),
+                        self._placement_file.trouble,
+                    )
             probes = self._probes.collect(now, ready)
-            for effect in tenure.step(Turn(frames, now, probes, time.time_ns() // 1_000_000, layout), ready):
-                self._carry_out(effect, now)
+            for effect in ownership.step(StepInput(frames, now, probes, time.time_ns() // 1_000_000, layout), ready):
+                self._apply_effect(effect, now)
         logger.info("the manager stops")
 
-    def _wait(self, tenure: Sole | Elected, signal_fd: int, timeout_ms: float) -> set[int]:
+    def _wait(self, ownership: SoleOwnership | ElectedOwnership, signal_fd: int, timeout_ms: float) -> set[int]:
         """Wait until anything is ready; returns the plain descriptors that are."""
         poller = zmq.Poller()
         poller.register(self._router, zmq.POLLIN)
-        poller.register(self._gate.asking, zmq.POLLIN)
+        poller.register(self._gate.zap_socket, zmq.POLLIN)
         poller.register(self._maps, zmq.POLLIN)
-        if tenure.fd is not None:
-            poller.register(tenure.fd, zmq.POLLIN)
-        if not (tenure.manager and tenure.manager.rest.resting):  # then heartbeats can wait for the next beacon
+        if ownership.fd is not None:
+            poller.register(ownership.fd, zmq.POLLIN)
+        if not (
+            ownership.manager and ownership.manager.idle_mode.is_idle
+        ):  # then heartbeats can wait for the next beacon
             poller.register(self._heartbeats, zmq.POLLIN)
         poller.register(signal_fd, zmq.POLLIN)
         for attempt in self._probes.sockets():
@@ -174,11 +181,11 @@ class _Host:
         # Rounded up: waking a fraction early would spin.
         return {ready for ready, _ in poller.poll(int(timeout_ms) + 1 if timeout_ms else 0) if isinstance(ready, int)}
 
-    def _carry_out(self, effect: Effect, now: float) -> None:
+    def _apply_effect(self, effect: Effect, now: float) -> None:
         match effect:
             case Send(route, frame):
                 try:
-                    sockets.answer(self._router, route, frame)
+                    sockets.send_reply(self._router, route, frame)
                 except zmq.ZMQError as error:
                     # The peer is gone, or its queue full: it will ask again.
                     if error.errno not in (zmq.EHOSTUNREACH, zmq.EAGAIN):
@@ -195,21 +202,21 @@ class _Host:
         self._probes.close()
         self._gate.close()
         self._context.destroy(linger=0)
-        if self._tenure is not None:
-            self._tenure.close()
+        if self._ownership is not None:
+            self._ownership.close()
 
 
-def _tenure_of(config: ManagerConfig, bound: str) -> Sole | Elected:
+def _open_ownership(config: ManagerConfig, bound: str) -> SoleOwnership | ElectedOwnership:
     if config.state is None:
-        return Sole(config.state_dir)
+        return SoleOwnership(config.state_dir)
     if config.state.startswith("sqlite:") and (directory := config.state.removeprefix("sqlite:")):
-        return Sole(directory)
+        return SoleOwnership(directory)
     host, port = split_endpoint(bound)
     own = join_endpoint(gethostname(), port) if host in WILDCARDS else bound
-    return Elected(config.state, config.advertise or own, config.cluster)
+    return ElectedOwnership(config.state, config.advertise or own, config.cluster)
 
 
-def _bind_router(gate: Gate, socket: zmq.Socket[bytes], endpoint: str, listen_fd: int | None) -> str:
+def _bind_router(gate: Listeners, socket: zmq.Socket[bytes], endpoint: str, listen_fd: int | None) -> str:
     try:
         return gate.bind(socket, endpoint, listen_fd)
     except zmq.ZMQError as error:
@@ -219,7 +226,7 @@ def _bind_router(gate: Gate, socket: zmq.Socket[bytes], endpoint: str, listen_fd
                 f"port {port} is taken, perhaps by the manager of another cluster: choose another port (--bind, or "
                 "--port of zkv-launch; 0 takes any free one), or end what has it (`zkv-launch stop` ends a cluster)"
             ) from error
-        raise SettingError(f"cannot listen on {endpoint}: {sockets.why_unbound(endpoint, error)}") from error
+        raise SettingError(f"cannot listen on {endpoint}: {sockets.explain_bind_error(endpoint, error)}") from error
 
 
 def _bind(bind: Callable[[str], str], host: str, port: int) -> str:

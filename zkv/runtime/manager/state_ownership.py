@@ -12,22 +12,22 @@ from typing import Final, NamedTuple
 from zkv.core.manager.effects import Effect
 from zkv.core.manager.manager import Manager
 from zkv.core.manager.state.election import Read
-from zkv.core.manager.state.leadership import Office
-from zkv.core.manager.state.pages import Book, Damaged, Pages
+from zkv.core.manager.state.leadership import Leadership
+from zkv.core.manager.state.pages import DamagedState, Pages, StatePages
 from zkv.core.settings import ClusterSettings
 from zkv.errors import ZkvError
-from zkv.runtime.manager.stores import Unanswered, shared_register
+from zkv.runtime.manager.stores import StoreUnavailable, open_shared_store
 from zkv.runtime.manager.stores.sqlite import Sqlite
 from zkv.runtime.parent_process import random_id
 
 logger = logging.getLogger("zkv.manager")
 
-Appoint = Callable[[Book, float], Manager]
-TELL_MS: Final = 10_000.0
+ManagerFactory = Callable[[StatePages, float], Manager]
+WARN_INTERVAL_MS: Final = 10_000.0
 """How often the log says that the register does not answer."""
 
 
-class Turn(NamedTuple):
+class StepInput(NamedTuple):
     """What `Manager.step` takes."""
 
     frames: Sequence[tuple[bytes, bytes]]
@@ -37,100 +37,100 @@ class Turn(NamedTuple):
     layout: str | None
 
 
-class Unwritable(ZkvError):
+class StateUnwritable(ZkvError):
     """The state of a cluster cannot be written, most likely as its disk is full."""
 
 
-class Sole:
+class SoleOwnership:
     """The only manager. Raises as `Sqlite`."""
 
     fd = None
 
     def __init__(self, directory: str | None) -> None:
-        self._register = Sqlite.sound(directory)
-        self._version, pages = self._register.read()
-        self._book = Book(pages)
+        self._store = Sqlite.sound(directory)
+        self._version, pages = self._store.read()
+        self._pages = StatePages(pages)
         self.ports = [int(port) for port in pages.get("ports", b"0 0").split()]
         """For heartbeats and maps at the last start: if these are free, the nodes' sockets reconnect by themselves."""
 
-    def begin(self, appoint: Appoint, ports: list[int], now_ms: float) -> None:
+    def begin(self, create_manager: ManagerFactory, ports: list[int], now_ms: float) -> None:
         if ports != self.ports:
             self._write({"ports": b"%d %d" % tuple(ports)})
-        self.core = self.manager = appoint(self._book, now_ms)
+        self.core = self.manager = create_manager(self._pages, now_ms)
 
-    def step(self, turn: Turn, ready: Container[int]) -> list[Effect]:
+    def step(self, inputs: StepInput, ready: Container[int]) -> list[Effect]:
         """Raises Unwritable."""
-        effects = self.core.step(*turn)
-        if pages := self._book.write(effects):
+        effects = self.core.step(*inputs)
+        if pages := self._pages.write(effects):
             self._write(pages)
         return effects
 
     def _write(self, pages: Pages) -> None:
         try:
-            version = self._register.swap(self._version, pages)
-        except Unanswered as error:
-            if self._book.stored is None:
+            version = self._store.swap(self._version, pages)
+        except StoreUnavailable as error:
+            if self._pages.stored is None:
                 raise
-            raise Unwritable(str(error)) from error
+            raise StateUnwritable(str(error)) from error
         assert version is not None, "nobody else has the file"
         self._version = version
 
     def close(self) -> None:
-        self._register.close()
+        self._store.close()
 
 
-class Elected:
+class ElectedOwnership:
     """One of several managers, which others reach at `endpoint`. Raises SettingError."""
 
     ports = (0, 0)
 
     def __init__(self, url: str, endpoint: str, settings: ClusterSettings) -> None:
-        from zkv.runtime.manager.stores.worker_thread import Errands
+        from zkv.runtime.manager.stores.worker_thread import StoreWorker
 
         self._url, self.endpoint, self._settings = url, endpoint, settings
-        self._errands = Errands(shared_register(url))
-        self.fd = self._errands.fd
+        self._worker = StoreWorker(open_shared_store(url))
+        self.fd = self._worker.fd
         self._leader = 0
         self._knows_format = False
         """Until this is true every read fetches all pages, so that no swap changes state of an unknown format."""
-        self._told_ms: float | None = None
+        self._warned_ms: float | None = None
 
-    def begin(self, appoint: Appoint, ports: list[int], now_ms: float) -> None:
-        self.core = Office(random_id(), self.endpoint, self._settings, appoint)
+    def begin(self, create_manager: ManagerFactory, ports: list[int], now_ms: float) -> None:
+        self.core = Leadership(random_id(), self.endpoint, self._settings, create_manager)
 
     @property
     def manager(self) -> Manager | None:
         return self.core.manager
 
-    def step(self, turn: Turn, ready: Container[int]) -> list[Effect]:
+    def step(self, inputs: StepInput, ready: Container[int]) -> list[Effect]:
         """Raises Damaged, NameConflict, or UsageError if the state has an unknown format."""
-        answer = self._errands.take() if self.fd in ready else None
+        answer = self._worker.take_result() if self.fd in ready else None
         try:
             if answer is not None and not self._knows_format:
-                self._knows_format = Book(answer.pages).stored is not None
-            effects, request = self.core.step(*turn, answer)
-        except Damaged as error:
+                self._knows_format = StatePages(answer.pages).stored is not None
+            effects, request = self.core.step(*inputs, answer)
+        except DamagedState as error:
             advice = "give all managers another NAME there, and they learn the cluster from its nodes"
-            raise Damaged(f"{self._url} is not the state of a zkv manager: {error}; {advice}") from error
+            raise DamagedState(f"{self._url} is not the state of a zkv manager: {error}; {advice}") from error
         if isinstance(request, Read) and not self._knows_format:
             request = Read(whole=True)
         if request is not None:
-            self._errands.ask(request)
-        self._tell(turn.now_ms)
+            self._worker.submit(request)
+        self._log_changes(inputs.now_ms)
         return effects
 
-    def _tell(self, now_ms: float) -> None:
+    def _log_changes(self, now_ms: float) -> None:
         election = self.core.election
         if election.head.leader != self._leader:
             self._leader = election.head.leader
             if not election.leads:
                 logger.info("stands by: another manager leads")
-        if self._told_ms is None or now_ms - self._told_ms >= TELL_MS:
+        if self._warned_ms is None or now_ms - self._warned_ms >= WARN_INTERVAL_MS:
             if election.trouble:
                 logger.warning("%s. Nodes serve, but the map changes only when the state is in reach", election.trouble)
-            elif self._told_ms is not None:
+            elif self._warned_ms is not None:
                 logger.info("the state is in reach again")
-            self._told_ms = now_ms if election.trouble else None
+            self._warned_ms = now_ms if election.trouble else None
 
     def close(self) -> None:
-        self._errands.close()
+        self._worker.close()

@@ -31,7 +31,7 @@ OUTSIDE_IPV6: Final = "2001:db8::1"
 """The same for IPv6 (RFC 3849)."""
 
 
-class Place(NamedTuple):
+class NodeAddress(NamedTuple):
     """A node's endpoints."""
 
     bind: str
@@ -45,20 +45,20 @@ class Place(NamedTuple):
         """The endpoint for others, once it listens on `bound`."""
         return join_endpoint(self.host, self.port or split_endpoint(bound)[1])
 
-    def is_own(self, bound: str) -> bool:
+    def is_direct(self, bound: str) -> bool:
         """Whether others connect directly to the port that the node has bound, without a forwarder in between."""
         host, port = split_endpoint(bound)
-        heard = host == self.host or (host in WILDCARDS and is_local(self.host))
-        return heard and self.port in (0, port)
+        listens = host == self.host or (host in WILDCARDS and is_local(self.host))
+        return listens and self.port in (0, port)
 
 
-def find_place(config: NodeConfig) -> Place:
+def wait_for_address(config: NodeConfig) -> NodeAddress:
     """`place_of(config)`; waits until there is a network. Raises SettingError."""
     deadline_s = now_s() + NETWORK_S
     waiting = False
     while True:
         try:
-            return place_of(config)
+            return choose_address(config)
         except OSError as error:
             why = f"there is no way to {config.manager} ({error.strerror or error})"
             if now_s() >= deadline_s:
@@ -72,28 +72,28 @@ def find_place(config: NodeConfig) -> Place:
             time.sleep(RETRY_S)
 
 
-def place_of(config: NodeConfig) -> Place:
+def choose_address(config: NodeConfig) -> NodeAddress:
     """Return the place of a node with these settings. Raises SettingError if others could not reach it, OSError if it
     depends on the route to the manager, and there is none."""
     if config.advertise is not None:
-        host, port = _checked("advertise", config.advertise, config.manager)
+        host, port = _split_reachable("advertise", config.advertise, config.manager)
         if config.bind is not None:
-            return Place(config.bind, host, port)
+            return NodeAddress(config.bind, host, port)
         own = host if is_local(host) else _route(config.manager).own
-        return Place(join_endpoint(own, port), host, port)
+        return NodeAddress(join_endpoint(own, port), host, port)
     if config.bind is None:
         own = _route(config.manager).own
-        return Place(join_endpoint(own, 0), own, 0)
+        return NodeAddress(join_endpoint(own, 0), own, 0)
     host, _ = split_endpoint(config.bind)
     if host in WILDCARDS:
-        own = _outward(_route(config.manager), ipv6=host == "::")
+        own = _external_address(_route(config.manager), ipv6=host == "::")
         if ":" in own and host != "::":
             raise SettingError(
                 f"bind is {config.bind}, which listens on IPv4 only, and this machine reaches the manager by IPv6: "
                 f"write {join_endpoint('::', split_endpoint(config.bind)[1])}"
             )
-        return Place(config.bind, own, 0)
-    return Place(config.bind, _checked("bind", config.bind, config.manager)[0], 0)
+        return NodeAddress(config.bind, own, 0)
+    return NodeAddress(config.bind, _split_reachable("bind", config.bind, config.manager)[0], 0)
 
 
 def _route(manager: str) -> Route:
@@ -106,7 +106,7 @@ def _route(manager: str) -> Route:
     return route_to(hosts[-1], LOOKUP_S)
 
 
-def _outward(route: Route, *, ipv6: bool) -> str:
+def _external_address(route: Route, *, ipv6: bool) -> str:
     """The address that others are told if a node listens on all: not a loopback one, if there is another. `ipv6`:
     whether the node listens on IPv6, too."""
     if ipaddress.ip_address(route.own).is_loopback:
@@ -116,7 +116,7 @@ def _outward(route: Route, *, ipv6: bool) -> str:
     return route.own
 
 
-def _checked(name: str, endpoint: str, manager: str) -> tuple[str, int]:
+def _split_reachable(name: str, endpoint: str, manager: str) -> tuple[str, int]:
     """Host and port of the setting `name`, to which others connect. Raises SettingError if they could not."""
     host, port = split_endpoint(endpoint, name)
     if is_loopback(endpoint) and not (route := _route(manager)).is_local:

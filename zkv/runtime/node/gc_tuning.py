@@ -21,20 +21,20 @@ from __future__ import annotations
 import gc
 from typing import Final
 
-YOUNG: Final = 5_000
+YOUNG_THRESHOLD: Final = 5_000
 """The young generation is collected after so many objects were made and not freed. This takes less than half a
 millisecond."""
 _NEVER: Final = 2**31 - 1
 
 
-def begin() -> None:
+def configure() -> None:
     """Set up the collector of this process. Objects that exist now (modules, settings) stay for good."""
     gc.collect()
     gc.freeze()
-    gc.set_threshold(YOUNG, _NEVER, _NEVER)
+    gc.set_threshold(YOUNG_THRESHOLD, _NEVER, _NEVER)
 
 
-def rest() -> None:
+def collect_and_freeze() -> None:
     """Collect the objects that the last turn has made, and make the survivors permanent.
 
     Called after each turn, because CPython's own threshold would be reached late or never while entries are

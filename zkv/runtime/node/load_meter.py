@@ -13,37 +13,37 @@ from zkv.core.protocol.messages import Load
 from zkv.runtime.node.cgroup import Cgroup
 from zkv.runtime.system import available_bytes, rss_bytes
 
-EVERY_MS: Final = 1000.0
-SELDOM_MS: Final = 5000.0
+INTERVAL_MS: Final = 1000.0
+IDLE_INTERVAL_MS: Final = 5000.0
 """Interval while the process is idle: measuring would be a good part of its work."""
 IDLE: Final = 0.01
 
 
-class Usage:
+class LoadMeter:
     """Measures once a second, or less often. Call `measured` before each wait, `woke` after it."""
 
-    def __init__(self, now_ms: float, durability: int = 0, log_bytes: Callable[[], int] = int) -> None:
+    def __init__(self, now_ms: float, durability: int = 0, wal_bytes: Callable[[], int] = int) -> None:
         """`durability`: see `Load`; `log_bytes` returns the size of the node's log."""
-        self._durability, self._log_bytes = durability, log_bytes
+        self._durability, self._wal_bytes = durability, wal_bytes
         self._since_ms = self._slept_from_ms = now_ms
         self._slept_ms = 0.0
         self._load = Load()
         self._cgroup = Cgroup()
         self._measure_memory(0)
 
-    def measured(self, now_ms: float) -> Load:
+    def before_wait(self, now_ms: float) -> Load:
         """Return the newest figures. A wait begins now."""
         self._slept_from_ms = now_ms
         elapsed_ms = now_ms - self._since_ms
-        if elapsed_ms >= EVERY_MS:
+        if elapsed_ms >= INTERVAL_MS:
             busy = max(0.0, 1 - self._slept_ms / elapsed_ms)
-            if busy < IDLE and elapsed_ms < SELDOM_MS:
+            if busy < IDLE and elapsed_ms < IDLE_INTERVAL_MS:
                 return self._load
             self._measure_memory(round(1000 * busy))
             self._since_ms, self._slept_ms = now_ms, 0.0
         return self._load
 
-    def woke(self, now_ms: float) -> None:
+    def after_wait(self, now_ms: float) -> None:
         """The wait is over."""
         self._slept_ms += now_ms - self._slept_from_ms
 
@@ -53,7 +53,7 @@ class Usage:
             rss_bytes=rss_bytes(),
             free_bytes=free_bytes(self._cgroup),
             durability=self._durability,
-            log_bytes=self._log_bytes(),
+            log_bytes=self._wal_bytes(),
         )
 
 

@@ -19,7 +19,7 @@ from typing import Final
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address
 from zkv.runtime import partition_file
-from zkv.runtime.partition_file import Cuts
+from zkv.runtime.partition_file import PartitionTable
 from zkv.runtime.transport.poller import Poller
 
 Frames = list[tuple[Address, bytes]]
@@ -28,7 +28,7 @@ ROUTES_LIMIT: Final = 4096
 """Routes remembered while there are cuts. A forgotten one is learned again from its next frame."""
 
 
-class Partition:
+class PartitionFilter:
     """The peers from which one node is cut off. The host polls `fd`, and calls `renew` when it is readable."""
 
     def __init__(self, name: str, channel: socket.socket, file: Path) -> None:
@@ -45,17 +45,17 @@ class Partition:
         self._others = False
         """Whether all others are cut off."""
         self._routes: dict[bytes, int] = {}
-        self._take(Cuts.read(file))
+        self._apply(PartitionTable.read(file))
 
     @classmethod
-    def inherited(cls, name: str) -> Partition | None:
+    def inherited(cls, name: str) -> PartitionFilter | None:
         """The partition of this process, the node `name`; None if no launcher started it."""
         file, fd = os.environ.get(partition_file.CUTS_FILE_ENV), os.environ.get(partition_file.CUTS_FD_ENV)
         if file is None or fd is None:
             return None
         return cls(name, socket.socket(fileno=int(fd)), Path(file))
 
-    def renew(self, poller: Poller) -> None:
+    def reload(self, poller: Poller) -> None:
         """Apply the file's present content, and confirm it."""
         try:
             if not self._channel.recv(4096):
@@ -63,40 +63,40 @@ class Partition:
                 return
         except BlockingIOError:
             return
-        told = Cuts.read(self._file)
-        self._take(told)
+        partitions = PartitionTable.read(self._file)
+        self._apply(partitions)
         try:
-            self._channel.send(b"%d\n" % told.number)
+            self._channel.send(b"%d\n" % partitions.number)
         except OSError:
             pass  # the launcher is gone
 
-    def _take(self, told: Cuts) -> None:
-        manager = told.separate(self._name, partition_file.MANAGER)
+    def _apply(self, partitions: PartitionTable) -> None:
+        manager = partitions.separates(self._name, partition_file.MANAGER)
         self._ids = {MANAGER: manager, PUBLISH: manager}
-        self._ids |= {boot: told.separate(self._name, name) for boot, name in told.boots.items()}
-        self._others = told.separate(self._name, partition_file.CLIENTS)
+        self._ids |= {boot: partitions.separates(self._name, name) for boot, name in partitions.boots.items()}
+        self._others = partitions.separates(self._name, partition_file.CLIENTS)
         self.active = self._others or any(self._ids.values())
         if not self.active:
             self._routes.clear()
 
-    def is_cut(self, address: Address) -> bool:
+    def is_blocked(self, address: Address) -> bool:
         """Whether nothing passes to and from `address`."""
         # An unknown route is a client that was waiting for a reply before the cut: nodes are answered at once.
         identity = self._routes.get(address, -1) if isinstance(address, bytes) else address
         return self._ids.get(identity, self._others)
 
-    def arriving(self, frames: Frames) -> Frames:
+    def filter_incoming(self, frames: Frames) -> Frames:
         """The `frames` from peers that are not cut off."""
         for address, frame in frames:
             if isinstance(address, bytes):
-                self._hear(address, frame)
-        return self.leaving(frames)
+                self._learn_route(address, frame)
+        return self.filter_outgoing(frames)
 
-    def leaving(self, frames: Iterable[tuple[Address, bytes]]) -> Frames:
+    def filter_outgoing(self, frames: Iterable[tuple[Address, bytes]]) -> Frames:
         """The `frames` to peers that are not cut off."""
-        return [(address, frame) for address, frame in frames if not self.is_cut(address)]
+        return [(address, frame) for address, frame in frames if not self.is_blocked(address)]
 
-    def _hear(self, route: bytes, frame: bytes) -> None:
+    def _learn_route(self, route: bytes, frame: bytes) -> None:
         try:
             sender = wire.decode_header(frame).sender
         except wire.Malformed:

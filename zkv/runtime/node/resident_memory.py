@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from zkv.core.node.state import Local
+from zkv.core.node.state import NodeState
 from zkv.runtime.clock import now_ms
 from zkv.runtime.node.allocator import Pools, disable_huge_pages, trim_heap
 from zkv.runtime.node.cgroup import Cgroup
@@ -70,47 +70,47 @@ class Reclaimer:
         """Whether a pass is in progress, so that the node should not wait for frames."""
         return self._pass is not None
 
-    def step(self, local: Local, time_ms: float) -> None:
+    def step(self, state: NodeState, time_ms: float) -> None:
         """Start a pass if one is needed, and continue the pass that is in progress."""
         if self._pass is None:
             if time_ms < self._check_ms or not self._base_bytes:
                 return
             self._check_ms = time_ms + CHECK_MS
-            if not self._is_needed(local, time_ms):
+            if not self._is_needed(state, time_ms):
                 return
-            self._pass, self._spent_ms, self._changes = self._reclaim(local), 0.0, _changes_of(local)
+            self._pass, self._spent_ms, self._changes = self._reclaim(state), 0.0, _changes_of(state)
         began_ms = self._clock()
-        allowed = self._base_bytes + local.settings.history_bytes + WASTE_BYTES + local.limit_bytes
-        until_ms = began_ms + (URGENT_STEP_MS if local.limit_bytes and self._resident() > allowed else STEP_MS)
+        allowed = self._base_bytes + state.settings.history_bytes + WASTE_BYTES + state.limit_bytes
+        until_ms = began_ms + (URGENT_STEP_MS if state.limit_bytes and self._resident() > allowed else STEP_MS)
         for _ in self._pass:
             if self._clock() >= until_ms:
                 self._spent_ms += self._clock() - began_ms
                 return
         self._spent_ms += self._clock() - began_ms
-        self._pass, self._left_bytes = None, max(0, self._waste_bytes(local))
+        self._pass, self._left_bytes = None, max(0, self._waste_bytes(state))
         self._retry_ms = self._clock() + max(RETRY_MS, RETRY_FACTOR * self._spent_ms)
 
-    def _waste_bytes(self, local: Local) -> int:
-        return self._resident() - self._base_bytes - local.settings.history_bytes - local.used_bytes
+    def _waste_bytes(self, state: NodeState) -> int:
+        return self._resident() - self._base_bytes - state.settings.history_bytes - state.used_bytes
 
-    def _is_needed(self, local: Local, time_ms: float) -> bool:
-        waste, tolerated = self._waste_bytes(local), _tolerated_bytes(local)
+    def _is_needed(self, state: NodeState, time_ms: float) -> bool:
+        waste, tolerated = self._waste_bytes(state), _tolerated_bytes(state)
         self._left_bytes = max(0, min(self._left_bytes, waste))
         if waste <= tolerated:
             return False
         has_grown = waste > self._left_bytes + tolerated // 2
-        return has_grown or (time_ms >= self._retry_ms and _changes_of(local) != self._changes)
+        return has_grown or (time_ms >= self._retry_ms and _changes_of(state) != self._changes)
 
-    def _reclaim(self, local: Local) -> Iterator[None]:
+    def _reclaim(self, state: NodeState) -> Iterator[None]:
         disable_huge_pages()
         yield from self._release()
-        if self._waste_bytes(local) <= _tolerated_bytes(local) * 3 // 4:
+        if self._waste_bytes(state) <= _tolerated_bytes(state) * 3 // 4:
             return
         moved = 0
-        for size in local.store.defragment():
+        for size in state.store.defragment():
             yield
             moved += size
-            if moved >= _tolerated_bytes(local) // 2:  # copies take new pages until the old ones are released
+            if moved >= _tolerated_bytes(state) // 2:  # copies take new pages until the old ones are released
                 moved = 0
                 yield from self._release()
         yield from self._release()
@@ -121,13 +121,13 @@ class Reclaimer:
         yield
 
 
-def _tolerated_bytes(local: Local) -> int:
-    return WASTE_BYTES + int(WASTE_PART * local.used_bytes)
+def _tolerated_bytes(state: NodeState) -> int:
+    return WASTE_BYTES + int(WASTE_PART * state.used_bytes)
 
 
-def _changes_of(local: Local) -> int:
+def _changes_of(state: NodeState) -> int:
     """Return a number that changes when entries are written or removed."""
-    return sum(local.store.positions.values()) + local.used_bytes
+    return sum(state.store.positions.values()) + state.used_bytes
 
 
 class CgroupWarning:
@@ -138,12 +138,12 @@ class CgroupWarning:
         self._check_ms = 0.0
         self._checked: tuple[int, int | None] | None = None
 
-    def check(self, local: Local, time_ms: float) -> None:
+    def check(self, state: NodeState, time_ms: float) -> None:
         """Compare the limits now and then, once the node has the cluster's settings. Warn once per pair of limits."""
-        if time_ms < self._check_ms or not local.map.cluster:
+        if time_ms < self._check_ms or not state.map.cluster:
             return
         self._check_ms = time_ms + WARN_MS
-        limit, allowed, history = local.limit_bytes, self._cgroup.limit_bytes(), local.settings.history_bytes
+        limit, allowed, history = state.limit_bytes, self._cgroup.limit_bytes(), state.settings.history_bytes
         if (limit, allowed) == self._checked:
             return
         self._checked = limit, allowed

@@ -16,7 +16,7 @@ import zmq
 
 from zkv.core import features
 from zkv.core.client.pending_peers import Denial
-from zkv.core.limits import TURN_FRAMES
+from zkv.core.limits import STEP_FRAMES
 from zkv.core.manager.admin.status import DURABILITIES
 from zkv.core.node.node import Node
 from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address
@@ -27,12 +27,12 @@ from zkv.errors import AccessDenied, SettingError, ZkvError
 from zkv.runtime.clock import now_ms
 from zkv.runtime.descriptors import occupy_standard_streams, raise_limit
 from zkv.runtime.node import gc_tuning
-from zkv.runtime.node.bind_address import Place, find_place
+from zkv.runtime.node.bind_address import NodeAddress, wait_for_address
 from zkv.runtime.node.cgroup import Cgroup
 from zkv.runtime.node.host_and_zone import host_of, zone_of
-from zkv.runtime.node.link_diagnosis import Lookout
-from zkv.runtime.node.load_meter import Usage
-from zkv.runtime.node.partition_filter import Partition
+from zkv.runtime.node.link_diagnosis import LinkMonitor
+from zkv.runtime.node.load_meter import LoadMeter
+from zkv.runtime.node.partition_filter import PartitionFilter
 from zkv.runtime.node.resident_memory import CgroupWarning, Reclaimer
 from zkv.runtime.parent_process import (
     DRAINED,
@@ -46,20 +46,20 @@ from zkv.runtime.parent_process import (
 from zkv.runtime.signals import Terminated, Termination
 from zkv.runtime.transport import sockets
 from zkv.runtime.transport.addresses import stack_id
-from zkv.runtime.transport.auth import Gate
+from zkv.runtime.transport.auth import Listeners
 from zkv.runtime.transport.links import Context, Links, Socket
 from zkv.runtime.transport.poller import READABLE
 from zkv.runtime.wal import node_options
 from zkv.runtime.wal.maintenance import Maintenance
-from zkv.runtime.wal.overflow_reader import Reader
-from zkv.runtime.wal.segments import Damaged
-from zkv.runtime.wal.writer import Log
+from zkv.runtime.wal.overflow_reader import OverflowReader
+from zkv.runtime.wal.segments import WalDamaged
+from zkv.runtime.wal.writer import WalWriter
 
 logger = logging.getLogger("zkv.node")
 
-TELL_MS: Final = 300.0
+REPLAY_REPORT_MS: Final = 300.0
 """How often the manager is told how much of its data a node has read."""
-SCARCE_MS: Final = 1000.0
+SOCKET_RETRY_MS: Final = 1000.0
 """Pause before another attempt to make a socket that could not be made."""
 SAVE_ATTEMPTS: Final = 3
 """How many rewrites a stopping node begins."""
@@ -67,33 +67,37 @@ CONFIRM_MS: Final = 1000.0
 """How long it then waits for a map that shows its WAL as usable again."""
 
 
-class NodeHost:
+class NodeServer:
     """Sockets of one node process."""
 
     def __init__(
-        self, config: NodeConfig, place: Place, context: Context, termination: Termination | None = None
+        self, config: NodeConfig, address: NodeAddress, context: Context, termination: Termination | None = None
     ) -> None:
         """Raises Terminated if `termination` gets a signal during WAL replay. The WAL is then unchanged."""
         self.context = context
         self._termination = termination
-        self._gate = Gate(context, config)
+        self._listeners = Listeners(context, config)
         self.router = sockets.node_router(context)
         try:
-            self._open(config, place)
+            self._open(config, address)
         except BaseException:
-            self._gate.close()
+            self._listeners.close()
             raise
 
-    def _open(self, config: NodeConfig, place: Place) -> None:
+    def _open(self, config: NodeConfig, address: NodeAddress) -> None:
         try:
-            bound = self._gate.bind(self.router, place.bind)
+            bound = self._listeners.bind(self.router, address.bind)
         except zmq.ZMQError as error:
-            raise SettingError(f"cannot listen on {place.bind}: {sockets.why_unbound(place.bind, error)}") from error
-        self.endpoint = place.endpoint(bound)
-        self.log = None
+            raise SettingError(
+                f"cannot listen on {address.bind}: {sockets.explain_bind_error(address.bind, error)}"
+            ) from error
+        self.endpoint = address.endpoint(bound)
+        self.wal = None
         if config.data_dir is not None:
-            self.log = Log(config.data_dir, durability=config.durability, options=node_options.recorded(config))
-        self.reader = None if self.log is None else Reader(self.log.open_segment)
+            self.wal = WalWriter(
+                config.data_dir, durability=config.durability, options=node_options.encode_options(config)
+            )
+        self.reader = None if self.wal is None else OverflowReader(self.wal.open_segment)
         new_core = partial(
             Node,
             config.name,
@@ -102,22 +106,22 @@ class NodeHost:
             zone=config.zone or zone_of(os.environ),
             host=host_of(os.environ) if config.host is None else config.host,
             weight=config.weight,
-            bound=place.is_own(bound),
+            bound=address.is_direct(bound),
             stack=stack_id(),
             memory_limit_bytes=config.memory_limit_bytes,
-            disk=self.log is not None,
+            disk=self.wal is not None,
         )
         self.core = new_core()
-        self.links = Links(self.context, config.manager, self._gate.keyring)
-        if self.log is not None:
+        self.links = Links(self.context, config.manager, self._listeners.keyring)
+        if self.wal is not None:
             try:
-                self._recall(self.log, new_core)
+                self._replay_wal(self.wal, new_core)
             except Terminated:
-                self.log.close()
+                self.wal.close()
                 raise
             except OSError as error:
-                raise ZkvError(f"the disk of the data directory {self.log.path} has failed: {error}") from error
-        self.maintenance = None if self.log is None else Maintenance(self.log, self.core)
+                raise ZkvError(f"the disk of the data directory {self.wal.path} has failed: {error}") from error
+        self.maintenance = None if self.wal is None else Maintenance(self.wal, self.core)
         self.links.poller.register(self.router)
         if self.reader is not None:
             self.links.poller.register(self.reader.fd)
@@ -125,154 +129,156 @@ class NodeHost:
         self._heartbeats_to = ""
         self._listening_to: tuple[str, int] = ("", 0)
         self._map_version = 0
-        self.links.poller.register(self._gate.asking)
-        self._lookout = Lookout(self.links)
-        self._absences: dict[int, str | None] = {}
+        self.links.poller.register(self._listeners.zap_socket)
+        self._link_monitor = LinkMonitor(self.links)
+        self._unreachable: dict[int, str | None] = {}
         """Address -> why nobody answers there, as it was logged last."""
-        self._scarce_until_ms = float("-inf")
+        self._socket_retry_ms = float("-inf")
         """No further socket is made until this time, because the last one could not be made."""
         self._trouble: str | None = None
         """The core's trouble with its manager that was logged last."""
-        self._usage = Usage(now_ms())
-        if self.log is not None:
-            self._usage = Usage(now_ms(), DURABILITIES.index(config.durability), self.log.size)
-        self._partition = Partition.inherited(config.name)
+        self._load_meter = LoadMeter(now_ms())
+        if self.wal is not None:
+            self._load_meter = LoadMeter(now_ms(), DURABILITIES.index(config.durability), self.wal.size)
+        self._partition = PartitionFilter.inherited(config.name)
         if self._partition is not None:
             self.links.poller.register(self._partition.fd)
 
-    def _recall(self, log: Log, new_core: Callable[[], Node]) -> None:
+    def _replay_wal(self, wal: WalWriter, new_core: Callable[[], Node]) -> None:
         """Take up what earlier starts have left, and begin to write."""
         began_ms = now_ms()
         try:
-            self.core.recall(
-                self._telling(log),
+            self.core.recover(
+                self._records_with_progress(wal),
                 began_ms,
-                newest=log.newest(),
-                is_copy=log.is_copy,
-                whole=log.whole,
-                is_incomplete=log.is_incomplete,
+                newest=wal.newest_summary(),
+                is_copy=wal.is_copy,
+                whole=wal.is_intact,
+                is_incomplete=wal.is_incomplete,
             )
-        except (Damaged, Malformed, ValueError, TypeError, LookupError) as error:
-            aside = log.set_aside()
+        except (WalDamaged, Malformed, ValueError, TypeError, LookupError) as error:
+            aside = wal.set_aside()
             logger.error(
                 "%s. The WAL is in %s now, and %s. If no other node has that data, stop the node and run "
                 "`zkv-admin recover %s`",
-                *(error, aside, WITHOUT_DATA, log.path),
+                *(error, aside, WITHOUT_DATA, wal.path),
             )
             self.core = new_core()
-        if self.core.memoir.kept:
-            keys, shards = self.core.local.store.count(), len(self.core.memoir.kept)
-            logger.info("has %d keys of %d shards from %s, read in %d ms", keys, shards, log.path, now_ms() - began_ms)
-        if log.is_copy:
+        if self.core.recovered.shards:
+            keys, shards = self.core.state.store.count(), len(self.core.recovered.shards)
+            logger.info("has %d keys of %d shards from %s, read in %d ms", keys, shards, wal.path, now_ms() - began_ms)
+        if wal.is_copy:
             logger.warning(
                 "%s is a copy of another node's directory, so %s. If the original is gone for good, "
                 "stop this node and run `zkv-admin recover %s`",
-                *(log.path, WITHOUT_DATA, log.path),
+                *(wal.path, WITHOUT_DATA, wal.path),
             )
-        if log.is_incomplete and self.core.memoir.kept:
+        if wal.is_incomplete and self.core.recovered.shards:
             logger.warning("%s: it is used only for shards of which no node has a complete copy", INCOMPLETE_DATA)
-        log.begin(self.core.summary())
+        wal.begin(self.core.segment_header())
 
-    def _telling(self, log: Log) -> Iterator[tuple[int, int, bytes]]:
+    def _records_with_progress(self, wal: WalWriter) -> Iterator[tuple[int, int, bytes]]:
         """The records of the log. While they are read, the manager is told how far this is."""
-        whole, done, told_ms = max(1, log.size()), 0, now_ms()
-        for record in log.records():
+        total, done, reported_ms = max(1, wal.size()), 0, now_ms()
+        for record in wal.records():
             if self._termination is not None:
                 self._termination.check()
             yield record
             done += len(record[2])
-            if now_ms() - told_ms >= TELL_MS:
-                told_ms = now_ms()
-                asked = self.core.contact.about._replace(reading=min(1.0, done / whole))
+            if now_ms() - reported_ms >= REPLAY_REPORT_MS:
+                reported_ms = now_ms()
+                hello = self.core.manager_link.join_template._replace(reading=min(1.0, done / total))
                 self.links.drain(self.links.poller.poll(0), [])
-                self.links.send(MANAGER, encode(asked, 0, self.core.boot, 0, 0))
+                self.links.send(MANAGER, encode(hello, 0, self.core.boot, 0, 0))
 
-    def turn(self, timeout_ms: float) -> None:
+    def step(self, timeout_ms: float) -> None:
         """Wait for frames, at most `timeout_ms`, and take one step."""
         began_ms = now_ms()
-        self.core.local.usage = self._usage.measured(began_ms)
-        if (self.reader is not None and self.reader.has_some) or (self.maintenance and self.maintenance.is_busy):
+        self.core.state.usage = self._load_meter.before_wait(began_ms)
+        if (self.reader is not None and self.reader.has_results) or (self.maintenance and self.maintenance.is_busy):
             timeout_ms = 0
-        timeout_ms = min(timeout_ms, self._lookout.due_ms - began_ms, self._gate.connections.due_ms - began_ms)
+        timeout_ms = min(
+            timeout_ms, self._link_monitor.due_ms - began_ms, self._listeners.connections.due_ms - began_ms
+        )
         events = self.links.poller.poll(int(timeout_ms) + 1 if timeout_ms > 0 else 0)
         woke_ms = now_ms()
-        self._usage.woke(woke_ms)
+        self._load_meter.after_wait(woke_ms)
         frames: list[tuple[Address, bytes]] = []
         partition = self._partition
         for socket, event in events:
             if socket is self.router and event & READABLE:
-                self._gate.intake.routed(self.router, frames, 1 if self.links.poller.slept else TURN_FRAMES)
-            elif socket is self._gate.asking:
-                self._gate.admit()
+                self._listeners.receiver.read_router(self.router, frames, 1 if self.links.poller.slept else STEP_FRAMES)
+            elif socket is self._listeners.zap_socket:
+                self._listeners.authenticate()
             elif self.reader is not None and socket == self.reader.fd:
-                self.core.found(self.reader.take())
+                self.core.on_values_read(self.reader.take_results())
             elif partition is not None and socket == partition.fd:
-                partition.renew(self.links.poller)
-                self.links.drop_waiting(partition.is_cut)
+                partition.reload(self.links.poller)
+                self.links.drop_queued(partition.is_blocked)
         self.links.drain(events, frames)
-        if self.links.moved:
-            self.links.moved, self._heartbeats_to, self._listening_to = False, "", ("", 0)
-            self.core.contact.moved(self.core.local)
+        if self.links.manager_changed:
+            self.links.manager_changed, self._heartbeats_to, self._listening_to = False, "", ("", 0)
+            self.core.manager_link.on_manager_changed(self.core.state)
             logger.info("turns to the manager at %s", self.links.leaders.current)
         if partition is not None and partition.active:
-            frames = partition.arriving(frames)
+            frames = partition.filter_incoming(frames)
         # The clock is read after the sockets: no frame is newer than the time that the core gets (SAFETY 11).
         if self.maintenance is not None:
             self.maintenance.report(woke_ms)
-            if self.reader is not None and self.reader.has_some:
-                self.core.found(self.reader.take())
+            if self.reader is not None and self.reader.has_results:
+                self.core.on_values_read(self.reader.take_results())
         out = self.core.step(frames, now_ms(), now_ms)
-        notes = self.core.take_notes()
-        if self.log is not None and self.maintenance is not None:
-            if notes:
+        records = self.core.take_wal_records()
+        if self.wal is not None and self.maintenance is not None:
+            if records:
                 # Before anything of this turn leaves (SAFETY 34).
-                self.core.noted(place := self.log.append(notes, self.core.summary))
-                if place is None:
+                self.core.on_wal_appended(location := self.wal.append(records, self.core.segment_header))
+                if location is None:
                     self.maintenance.report(woke_ms)
-                if self.core.local.must_sync:
-                    self.core.local.must_sync = False
-                    self.log.hurry()
-            out = self.core.disk.sendable(out)
-            self._read_values(self.log)
-            if features.WAL_3 in self.core.contact.features:
-                self.log.upgrade_format()
-        self._follow_core(woke_ms)
+                if self.core.state.must_sync:
+                    self.core.state.must_sync = False
+                    self.wal.request_sync()
+            out = self.core.disk_health.sendable(out)
+            self._read_values(self.wal)
+            if features.WAL_3 in self.core.manager_link.features:
+                self.wal.upgrade_format()
+        self._update_sockets(woke_ms)
         if partition is not None and partition.active:
-            out = partition.leaving(out)
+            out = partition.filter_outgoing(out)
         for address, frame in out:
             if isinstance(address, bytes):
-                self._answer(address, frame)
+                self._reply(address, frame)
             elif address == PUBLISH:
-                self.links.seek(frame)
+                self.links.find_leader(frame)
                 if self.publisher is not None:
                     sockets.send(self.publisher, frame, sockets.NOW)
             else:
                 if address != MANAGER and not self.links.is_open(address):
                     self._connect(address)
                 self.links.send(address, frame)
-        if self.core.local.timings.answered:
-            self.core.local.timings.sent(now_ms())
+        if self.core.state.latency.replied:
+            self.core.state.latency.record_sent(now_ms())
         if self.maintenance is not None:
-            self.maintenance.step(len(notes) if notes else 0, woke_ms)
-        if self._gate.tend(self.core.local.rejections, woke_ms):
-            self.links.poller.used(self.router)
-        self.core.local.secrets = self._gate.fingerprint
-        if woke_ms >= self._lookout.due_ms:
-            self._look_out(woke_ms)
+            self.maintenance.step(len(records) if records else 0, woke_ms)
+        if self._listeners.tick(self.core.state.rejections, woke_ms):
+            self.links.poller.mark_used(self.router)
+        self.core.state.secrets = self._listeners.fingerprint
+        if woke_ms >= self._link_monitor.due_ms:
+            self._repair_links(woke_ms)
 
-    def _look_out(self, time_ms: float) -> None:
+    def _repair_links(self, time_ms: float) -> None:
         """Mend links that have no connection, or say why that cannot be done. Raises AccessDenied."""
-        for address, finding in self._lookout.findings(time_ms):
+        for address, diagnosis in self._link_monitor.poll(time_ms):
             try:
-                if self.links.found(address, finding) and address == MANAGER:
+                if self.links.apply_diagnosis(address, diagnosis) and address == MANAGER:
                     self._heartbeats_to, self._listening_to = "", ("", 0)
             except zmq.ZMQError as error:
-                self._put_off("connect anew", error)
-            why = finding.why
-            if why == self._absences.get(address):
+                self._back_off("connect anew", error)
+            why = diagnosis.why
+            if why == self._unreachable.get(address):
                 continue
             if isinstance(why, Denial):
-                if not self.core.contact.manager_boot and address == MANAGER:
+                if not self.core.manager_link.manager_boot and address == MANAGER:
                     raise AccessDenied(f"{self.core.name} is not let in: {why}")
                 logger.error("%s", why)
             elif why is not None and address == MANAGER:  # the node waits without end, perhaps by mistake
@@ -280,22 +286,22 @@ class NodeHost:
                     not is_loopback(self.links.leaders.current)
                 )
                 logger.warning("no manager at %s (%s): waiting for it%s", self.links.managers, why, where)
-            self._absences = {one: was for one, was in self._absences.items() if self.links.is_open(one)} | {
+            self._unreachable = {one: was for one, was in self._unreachable.items() if self.links.is_open(one)} | {
                 address: why
             }
 
-    def _read_values(self, log: Log) -> None:
+    def _read_values(self, wal: WalWriter) -> None:
         """Read what the core wants of values that are on the disk only."""
-        overflow = self.core.local.overflow
-        if (wanted := overflow.take_wanted()) and self.reader is not None:
-            self.reader.ask(wanted)
+        overflow = self.core.state.overflow
+        if (wanted := overflow.take_reads()) and self.reader is not None:
+            self.reader.submit(wanted)
         if overflow.damage is not None:
-            raise ZkvError(f"the data directory {log.path} has lost a value that this node had: {overflow.damage}")
+            raise ZkvError(f"the data directory {wal.path} has lost a value that this node had: {overflow.damage}")
 
-    def _answer(self, route: bytes, frame: bytes) -> None:
-        self.links.poller.used(self.router)
+    def _reply(self, route: bytes, frame: bytes) -> None:
+        self.links.poller.mark_used(self.router)
         try:
-            sockets.answer(self.router, route, frame)
+            sockets.send_reply(self.router, route, frame)
         except zmq.ZMQError as error:
             # The peer is gone or its queue full: it asks again.
             if error.errno not in (zmq.EAGAIN, zmq.EHOSTUNREACH):
@@ -303,23 +309,23 @@ class NodeHost:
 
     def _connect(self, boot: int) -> None:
         endpoint = self.core.endpoint_of(boot)
-        if endpoint is not None and now_ms() >= self._scarce_until_ms:
+        if endpoint is not None and now_ms() >= self._socket_retry_ms:
             try:
                 self.links.open(boot, endpoint)
             except zmq.ZMQError as error:
-                self._put_off(f"connect to {self.core.map.name_of(boot)} at {endpoint}", error)
+                self._back_off(f"connect to {self.core.map.name_of(boot)} at {endpoint}", error)
 
-    def _follow_core(self, time_ms: float) -> None:
+    def _update_sockets(self, time_ms: float) -> None:
         """Open and close sockets according to what the core has learned."""
-        core, contact = self.core, self.core.contact
+        core, contact = self.core, self.core.manager_link
         if contact.trouble != self._trouble:
             self._trouble = contact.trouble
             logger.warning("%s", contact.trouble or "the manager is ours again")
-        if time_ms >= self._scarce_until_ms:
+        if time_ms >= self._socket_retry_ms:
             try:
                 self._listen_to_manager()
             except zmq.ZMQError as error:
-                self._put_off("listen to the manager", error)
+                self._back_off("listen to the manager", error)
         if core.map.version != self._map_version:
             self._map_version = core.map.version
             self.links.keep_only(core.map.living)
@@ -328,10 +334,10 @@ class NodeHost:
 
     def _listen_to_manager(self) -> None:
         """Connect to the endpoints at which the manager receives heartbeats and publishes the map."""
-        contact = self.core.contact
+        contact = self.core.manager_link
         if contact.heartbeat_endpoint != self._heartbeats_to:
             publisher = sockets.publisher(self.context)
-            self.links.connect_beside_manager(publisher, contact.heartbeat_endpoint)
+            self.links.connect_to_manager_port(publisher, contact.heartbeat_endpoint)
             if self.publisher is not None:
                 self.publisher.close()
             self.publisher, self._heartbeats_to = publisher, contact.heartbeat_endpoint
@@ -339,46 +345,46 @@ class NodeHost:
             self.links.subscribe(contact.map_endpoint)
             self._listening_to = (contact.map_endpoint, contact.subscription)
 
-    def _put_off(self, what: str, error: zmq.ZMQError) -> None:
+    def _back_off(self, what: str, error: zmq.ZMQError) -> None:
         """Log that a socket could not be made or connected, and delay the next attempt."""
-        self._scarce_until_ms = now_ms() + SCARCE_MS
+        self._socket_retry_ms = now_ms() + SOCKET_RETRY_MS
         logger.warning("cannot %s: %s", what, error)
 
     def save(self) -> None:
         """Before a stop, rewrite the WAL if it has failed or was deleted. Raises ZkvError if that does not succeed."""
-        log, maintenance = self.log, self.maintenance
-        if log is None or maintenance is None:
+        wal, maintenance = self.wal, self.maintenance
+        if wal is None or maintenance is None:
             return
-        log.check()
+        wal.check()
         if not maintenance.is_up_to_date:
-            self._rewrite(log, maintenance)
+            self._rewrite(wal, maintenance)
 
-    def _rewrite(self, log: Log, maintenance: Maintenance) -> None:
+    def _rewrite(self, wal: WalWriter, maintenance: Maintenance) -> None:
         core = self.core
         until_ms = now_ms() + 1000 * SAVE_S
         for _ in range(SAVE_ATTEMPTS):
             if not maintenance.is_up_to_date and maintenance.retry_now(now_ms()):
-                while not maintenance.is_up_to_date and log.failure is None and now_ms() < until_ms:
-                    self.turn(10)
+                while not maintenance.is_up_to_date and wal.failure is None and now_ms() < until_ms:
+                    self.step(10)
         if not maintenance.is_up_to_date:
-            why = log.failure or f"the rewrite took more than {SAVE_S:g} s"
-            raise ZkvError(f"{core.name} {NOT_SAVED} in {log.path}: {why}")
+            why = wal.failure or f"the rewrite took more than {SAVE_S:g} s"
+            raise ZkvError(f"{core.name} {NOT_SAVED} in {wal.path}: {why}")
         # A WAL counts as incomplete while the map says that its node has no disk (SAFETY 35).
         until_ms = now_ms() + CONFIRM_MS
         while now_ms() < until_ms and (member := core.map.members.get(core.boot)) is not None:
-            if member.disk and core.contact.about.disk:
+            if member.disk and core.manager_link.join_template.disk:
                 break
-            self.turn(10)
+            self.step(10)
 
     def close(self) -> None:
         """Close every socket."""
-        if self.log is not None:
-            self.log.close(remove=self.core.contact.released)
+        if self.wal is not None:
+            self.wal.close(remove=self.core.manager_link.released)
         if self.reader is not None:
             self.links.poller.unregister(self.reader.fd)
             self.reader.close()
         self.links.poller.unregister(self.router)
-        self._gate.close()
+        self._listeners.close()
         if self.publisher is not None:
             self.publisher.close()
         if self._partition is not None:
@@ -399,33 +405,33 @@ def run(config: NodeConfig) -> None:
 
 
 def _serve(config: NodeConfig, termination: Termination) -> None:
-    place = termination.call(partial(find_place, config))
+    address = termination.call(partial(wait_for_address, config))
     context: Context = zmq.Context()
-    gc_tuning.begin()
+    gc_tuning.configure()
     reclaimer, warning = Reclaimer(), CgroupWarning(Cgroup())
     try:
-        host = NodeHost(config, place, context, termination)
+        server = NodeServer(config, address, context, termination)
         try:
-            logger.info("%s (boot %016x) listens on %s", config.name, host.core.boot, host.endpoint)
+            logger.info("%s (boot %016x) listens on %s", config.name, server.core.boot, server.endpoint)
             if config.ready_fd is not None:
                 with os.fdopen(config.ready_fd, "w") as ready:
-                    ready.write(host.endpoint + "\n")
-            host.links.poller.register(termination.fd)
-            while not termination.asked and not parent_is_gone():
-                host.turn(0 if reclaimer.is_busy else host.core.next_wake_ms - now_ms())
-                gc_tuning.rest()
+                    ready.write(server.endpoint + "\n")
+            server.links.poller.register(termination.fd)
+            while not termination.requested and not parent_is_gone():
+                server.step(0 if reclaimer.is_busy else server.core.next_wake_ms - now_ms())
+                gc_tuning.collect_and_freeze()
                 time_ms = now_ms()
-                reclaimer.step(host.core.local, time_ms)
-                warning.check(host.core.local, time_ms)
-                if host.core.contact.released:
+                reclaimer.step(server.core.state, time_ms)
+                warning.check(server.core.state, time_ms)
+                if server.core.manager_link.released:
                     logger.info("%s %s", config.name, DRAINED)
                     return
-                if host.core.contact.rejected is not None:
-                    raise ZkvError(f"{config.name} is not let in: {host.core.contact.rejected}")
-            host.links.poller.unregister(termination.fd)
-            host.save()
+                if server.core.manager_link.rejected is not None:
+                    raise ZkvError(f"{config.name} is not let in: {server.core.manager_link.rejected}")
+            server.links.poller.unregister(termination.fd)
+            server.save()
             logger.info("%s stops", config.name)
         finally:
-            host.close()
+            server.close()
     finally:
         context.destroy(linger=0)

@@ -117,7 +117,7 @@ def _probe(endpoint: str) -> None:
         open_connection(endpoint).close()
 
 
-def unresolved(endpoints: list[str]) -> str | None:
+def unresolved_reason(endpoints: list[str]) -> str | None:
     """Return a reason for an error message if none of the endpoints has an address yet."""
     if any(targets(endpoint) for endpoint in endpoints):
         return None

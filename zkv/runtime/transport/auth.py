@@ -21,19 +21,19 @@ from zkv.core.protocol.access import Rejections
 from zkv.core.settings import ManagerConfig, NodeConfig, is_loopback, split_endpoint
 from zkv.errors import SettingError
 from zkv.runtime.transport import sockets
-from zkv.runtime.transport.connection_limits import Connections
+from zkv.runtime.transport.connection_limits import ConnectionLimits
 from zkv.runtime.transport.diagnose import FULL_STATUS
 from zkv.runtime.transport.links import Context, Socket
 from zkv.runtime.transport.poller import has_frames
-from zkv.runtime.transport.receive import Intake
+from zkv.runtime.transport.receive import Receiver
 from zkv.runtime.transport.secret import CLIENT, MEMBER, READER, Keyring
 
 logger = logging.getLogger("zkv.gate")
 
-LOOK_MS: Final = 100.0
-READ_MS: Final = 1000.0
+CHECK_MS: Final = 100.0
+RELOAD_MS: Final = 1000.0
 """How often the secret's file is read."""
-TELL_MS: Final = 10_000.0
+LOG_INTERVAL_MS: Final = 10_000.0
 """What was rejected is logged at most so often."""
 HANDSHAKES: Final = 64
 """Answered in one turn."""
@@ -51,7 +51,7 @@ class _Listener(NamedTuple):
     events: Socket
 
 
-class Gate:
+class Listeners:
     """The listening sockets of one process. Its host polls `asking`, calls `admit` when that has frames, and `tend` in
     every turn. Raises SettingError for a secret that cannot be used."""
 
@@ -61,24 +61,24 @@ class Gate:
         self._secret = self.keyring.secrets[0] if self.keyring else None
         """The one with which the sockets are bound."""
         self._insecure = config.insecure
-        self.asking = sockets.authenticator(context)
-        self.connections = Connections(encrypted=self.keyring is not None)
-        self.intake = Intake(self.connections, keyed=self.keyring is not None)
+        self.zap_socket = sockets.authenticator(context)
+        self.connections = ConnectionLimits(encrypted=self.keyring is not None)
+        self.receiver = Receiver(self.connections, has_roles=self.keyring is not None)
         self._listeners: list[_Listener] = []
-        self._look_ms = self._read_ms = self._tell_ms = float("-inf")
-        self._told: Counter[str] = Counter()
+        self._check_ms = self._reload_ms = self._log_ms = float("-inf")
+        self._logged: Counter[str] = Counter()
         self._trouble: str | None = None
 
     def bind(self, socket: Socket, endpoint: str, listen_fd: int | None = None, *, for_clients: bool = True) -> str:
         """As `sockets.bind`. Raises SettingError, too, if others could reach it without a secret."""
         domain = _EVERYBODY if for_clients else _MEMBERS
         if self._secret is not None:
-            sockets.secure(socket, self._secret.listening(), domain)
-        self._check(endpoint)
+            sockets.secure(socket, self._secret.listener_keys(), domain)
+        self._check_exposure(endpoint)
         events = sockets.monitor(socket, _EVENTS)
         try:
             bound = sockets.bind(socket, endpoint, listen_fd)
-            self._check(bound)  # an inherited socket may listen anywhere
+            self._check_exposure(bound)  # an inherited socket may listen anywhere
         except (zmq.ZMQError, SettingError):
             sockets.unmonitor(socket, events)
             raise
@@ -86,57 +86,57 @@ class Gate:
         self.connections.ports.add(split_endpoint(bound)[1])
         return bound
 
-    def _check(self, endpoint: str) -> None:
+    def _check_exposure(self, endpoint: str) -> None:
         if self._secret is None and not self._insecure and not is_loopback(endpoint):
             raise SettingError(
                 f"whoever reaches {endpoint} could read and delete everything: give all processes --secret FILE "
                 "(`zkv-admin secret new FILE` makes one), or say --insecure if you trust that network"
             )
 
-    def admit(self) -> None:
+    def authenticate(self) -> None:
         """Answer ZeroMQ's questions about keys."""
         for _ in range(HANDSHAKES):
-            if self._secret is None or not has_frames(self.asking):
+            if self._secret is None or not has_frames(self.zap_socket):
                 return
-            *envelope, domain, _, _, _, key = self.asking.recv_multipart()
+            *envelope, domain, _, _, _, key = self.zap_socket.recv_multipart()
             roles = (MEMBER, CLIENT, READER) if domain == _EVERYBODY else (MEMBER,)
-            role = next((role for role in roles if self._secret.connecting(role).own.public == key), "")
+            role = next((role for role in roles if self._secret.connector_keys(role).own.public == key), "")
             status = 400 if not role else FULL_STATUS if self.connections.is_full and role != MEMBER else 200
-            self.asking.send_multipart([*envelope, b"%d" % status, b"", role.encode(), b""])
+            self.zap_socket.send_multipart([*envelope, b"%d" % status, b"", role.encode(), b""])
 
-    def tend(self, rejections: Rejections, now_ms: float) -> bool:
+    def tick(self, rejections: Rejections, now_ms: float) -> bool:
         """End connections that misbehave, count and log what was rejected, and follow the secret's file. Returns
         whether the sockets were used."""
         if rejections.offenders:
-            self.intake.ban(rejections.offenders)
+            self.receiver.ban(rejections.offenders)
             rejections.offenders.clear()
         if now_ms >= self.connections.due_ms:
-            self.intake.ban(self.connections.visit(rejections.counts, now_ms), ended=True)
-        if now_ms < self._look_ms:
+            self.receiver.ban(self.connections.sweep(rejections.counts, now_ms), closed=True)
+        if now_ms < self._check_ms:
             return False
-        self._look_ms = now_ms + LOOK_MS
-        self.connections.look()
-        self._count(rejections.counts, now_ms)
-        if self.keyring is None or now_ms < self._read_ms:
+        self._check_ms = now_ms + CHECK_MS
+        self.connections.check_resources()
+        self._count_rejections(rejections.counts, now_ms)
+        if self.keyring is None or now_ms < self._reload_ms:
             return False
-        self._read_ms = now_ms + READ_MS
-        self._follow(self.keyring)
+        self._reload_ms = now_ms + RELOAD_MS
+        self._reload_secret(self.keyring)
         return True
 
-    def _count(self, counts: Counter[str], now_ms: float) -> None:
-        counts += self.intake.dropped
-        self.intake.dropped.clear()
+    def _count_rejections(self, counts: Counter[str], now_ms: float) -> None:
+        counts += self.receiver.dropped
+        self.receiver.dropped.clear()
         for listener in self._listeners:
             while has_frames(listener.events):
                 event, value = sockets.event_of(listener.events)
                 if event != zmq.EVENT_LISTENING:
                     counts["connection" if value == FULL_STATUS else "handshake"] += 1
-        if counts and now_ms >= self._tell_ms and (new := counts - self._told):
-            self._tell_ms, self._told = now_ms + TELL_MS, counts.copy()
+        if counts and now_ms >= self._log_ms and (new := counts - self._logged):
+            self._log_ms, self._logged = now_ms + LOG_INTERVAL_MS, counts.copy()
             advice = "; there are too many connections: close some, or raise `ulimit -Hn`" * ("connection" in new)
             logger.warning("rejected: %s%s", ", ".join(f"{kind} {count}" for kind, count in new.most_common()), advice)
 
-    def _follow(self, keyring: Keyring) -> None:
+    def _reload_secret(self, keyring: Keyring) -> None:
         before, self._trouble = self._trouble, keyring.refresh()
         if self._trouble not in (None, before):
             logger.error("%s; this process goes on with what it has read before", self._trouble)
@@ -146,7 +146,7 @@ class Gate:
             for socket, domain, endpoint, descriptor, _ in self._listeners:
                 os.set_blocking(descriptor, False)
                 socket.unbind(endpoint)
-                sockets.secure(socket, first.listening(), domain)
+                sockets.secure(socket, first.listener_keys(), domain)
                 sockets.bind(socket, endpoint, descriptor)
             logger.info("listens with the new secret in %s", keyring.path)
 
@@ -157,4 +157,4 @@ class Gate:
             sockets.unmonitor(listener.socket, listener.events)
             listener.socket.close()
             os.close(listener.descriptor)
-        self.asking.close()
+        self.zap_socket.close()

@@ -21,21 +21,21 @@ import zmq
 
 from zkv.core.client.pending_peers import Denial
 from zkv.core.settings import managers_in, split_endpoint
-from zkv.errors import NOBODY
+from zkv.errors import NOT_LISTENING
 from zkv.runtime.clock import now_ms
 from zkv.runtime.transport import address_selection, resolver, sockets
 from zkv.runtime.transport.address_selection import CONNECT_S
 from zkv.runtime.transport.poller import Poller, has_frames
 
 if TYPE_CHECKING:
-    from zkv.runtime.transport.secret import Keyring, Keys
+    from zkv.runtime.transport.secret import CurveKeys, Keyring
 
 GREETING_S: Final = 0.1
 """How long a greeting may take, before `WORD` is sent and after it. Other programs may answer `WORD`."""
 GREETING: Final = b"\xff"
 """The first byte from every peer that speaks ZMTP 2 or later."""
-WORD: Final = b"PING\r\n\r\n"
-_NO_WAY: Final = frozenset((errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EADDRNOTAVAIL))
+PING: Final = b"PING\r\n\r\n"
+_NO_ROUTE: Final = frozenset((errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EADDRNOTAVAIL))
 _SIGNATURE: Final = GREETING + bytes(8) + b"\x7f\x03"
 """Enough of our own greeting to get the rest of the peer's."""
 _MECHANISM: Final = slice(11, 16)
@@ -43,9 +43,9 @@ _MECHANISM: Final = slice(11, 16)
 FULL_STATUS: Final = 500
 """Of a handshake with a good key for which there is no room."""
 FULL: Final = "it has no room for another client: try again in a second, or close clients that nobody needs"
-DOUBT_S: Final = 0.05
+RETRY_S: Final = 0.05
 """Pause before secrets are tried once more: a process that is just ending breaks handshakes, too."""
-_ENDS: Final = (
+_FINAL_EVENTS: Final = (
     zmq.EVENT_HANDSHAKE_SUCCEEDED
     | zmq.EVENT_HANDSHAKE_FAILED_AUTH
     | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
@@ -54,63 +54,63 @@ _ENDS: Final = (
 )
 
 
-class Finding(NamedTuple):
+class Diagnosis(NamedTuple):
     """What is at an endpoint."""
 
     why: str | None = None
     """Why it is certain that nobody answers there now, perhaps a `Denial`; None: somebody may."""
-    keys: Keys | None = None
+    keys: CurveKeys | None = None
     """The keys that open it, if that was found out."""
 
 
-def look_at(endpoint: str, keyring: Keyring | None) -> Finding:
+def diagnose(endpoint: str, keyring: Keyring | None) -> Diagnosis:
     """Find out whether a process of zkv listens there, and would let us in. Of several managers one is enough."""
     for one in managers_in(endpoint):
         if (name := address_selection.name_in(one)) is not None:
             resolver.refresh(name)  # all at once, so that the waits for a slow name server overlap
-    findings = []
+    diagnoses = []
     for one in managers_in(endpoint):
-        findings.append(_look_at_current(one, keyring))
-        if findings[-1].why is None:
-            return findings[-1]
-    return next((finding for finding in findings if isinstance(finding.why, Denial)), findings[0])
+        diagnoses.append(_diagnose_with_refresh(one, keyring))
+        if diagnoses[-1].why is None:
+            return diagnoses[-1]
+    return next((diagnosis for diagnosis in diagnoses if isinstance(diagnosis.why, Denial)), diagnoses[0])
 
 
-def _look_at_current(endpoint: str, keyring: Keyring | None) -> Finding:
-    """Like `_look_at`, but repeat a failed probe if the endpoint's name turns out to have other addresses now."""
+def _diagnose_with_refresh(endpoint: str, keyring: Keyring | None) -> Diagnosis:
+    """Like `_diagnose_one`, but repeat a failed probe if the endpoint's name turns out to have other addresses now."""
     name, before = address_selection.name_in(endpoint), set(address_selection.targets(endpoint))
-    finding = _look_at(endpoint, keyring)
-    if name is None or not before or finding.why is None:
-        return finding
+    diagnosis = _diagnose_one(endpoint, keyring)
+    if name is None or not before or diagnosis.why is None:
+        return diagnosis
     with suppress(OSError):
         resolver.wait_for_addresses(name, address_selection.LOOKUP_S)
-    return finding if set(address_selection.targets(endpoint)) == before else _look_at(endpoint, keyring)
+    return diagnosis if set(address_selection.targets(endpoint)) == before else _diagnose_one(endpoint, keyring)
 
 
-def _look_at(endpoint: str, keyring: Keyring | None) -> Finding:
-    why = _absence(endpoint, keyring)
+def _diagnose_one(endpoint: str, keyring: Keyring | None) -> Diagnosis:
+    why = _check_port(endpoint, keyring)
     if why is not None or keyring is None:
-        return Finding(why)
+        return Diagnosis(why)
     trouble = keyring.refresh()
-    for pause_s in (0, DOUBT_S, DOUBT_S):
+    for pause_s in (0, RETRY_S, RETRY_S):
         time.sleep(pause_s)
         for keys in keyring.candidates():
-            event, status = _shake_hands(endpoint, keys)
+            event, status = _try_handshake(endpoint, keys)
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
-                keyring.fitting = keys
-                return Finding(keys=keys)
+                keyring.last_accepted = keys
+                return Diagnosis(keys=keys)
             if status == FULL_STATUS and event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
-                return Finding(FULL)
+                return Diagnosis(FULL)
             if event in (0, zmq.EVENT_CONNECT_RETRIED):
-                return Finding(_absence(endpoint, keyring))
+                return Diagnosis(_check_port(endpoint, keyring))
     reason = trouble or "it belongs to another cluster, or was exchanged for a new one"
-    return Finding(Denial(f"{endpoint} does not take the secret in {keyring.path}: {reason}"))
+    return Diagnosis(Denial(f"{endpoint} does not take the secret in {keyring.path}: {reason}"))
 
 
-def _shake_hands(endpoint: str, keys: Keys) -> tuple[int, int]:
+def _try_handshake(endpoint: str, keys: CurveKeys) -> tuple[int, int]:
     """How a handshake ends: ZeroMQ's event and its value; 0: not in time."""
     with suppress(zmq.ZMQError), sockets.dealer(sockets.process_context()) as dealer:
-        events = sockets.monitor(dealer, _ENDS)
+        events = sockets.monitor(dealer, _FINAL_EVENTS)
         try:
             sockets.connect(dealer, next(iter(address_selection.targets(endpoint)), endpoint), keys)
             poller, ends_ms = Poller(), now_ms() + 2000 * CONNECT_S  # ZeroMQ's own poll would block all green threads
@@ -123,44 +123,44 @@ def _shake_hands(endpoint: str, keys: Keys) -> tuple[int, int]:
     return 0, 0
 
 
-def _absence(endpoint: str, keyring: Keyring | None) -> str | None:
+def _check_port(endpoint: str, keyring: Keyring | None) -> str | None:
     host, _ = split_endpoint(endpoint)
     try:
         with address_selection.open_connection(endpoint) as connection:
-            return _stranger(connection, endpoint, keyring)
+            return _check_protocol(connection, endpoint, keyring)
     except socket.gaierror as error:
         return f"the name {host} cannot be looked up ({error.strerror})"
     except ConnectionRefusedError:
-        return NOBODY
+        return NOT_LISTENING
     except ConnectionError:
         return "whatever listens there ends connections at once"
     except OSError as error:
-        return f"there is no way to that address ({os.strerror(error.errno)})" if error.errno in _NO_WAY else None
+        return f"there is no way to that address ({os.strerror(error.errno)})" if error.errno in _NO_ROUTE else None
 
 
-def _stranger(connection: socket.socket, endpoint: str, keyring: Keyring | None) -> str | None:
+def _check_protocol(connection: socket.socket, endpoint: str, keyring: Keyring | None) -> str | None:
     """Return why the other end cannot be zkv; None: it may be."""
     connection.settimeout(GREETING_S)
-    for word in (b"", WORD):
+    for payload in (b"", PING):
         try:
-            connection.sendall(word)
-            said = connection.recv(1)
+            connection.sendall(payload)
+            received = connection.recv(1)
         except TimeoutError:
             continue
-        if not said:
+        if not received:
             return "whatever listens there ends connections at once"
-        if said != GREETING:
+        if received != GREETING:
             return "what listens there is another program than zkv"
-        return _mismatch(endpoint, keyring, None if word else connection)
+        return _check_mechanism(endpoint, keyring, None if payload else connection)
     return None
 
 
-def _mismatch(endpoint: str, keyring: Keyring | None, connection: socket.socket | None) -> Denial | None:
+def _check_mechanism(endpoint: str, keyring: Keyring | None, connection: socket.socket | None) -> Denial | None:
     """Say so if only one side has a secret. `connection`: one on which the first byte was read, and nothing sent."""
     if connection is None:
         with address_selection.open_connection(endpoint) as fresh:
             fresh.recv(1)
-            return _mismatch(endpoint, keyring, fresh)
+            return _check_mechanism(endpoint, keyring, fresh)
     connection.settimeout(CONNECT_S)
     connection.sendall(_SIGNATURE)
     with connection.makefile("rb") as stream:
@@ -174,12 +174,12 @@ def _mismatch(endpoint: str, keyring: Keyring | None, connection: socket.socket 
     return None
 
 
-def knock(endpoint: str, keyring: Keyring | None, tell: Callable[[Finding], None]) -> None:
-    """Call `look_at` in a new thread, which passes the result to `tell`."""
+def start_probe(endpoint: str, keyring: Keyring | None, on_result: Callable[[Diagnosis], None]) -> None:
+    """Call `diagnose` in a new thread, which passes the result to `tell`."""
 
     def look() -> None:
         try:
-            tell(look_at(endpoint, keyring))
+            on_result(diagnose(endpoint, keyring))
         except RuntimeError:
             pass  # the caller's loop is closed
 
@@ -189,4 +189,4 @@ def knock(endpoint: str, keyring: Keyring | None, tell: Callable[[Finding], None
         pass  # no thread can be started, or the interpreter ends: `tell` is not called
 
 
-__all__ = ["Finding", "knock", "look_at"]
+__all__ = ["Diagnosis", "start_probe", "diagnose"]

@@ -23,8 +23,8 @@ from typing import TYPE_CHECKING, Any, Final
 import zmq
 
 from zkv.core.client.pending_peers import Denial
-from zkv.core.limits import TURN_BYTES, TURN_FRAMES
-from zkv.core.mapsync.leader_discovery import Leaders
+from zkv.core.limits import STEP_BYTES, STEP_FRAMES
+from zkv.core.mapsync.leader_discovery import LeaderDiscovery
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address
 from zkv.core.settings import join_endpoint, managers_in, split_endpoint
@@ -34,24 +34,24 @@ from zkv.runtime.transport import address_selection, resolver, sockets
 from zkv.runtime.transport.poller import BROKEN, READABLE, WRITABLE, Poller, has_frames
 
 if TYPE_CHECKING:
-    from zkv.runtime.transport.diagnose import Finding
-    from zkv.runtime.transport.secret import Keyring, Keys
+    from zkv.runtime.transport.diagnose import Diagnosis
+    from zkv.runtime.transport.secret import CurveKeys, Keyring
 
 Context = zmq.Context[zmq.Socket[bytes]]
 Socket = zmq.Socket[bytes]
 
-MOMENT_MS: Final = 3
+FAST_PATH_WAIT_MS: Final = 3
 """How long `ask` waits."""
-OVERTAKEN: Final = 4
+STALLED_AFTER_PROBES: Final = 4
 """A link that so many handshakes have got ahead of has given up."""
-SCOUT_MS: Final = 3000.0
+CANDIDATE_MS: Final = 3000.0
 """A scout without a connection is replaced after this time: ZeroMQ gives up after a refusal."""
 SEARCH_MS: Final = 50.0
 """If a link to a host name has no connection after this time, the name is looked up again and its addresses probed."""
 SEARCH_AGAIN_MS: Final = 500.0
 OUTBOX_FRAMES: Final = 256
 OUTBOX_BYTES: Final = 16 * 1024 * 1024
-QUESTIONS: Final = frozenset((wire.HELLO, wire.LEASE, wire.READ_LEASE, wire.MAP_PULL, wire.LEADER_PULL))
+COALESCED_KINDS: Final = frozenset((wire.HELLO, wire.LEASE, wire.READ_LEASE, wire.MAP_PULL, wire.LEADER_PULL))
 """Requests that are repeated until they are answered: only the newest of each kind waits for a connection. The older
 ones would be answered too late to be of use, and fill the outbox."""
 
@@ -59,17 +59,27 @@ ones would be answered too late to be of use, and fill the outbox."""
 class _Link:
     """One DEALER, and the frames that wait for its connection."""
 
-    __slots__ = ("bytes", "endpoint", "keys", "outbox", "overtaken", "search_ms", "socket", "target", "was_missed")
+    __slots__ = (
+        "bytes",
+        "endpoint",
+        "keys",
+        "outbox",
+        "search_ms",
+        "socket",
+        "successful_probes",
+        "target",
+        "was_unreachable",
+    )
 
-    def __init__(self, socket: Socket, endpoint: str, target: str | None, keys: Keys | None) -> None:
+    def __init__(self, socket: Socket, endpoint: str, target: str | None, keys: CurveKeys | None) -> None:
         self.keys = keys
         self.target = target
         """The endpoint with a literal address that the socket connects to; None if its name has no address yet."""
         self.search_ms = None if target == endpoint else now_ms() + SEARCH_MS
         """When the next search for a working address may start; None if its host is an address."""
-        self.overtaken = 0
+        self.successful_probes = 0
         """Handshakes that have succeeded while it had no connection."""
-        self.was_missed = False
+        self.was_unreachable = False
         """Whether its peer was absent at the last look."""
         self.socket = socket
         self.endpoint = endpoint
@@ -81,16 +91,16 @@ class Links:
     """All DEALERs of one host, and its subscription to the shard map. `watchful`: notice connections that break."""
 
     def __init__(
-        self, context: Context, manager: str, keyring: Keyring | None = None, *, watchful: bool = False
+        self, context: Context, manager: str, keyring: Keyring | None = None, *, detect_breaks: bool = False
     ) -> None:
         self.keyring = keyring
         self.context = context
-        self.leaders = Leaders(managers_in(manager))
-        self.moved = False
+        self.leaders = LeaderDiscovery(managers_in(manager))
+        self.manager_changed = False
         """Whether the manager is another one now. The host tells its core, and resets this."""
-        self._scouts: dict[str, int] = {}
-        self._scouts_until_ms = 0.0
-        self._watchful = watchful
+        self._candidates: dict[str, int] = {}
+        self._candidates_until_ms = 0.0
+        self._detect_breaks = detect_breaks
         self.poller = Poller()
         self._links: dict[int, _Link] = {}
         self._addresses: dict[Socket, int] = {}
@@ -99,7 +109,7 @@ class Links:
         """Peers whose connections the last `drain` found broken."""
         self.wakeup: resolver.Wakeup | None = None
         """Readable when addresses have changed. Made for the first host name."""
-        self._beside_host: str | None = None
+        self._manager_host: str | None = None
         """The address at which the manager's other ports are connected."""
         self.open(MANAGER, self.leaders.current)
 
@@ -109,7 +119,7 @@ class Links:
         if known is None or known.endpoint != endpoint:
             self._open(address, endpoint, self.keyring.candidates()[0] if self.keyring else None)
 
-    def _open(self, address: int, endpoint: str, keys: Keys | None, *, refresh: bool = True) -> None:
+    def _open(self, address: int, endpoint: str, keys: CurveKeys | None, *, refresh: bool = True) -> None:
         if (name := address_selection.name_in(endpoint)) is not None:
             self._watch_names()  # before the addresses are read, so that no change is missed
             if refresh:
@@ -128,12 +138,12 @@ class Links:
             except zmq.ZMQError:
                 socket.close()
                 raise
-            if address == MANAGER and self._beside_host not in (None, split_endpoint(target)[0]):
-                self.moved, self._beside_host = True, None
+            if address == MANAGER and self._manager_host not in (None, split_endpoint(target)[0]):
+                self.manager_changed, self._manager_host = True, None
         self.close_link(address)
         self._links[address] = _Link(socket, endpoint, target, keys)
         self._addresses[socket] = address
-        self.poller.register(socket, paired=self._watchful)
+        self.poller.register(socket, paired=self._detect_breaks)
 
     def _watch_names(self) -> None:
         if self.wakeup is None:
@@ -144,34 +154,34 @@ class Links:
             self.poller.register(wakeup.fd)
             self.wakeup = wakeup
 
-    def found(self, address: int, finding: Finding) -> bool:
+    def apply_diagnosis(self, address: int, diagnosis: Diagnosis) -> bool:
         """Take the result of a knock. If the peer wants other keys, or is there again, connect anew: ZeroMQ would do so
         only after a while, and after a refusal never. Returns whether it did. Raises zmq.ZMQError."""
         link = self._links.get(address)
         if link is None:
             return False
-        was_missed, link.was_missed = link.was_missed, finding.why is not None
+        was_unreachable, link.was_unreachable = link.was_unreachable, diagnosis.why is not None
         if self._is_connected(link):
             return False
-        if link.was_missed:
-            if isinstance(finding.why, Denial) and link.target is not None:
+        if link.was_unreachable:
+            if isinstance(diagnosis.why, Denial) and link.target is not None:
                 with suppress(zmq.ZMQError):
                     sockets.disconnect(link.socket, link.target)  # ZeroMQ would go on, ten times a second
             return False
-        link.overtaken += finding.keys is not None
-        is_outdated = finding.keys not in (None, link.keys) or self._has_wrong_target(link)
-        if not (was_missed or is_outdated or link.overtaken >= OVERTAKEN):
+        link.successful_probes += diagnosis.keys is not None
+        is_outdated = diagnosis.keys not in (None, link.keys) or self._has_wrong_target(link)
+        if not (was_unreachable or is_outdated or link.successful_probes >= STALLED_AFTER_PROBES):
             return False  # it may still be connecting, on a slow network
-        self._reopen(address, link, finding.keys or link.keys)
+        self._reopen(address, link, diagnosis.keys or link.keys)
         return True
 
-    def _reopen(self, address: int, link: _Link, keys: Keys | None) -> None:
+    def _reopen(self, address: int, link: _Link, keys: CurveKeys | None) -> None:
         """Replace a link, and keep the frames that wait for it. Raises zmq.ZMQError."""
         self._open(address, link.endpoint, keys, refresh=False)
         for frame in link.outbox:
             self.send(address, frame)
 
-    def follow_names(self) -> None:
+    def refresh_addresses(self) -> None:
         """Search for the address of links to host names that have no connection. `send` does this for its link, so
         only a host that waits without sending has to call it."""
         if self.wakeup is not None:
@@ -204,7 +214,7 @@ class Links:
         for address in list(self._links):
             link = self._links[address]
             if self._has_wrong_target(link):
-                if self._is_connected(link) and address >= MANAGER and self._watchful:
+                if self._is_connected(link) and address >= MANAGER and self._detect_breaks:
                     self.broken.append(address)
                 with suppress(zmq.ZMQError):  # no descriptors are left: `_search` tries again
                     self._reopen(address, link, link.keys)
@@ -221,28 +231,28 @@ class Links:
         """All managers that are known, with commas."""
         return ",".join(self.leaders.known)
 
-    def seek(self, sent: bytes | None = None) -> None:
+    def find_leader(self, sent: bytes | None = None) -> None:
         """Look for the leader, if there is reason to. `sent`: a frame for the manager."""
         time_ms = now_ms()
-        questions = self.leaders.questions(time_ms, sent)
-        if not questions:
+        requests = self.leaders.requests(time_ms, sent)
+        if not requests:
             return
         keys = self.keyring.candidates()[0] if self.keyring else None
-        if renews := time_ms >= self._scouts_until_ms:
-            self._scouts_until_ms = time_ms + SCOUT_MS
-        for endpoint, question in questions:
+        if renews := time_ms >= self._candidates_until_ms:
+            self._candidates_until_ms = time_ms + CANDIDATE_MS
+        for endpoint, request in requests:
             is_current = endpoint == self.leaders.current
-            address = MANAGER if is_current else self._scouts.setdefault(endpoint, -1 - len(self._scouts))
+            address = MANAGER if is_current else self._candidates.setdefault(endpoint, -1 - len(self._candidates))
             link = self._links.get(address)
             if link is None or ((link.keys != keys or (renews and not is_current)) and not self._is_connected(link)):
                 with suppress(zmq.ZMQError):
                     self._open(address, endpoint, keys)
-            self.send(address, question)
+            self.send(address, request)
 
-    def _hear_managers(self, arrived: list[tuple[Address, bytes]], frames: list[tuple[Address, bytes]]) -> None:
+    def _receive_from_managers(self, arrived: list[tuple[Address, bytes]], frames: list[tuple[Address, bytes]]) -> None:
         """Add to `frames` what is for the core, and follow the leader."""
         leaders, former, time_ms = self.leaders, self.leaders.current, now_ms()
-        endpoints: dict[Address, str] = {address: endpoint for endpoint, address in self._scouts.items()}
+        endpoints: dict[Address, str] = {address: endpoint for endpoint, address in self._candidates.items()}
         known = len(leaders.known)
         frames += [one for one in arrived if leaders.receive(endpoints.get(one[0], former), one[1], time_ms)]
         if len(leaders.known) > known:
@@ -251,17 +261,17 @@ class Links:
         if leaders.current != former:
             self.unsubscribe()
             self.close_link(MANAGER)
-            self._links[MANAGER] = link = self._links.pop(self._scouts[leaders.current])
+            self._links[MANAGER] = link = self._links.pop(self._candidates[leaders.current])
             self._addresses[link.socket] = MANAGER
-            self.moved, self._beside_host = True, None
+            self.manager_changed, self._manager_host = True, None
         if not leaders.is_searching(time_ms):
-            while self._scouts:
-                self.close_link(self._scouts.popitem()[1])
+            while self._candidates:
+                self.close_link(self._candidates.popitem()[1])
         elif len(leaders.known) > known:
-            self.seek()
+            self.find_leader()
 
     def _is_connected(self, link: _Link) -> bool:
-        self.poller.used(link.socket)
+        self.poller.mark_used(link.socket)
         return bool(zmq.zmq_poll([(link.socket, WRITABLE)], 0))
 
     def is_open(self, address: int) -> bool:
@@ -273,7 +283,7 @@ class Links:
         for address in [address for address in self._links if address > MANAGER and address not in members]:
             self.close_link(address)
 
-    def drop_waiting(self, chosen: Callable[[int], bool]) -> None:
+    def drop_queued(self, chosen: Callable[[int], bool]) -> None:
         """Drop the frames that wait for links whose address is `chosen`."""
         for address, link in self._links.items():
             if chosen(address):
@@ -288,7 +298,7 @@ class Links:
             self._addresses.pop(link.socket, None)
             link.socket.close()
 
-    def connect_beside_manager(self, socket: Socket, endpoint: str) -> None:
+    def connect_to_manager_port(self, socket: Socket, endpoint: str) -> None:
         """Connect to another port of the manager, with the address and the keys by which this process reaches it. A
         manager that listens on all its addresses, or behind a forwarder, does not know that address.
 
@@ -298,9 +308,9 @@ class Links:
         try:
             if link.target is None:
                 raise zmq.ZMQError(errno.EHOSTUNREACH)
-            self._beside_host = split_endpoint(link.target)[0]
+            self._manager_host = split_endpoint(link.target)[0]
             with suppress(SettingError):  # `connect` refuses it
-                endpoint = join_endpoint(self._beside_host, split_endpoint(endpoint)[1])
+                endpoint = join_endpoint(self._manager_host, split_endpoint(endpoint)[1])
             sockets.connect(socket, endpoint, link.keys)
         except zmq.ZMQError:
             socket.close()
@@ -309,7 +319,7 @@ class Links:
     def subscribe(self, endpoint: str) -> None:
         """Listen to the manager's broadcasts at `endpoint`, on a new socket. Raises zmq.ZMQError."""
         subscriber = sockets.subscriber(self.context)
-        self.connect_beside_manager(subscriber, endpoint)
+        self.connect_to_manager_port(subscriber, endpoint)
         self.unsubscribe()
         self._subscriber = subscriber
         self._addresses[self._subscriber] = PUBLISH
@@ -326,25 +336,25 @@ class Links:
     def send(self, address: int, frame: bytes) -> None:
         """Send a frame, or keep it until the link is connected. If the outbox is full the frame is dropped."""
         if address == MANAGER:
-            self.seek(frame)
+            self.find_leader(frame)
         link = self._links.get(address)
         if link is None:
             return
-        self.poller.used(link.socket)
+        self.poller.mark_used(link.socket)
         if not link.outbox:
             try:
                 sockets.send(link.socket, frame, sockets.NOW)
                 return
             except zmq.Again:
                 self.poller.modify(link.socket, READABLE | WRITABLE)
-        if frame[3] in QUESTIONS:
-            self._forget_question(link, frame[3])
+        if frame[3] in COALESCED_KINDS:
+            self._drop_older(link, frame[3])
         if len(link.outbox) < OUTBOX_FRAMES and link.bytes < OUTBOX_BYTES:
             link.outbox.append(frame)
             link.bytes += len(frame)
         self._search(link)
 
-    def ask(self, address: int, frame: bytes) -> bytes | None:
+    def send_and_wait(self, address: int, frame: bytes) -> bytes | None:
         """Send a frame, and wait for a moment for the next one of that peer. None: none has come."""
         link = self._links.get(address)
         if link is None or link.outbox:
@@ -356,15 +366,15 @@ class Links:
         except zmq.Again:
             self.send(address, frame)  # keeps it
             return None
-        if not self.poller.wait_for(socket, MOMENT_MS):
+        if not self.poller.wait_for(socket, FAST_PATH_WAIT_MS):
             return None
         try:
-            answer: bytes = socket.recv(sockets.NOW)
+            reply: bytes = socket.recv(sockets.NOW)
         except zmq.Again:
             return None  # there was other news
-        return answer
+        return reply
 
-    def _forget_question(self, link: _Link, kind: int) -> None:
+    def _drop_older(self, link: _Link, kind: int) -> None:
         for place, frame in enumerate(link.outbox):
             if frame[3] == kind:
                 link.bytes -= len(frame)
@@ -383,7 +393,7 @@ class Links:
     def drain(self, events: list[tuple[Any, int]], frames: list[tuple[Address, bytes]]) -> None:
         """Add the frames that wait on the links' sockets among `events`, as (address, frame)."""
         self.broken.clear()
-        of_managers: list[tuple[Address, bytes]] = []
+        from_managers: list[tuple[Address, bytes]] = []
         changed = None
         for socket, event in events:
             address = self._addresses.get(socket)
@@ -396,9 +406,9 @@ class Links:
             if event & WRITABLE:
                 self._flush(self._links[address])
             if event & READABLE:
-                receive, left_bytes, into = socket.recv, TURN_BYTES, frames if address > PUBLISH else of_managers
+                receive, left_bytes, into = socket.recv, STEP_BYTES, frames if address > PUBLISH else from_managers
                 try:
-                    for taken in range(TURN_FRAMES):
+                    for taken in range(STEP_FRAMES):
                         frame = receive(sockets.NOW)
                         into.append((address, frame))
                         left_bytes -= len(frame)
@@ -406,8 +416,8 @@ class Links:
                             break
                 except zmq.Again:
                     pass
-        if of_managers:
-            self._hear_managers(of_managers, frames)
+        if from_managers:
+            self._receive_from_managers(from_managers, frames)
         if changed is not None:
             self._retarget(changed)
 

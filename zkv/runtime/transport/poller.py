@@ -44,13 +44,13 @@ class Poller:
         self._descriptors: dict[zmq.Socket[bytes], int] = {}
         self._sockets: dict[int, zmq.Socket[bytes]] = {}
         """Descriptor -> ZeroMQ socket. Other registered descriptors are files."""
-        self._to_ask: dict[zmq.Socket[bytes], None] = {}
+        self._to_check: dict[zmq.Socket[bytes], None] = {}
         self._pid = os.getpid()
         self.slept = False
         """Whether the last `poll` found a single socket, and only after a wait: more than one frame is unlikely."""
         self._paired: dict[zmq.Socket[bytes], bool] = {}
         """Sockets with one peer -> whether they were connected at the last check."""
-        self._alone: dict[zmq.Socket[bytes], Poll] = {}
+        self._single_polls: dict[zmq.Socket[bytes], Poll] = {}
         """For `wait_for`."""
         self._plain: set[zmq.Socket[bytes] | None] = set()
         """Sockets that are only waited for until they have frames."""
@@ -82,7 +82,7 @@ class Poller:
     def modify(self, socket: zmq.Socket[bytes], events: int) -> None:
         """Change the events to wait for."""
         self._interest[socket] = events
-        self._to_ask[socket] = None
+        self._to_check[socket] = None
         (self._plain.add if events == READABLE and socket not in self._paired else self._plain.discard)(socket)
 
     def unregister(self, waited: Any) -> None:
@@ -97,26 +97,26 @@ class Poller:
                 self._poll.unregister(descriptor)
         self._interest.pop(waited, None)
         self._plain.discard(waited)
-        self._alone.pop(waited, None)
-        self._to_ask.pop(waited, None)
+        self._single_polls.pop(waited, None)
+        self._to_check.pop(waited, None)
         self._paired.pop(waited, None)
 
-    def used(self, socket: zmq.Socket[bytes]) -> None:
+    def mark_used(self, socket: zmq.Socket[bytes]) -> None:
         """Note that the socket was sent to."""
-        self._to_ask[socket] = None
+        self._to_check[socket] = None
 
     def poll(self, timeout_ms: float) -> list[tuple[Any, int]]:
         """Wait for at most `timeout_ms`; returns (socket or descriptor, events) of what is ready."""
         ends_ms = now_ms() + timeout_ms
         self.slept = False
         while True:
-            found = self._ask()
+            found = self._check()
             ready = self._poll.poll(0 if found else timeout_ms)
             if self.is_inherited:
                 return []
             if len(ready) == 1 and not found and (socket := self._sockets.get(ready[0][0])) in self._plain:
                 # The usual case. Mostly there is a frame; if not, whoever tries to receive it learns that as quickly.
-                self._to_ask[socket] = None  # type: ignore[index]
+                self._to_check[socket] = None  # type: ignore[index]
                 self.slept = True
                 return [(socket, READABLE)]
             for descriptor, _ in ready:
@@ -124,14 +124,14 @@ class Poller:
                 if socket is None:
                     found.append((descriptor, READABLE))
                 else:
-                    self._to_ask[socket] = None
+                    self._to_check[socket] = None
             # Sockets that have events already need no second check.
             for socket, _ in found:
-                self._to_ask.pop(socket, None)
-            found += self._ask()
+                self._to_check.pop(socket, None)
+            found += self._check()
             for socket, _ in found:
                 if socket in self._interest:
-                    self._to_ask[socket] = None
+                    self._to_check[socket] = None
             if found or timeout_ms <= 0:
                 return found
             # There was news without frames, which is no reason to return.
@@ -141,34 +141,34 @@ class Poller:
 
     def wait_for(self, socket: zmq.Socket[bytes], timeout_ms: float) -> bool:
         """Wait until there is news for one socket, to which a question was just sent. Return whether there is."""
-        self._to_ask[socket] = None
+        self._to_check[socket] = None
         if zmq_poll([(socket, READABLE)], 0):  # only whoever has found the socket empty is told of the next frame
             return True
-        waiting = self._alone.get(socket)
+        waiting = self._single_polls.get(socket)
         if waiting is None:
-            waiting = self._alone[socket] = new_poll()
+            waiting = self._single_polls[socket] = new_poll()
             waiting.register(self._descriptors[socket], select.POLLIN)
         return bool(waiting.poll(timeout_ms)) and not self.is_inherited
 
-    def _ask(self) -> list[tuple[Any, int]]:
+    def _check(self) -> list[tuple[Any, int]]:
         """Check the sockets whose descriptors may not announce all events."""
-        if not self._to_ask:
+        if not self._to_check:
             return []
-        asked = [(socket, self._interest[socket]) for socket in self._to_ask]
-        self._to_ask.clear()
+        checked = [(socket, self._interest[socket]) for socket in self._to_check]
+        self._to_check.clear()
         if self._paired:
-            return self._ask_paired(asked)
-        found: list[tuple[Any, int]] = zmq_poll(asked, 0)
+            return self._check_paired(checked)
+        found: list[tuple[Any, int]] = zmq_poll(checked, 0)
         return found
 
-    def _ask_paired(self, asked: list[tuple[Any, int]]) -> list[tuple[Any, int]]:
+    def _check_paired(self, checked: list[tuple[Any, int]]) -> list[tuple[Any, int]]:
         """The same if some sockets have one peer: these are writable while they are connected."""
         paired, found = self._paired, []
-        events = dict(zmq_poll([(socket, interest | WRITABLE) for socket, interest in asked], 0))
-        for socket, interest in asked:
-            said = events.get(socket, 0)
-            seen = said & interest
-            connected = said & WRITABLE != 0
+        events = dict(zmq_poll([(socket, interest | WRITABLE) for socket, interest in checked], 0))
+        for socket, interest in checked:
+            reported = events.get(socket, 0)
+            seen = reported & interest
+            connected = reported & WRITABLE != 0
             if paired.get(socket, connected) != connected:
                 paired[socket] = connected
                 if not connected:

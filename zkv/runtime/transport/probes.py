@@ -49,14 +49,14 @@ class Probes:
             self._running[boot] = (attempt, port, now_ms + TIMEOUT_MS)
         else:
             attempt.close()
-            self._done.append((boot, _proves(result, port)))
+            self._done.append((boot, _proves_exit(result, port)))
 
     def sockets(self) -> list[socket.socket]:
         """Sockets of the attempts under way: writable once decided."""
         return [attempt for attempt, _, _ in self._running.values()]
 
     @property
-    def waiting(self) -> bool:
+    def has_results(self) -> bool:
         """Whether `collect` has results already."""
         return bool(self._done)
 
@@ -65,7 +65,7 @@ class Probes:
         done, self._done = self._done, []
         for boot, (attempt, port, deadline_ms) in list(self._running.items()):
             if attempt.fileno() in decided:
-                done.append((boot, _proves(attempt.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR), port)))
+                done.append((boot, _proves_exit(attempt.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR), port)))
             elif now_ms < deadline_ms:
                 continue
             attempt.close()
@@ -83,6 +83,6 @@ class Probes:
         return is_local(host)
 
 
-def _proves(result: int, port: int) -> bool:
+def _proves_exit(result: int, port: int) -> bool:
     """Whether this result of a connection proves that nobody listens on `port` any more."""
     return result == errno.ECONNREFUSED and not is_listened_on(port)

@@ -35,17 +35,17 @@ _MARK: Final = "zkv1"
 _FILE_BYTES: Final = 4096
 
 
-class Pair(NamedTuple):
+class KeyPair(NamedTuple):
     """Two halves of a CURVE key."""
 
     public: bytes
     private: bytes
 
 
-class Keys(NamedTuple):
+class CurveKeys(NamedTuple):
     """What a socket needs."""
 
-    own: Pair
+    own: KeyPair
     listener: bytes | None = None
     """The public key of the one to whom it connects; None: it listens itself."""
 
@@ -66,21 +66,21 @@ class Secret(NamedTuple):
         """A member's secret that nobody else has."""
         return cls(MEMBER, number, os.urandom(KEY_BYTES))
 
-    def listening(self) -> Keys:
+    def listener_keys(self) -> CurveKeys:
         """The keys with which members listen."""
-        return Keys(self._derived("listener"))
+        return CurveKeys(self._derived("listener"))
 
-    def connecting(self, role: str) -> Keys:
+    def connector_keys(self, role: str) -> CurveKeys:
         """The keys to connect in this role, if this is a member's secret; else in its own."""
         if self.role == MEMBER:
-            return Keys(self._derived(role), self.listening().own.public)
-        return Keys(_pair(self.content[:KEY_BYTES]), self.content[KEY_BYTES:])
+            return CurveKeys(self._derived(role), self.listener_keys().own.public)
+        return CurveKeys(_pair(self.content[:KEY_BYTES]), self.content[KEY_BYTES:])
 
-    def narrowed(self, role: str) -> Secret:
+    def for_role(self, role: str) -> Secret:
         """The secret for a lesser role."""
-        return Secret(role, self.number, self._derived(role).private + self.listening().own.public)
+        return Secret(role, self.number, self._derived(role).private + self.listener_keys().own.public)
 
-    def _derived(self, label: str) -> Pair:
+    def _derived(self, label: str) -> KeyPair:
         assert self.role == MEMBER
         return _pair(hmac.digest(self.content, f"{_MARK} {label}".encode(), "sha256"))
 
@@ -89,8 +89,8 @@ class Secret(NamedTuple):
 
 
 @lru_cache(maxsize=64)
-def _pair(private: bytes) -> Pair:
-    return Pair(z85.decode(zmq.curve_public(z85.encode(private))), private)
+def _pair(private: bytes) -> KeyPair:
+    return KeyPair(z85.decode(zmq.curve_public(z85.encode(private))), private)
 
 
 def read_secrets(path: str, *, of_member: bool = False) -> tuple[Secret, ...]:
@@ -168,7 +168,7 @@ class Keyring:
         self._role = role
         self._listens = listens
         self.secrets = read_secrets(self.path, of_member=listens)
-        self.fitting: Keys | None = None
+        self.last_accepted: CurveKeys | None = None
         """The keys that have opened a connection last."""
 
     def refresh(self) -> str | None:
@@ -179,9 +179,11 @@ class Keyring:
             return str(error)
         return None
 
-    def candidates(self) -> list[Keys]:
+    def candidates(self) -> list[CurveKeys]:
         """The keys with which to connect, the most promising first."""
-        return sorted((one.connecting(self._role) for one in self.secrets), key=lambda keys: keys != self.fitting)
+        return sorted(
+            (one.connector_keys(self._role) for one in self.secrets), key=lambda keys: keys != self.last_accepted
+        )
 
     def fingerprint(self) -> int:
         """A number above 0 that is the same for the same secrets in the same order, and tells nothing of them."""

@@ -20,27 +20,27 @@ from typing import TYPE_CHECKING, Final
 import zmq
 
 from zkv.core.limits import (
-    ANSWERS,
     HANDSHAKE_BYTES,
     KIB,
     MANAGER_FRAMES,
     NODE_FRAMES,
+    REPLY_QUEUE_FRAMES,
     SUBSCRIPTION_BYTES,
     SUBSCRIPTIONS,
 )
 from zkv.core.protocol.wire import FRAGMENT_BYTES
 from zkv.core.settings import join_endpoint, split_endpoint
-from zkv.core.transport.fragments import UNCUT_PIECES
+from zkv.core.transport.fragments import FAST_WHOLE_FRAGMENTS
 from zkv.errors import SettingError
 from zkv.runtime.descriptors import check_spare
 from zkv.runtime.transport.resolver import is_address
 
 if TYPE_CHECKING:
-    from zkv.runtime.transport.secret import Keys
+    from zkv.runtime.transport.secret import CurveKeys
 
 MESSAGE_LIMIT_BYTES: Final = 4 * 1024 * 1024
 """Longest frame that a DEALER or a SUB takes; a longer one ends the connection. A map of 65,536 shards has 1.6 MiB."""
-NODE_LIMIT_BYTES: Final = UNCUT_PIECES * FRAGMENT_BYTES + KIB
+NODE_LIMIT_BYTES: Final = FAST_WHOLE_FRAGMENTS * FRAGMENT_BYTES + KIB
 """The same for a node's ROUTER: longer frames come in pieces."""
 MANAGER_LIMIT_BYTES: Final = FRAGMENT_BYTES + KIB
 """The same for the manager's ROUTER: longer frames come in pieces, one in each frame."""
@@ -70,16 +70,16 @@ SOCKETS_LIMIT: Final = 65_535
 
 _contexts: Final[dict[int, zmq.Context[zmq.Socket[bytes]]]] = {}
 """Process id -> context. A context does not survive a fork, and its copy in the child must not be collected there."""
-_left: Final[list[zmq.Context[zmq.Socket[bytes]]]] = []
+_retired_contexts: Final[list[zmq.Context[zmq.Socket[bytes]]]] = []
 """Former contexts, not for new clients."""
 
 
-def begin_context() -> None:
+def reset_context() -> None:
     """Give the next client of this process a new context. The threads and connections of a context stay in the network
     namespace in which it was made."""
     former = _contexts.pop(os.getpid(), None)
     if former is not None:
-        _left.append(former)
+        _retired_contexts.append(former)
 
 
 def process_context() -> zmq.Context[zmq.Socket[bytes]]:
@@ -111,7 +111,7 @@ def manager_router(context: zmq.Context[zmq.Socket[bytes]]) -> zmq.Socket[bytes]
 
 
 def _router(context: zmq.Context[zmq.Socket[bytes]], frames: int, limit_bytes: int) -> zmq.Socket[bytes]:
-    socket = _socket(context, zmq.ROUTER, sends=ANSWERS, takes=frames, limit_bytes=limit_bytes)
+    socket = _socket(context, zmq.ROUTER, sends=REPLY_QUEUE_FRAMES, takes=frames, limit_bytes=limit_bytes)
     socket.set(zmq.ROUTER_MANDATORY, 1)
     return socket
 
@@ -126,7 +126,7 @@ def dealer(context: zmq.Context[zmq.Socket[bytes]]) -> zmq.Socket[bytes]:
     return socket
 
 
-def answer(router: zmq.Socket[bytes], route: bytes, frame: bytes) -> None:
+def send_reply(router: zmq.Socket[bytes], route: bytes, frame: bytes) -> None:
     """Send a frame to one peer of a ROUTER, without waiting. Raises zmq.ZMQError if the peer is gone or its queue
     full."""
     send(router, route, _MORE_NOW)
@@ -162,7 +162,7 @@ def bind(socket: zmq.Socket[bytes], endpoint: str, listen_fd: int | None = None)
     return bytes(socket.get(zmq.LAST_ENDPOINT)).rstrip(b"\0").decode()
 
 
-def why_unbound(endpoint: str, error: zmq.ZMQError) -> str:
+def explain_bind_error(endpoint: str, error: zmq.ZMQError) -> str:
     """Why `bind` failed, and what to do."""
     host, port = split_endpoint(endpoint)
     if error.errno == zmq.EADDRINUSE:
@@ -172,7 +172,7 @@ def why_unbound(endpoint: str, error: zmq.ZMQError) -> str:
     return os.strerror(error.errno or 0)
 
 
-def connect(socket: zmq.Socket[bytes], endpoint: str, keys: Keys | None = None) -> None:
+def connect(socket: zmq.Socket[bytes], endpoint: str, keys: CurveKeys | None = None) -> None:
     """Start to connect to a literal address; ZeroMQ keeps trying.
 
     Raises zmq.ZMQError for an invalid endpoint, and for a host name: ZeroMQ would look that up on the thread that
@@ -196,7 +196,7 @@ def disconnect(socket: zmq.Socket[bytes], endpoint: str) -> None:
     socket.disconnect(join_endpoint(*split_endpoint(endpoint)))
 
 
-def secure(socket: zmq.Socket[bytes], keys: Keys, domain: bytes = b"") -> None:
+def secure(socket: zmq.Socket[bytes], keys: CurveKeys, domain: bytes = b"") -> None:
     """Encrypt the connections of the next `bind` or `connect`. A listener has a `domain`, for `zkv.runtime.transport.auth`: without
     one ZeroMQ would let in whoever knows its public key."""
     socket.set(zmq.MAXMSGSIZE, max(int(socket.get(zmq.MAXMSGSIZE)), HANDSHAKE_BYTES))

@@ -15,26 +15,26 @@ from zkv.core.node.node import Node
 from zkv.core.node.storage.disk_health import FAILED, FULL, REWRITING
 from zkv.errors import UsageError
 from zkv.runtime.wal import writer as files
-from zkv.runtime.wal.compaction import STEP_S, Cleaner
-from zkv.runtime.wal.segments import Damaged
-from zkv.runtime.wal.writer import Log
+from zkv.runtime.wal.compaction import STEP_S, Compactor
+from zkv.runtime.wal.segments import WalDamaged
+from zkv.runtime.wal.writer import WalWriter
 
 logger = logging.getLogger("zkv.node")
 
 RETRY_MS: Final = 1000.0
 """Pause between a failure and the next attempt to rewrite."""
-RETRY_MOST_MS: Final = 30_000.0
+RETRY_MAX_MS: Final = 30_000.0
 """The pause doubles up to this while rewrites start and then fail."""
 
 
 class Maintenance:
     """Compacts and repairs the WAL of one node, and tells the core about its state."""
 
-    def __init__(self, log: Log, core: Node) -> None:
-        self._log = log
+    def __init__(self, wal: WalWriter, core: Node) -> None:
+        self._wal = wal
         self._core = core
-        self.cleaner = Cleaner(log, core)
-        self._trouble = FAILED if log.is_incomplete else ""
+        self.compactor = Compactor(wal, core)
+        self._trouble = FAILED if wal.is_incomplete else ""
         """"", FAILED or REWRITING. A WAL that was read with gaps is rewritten like one that has failed."""
         self._work: Iterator[None] | None = None
         self._retry_ms = float("-inf")
@@ -44,12 +44,12 @@ class Maintenance:
     @property
     def is_busy(self) -> bool:
         """Whether the next step should follow without a wait."""
-        return self._work is not None or (not self._trouble and self.cleaner.is_busy)
+        return self._work is not None or (not self._trouble and self.compactor.is_busy)
 
     @property
     def is_up_to_date(self) -> bool:
         """Whether the WAL has everything that the node holds."""
-        return not self._trouble and self._log.failure is None
+        return not self._trouble and self._wal.failure is None
 
     def retry_now(self, now_ms: float) -> bool:
         """Start the rewrite of a failed WAL without a pause. Return False if that is impossible."""
@@ -60,27 +60,27 @@ class Maintenance:
 
     def report(self, now_ms: float) -> None:
         """Tell the core the state of the WAL. Called before each step, and again if an append has failed."""
-        log, core = self._log, self._core
-        if log.failure is not None and self._trouble != FAILED:
+        wal, core = self._wal, self._core
+        if wal.failure is not None and self._trouble != FAILED:
             self._trouble, self._work, self._retry_ms = FAILED, None, now_ms + self._pause_ms
-            self.cleaner.abandon()
-            log.mark_incomplete()
-            self._warn(f"cannot write the WAL in {log.path}: {log.failure}. The node serves from memory")
-        trouble = self._trouble or (FULL if log.is_full else "")
-        if trouble == FULL != core.local.disk_trouble:
-            logger.warning("the disk of %s is full: writes are refused until there is space", log.path)
-        core.local.kept = log.kept
-        core.report_disk(trouble, is_full=log.is_full, is_marked=log.is_incomplete, is_strict=log.durability == "disk")
+            self.compactor.abandon()
+            wal.mark_incomplete()
+            self._warn(f"cannot write the WAL in {wal.path}: {wal.failure}. The node serves from memory")
+        trouble = self._trouble or (FULL if wal.is_full else "")
+        if trouble == FULL != core.state.disk_trouble:
+            logger.warning("the disk of %s is full: writes are refused until there is space", wal.path)
+        core.state.wal_synced = wal.synced_appends
+        core.report_disk(trouble, is_full=wal.is_full, is_marked=wal.is_incomplete, is_strict=wal.durability == "disk")
 
     def step(self, written_bytes: int, now_ms: float) -> None:
         """Do a bounded amount of work. Called at the end of each turn, with the size of its notes."""
-        log = self._log
-        if self._core.local.overflow.was_on:
-            log.pin()
+        wal = self._wal
+        if self._core.state.overflow.was_on:
+            wal.pin()
         if self._trouble == FAILED:
             if now_ms >= self._retry_ms:
                 self._start(now_ms)
-        elif log.failure is not None:
+        elif wal.failure is not None:
             return  # the next report handles it
         elif self._work is not None:
             until_s = time.monotonic() + STEP_S
@@ -90,46 +90,46 @@ class Maintenance:
             else:
                 self._work = None
         elif self._trouble == REWRITING:
-            if log.is_rewritten:
+            if wal.is_rewritten:
                 self._trouble, self._pause_ms, self._logged = "", RETRY_MS, ""
-                logger.info("the WAL in %s was rewritten, and is up to date", log.path)
-                self._unmark()
+                logger.info("the WAL in %s was rewritten, and is up to date", wal.path)
+                self._mark_complete()
         else:
-            self._unmark()
+            self._mark_complete()
             try:
-                self.cleaner.step(written_bytes, now_ms)
-            except Damaged as error:
-                log.fail(str(error))
+                self.compactor.step(written_bytes, now_ms)
+            except WalDamaged as error:
+                wal.fail(str(error))
 
-    def _unmark(self) -> None:
+    def _mark_complete(self) -> None:
         # Shards that are kept from an incomplete WAL remain incomplete, however well they are written now.
-        memoir = self._core.memoir
-        if self._log.is_incomplete and not (memoir.is_incomplete and memoir.kept):
-            self._log.mark_complete()
+        recovery = self._core.recovered
+        if self._wal.is_incomplete and not (recovery.is_incomplete and recovery.shards):
+            self._wal.mark_complete()
 
     def _start(self, now_ms: float) -> None:
-        log, core = self._log, self._core
+        wal, core = self._wal, self._core
         try:
-            log.start_rewrite(core.summary(), core.local.store.written_bytes() + files.SEGMENT_BYTES)
+            wal.start_rewrite(core.segment_header(), core.state.store.estimate_wal_bytes() + files.SEGMENT_BYTES)
         except (OSError, UsageError) as error:
-            log.fail(str(error))
+            wal.fail(str(error))
             self._retry_ms = now_ms + RETRY_MS
             if not self._logged.startswith("cannot rewrite"):
-                self._warn(f"cannot rewrite the WAL in {log.path} yet: {getattr(error, 'strerror', None) or error}")
+                self._warn(f"cannot rewrite the WAL in {wal.path} yet: {getattr(error, 'strerror', None) or error}")
             return
-        self._trouble, self._work = REWRITING, self._rewrite(log.number)
-        self._pause_ms = min(2 * self._pause_ms, RETRY_MOST_MS)
+        self._trouble, self._work = REWRITING, self._rewrite(wal.number)
+        self._pause_ms = min(2 * self._pause_ms, RETRY_MAX_MS)
 
     def _rewrite(self, first: int) -> Iterator[None]:
-        log, core = self._log, self._core
-        for _ in core.rewrite():
-            if notes := core.take_notes():
-                core.noted(log.append(notes, core.summary, is_awaited=False))
-            if log.failure is not None:
+        wal, core = self._wal, self._core
+        for _ in core.rewrite_wal():
+            if records := core.take_wal_records():
+                core.on_wal_appended(wal.append(records, core.segment_header, is_awaited=False))
+            if wal.failure is not None:
                 return
             yield
-        core.local.overflow.oldest = first
-        log.finish_rewrite()
+        core.state.overflow.oldest_segment = first
+        wal.finish_rewrite()
 
     def _warn(self, text: str) -> None:
         self._logged = text

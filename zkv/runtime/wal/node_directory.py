@@ -16,7 +16,15 @@ from zkv.errors import UsageError
 from zkv.runtime.files.atomic import sync_path, write_atomically
 from zkv.runtime.files.lock import LocksUnsupported, open_locked
 from zkv.runtime.system import sync_file
-from zkv.runtime.wal.segments import INCOMPLETE, Damaged, Wal, all_segment_files, read_format, segment_files, set_aside
+from zkv.runtime.wal.segments import (
+    INCOMPLETE,
+    WalDamaged,
+    WalReader,
+    all_segment_files,
+    read_format,
+    segment_files,
+    set_aside,
+)
 
 
 class Inspection(NamedTuple):
@@ -36,11 +44,11 @@ class Inspection(NamedTuple):
     """Directories with WALs that earlier starts could not use, oldest first."""
 
 
-class Holdings(NamedTuple):
+class ReplayedData(NamedTuple):
     """What a node started on a directory would offer to the manager."""
 
     map: ShardMap
-    formers: frozenset[int]
+    former_boots: frozenset[int]
     positions: Mapping[int, int]
     keys: Mapping[int, int]
     """Both by shard."""
@@ -106,8 +114,8 @@ def adopt_copy(directory: Path) -> None:
             sync_file(lock)
 
 
-def _wal(directory: Path) -> Wal:
-    return Wal(directory, is_original=bool(_lock_matches(directory)))
+def _open_wal(directory: Path) -> WalReader:
+    return WalReader(directory, is_original=bool(_lock_matches(directory)))
 
 
 def _set_asides(directory: Path) -> tuple[Path, ...]:
@@ -120,7 +128,7 @@ def inspect(directory: Path) -> Inspection:
     found = Inspection()
     try:
         found = found._replace(format=read_format(directory), is_copy=is_copy(directory))
-        wal = _wal(directory)
+        wal = _open_wal(directory)
         found = found._replace(
             is_incomplete=wal.is_incomplete,
             ends_early=wal.ends_early,
@@ -130,28 +138,30 @@ def inspect(directory: Path) -> Inspection:
         )
         for _ in wal.records():
             pass
-    except (Damaged, UsageError) as error:
+    except (WalDamaged, UsageError) as error:
         return found._replace(problem=str(error))
     except OSError as error:
         return found._replace(problem=f"{error.filename or directory} cannot be read: {error.strerror}")
     return found
 
 
-def holdings(directory: Path) -> Holdings:
+def replay(directory: Path) -> ReplayedData:
     """Replay a directory as a node would, in as much memory, without changing it. Raises Damaged and OSError."""
-    return _replayed(_wal(directory))
+    return _replay(_open_wal(directory))
 
 
-def _replayed(wal: Wal) -> Holdings:
+def _replay(wal: WalReader) -> ReplayedData:
     core = Node("offline", 2**32, "tcp://127.0.0.1:1", disk=True)
     whole = bool(_lock_matches(wal.path)) and not wal.is_incomplete
     try:
-        core.recall(wal.records(), 0.0, newest=wal.newest(), whole=whole, is_incomplete=wal.is_incomplete)
+        core.recover(wal.records(), 0.0, newest=wal.newest_summary(), whole=whole, is_incomplete=wal.is_incomplete)
     except wire.UNPARSABLE as error:
-        raise Damaged(f"the WAL in {wal.path} is invalid: {error}") from error
-    store, kept = core.local.store, core.memoir.kept
+        raise WalDamaged(f"the WAL in {wal.path} is invalid: {error}") from error
+    store, kept = core.state.store, core.recovered.shards
     keys = {shard: len(store.tables[shard]) - sum(map(is_tombstone, store.tables[shard].values())) for shard in kept}
-    return Holdings(core.map, frozenset(core.memoir.formers), {shard: store.positions[shard] for shard in kept}, keys)
+    return ReplayedData(
+        core.map, frozenset(core.recovered.former_boots), {shard: store.positions[shard] for shard in kept}, keys
+    )
 
 
 def recover(directory: Path) -> list[str]:
@@ -183,8 +193,8 @@ def recover(directory: Path) -> list[str]:
 
 def _problem(directory: Path) -> str:
     try:
-        holdings(directory)
-    except Damaged as error:
+        replay(directory)
+    except WalDamaged as error:
         return str(error)
     return ""
 
@@ -194,15 +204,15 @@ def _restorable(directory: Path) -> Path | None:
     if not (asides := _set_asides(directory)):
         return None
     try:
-        present = holdings(directory)
-    except Damaged:
+        present = replay(directory)
+    except WalDamaged:
         return None
     if any(present.positions.values()):
         return None
     for aside in reversed(asides):
         try:
-            earlier = _replayed(Wal(aside, is_original=False, is_incomplete=True))
-        except Damaged:
+            earlier = _replay(WalReader(aside, is_original=False, is_incomplete=True))
+        except WalDamaged:
             continue
         if any(earlier.positions.values()) and present.map.cluster in (0, earlier.map.cluster):
             return aside

@@ -28,7 +28,7 @@ class NodeOptions(NamedTuple):
     """The path of the secret's file; "" if there is none. It is relative to the parent directory if it lies there."""
 
 
-def recorded(config: NodeConfig) -> str:
+def encode_options(config: NodeConfig) -> str:
     """Return the content of the file for a node with a data directory."""
     secret = os.path.abspath(config.secret) if config.secret else ""
     if secret and Path(secret).parent == Path(os.path.abspath(config.data_dir or "")).parent:

@@ -13,13 +13,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Final
 
-from zkv.core.node.storage.entries import Place
+from zkv.core.node.storage.entries import WalLocation
 from zkv.runtime.system import nonblocking_pipe, read_cached
 
 THREADS: Final = 4
 
 
-class Reader:
+class OverflowReader:
     """The values that one node has asked for."""
 
     def __init__(self, open_segment: Callable[[int], int]) -> None:
@@ -27,41 +27,41 @@ class Reader:
         self._open_segment = open_segment
         self._threads = ThreadPoolExecutor(THREADS, "log-read")
         self._done: deque[tuple[bytes, bytes | None]] = deque()
-        self.fd, self._bell = nonblocking_pipe()
+        self.fd, self._wakeup_fd = nonblocking_pipe()
         """Readable when a thread has read something."""
 
-    def ask(self, wanted: Iterable[tuple[bytes, Place]]) -> None:
+    def submit(self, wanted: Iterable[tuple[bytes, WalLocation]]) -> None:
         """Read these values, each with its name."""
-        for name, place in wanted:
-            content = self._read(place, read_cached)
+        for name, location in wanted:
+            content = self._read(location, read_cached)
             if content is not None:
                 self._done.append((name, content))
             else:
-                self._threads.submit(self._fetch, name, place)
+                self._threads.submit(self._fetch, name, location)
 
-    def _fetch(self, name: bytes, place: Place) -> None:
-        self._done.append((name, self._read(place, os.pread)))
+    def _fetch(self, name: bytes, location: WalLocation) -> None:
+        self._done.append((name, self._read(location, os.pread)))
         with suppress(BlockingIOError):  # the bell has rung already
-            os.write(self._bell, b"!")
+            os.write(self._wakeup_fd, b"!")
 
-    def _read(self, place: Place, read: Callable[[int, int, int], bytes]) -> bytes | None:
+    def _read(self, location: WalLocation, read: Callable[[int, int, int], bytes]) -> bytes | None:
         """The bytes at a place; None if they cannot be read, or not in this way."""
         try:
-            file = self._open_segment(place.segment)
+            file = self._open_segment(location.segment)
             try:
-                content = read(file, place.length, place.begin)
+                content = read(file, location.length, location.begin)
             finally:
                 os.close(file)
         except OSError:
             return None
-        return content if len(content) == place.length else None
+        return content if len(content) == location.length else None
 
     @property
-    def has_some(self) -> bool:
+    def has_results(self) -> bool:
         """Whether `take` has something."""
         return bool(self._done)
 
-    def take(self) -> list[tuple[bytes, bytes | None]]:
+    def take_results(self) -> list[tuple[bytes, bytes | None]]:
         """What was read since the last call: (name, value); None: it cannot be read."""
         with suppress(BlockingIOError):
             os.read(self.fd, 4096)
@@ -71,4 +71,4 @@ class Reader:
         """End the threads."""
         self._threads.shutdown(cancel_futures=True)
         os.close(self.fd)
-        os.close(self._bell)
+        os.close(self._wakeup_fd)

@@ -29,9 +29,9 @@ FORMAT: Final = 3
 SUFFIXES: Final = {2: ".log", 3: ".wal"}
 """Suffix of new segments, by format."""
 INCOMPLETE: Final = "incomplete"
-HEAD: Final = Struct("<II")
+RECORD_HEADER: Final = Struct("<II")
 """Length and checksum of a record."""
-BEFORE: Final = Struct("<QQ")
+SEGMENT_HEADER: Final = Struct("<QQ")
 """Start of a segment: number and size of its predecessor."""
 _EXTENT: Final = Struct("<QQQ")
 _CLOSED: Final = b"\x01"
@@ -40,14 +40,14 @@ _CHECKPOINT: Final = Struct("<cQQ")
 _CHECKPOINT_TAG: Final = b"\xc1"
 """MessagePack never uses this byte, so no notes start with it."""
 _SEGMENT_NAME: Final = re.compile(r"[0-9]{8}\.(log|wal)")
-_NOTES_START: Final = re.compile(rb"(?=[\x91-\x9f][\x92-\x9f]|\xdc..[\x92-\x9f])", re.DOTALL)
+_BODY_START: Final = re.compile(rb"(?=[\x91-\x9f][\x92-\x9f]|\xdc..[\x92-\x9f])", re.DOTALL)
 """Notes are a MessagePack array of short arrays."""
 
 Record = tuple[int, int, bytes]
 """Segment, offset of the body, and body."""
 
 
-class Damaged(ZkvError):
+class WalDamaged(ZkvError):
     """A part of the WAL is missing or unreadable."""
 
 
@@ -85,7 +85,7 @@ class Checkpoint(NamedTuple):
 
 def framed(body: bytes) -> bytes:
     """Return the record with this body."""
-    return HEAD.pack(len(body), zlib.crc32(body)) + body
+    return RECORD_HEADER.pack(len(body), zlib.crc32(body)) + body
 
 
 def segment_name(number: int, version: int = FORMAT) -> str:
@@ -153,7 +153,7 @@ def read_extent(directory: Path) -> Extent:
         content = (directory / "extent").read_bytes()
     except FileNotFoundError:
         return Extent()
-    body = content[HEAD.size : HEAD.size + _EXTENT.size]
+    body = content[RECORD_HEADER.size : RECORD_HEADER.size + _EXTENT.size]
     for mark in (b"", _CLOSED):  # the file is overwritten in place, so an earlier mark may follow the record
         if len(body) == _EXTENT.size and content.startswith(framed(body + mark)):
             return Extent(*_EXTENT.unpack(body))._replace(is_closed=bool(mark))
@@ -163,9 +163,11 @@ def read_extent(directory: Path) -> Extent:
 def _bodies(file: Path) -> Generator[tuple[int, bytes], None, int]:
     """Yield (offset, body) up to the first invalid record. Return the offset of that record, or the file's size."""
     with file.open("rb") as stream:
-        size, end = os.fstat(stream.fileno()).st_size, len(stream.read(BEFORE.size))
-        while (begin := end + HEAD.size) < size and len(head := stream.read(HEAD.size)) == HEAD.size:
-            length, checksum = HEAD.unpack(head)
+        size, end = os.fstat(stream.fileno()).st_size, len(stream.read(SEGMENT_HEADER.size))
+        while (begin := end + RECORD_HEADER.size) < size and len(
+            head := stream.read(RECORD_HEADER.size)
+        ) == RECORD_HEADER.size:
+            length, checksum = RECORD_HEADER.unpack(head)
             # No record is empty: the zeros that a power failure leaves would have a valid checksum.
             if not 0 < length <= size - begin or zlib.crc32(body := stream.read(length)) != checksum:
                 break
@@ -192,15 +194,15 @@ def read_segment(number: int, file: Path) -> Generator[Record, None, int]:
 
 def _readable_records(number: int, file: Path) -> Iterator[Record]:
     """Yield all valid notes of a segment, including those that follow an invalid record."""
-    content, at = file.read_bytes(), BEFORE.size
-    while (begin := at + HEAD.size) < len(content):
-        length, checksum = HEAD.unpack_from(content, at)
+    content, at = file.read_bytes(), SEGMENT_HEADER.size
+    while (begin := at + RECORD_HEADER.size) < len(content):
+        length, checksum = RECORD_HEADER.unpack_from(content, at)
         if 0 < length <= len(content) - begin and zlib.crc32(body := content[begin : begin + length]) == checksum:
             if not _is_checkpoint(body):
                 yield number, begin, body
             at = begin + length
-        elif candidate := _NOTES_START.search(content, begin + 1):
-            at = candidate.start() - HEAD.size
+        elif candidate := _BODY_START.search(content, begin + 1):
+            at = candidate.start() - RECORD_HEADER.size
         else:
             return
 
@@ -231,7 +233,7 @@ def _created_ns(file: Path) -> int:
     return 0
 
 
-class Wal:
+class WalReader:
     """The segments that a start would read. Raises OSError.
 
     `is_original`: a node wrote these very files, so that `extent` describes them. Then whatever is invalid beyond the
@@ -330,14 +332,18 @@ class Wal:
         if (number, end) < self.extent.end <= (number, size):
             return False
         with self.files[number].open("rb") as stream:
-            stream.seek(max(end, BEFORE.size))
+            stream.seek(max(end, SEGMENT_HEADER.size))
             rest = stream.read()
-        return len(rest) < HEAD.size or HEAD.unpack_from(rest)[0] > len(rest) - HEAD.size or not rest.strip(b"\0")
+        return (
+            len(rest) < RECORD_HEADER.size
+            or RECORD_HEADER.unpack_from(rest)[0] > len(rest) - RECORD_HEADER.size
+            or not rest.strip(b"\0")
+        )
 
     def _continues(self, number: int, size_before: int) -> bool:
         """Return whether a segment confirms the size of its predecessor, which may be cut between two records."""
         with self.files[number].open("rb") as stream:
-            return stream.read(BEFORE.size) == BEFORE.pack(number - 1, size_before)
+            return stream.read(SEGMENT_HEADER.size) == SEGMENT_HEADER.pack(number - 1, size_before)
 
     def _describe(self, number: int, end: int) -> str:
         if number not in self.files:
@@ -347,16 +353,16 @@ class Wal:
     def records(self) -> Iterator[Record]:
         """Yield all notes, oldest first. Raises Damaged, unless the WAL is marked as incomplete."""
         if self.gap:
-            raise Damaged(self.gap)
+            raise WalDamaged(self.gap)
         for number, size in self.sizes.items():
             if self.is_incomplete:
                 yield from _readable_records(number, self.files[number])
                 continue
             end = yield from read_segment(number, self.files[number])
             if end < size or (number + 1 in self.sizes and not self._continues(number + 1, size)):
-                raise Damaged(self._describe(number, end))
+                raise WalDamaged(self._describe(number, end))
 
-    def newest(self) -> tuple[int, bytes] | None:
+    def newest_summary(self) -> tuple[int, bytes] | None:
         """Return the last segment whose summary is valid, and that summary."""
         for number in reversed(self.sizes):
             for _, _, summary in read_segment(number, self.files[number]):

@@ -11,13 +11,13 @@ from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
-from zkv.core.manager.effects import Stored
-from zkv.core.manager.state.pages import Book
+from zkv.core.manager.effects import StoredState
+from zkv.core.manager.state.pages import StatePages
 from zkv.core.placement.initial import natural_order
 from zkv.errors import UsageError, ZkvError
 from zkv.runtime.manager.stores.sqlite import FILE_NAME, Sqlite
-from zkv.runtime.wal.node_directory import Holdings, Inspection, has_segments, holdings, inspect
-from zkv.runtime.wal.segments import Damaged
+from zkv.runtime.wal.node_directory import Inspection, ReplayedData, has_segments, inspect, replay
+from zkv.runtime.wal.segments import WalDamaged
 
 
 class NodeReport(NamedTuple):
@@ -25,7 +25,7 @@ class NodeReport(NamedTuple):
 
     path: Path
     files: Inspection
-    held: Holdings | None
+    held: ReplayedData | None
 
 
 class Coverage(NamedTuple):
@@ -68,8 +68,8 @@ def check_node(directory: Path) -> NodeReport:
     files = inspect(directory)
     if not files.problem:
         try:
-            return NodeReport(directory, files, holdings(directory))
-        except (Damaged, OSError) as error:
+            return NodeReport(directory, files, replay(directory))
+        except (WalDamaged, OSError) as error:
             files = files._replace(problem=str(error))
     return NodeReport(directory, files, None)
 
@@ -95,7 +95,7 @@ def coverage(nodes: Sequence[NodeReport], state_dir: Path) -> Coverage:
                 held.keys[number],
             )
             for held, is_marked in opened
-            if number in held.positions and (boots := held.formers.intersection(shard.replicas))
+            if number in held.positions and (boots := held.former_boots.intersection(shard.replicas))
         ]
         if not copies:
             missing.append(number)
@@ -104,18 +104,18 @@ def coverage(nodes: Sequence[NodeReport], state_dir: Path) -> Coverage:
         keys += count
         if not is_complete:
             incomplete.append(number)
-    holders = {boot for shard in newest.shards for boot in shard.replicas}
-    absent = {newest.name_of(boot) for boot in holders.difference(*(held.formers for held, _ in opened))}
+    replicas = {boot for shard in newest.shards for boot in shard.replicas}
+    absent = {newest.name_of(boot) for boot in replicas.difference(*(held.former_boots for held, _ in opened))}
     return Coverage(len(newest.shards), keys, incomplete, missing, sorted(absent, key=natural_order))
 
 
-def stored_state(state_dir: Path) -> Stored | None:
+def stored_state(state_dir: Path) -> StoredState | None:
     """Return the manager's state, or None if it is missing or damaged: a start then takes the nodes' map."""
     with tempfile.TemporaryDirectory(prefix="zkv-verify-") as scratch:
         try:
             for file in state_dir.glob(f"{FILE_NAME}*"):  # SQLite writes to the files that it opens
                 shutil.copyfile(file, Path(scratch, file.name))
-            with closing(Sqlite(scratch)) as register:
-                return Book(register.read()[1]).stored
+            with closing(Sqlite(scratch)) as store:
+                return StatePages(store.read()[1]).stored
         except (OSError, sqlite3.Error, ZkvError):
             return None

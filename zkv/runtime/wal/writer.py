@@ -1,4 +1,4 @@
-"""Writes a node's WAL: what `Node.take_notes` returns, so that the next start has the data.
+"""Writes a node's WAL: what `Node.take_wal_records` returns, so that the next start has the data.
 
 `zkv.runtime.wal.segments` defines the files. Each segment begins with a summary, so an older one is needed for its entries
 only, and `zkv.runtime.wal.compaction` can retire it. (An append-only log with its index in memory, as in Bitcask: Sheehy & Smith,
@@ -29,14 +29,14 @@ from zkv.runtime.system import boot_id, sync_file
 from zkv.runtime.wal import node_options
 from zkv.runtime.wal import segments as layout
 from zkv.runtime.wal.segments import (
-    BEFORE,
     FORMAT,
-    HEAD,
     INCOMPLETE,
+    RECORD_HEADER,
+    SEGMENT_HEADER,
     Checkpoint,
     Extent,
     Record,
-    Wal,
+    WalReader,
     framed,
     segment_name,
 )
@@ -58,7 +58,7 @@ RETIRED_BYTES: Final = 64 * SEGMENT_BYTES
 """They also take at most this much, or the size of the WAL if that is more."""
 
 
-class Log:
+class WalWriter:
     """The WAL of one node. Raises UsageError if the directory cannot be used."""
 
     def __init__(self, directory: str | Path, *, durability: str = "process", options: str = "") -> None:
@@ -76,7 +76,7 @@ class Log:
             self.is_copy = bool(words) and words[0] != inode
             """Whether this is a copy of the directory of earlier starts, which may still run."""
             is_original = words[:1] == [inode]
-            self._found = Wal(self.path, is_original=is_original)
+            self._existing = WalReader(self.path, is_original=is_original)
             self.is_full = self.free_bytes() < SPARE_BYTES
             """Whether writes have to be refused: the remaining space is for replication and compaction."""
         except OSError as error:
@@ -84,21 +84,21 @@ class Log:
             raise UsageError(
                 f"the data directory {directory} cannot be used: {_reason(error)}; name another one with --data-dir"
             ) from error
-        self.is_incomplete = self._found.is_incomplete
+        self.is_incomplete = self._existing.is_incomplete
         """Whether the directory is marked, so that no later start takes it for up to date (SAFETY 35)."""
         is_synced = words[1:2] == [machine] or words[2:] == ["disk"]
-        self.whole = not self._found.files or (
-            is_original and is_synced and bool(self._found.extent.last) and not self.is_incomplete
+        self.is_intact = not self._existing.files or (
+            is_original and is_synced and bool(self._existing.extent.last) and not self.is_incomplete
         )
         """Whether nothing is missing that earlier starts wrote: the machine has not stopped, or all was synced."""
-        self.segments = deque(self._found.sizes.items())
+        self.segments = deque(self._existing.sizes.items())
         """(number, bytes) of the finished segments that are needed, oldest first."""
         self.number = 0
         self._size = 0
         """The segment that is written, and its bytes."""
         self._roll_at = 0
         """At how many bytes it is finished: a summary may be long."""
-        self._created_ns = self._found.created_ns or time.time_ns()
+        self._created_ns = self._existing.created_ns or time.time_ns()
         self._extent = Extent()
         self._synced = 0, 0
         """(segment, bytes) up to which all is on the disk."""
@@ -108,7 +108,7 @@ class Log:
         """(number, bytes, when it may be deleted) of segments that are no longer needed, oldest first."""
         self._pinned: dict[int, int] | None = None
         """Segment -> descriptor for reading; None: no descriptors are kept."""
-        self._appended = self.kept = 0
+        self._appended = self.synced_appends = 0
         """How many notes were passed to `append`, and how many of them are on the disk."""
         self.failure: str | None = None
         """Why the WAL is not written at present."""
@@ -117,15 +117,15 @@ class Log:
         self._lacks_entries = False
         """Whether that rewrite is unfinished. Until then nothing counts as `kept`."""
         self._probe_s = 0.0
-        self._settling = threading.Lock()
+        self._files_lock = threading.Lock()
         """Held while files are checked, renamed or deleted."""
-        self._syncing = threading.Lock()
-        self._changing = threading.Lock()
+        self._sync_lock = threading.Lock()
+        self._segments_lock = threading.Lock()
         """Held while the list of segments changes."""
         self._is_closing = False
         self._wake = threading.Event()
         """Set to have the second thread sync now."""
-        self._syncer = threading.Thread(target=self._sync_regularly, name="log-sync", daemon=True)
+        self._syncer = threading.Thread(target=self._sync_loop, name="log-sync", daemon=True)
 
     def _take_lock(self) -> None:
         try:
@@ -143,7 +143,7 @@ class Log:
         self._lock = self._directory = -1
 
     def _identity(self) -> list[str]:
-        return [str(os.fstat(self._lock).st_ino), _machine_start(), self.durability]
+        return [str(os.fstat(self._lock).st_ino), _machine_boot_id(), self.durability]
 
     def _sign_lock(self) -> None:
         if not self.is_copy:
@@ -174,7 +174,7 @@ class Log:
         after `begin`, and costs nothing once it has succeeded. An I/O error sets `failure`."""
         if self.format == FORMAT or self.failure is not None:
             return
-        with self._settling, self._guarded():
+        with self._files_lock, self._catch_io_errors():
             self._move_aside(
                 [file for file in layout.all_segment_files(self.path) if file != self._file(int(file.stem))]
             )
@@ -209,24 +209,24 @@ class Log:
 
     def records(self) -> Iterator[Record]:
         """Yield the records that earlier starts have left, oldest first. Raises Damaged and OSError."""
-        return self._found.records()
+        return self._existing.records()
 
-    def newest(self) -> tuple[int, bytes] | None:
+    def newest_summary(self) -> tuple[int, bytes] | None:
         """Return the last of their segments whose summary is valid, and that summary."""
-        return self._found.newest()
+        return self._existing.newest_summary()
 
     def read(self, number: int) -> Generator[Record, None, int]:
         """Yield the records of a segment as far as they are valid. Return the number of valid bytes."""
         file = self._file(number)
-        return layout.read_segment(number, file if file.exists() else self._found.files.get(number, file))
+        return layout.read_segment(number, file if file.exists() else self._existing.files.get(number, file))
 
     def prefetch(self, number: int) -> threading.Thread:
         """Have a thread bring a segment into the page cache, so that `read` need not wait for the disk."""
 
         def fetch() -> None:
             with suppress(OSError), self._file(number).open("rb", buffering=0) as file:
-                piece = bytearray(SEGMENT_BYTES // 8)
-                while file.readinto(piece):
+                buffer = bytearray(SEGMENT_BYTES // 8)
+                while file.readinto(buffer):
                     pass
 
         thread = threading.Thread(target=fetch, name="log-prefetch", daemon=True)
@@ -247,7 +247,7 @@ class Log:
 
     def open_segment(self, number: int) -> int:
         """Return a new descriptor for reading a segment. May be called from any thread. Raises OSError."""
-        with self._changing:
+        with self._segments_lock:
             if self._pinned is not None and number in self._pinned:
                 return os.dup(self._pinned[number])
         return layout.open_segment(self.path, number)
@@ -258,7 +258,7 @@ class Log:
     def set_aside(self) -> Path:
         """Move all segments into a directory of their own, so that the node can start empty. Return that directory."""
         aside = layout.set_aside(self.path)
-        self._found = Wal(self.path, is_original=True)
+        self._existing = WalReader(self.path, is_original=True)
         self.segments.clear()
         self.is_incomplete, self._created_ns = False, time.time_ns()
         return aside
@@ -267,11 +267,11 @@ class Log:
 
     def begin(self, summary: bytes) -> None:
         """Begin to write, with this summary. Raises ZkvError."""
-        with self._guarded():
-            self._tidy()
+        with self._catch_io_errors():
+            self._clean_up()
             self._record_options()
             self._roll(summary)
-            self._settle()  # without it the next start would not know this one
+            self._sync_and_record()  # without it the next start would not know this one
             self._sign_lock()  # only now: the summary says what followed from a WAL that was not whole
         if self.failure is not None:
             raise ZkvError(f"the node cannot write to its data directory {self.path}: {self.failure}")
@@ -282,9 +282,9 @@ class Log:
         if self._options and not (file.exists() and file.read_bytes() == self._options.encode()):
             write_atomically(file, self._options)
 
-    def _tidy(self) -> None:
+    def _clean_up(self) -> None:
         """Make the files agree with what was read: cut off a torn end, and retire the segments that are not needed."""
-        found = self._found
+        found = self._existing
         if found.ends_early:
             logger.warning(
                 "%s is a copy that ends before its extent, as one that was taken during writes does", self.path
@@ -307,40 +307,42 @@ class Log:
                 if size > found.sizes[number]:
                     logger.info("%s was not finished: it is cut off at byte %d", file, found.sizes[number])
                     os.truncate(file, found.sizes[number])
-                if number >= found.extent.last or not self.whole:
+                if number >= found.extent.last or not self.is_intact:
                     sync_path(file)  # a killed process or a copy may have left it in the page cache
 
-    def append(self, notes: bytes, summary: Callable[[], bytes], *, is_awaited: bool = True) -> tuple[int, int] | None:
+    def append(
+        self, records: bytes, summary: Callable[[], bytes], *, is_awaited: bool = True
+    ) -> tuple[int, int] | None:
         """Write the notes of a turn, and return their place: (segment, begin). Return None if the WAL has failed.
 
         `summary` makes the beginning of another segment. `is_awaited`: frames that depend on the notes are sent next.
         """
-        place = self.number, self._size + HEAD.size
+        location = self.number, self._size + RECORD_HEADER.size
         if self.failure is None:
             try:
-                self._write(framed(notes))
+                self._write(framed(records))
             except OSError as error:
                 self.fail(_reason(error))
         self._appended += 1
         if is_awaited and self.durability == "disk" and self.failure is None:
-            with self._guarded():
+            with self._catch_io_errors():
                 self._sync()
         if self._size >= self._roll_at and self.failure is None:
             self.roll(summary())
-        return place if self.failure is None else None
+        return location if self.failure is None else None
 
-    def hurry(self) -> None:
+    def request_sync(self) -> None:
         """Have the second thread sync now."""
         self._wake.set()
 
     def roll(self, summary: bytes) -> None:
         """Begin another segment. An I/O error sets `failure`."""
-        with self._guarded():
+        with self._catch_io_errors():
             self._roll(summary)
 
     def _roll(self, summary: bytes) -> None:
         file = self._file(self.number + 1)
-        start = BEFORE.pack(self.number, self._size) + self._checkpoint() + framed(summary)
+        start = SEGMENT_HEADER.pack(self.number, self._size) + self._checkpoint() + framed(summary)
         fd = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC, 0o600)
         try:
             _write_all(fd, start)
@@ -348,7 +350,7 @@ class Log:
             _close(fd)
             file.unlink()
             raise
-        with self._changing:
+        with self._segments_lock:
             if self._fd >= 0:
                 self.segments.append((self.number, self._size))
                 self._unsynced.append(self._fd)
@@ -369,7 +371,7 @@ class Log:
         the next sync, or with `keep` after `RETIRED_S`. An I/O error sets `failure`."""
         if self.failure is not None:
             return
-        with self._changing, self._guarded():
+        with self._segments_lock, self._catch_io_errors():
             while self.segments and self.segments[0][0] < before:
                 number, size = self.segments.popleft()
                 self._retired.append((number, size, time.monotonic() + RETIRED_S * keep))
@@ -384,12 +386,12 @@ class Log:
 
     def _sync(self) -> None:
         """Return when all that was written before is on the disk. Raises OSError."""
-        with self._syncing:
-            with self._changing:
+        with self._sync_lock:
+            with self._segments_lock:
                 appended = self._appended
                 finished, self._unsynced = self._unsynced, []
                 fd, upto = self._fd, (self.number, self._size)
-            with self._guarded():
+            with self._catch_io_errors():
                 try:
                     for former in finished:
                         sync_file(former, data_only=True)
@@ -406,11 +408,11 @@ class Log:
                 raise OSError(errno.EIO, self.failure)
             self._synced = upto
             if not self._lacks_entries:
-                self.kept = appended
+                self.synced_appends = appended
 
-    def _settle(self, *, is_closed: bool = False) -> None:
+    def _sync_and_record(self, *, is_closed: bool = False) -> None:
         """Sync, record the extent, and then delete the retired segments that are due. Raises OSError."""
-        with self._changing:
+        with self._segments_lock:
             first = self.segments[0][0] if self.segments else self.number
         self._sync()
         before, extent = self._extent, Extent(first, *self._synced, is_closed)
@@ -430,7 +432,7 @@ class Log:
         self._delete_retired()
 
     def _delete_retired(self, *, everything: bool = False) -> None:
-        with self._changing:
+        with self._segments_lock:
             retired = [one for one in self._retired if one[0] < self._extent.first]
             most_bytes = max(RETIRED_BYTES, self.size())
         kept_bytes = sum(size for _, size, _ in retired)
@@ -440,12 +442,12 @@ class Log:
             if everything or kept_bytes > most_bytes or time.monotonic() >= until_s:
                 self._file(number).unlink(missing_ok=True)
                 kept_bytes -= size
-                with self._changing:
+                with self._segments_lock:
                     self._retired.remove(one)
 
     def _check_files(self) -> None:
         """Raise OSError if a file of the WAL was deleted, replaced or truncated, or the disk became read-only."""
-        with self._changing:
+        with self._segments_lock:
             needed = [(self.number, self._size), *self.segments]
             written = os.fstat(self._fd)
         if os.statvfs(self._lock).f_flag & os.ST_RDONLY:
@@ -460,25 +462,25 @@ class Log:
 
     def check(self) -> None:
         """Check the files and sync now, as the second thread does every second. Trouble sets `failure`."""
-        with self._settling, self._guarded():
+        with self._files_lock, self._catch_io_errors():
             if self.failure is None:
                 self._check_files()
-                self._settle()
+                self._sync_and_record()
 
     def _holds_lock(self) -> bool:
         return _is_same(os.fstat(self._lock), self.path / "lock")
 
-    def _sync_regularly(self) -> None:
+    def _sync_loop(self) -> None:
         """The work of the second thread."""
         while True:
             self._wake.wait(SYNC_S)
             self._wake.clear()
             if self._is_closing:
                 return
-            with self._settling, self._guarded():
+            with self._files_lock, self._catch_io_errors():
                 if self.failure is None:
                     self._check_files()
-                    self._settle()
+                    self._sync_and_record()
                 elif self._holds_lock():
                     self._delete_retired(everything=True)
                 self.is_full = self.free_bytes() < SPARE_BYTES
@@ -490,7 +492,7 @@ class Log:
         self.failure = self.failure or reason
 
     @contextmanager
-    def _guarded(self) -> Iterator[None]:
+    def _catch_io_errors(self) -> Iterator[None]:
         try:
             yield
         except OSError as error:
@@ -509,14 +511,14 @@ class Log:
     def mark_complete(self) -> None:
         """Remove that mark. An I/O error sets `failure`."""
         self.is_incomplete = False
-        with self._guarded():
+        with self._catch_io_errors():
             (self.path / INCOMPLETE).unlink(missing_ok=True)
             sync_path(self.path)
 
     def start_rewrite(self, summary: bytes, needed_bytes: int) -> None:
         """Begin a segment from which on all entries will be written again, and clear `failure`. The older segments stay
         until `finish_rewrite`. Raises OSError or UsageError if the directory still cannot be written."""
-        with self._settling, self._syncing:
+        with self._files_lock, self._sync_lock:
             if not self._holds_lock():
                 self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
                 if layout.all_segment_files(self.path) and not _is_same(os.fstat(self._directory), self.path):
@@ -530,7 +532,7 @@ class Log:
             write_atomically(self.path / "format", layout.format_line(self.format))
             self._record_options()
             self._sign_lock()
-            with self._changing:
+            with self._segments_lock:
                 if self._fd >= 0:
                     self.segments.append((self.number, self._size))
                 _close(self._fd, *self._unsynced)
@@ -543,8 +545,8 @@ class Log:
             self._roll(summary)
             self._rewritten_from, self._lacks_entries = self.number, True
             self._extent, self.failure = Extent(), None
-        with self._settling, self._guarded():
-            self._settle()
+        with self._files_lock, self._catch_io_errors():
+            self._sync_and_record()
 
     def finish_rewrite(self) -> None:
         """Declare that all entries have been written again. `is_rewritten` becomes true when they are on the disk."""
@@ -567,9 +569,9 @@ class Log:
         if self._syncer.ident is not None:
             self._syncer.join()
             if self.failure is None:
-                with self._guarded():
+                with self._catch_io_errors():
                     self._check_files()
-                    self._settle(is_closed=self.format == FORMAT)
+                    self._sync_and_record(is_closed=self.format == FORMAT)
             if self.failure is not None:
                 logger.error("the WAL in %s is not up to date: %s", self.path, self.failure)
         _close(self._fd, *self._unsynced, *(self._pinned or {}).values())
@@ -608,6 +610,6 @@ def _reason(error: OSError) -> str:
     return error.strerror or str(error)
 
 
-def _machine_start() -> str:
+def _machine_boot_id() -> str:
     """Identifies the time since this machine was started; where the system does not say it, nothing is certain."""
     return boot_id() or f"unknown-{time.time_ns()}"

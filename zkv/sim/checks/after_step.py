@@ -12,103 +12,103 @@ from zkv.core.client.links import CLOCK_DRIFT
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import Ack, Filled, ReadReturn, read
-from zkv.linearizability import OFF_MS, Violation
-from zkv.sim.checks.in_step import Witness
+from zkv.linearizability import CLOCK_SKEW_MS, Violation
+from zkv.sim.checks.in_step import CheckedNode
 from zkv.sim.processes import ClientProcess, ManagerProcess, NodeProcess
 
 if TYPE_CHECKING:
     from zkv.core.protocol.messages import WritesPart
-    from zkv.sim.cluster import World
+    from zkv.sim.cluster import SimCluster
 
-LEASES: Final = frozenset((wire.GRANT, wire.READ_GRANT))
-HELD_MS: Final = 3000.0
+GRANT_KINDS: Final = frozenset((wire.GRANT, wire.READ_GRANT))
+MAX_HOLD_MS: Final = 3000.0
 """How long a cut may hold frames back."""
-AHEAD_MS: Final = 50
+MAX_AHEAD_MS: Final = 50
 """Clocks of different rates may be so far apart after a few seconds."""
 
 
-class Eyes:
+class StepChecker:
     """Looks at the nodes of a run."""
 
-    def __init__(self, world: World) -> None:
-        self._world = world
-        self._rights, self._truth, self._answers = world.rights, world.truth, world.answers
+    def __init__(self, sim: SimCluster) -> None:
+        self._sim = sim
+        self._leases, self._commits, self._replies = sim.lease_checker, sim.commit_checker, sim.reply_checker
 
-    def overhear(self, process: NodeProcess, address: int | bytes, frame: bytes) -> None:
+    def check_frame(self, process: NodeProcess, address: int | bytes, frame: bytes) -> None:
         """Check a frame that a node sends, before it is delivered."""
         kind = frame[3]
         if isinstance(address, bytes):
-            if kind in LEASES:
-                holder = self._world.processes[address.decode()]
+            if kind in GRANT_KINDS:
+                holder = self._sim.processes[address.decode()]
                 assert isinstance(holder, NodeProcess)
-                self._rights.sent(process.boot, holder.boot, frame, self._world.clockwork.now_ms)
+                self._leases.record_grant(process.boot, holder.boot, frame, self._sim.clock.now_ms)
             elif kind == wire.READ_RETURN:
-                self._rights.returned(process.boot, *read(ReadReturn, frame))
+                self._leases.record_return(process.boot, *read(ReadReturn, frame))
             elif kind == wire.ACK:
                 self._check_acknowledged(process, address.decode(), frame)
             elif kind == wire.REPLY:
-                self._answers.answered(address, frame, process.core)
+                self._replies.check_reply(address, frame, process.core)
         elif kind == wire.FILLED:
-            self._truth.reported(*read(Filled, frame), self._world.map.shards)
+            self._commits.check_backfill_report(*read(Filled, frame), self._sim.map.shards)
         elif kind == wire.BATCH:
-            assert isinstance(process.core, Witness)
-            process.core.check_vouched(frame)
+            assert isinstance(process.core, CheckedNode)
+            process.core.check_batch_header(frame)
 
-    def look(self, process: NodeProcess, applied: list[WritesPart]) -> None:
+    def check_node(self, process: NodeProcess, applied: list[WritesPart]) -> None:
         """Check a node after a turn in which it has applied `applied`."""
-        self._look_at_changes(process, applied)
-        self._check_one_server(process)
-        self._answers.check_shown()
+        self._check_changes(process, applied)
+        self._check_single_primary(process)
+        self._replies.check_shown()
         for part in applied:
-            self._truth.believed(process.core, part)
+            self._commits.check_applied_hidden(process.core, part)
 
-    def _look_at_changes(self, process: NodeProcess, applied: list[WritesPart]) -> None:
+    def _check_changes(self, process: NodeProcess, applied: list[WritesPart]) -> None:
         """Check the leases, shards and commits that are new since the last turn."""
-        core, now_ms = process.core, self._world.clockwork.now_ms
-        assert isinstance(core, Witness)
+        core, now_ms = process.core, self._sim.clock.now_ms
+        assert isinstance(core, CheckedNode)
         primary, activated = core.primary, core.takeovers.activated
         if primary.covered_until_ms != process.seen_leases_ms:
             process.seen_leases_ms = primary.covered_until_ms
-            self._rights.check_beliefs(process)
-        if core.joined:
-            joined, core.joined = core.joined, []
+            self._leases.check_leases(process)
+        if core.joined_shards:
+            joined, core.joined_shards = core.joined_shards, []
             for shard in joined:
-                self._rights.joined(process, shard)
+                self._leases.check_new_replica(process, shard)
         if core.takeovers.running or process.seen_takeovers:
             running = list(core.takeovers.running.values())
             for takeover in running:
                 if takeover.wait and takeover not in process.seen_takeovers:
-                    self._rights.begun(process, takeover, now_ms)
+                    self._leases.check_takeover(process, takeover, now_ms)
             process.seen_takeovers = running
         if activated != process.seen_active:
             for shard, epoch in activated.items():
                 if process.seen_active.get(shard) != epoch and shard in primary.active:
-                    core.check_reign(shard)
+                    core.check_primary_term(shard)
                     self._check_time(process)
-                    self._truth.activated(process, shard)
-                    self._rights.activated(process, shard, now_ms)
+                    self._commits.check_activation(process, shard)
+                    self._leases.check_activation(process, shard, now_ms)
             process.seen_active = dict(activated)
         if primary.active != process.served:
-            self._truth.left(process.boot, process.served - primary.active, applied)
+            self._commits.record_demotion(process.boot, process.served - primary.active, applied)
             process.served = set(primary.active)
         if primary.active:
-            self._rights.look(process, now_ms)
-            self._truth.look(core, self._world.map.shards)
-        if core.fills.running:
-            self._truth.look_at_fills(core)
+            self._leases.record_new_learners(process, now_ms)
+            self._commits.record_commits(core, self._sim.map.shards)
+        if core.backfills.running:
+            self._commits.check_backfills(core)
         if primary.fenced:
-            self._truth.fenced(core)
+            self._commits.check_fenced(core)
         if core.read_leases._held:
-            self._rights.check_reads(process, now_ms)
+            self._leases.check_reads(process, now_ms)
 
     def _check_time(self, process: NodeProcess) -> None:
         """Check that nodes roughly agree on cluster time, or keys live too long or too short (SAFETY 28)."""
-        cluster_ms, cluster = process.core.local.cluster_ms, process.core.map.cluster
+        cluster_ms, cluster = process.core.state.cluster_ms, process.core.map.cluster
         # A cut may have delayed the first answer, or the heartbeats from which a new manager learns the time.
-        most_ms = OFF_MS + HELD_MS
-        for other in self._world.nodes.values():
+        most_ms = CLOCK_SKEW_MS + MAX_HOLD_MS
+        for other in self._sim.nodes.values():
             belongs = other.alive and not other.paused and other.core.map.cluster == cluster
-            theirs_ms = other.core.local.clock.at(other.now_ms()) if belongs else 0
+            theirs_ms = other.core.state.clock.at(other.now_ms()) if belongs else 0
             if theirs_ms and cluster_ms and abs(theirs_ms - cluster_ms) > most_ms:
                 raise Violation(f"cluster time is {cluster_ms} at {process.pid}, and {theirs_ms} at {other.pid}")
 
@@ -116,16 +116,16 @@ class Eyes:
         """Check that a client expects no answer of the dead: it would look for them again and again. Check its
         estimates of nodes' clocks: a right one is not given up for a worse one (SAFETY 26)."""
         core = process.core
-        if core.presence.owing and (dead := core.presence.owing.keys() - core.map.living - {MANAGER}):
+        if core.pending_peers.awaited and (dead := core.pending_peers.awaited.keys() - core.map.living - {MANAGER}):
             raise Violation(f"{process.pid} waits for an answer of the dead: {dead}")
-        for boot, link in process.former.common.links.items():
+        for boot, link in process.stepped_core.state.links.items():
             known = process.seen_clocks.get(link)
             if link.offset_ms is None or known == (link.clock_ms, link.offset_ms):
                 continue
             process.seen_clocks[link] = link.clock_ms, link.offset_ms
             if known is None:
                 continue
-            true_ms = self._world.by_boot[boot].now_ms() - process.now_ms()
+            true_ms = self._sim.by_boot[boot].now_ms() - process.now_ms()
             if known[1] >= true_ms and link.offset_ms > known[1] + CLOCK_DRIFT * (link.clock_ms - known[0]) + 1.0:
                 was_ms, is_ms = (round(offset_ms - true_ms, 1) for offset_ms in (known[1], link.offset_ms))
                 raise Violation(f"{process.pid} was wrong about a node's clock by {was_ms} ms, and now by {is_ms} ms")
@@ -139,39 +139,39 @@ class Eyes:
         process.knows_time = True
         if clock._first_heard_ms is None:
             return  # no member knew it, and it begins anew
-        members = [node for node in self._world.by_boot.values() if node.core.map.cluster == cluster]
-        known_ms = [ms for node in members if (ms := node.core.local.clock.at(node.now_ms()))]
-        settings = self._world.settings
+        members = [node for node in self._sim.by_boot.values() if node.core.map.cluster == cluster]
+        known_ms = [ms for node in members if (ms := node.core.state.clock.at(node.now_ms()))]
+        settings = self._sim.settings
         stopped_ms = max(0.0, process.now_ms() - clock._first_heard_ms - settings.dead_ms)  # its clock drifts meanwhile
-        if known_ms and clock.at(process.now_ms()) > max(known_ms) + AHEAD_MS + settings.drift_margin * stopped_ms:
+        if known_ms and clock.at(process.now_ms()) > max(known_ms) + MAX_AHEAD_MS + settings.drift_margin * stopped_ms:
             raise Violation(f"a manager begins with {clock.at(process.now_ms())}, its members are at {max(known_ms)}")
 
     def _check_acknowledged(self, process: NodeProcess, sender: str, frame: bytes) -> None:
         """Check that each acknowledgement names all that was refused, or it would cover that (SAFETY 6)."""
-        whose = self._world.processes[sender]
-        stream = process.core.local.incoming.get(whose.boot) if isinstance(whose, NodeProcess) else None
+        peer = self._sim.processes[sender]
+        stream = process.core.state.incoming.get(peer.boot) if isinstance(peer, NodeProcess) else None
         if stream is not None and stream.refused:
             named = {shard for shard, _, _ in read(Ack, frame).refusals}
             if not named.issuperset(stream.refused):
                 raise Violation(f"{process.pid} acknowledges what it has refused: {stream.refused}, not {named}")
 
-    def _check_one_server(self, process: NodeProcess) -> None:
+    def _check_single_primary(self, process: NodeProcess) -> None:
         """Check that at most one node serves a shard at any instant."""
         primary = process.core.primary
         if not primary.active:
             return
-        process.core.local.now_ms = process.now_ms()
-        for other in self._world.nodes.values():
+        process.core.state.now_ms = process.now_ms()
+        for other in self._sim.nodes.values():
             if other is process or not other.alive or not other.core.primary.active:
                 continue
             both = primary.active & other.core.primary.active
             if not both:
                 continue
-            former_ms, other.core.local.now_ms = other.core.local.now_ms, other.now_ms()
+            former_ms, other.core.state.now_ms = other.core.state.now_ms, other.now_ms()
             for shard in sorted(both):
                 if primary.covers((shard,)) and other.core.primary.covers((shard,)):
                     raise Violation(f"{process.pid} and {other.pid} both serve shard {shard}")
-            other.core.local.now_ms = former_ms
+            other.core.state.now_ms = former_ms
 
 
-__all__ = ["Eyes"]
+__all__ = ["StepChecker"]

@@ -17,11 +17,11 @@ from zkv.linearizability import Violation
 if TYPE_CHECKING:
     from zkv.core.client.calls import Call
     from zkv.core.node.node import Node
-    from zkv.sim.checks.committed_state import Truth
-    from zkv.sim.checks.in_step import WatchedClient
+    from zkv.sim.checks.committed_state import CommitChecker
+    from zkv.sim.checks.in_step import CheckedClient
 
 
-class Question(NamedTuple):
+class SeenRequest(NamedTuple):
     """A request to a node."""
 
     client: int
@@ -31,85 +31,85 @@ class Question(NamedTuple):
     shards: Sequence[int]
     cluster_ms: int
     """Cluster time of its arrival."""
-    is_survey: bool
+    is_multi_shard_scan: bool
     writes: bool
     """False also for the retry of a pipeline that has only reads left."""
     ordered: Sequence[Any]
     """The keys, if the operations have an order; else empty."""
 
 
-class Answers:
+class ReplyChecker:
     """The requests of one run."""
 
-    def __init__(self, truth: Truth) -> None:
-        self._truth = truth
-        self._questions: dict[tuple[Any, int, int], Question] = {}
+    def __init__(self, commits: CommitChecker) -> None:
+        self._commits = commits
+        self._requests: dict[tuple[Any, int, int], SeenRequest] = {}
         """(route, request, try) -> the request."""
         self._shown: list[tuple[int, int]] = []
         """(shard, version) of what was shown to readers in this turn."""
 
-    def asked(self, route: Any, core: Node, client: int, request: Request) -> None:
+    def record_request(self, route: Any, core: Node, client: int, request: Request) -> None:
         """Note a request to a node."""
         number, attempt, batch, _, _, op, indices, of, keys, *_ = request
         places = range(len(of)) if indices is None else indices
         if batch:
-            self._truth.tries[client, batch].add(attempt)
-        shows = op not in operations.OF_SHARDS
+            self._commits.attempts[client, batch].add(attempt)
+        shows = op not in operations.SHARD_READS
         # If the network delivers a request twice, the answer may belong to the first copy.
-        earlier = self._questions.get((route, number, attempt))
-        cluster_ms = core.local.cluster_ms if earlier is None else earlier.cluster_ms
-        self._questions[route, number, attempt] = Question(
+        earlier = self._requests.get((route, number, attempt))
+        cluster_ms = core.state.cluster_ms if earlier is None else earlier.cluster_ms
+        self._requests[route, number, attempt] = SeenRequest(
             client,
             batch,
             places,
             of if shows else (),
             cluster_ms,
-            is_survey=op == operations.SURVEY,
+            is_multi_shard_scan=op == operations.SURVEY,
             writes=not operations.WRITES.isdisjoint(op if isinstance(op, bytes) else (op,)),
             ordered=keys if isinstance(op, bytes) else (),
         )
 
-    def answered(self, route: Any, frame: bytes, core: Node) -> None:
+    def check_reply(self, route: Any, frame: bytes, core: Node) -> None:
         """Check a reply that leaves a node. It must not deny what the try has done (SAFETY 18, 25), show an entry that
         had expired (28), or acknowledge a write for which there are too few copies (27)."""
         number, attempt, _, statuses, versions, values = read(Reply, frame)
-        question = self._questions.get((route, number, attempt))
-        if question is None:
+        request = self._requests.get((route, number, attempt))
+        if request is None:
             return
-        client, batch, places = question[:3]
-        session = core.local.sessions.find(client)
+        client, batch, places = request[:3]
+        session = core.state.sessions.find(client)
         if batch and session is not None and batch < session.watermark:
             return  # a late duplicate: no client waits for it
         for place, status in zip(places, statuses or (), strict=False):
             if not batch or status not in wire.DEFINITE:
                 continue
-            self._truth.refused[client, batch, place].add(attempt)
-            if self._truth.made_by.get((client, batch, place), frozenset()) == {attempt}:
+            self._commits.refused[client, batch, place].add(attempt)
+            if self._commits.made_by.get((client, batch, place), frozenset()) == {attempt}:
                 what = f"what try {attempt} of {batch}.{place} has done"
                 raise Violation(f"{core.name} denies with status {status} {what}")
-        if question.is_survey:
+        if request.is_multi_shard_scan:
             for keys, packed, *_ in values or ():
                 of = shards_of(keys, len(core.map.shards)) if packed else ()
                 self._shown += zip(of, wire.unpack_u64(packed or b""), strict=True)
-        all_ok = statuses or bytes(len(question.shards))
+        all_ok = statuses or bytes(len(request.shards))
         reached: dict[Any, int] = {}
-        for key, status, version in zip(question.ordered, all_ok, versions, strict=False):
+        for key, status, version in zip(request.ordered, all_ok, versions, strict=False):
             if status in (wire.OK, wire.UNMET) and version:
                 if version < reached.get(key, 0):
                     raise Violation(f"{core.name} answers operations of one call as if in another order: {versions}")
                 reached[key] = version
-        asked_ms = min(question.cluster_ms, core.local.cluster_ms)  # the node may have corrected its clock since
+        asked_ms = min(request.cluster_ms, core.state.cluster_ms)  # the node may have corrected its clock since
         same_map = wire.decode_header(frame).map_version == core.map.version
-        for shard, status, version in zip(question.shards, all_ok, versions, strict=False):
-            fact = self._truth.facts[shard].get(version)
-            if fact is None or status not in (wire.OK, wire.UNMET):
+        for shard, status, version in zip(request.shards, all_ok, versions, strict=False):
+            write = self._commits.writes[shard].get(version)
+            if write is None or status not in (wire.OK, wire.UNMET):
                 continue
             # (A retry may be told what an earlier try saw.)
-            if 0 < fact.expires_ms <= asked_ms and (not batch or (status == wire.UNMET and attempt == 1)):
-                raise Violation(f"{core.name} shows {fact}, which had expired when it was asked")
+            if 0 < write.expires_ms <= asked_ms and (not batch or (status == wire.UNMET and attempt == 1)):
+                raise Violation(f"{core.name} shows {write}, which had expired when it was asked")
             if status == wire.UNMET:
                 continue
-            if question.writes and same_map and len(core.map.shards[shard].replicas) < core.local.settings.min_in_sync:
+            if request.writes and same_map and len(core.map.shards[shard].replicas) < core.state.settings.min_in_sync:
                 raise Violation(f"{core.name} acknowledges a write of shard {shard}, which has too few copies")
             if not batch:
                 self._shown.append((shard, version))
@@ -118,17 +118,17 @@ class Answers:
         """At the end of a turn, check that all it has shown to readers is committed (SAFETY 8, 14)."""
         shown, self._shown = self._shown, []
         for shard, version in shown:
-            self._truth.check_committed(shard, version)
+            self._commits.check_committed(shard, version)
 
-    def ended(self, core: WatchedClient, call: Call, statuses: Sequence[int]) -> None:
+    def check_finished_call(self, core: CheckedClient, call: Call, statuses: Sequence[int]) -> None:
         """Check a call that has ended: a write that it reports as failed was not done, and never will be
         (SAFETY 24, 25)."""
         unmet = {place for place, status in enumerate(statuses) if status in wire.FAILED and place not in call.failures}
         unmet.update(place for place, failure in call.failures.items() if not failure.unknown)
         for batch in call.batches if unmet else ():
-            for index, place in enumerate(batch.places if batch.number else ()):
-                if place in unmet and core.routing.owners[batch][index] is call:
-                    self._truth.deny(batch.shards[index], (core.client, batch.number, index))
+            for index, place in enumerate(batch.positions if batch.number else ()):
+                if place in unmet and core.router.owners[batch][index] is call:
+                    self._commits.record_failed_write(batch.shards[index], (core.client, batch.number, index))
 
 
-__all__ = ["Answers"]
+__all__ = ["ReplyChecker"]

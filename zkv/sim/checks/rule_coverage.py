@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-SITUATIONS: Final[dict[int, tuple[str, ...]]] = {
+RULE_COUNTERS: Final[dict[int, tuple[str, ...]]] = {
     1: ("takeovers", "fills reported"),
     2: ("node restarts",),
     3: ("fenced batches",),
@@ -51,9 +51,9 @@ SITUATIONS: Final[dict[int, tuple[str, ...]]] = {
     39: ("leaders deposed", "changes of former leaders refused"),
     40: ("swaps done without an answer",),
 }
-"""Number of the rule -> its situations, as `World.fired` names them."""
+"""Number of the rule -> its situations, as `World.counters` names them."""
 
 
-def exercised(fired: Mapping[str, int]) -> list[int]:
+def exercised_rules(counters: Mapping[str, int]) -> list[int]:
     """The rules whose situations all arose."""
-    return [rule for rule, situations in SITUATIONS.items() if all(fired.get(one) for one in situations)]
+    return [rule for rule, names in RULE_COUNTERS.items() if all(counters.get(one) for one in names)]

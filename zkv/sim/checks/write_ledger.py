@@ -18,7 +18,7 @@ from zkv.core.protocol.messages import WritesPart
 from zkv.linearizability import MANAGER, OK, History, Violation
 
 
-class Row(NamedTuple):
+class LedgerRow(NamedTuple):
     """What one version did to a key."""
 
     key: str
@@ -30,7 +30,7 @@ class Row(NamedTuple):
 
 
 @dataclass
-class Picture:
+class DumpedShard:
     """A shard as a dump shows it."""
 
     shard: int
@@ -49,30 +49,30 @@ class Picture:
         return f"picture of shard {self.shard} at {self.position}, {span}, {len(self.rows)} entries"
 
 
-class Ledger:
+class WriteLedger:
     """All writes of one run."""
 
     def __init__(self) -> None:
-        self.rows: defaultdict[int, dict[int, Row]] = defaultdict(dict)
+        self.rows: defaultdict[int, dict[int, LedgerRow]] = defaultdict(dict)
         """Shard -> version -> what it did."""
-        self._births: defaultdict[int, list[tuple[int, float]]] = defaultdict(list)
+        self._resets: defaultdict[int, list[tuple[int, float]]] = defaultdict(list)
         """Shard -> (a version below all later ones, time) of each reset."""
 
-    def note(self, part: WritesPart, now_ms: float) -> None:
+    def record_applied(self, part: WritesPart, now_ms: float) -> None:
         """Note what a node has applied. Raises `Violation` if another node has something else under a version."""
         expiries = part.expiries or [0] * len(part.keys)
         columns = (part.shards, part.versions, part.keys, part.values, expiries)
         for shard, version, key, value, expires_ms in zip(*columns, strict=True):
-            row = Row(key, value, expires_ms, now_ms)
+            row = LedgerRow(key, value, expires_ms, now_ms)
             known = self.rows[shard].setdefault(version, row)
             if known[:3] != row[:3]:
                 raise Violation(f"version {version} of shard {shard} is {known} at one node and {row} at another")
 
     def reset(self, shard: int, version: int, now_ms: float) -> None:
         """Note that a shard was created anew, empty. `version` is below all later ones."""
-        self._births[shard].append((version, now_ms))
+        self._resets[shard].append((version, now_ms))
 
-    def check(self, pictures: list[Picture], history: History, shard_of: Callable[[str], int]) -> None:
+    def check(self, snapshots: list[DumpedShard], history: History, shard_of: Callable[[str], int]) -> None:
         """Raise `Violation` unless each picture shows every key as the newest commit up to its position left it."""
         certain: dict[int, dict[int, float]] = defaultdict(dict)
         """Shard -> version -> when a client was first told of it: it is committed."""
@@ -81,36 +81,36 @@ class Ledger:
             for one in operations:
                 if one.outcome == OK and one.version and one.client != MANAGER:
                     known[one.version] = min(one.end_ms, known.get(one.version, one.end_ms))
-        for picture in pictures:
-            self._check(picture, certain[picture.shard])
+        for snapshot in snapshots:
+            self._check(snapshot, certain[snapshot.shard])
 
-    def _check(self, picture: Picture, certain: dict[int, float]) -> None:
-        shard, position = picture.shard, picture.position
-        births = self._births[shard]
+    def _check(self, snapshot: DumpedShard, certain: dict[int, float]) -> None:
+        shard, position = snapshot.shard, snapshot.position
+        resets = self._resets[shard]
         # At position 0 the picture may be of a shard that was created anew meanwhile, and has no writes yet.
-        lives_by_ms = picture.began_ms if position else picture.ended_ms
-        born = max((one for one, when_ms in births if one <= position or when_ms <= lives_by_ms), default=0)
-        newest = max((version for version, told_ms in certain.items() if told_ms < picture.began_ms), default=0)
+        lives_by_ms = snapshot.began_ms if position else snapshot.ended_ms
+        born = max((one for one, when_ms in resets if one <= position or when_ms <= lives_by_ms), default=0)
+        newest = max((version for version, acked_ms in certain.items() if acked_ms < snapshot.began_ms), default=0)
         if newest > max(position, born):
-            raise Violation(f"a dump shows a moment of long ago: {newest} was known before it began: {picture}")
-        by_key: dict[str, dict[int, Row]] = defaultdict(dict)
+            raise Violation(f"a dump shows a moment of long ago: {newest} was known before it began: {snapshot}")
+        by_key: dict[str, dict[int, LedgerRow]] = defaultdict(dict)
         for version in sorted(self.rows[shard], reverse=True):
             if born < version <= position:
                 row = self.rows[shard][version]
                 by_key[row.key][version] = row
-        for key, (version, value, expires_ms) in picture.rows.items():
+        for key, (version, value, expires_ms) in snapshot.rows.items():
             made = by_key[key].get(version)
             if made is None or made[:3] != (key, value, expires_ms):
-                raise Violation(f"a dump shows {value!r} under {key}, {version}, but it is {made}: {picture}")
+                raise Violation(f"a dump shows {value!r} under {key}, {version}, but it is {made}: {snapshot}")
         for key, rows in by_key.items():
-            shown = picture.rows[key][0] if key in picture.rows else 0
+            shown = snapshot.rows[key][0] if key in snapshot.rows else 0
             for version, row in rows.items():
                 if version <= shown or (not shown and row.value is None):
                     break
-                if not shown and 0 < row.expires_ms <= picture.cluster_ms:
+                if not shown and 0 < row.expires_ms <= snapshot.cluster_ms:
                     break
                 if version in certain or wire.epoch_of(version) == wire.epoch_of(position):
-                    raise Violation(f"a dump lacks {row} of version {version}, and shows {shown}: {picture}")
+                    raise Violation(f"a dump lacks {row} of version {version}, and shows {shown}: {snapshot}")
 
 
-__all__ = ["Ledger", "Picture", "Row"]
+__all__ = ["WriteLedger", "DumpedShard", "LedgerRow"]

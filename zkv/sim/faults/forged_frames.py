@@ -15,7 +15,7 @@ from zkv.core.protocol.messages import Accuse, Dead, Lease, encode
 from zkv.core.shardmap import ShardMap
 
 ROUTE: Final = ClientRoute(b"forger")
-EVERY: Final = 50
+STEP_INTERVAL: Final = 50
 """He has frames in one of so many turns."""
 
 
@@ -28,5 +28,5 @@ def for_manager(shard_map: ShardMap) -> Iterable[tuple[bytes, bytes]]:
 
 def for_node(node: Node) -> Iterable[tuple[bytes, bytes]]:
     """In the name of its primaries: that all is committed."""
-    for owner in sorted(node.owners):
+    for owner in sorted(node.primaries):
         yield ROUTE, encode(Lease(0, 2**40), node.map.cluster, owner, node.boot, node.map.version)

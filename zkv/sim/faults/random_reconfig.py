@@ -17,7 +17,7 @@ from zkv.core.client import replica_selection, retry_policy, routing, sending
 from zkv.core.epochs import COUNTER_LIMIT
 from zkv.core.manager import idle_mode as rest
 from zkv.core.manager.manager import Manager
-from zkv.core.manager.membership.roster import Verdict
+from zkv.core.manager.membership.roster import Liveness
 from zkv.core.manager.shards import scheduler
 from zkv.core.manager.shards.reconfigure import wait_list
 from zkv.core.mapsync import relay_tree
@@ -30,61 +30,63 @@ from zkv.core.shardmap import UP, Delta, Shard
 from zkv.core.transport import fragments
 from zkv.sim import processes
 
-WORN_LEFT: Final = 100
-WITHHELD: Final = 0.03
+VERSIONS_LEFT: Final = 100
+WITHHOLD_RATE: Final = 0.03
 """Probability that a change withholds a shard from its holders."""
 
 
-class RestlessManager(Manager):
+class RandomManager(Manager):
     """Makes legal epoch changes at random: rotates primaries, drops members; or drops one when told to."""
 
-    restlessness = 0.0
+    change_rate = 0.0
     """Probability of a change in one step."""
-    drops = 0.0
+    drop_rate = 0.0
     """Probability that a change of a shard drops a member."""
-    dismissed: int | None = None
+    backup_to_drop: int | None = None
     """A member that is dropped from every set in which it is a backup, as soon as nothing else changes."""
-    fickleness = 0.0
+    cancel_rate = 0.0
     """Probability, in one step, that the learners of one of several shards with the same members and learners are given
     up. The fill goes on for the others, and the steering begins anew with the one."""
 
-    def _next_delta(self, verdict: Verdict) -> Delta | None:
+    def _next_delta(self, verdict: Liveness) -> Delta | None:
         delta = super()._next_delta(verdict)
         old = self.map
-        if delta is not None or not old.version or not self.recovery.over:
+        if delta is not None or not old.version or not self.recovery.is_done:
             return delta
-        if self.dismissed is not None:
-            dismissed, self.dismissed = self.dismissed, None
-            return self._without(dismissed)
+        if self.backup_to_drop is not None:
+            dismissed, self.backup_to_drop = self.backup_to_drop, None
+            return self._drop_backup(dismissed)
         if not hasattr(self, "_whims"):
             self._whims = random.Random(self.boot)
-        if self.fickleness and self._whims.random() < self.fickleness and (undone := self._undone()):
-            return undone
-        if not self.restlessness or self._whims.random() >= self.restlessness:
+        if self.cancel_rate and self._whims.random() < self.cancel_rate and (cancelled := self._cancel_backfill()):
+            return cancelled
+        if not self.change_rate or self._whims.random() >= self.change_rate:
             return None
         version = old.version + 1
         changed = {}
         for number, shard in enumerate(old.shards):
             if self._whims.random() < 0.5 or any(old.members[boot].state != UP for boot in shard.replicas):
                 continue
-            ready = [boot for boot in shard.learners if boot in self.filled[number] and old.members[boot].state == UP]
+            ready = [
+                boot for boot in shard.learners if boot in self.backfilled[number] and old.members[boot].state == UP
+            ]
             if shard.learners and len(ready) < len(shard.learners) and self._whims.random() < 0.8:
                 continue
             replicas = list(shard.replicas) + ready
             if self._whims.random() < 0.7:
                 self._whims.shuffle(replicas)
-            if len(replicas) > 1 and self._whims.random() < self.drops:
+            if len(replicas) > 1 and self._whims.random() < self.drop_rate:
                 replicas.pop(self._whims.randrange(len(replicas)))
             wait = wait_list(shard, replicas, old.members, self._active[number] == shard.epoch)
             others = [boot for boot, member in old.members.items() if member.state == UP and boot not in replicas]
             learners = tuple(boot for boot in others if self._whims.random() < 0.5)
             # Withhold the shard now and then, as an operator may; the steering puts it back.
-            withheld = self._whims.random() < WITHHELD
-            rest = () if withheld else learners, wait, shard.born, withheld
+            withheld = self._whims.random() < WITHHOLD_RATE
+            rest = () if withheld else learners, wait, shard.created_epoch, withheld
             changed[number] = Shard(shard.epoch + 1, version, tuple(replicas), *rest)
         return Delta(old.cluster, old.version, version, changed) if changed else None
 
-    def _undone(self) -> Delta | None:
+    def _cancel_backfill(self) -> Delta | None:
         old, version = self.map, self.map.version + 1
         sets = [(shard.replicas, shard.learners) for shard in old.shards]
         many = [number for number, key in enumerate(sets) if key[1] and sets.count(key) > 1]
@@ -93,10 +95,10 @@ class RestlessManager(Manager):
         number = self._whims.choice(many)
         shard = old.shards[number]
         wait = wait_list(shard, shard.replicas, old.members, self._active[number] == shard.epoch)
-        entry = Shard(shard.epoch + 1, version, shard.replicas, (), wait, shard.born, shard.withheld)
+        entry = Shard(shard.epoch + 1, version, shard.replicas, (), wait, shard.created_epoch, shard.withheld)
         return Delta(old.cluster, old.version, version, {number: entry})
 
-    def _without(self, dismissed: int) -> Delta | None:
+    def _drop_backup(self, dismissed: int) -> Delta | None:
         old, version = self.map, self.map.version + 1
         changed = {}
         for number, shard in enumerate(old.shards):
@@ -104,29 +106,29 @@ class RestlessManager(Manager):
             if dismissed in shard.replicas[1:] and whole and not shard.withheld:
                 replicas = [boot for boot in shard.replicas if boot != dismissed]
                 wait = wait_list(shard, replicas, old.members, self._active[number] == shard.epoch)
-                changed[number] = Shard(shard.epoch + 1, version, tuple(replicas), (), wait, shard.born)
+                changed[number] = Shard(shard.epoch + 1, version, tuple(replicas), (), wait, shard.created_epoch)
         return Delta(old.cluster, old.version, version, changed) if changed else None
 
 
 @contextmanager
-def limits(rng: random.Random) -> Iterator[None]:
+def random_limits(rng: random.Random) -> Iterator[None]:
     """Run with limits drawn from `rng`: often the usual ones, sometimes tiny."""
-    aside = random.Random()
-    aside.setstate(rng.getstate())  # a copy: drawing from it leaves the runs of seeds as they are
+    copy = random.Random()
+    copy.setstate(rng.getstate())  # a copy: drawing from it leaves the runs of seeds as they are
     chosen: list[tuple[Any, str, Any]] = [
         (streams, "WINDOW_BATCHES", rng.choice((3, 4096, 4096))),
         (streams, "RESEND_BATCHES", rng.choice((1, 64))),
         (fragments, "FRAGMENT_BYTES", rng.choice((400, 256 * 1024, 256 * 1024))),
         (routing, "BATCH_OPS", rng.choice((2, 1024))),
         (routing, "SMALL_OPS", rng.choice((0, 64, 64))),
-        (sending, "TRY_MS", rng.choice((sending.TRY_MS, sending.TRY_MS, 20.0))),
+        (sending, "ATTEMPT_MS", rng.choice((sending.ATTEMPT_MS, sending.ATTEMPT_MS, 20.0))),
         (sending, "SHARED_WINDOW", rng.choice((1, 1, 8))),
         (replica_selection, "HEDGE_SHARE", rng.choice((0.05, 1.0))),
         (retry_policy, "RETRY_BURST", rng.choice((2.0, 100.0, 100.0))),
         (scan, "PAGE_KEYS", rng.choice((1, 2, 512))),
         (scan, "SORTED_AT_ONCE", rng.choice((4, 10, 2048))),
-        (scan, "WALKS_LIMIT", rng.choice((1, 256))),
-        (multi_shard_scan, "LITTLE", rng.choice((2, 5, 1024))),
+        (scan, "MAX_SCANS", rng.choice((1, 256))),
+        (multi_shard_scan, "SMALL_SCAN_KEYS", rng.choice((2, 5, 1024))),
         (expiration, "RECLAIMED_AT_ONCE", rng.choice((1, 512))),
         (memory_limit, "EVICTED_AT_ONCE", rng.choice((8, 4096))),
         (watch, "REPLY_EVENTS", rng.choice((100, 4096))),
@@ -134,31 +136,31 @@ def limits(rng: random.Random) -> Iterator[None]:
         (node, "STASH_LIMIT", rng.choice((2, 1024))),
         (backfill, "CHUNK_ENTRIES", rng.choice((1, 2, 512))),
         (backfill, "WINDOW_CHUNKS", rng.choice((1, 4))),
-        (scheduler, "LEISURE_BEATS", rng.choice((1, 3))),
-        (rest, "REST_AFTER_MS", rng.choice((50.0, 50.0, 2000.0))),
-        (manager_link, "WANTED_MS", rng.choice((0.0, 50.0, 5000.0))),
-        (read_leases, "EARLY_MS", aside.choice((0.0, 0.0, 1000.0))),
+        (scheduler, "REBALANCE_TICKS", rng.choice((1, 3))),
+        (rest, "IDLE_AFTER_MS", rng.choice((50.0, 50.0, 2000.0))),
+        (manager_link, "IDLE_AFTER_MS", rng.choice((0.0, 50.0, 5000.0))),
+        (read_leases, "EARLY_ACK_PAUSE_MS", copy.choice((0.0, 0.0, 1000.0))),
     ]
-    with _changed(chosen):
+    with _overridden(chosen):
         yield
 
 
 @contextmanager
-def taken_for_large(seed: int) -> Iterator[None]:
+def large_cluster_mode(seed: int) -> Iterator[None]:
     """In one run of seven the cluster does what large ones do, with a tree as deep as it can be, or nearly."""
     chosen = [
         (shardmap, "LARGE", 0),
         (rearrange, "SLICE_WORK", 50),
-        (relay_tree, "FAN", 1 + seed % 2),
+        (relay_tree, "FAN_OUT", 1 + seed % 2),
         (relay_tree, "SHORT_BYTES", 120 * (seed % 3 == 0)),
         (relay_tree, "URGENT_BYTES", 1000 * (seed % 5 > 1)),
     ]
-    with _changed(chosen if seed % 7 == 3 else []):
+    with _overridden(chosen if seed % 7 == 3 else []):
         yield
 
 
 @contextmanager
-def _changed(chosen: list[tuple[Any, str, Any]]) -> Iterator[None]:
+def _overridden(chosen: list[tuple[Any, str, Any]]) -> Iterator[None]:
     former = [(module, name, getattr(module, name)) for module, name, _ in chosen]
     for module, name, value in chosen:
         setattr(module, name, value)
@@ -169,39 +171,41 @@ def _changed(chosen: list[tuple[Any, str, Any]]) -> Iterator[None]:
             setattr(module, name, value)
 
 
-def is_crowded(seed: int) -> bool:
+def is_overloaded(seed: int) -> bool:
     """Whether the nodes of a run have more work than a turn has time for, and little room for what waits."""
     return seed % 12 in (10, 11)
 
 
-ROOM_BYTES: Final = fair_queue.SENDER_BYTES
+DEFAULT_SENDER_BYTES: Final = fair_queue.SENDER_BYTES
 
 
-def relieve() -> None:
+def end_overload() -> None:
     """The crowd has gone: nodes have room again for what waits."""
-    vars(fair_queue)["SENDER_BYTES"] = ROOM_BYTES
+    vars(fair_queue)["SENDER_BYTES"] = DEFAULT_SENDER_BYTES
 
 
 @contextmanager
-def crowded(seed: int) -> Iterator[None]:
+def overloaded(seed: int) -> Iterator[None]:
     """In one run of six frames wait longer for their receiver's turn, so that more of them share it."""
-    former = processes.TURN_MS, fair_queue.SENDER_BYTES
-    if is_crowded(seed):
-        vars(processes)["TURN_MS"] = 0.01, 6.0
+    former = processes.STEP_DELAY_MS, fair_queue.SENDER_BYTES
+    if is_overloaded(seed):
+        vars(processes)["STEP_DELAY_MS"] = 0.01, 6.0
         vars(fair_queue)["SENDER_BYTES"] = 1  # so one frame of each sender waits
     try:
         yield
     finally:
-        vars(processes)["TURN_MS"], vars(fair_queue)["SENDER_BYTES"] = former
+        vars(processes)["STEP_DELAY_MS"], vars(fair_queue)["SENDER_BYTES"] = former
 
 
 @contextmanager
-def worn_out(seed: int, lasts: Callable[[], bool]) -> Iterator[None]:
+def versions_nearly_exhausted(seed: int, is_active: Callable[[], bool]) -> Iterator[None]:
     """In one run of five new primaries begin with nearly all versions used up, which else takes 13 days. `lasts`:
     whether that goes on: with new epochs every second no long fill would ever end."""
     former = vars(primary)["first_counter"]
     if seed % 5 == 2:
-        vars(primary)["first_counter"] = lambda cluster_ms: COUNTER_LIMIT - WORN_LEFT if lasts() else former(cluster_ms)
+        vars(primary)["first_counter"] = lambda cluster_ms: (
+            COUNTER_LIMIT - VERSIONS_LEFT if is_active() else former(cluster_ms)
+        )
     try:
         yield
     finally:

@@ -10,46 +10,46 @@ from dataclasses import replace
 from typing import Any
 
 from zkv.core.client.batches import Batch
-from zkv.core.client.fast_path import Alone as ClientAlone
-from zkv.core.client.sending import Sending
-from zkv.core.client.unanswered import Ending
+from zkv.core.client.fast_path import FastPath as ClientAlone
+from zkv.core.client.sending import Sender
+from zkv.core.client.unanswered import Unanswered
 from zkv.core.manager.cluster_clock import ClusterClock
 from zkv.core.manager.manager import Manager
 from zkv.core.manager.membership.roster import Roster
 from zkv.core.manager.shards import reconfigure, scheduler
-from zkv.core.mapsync.follower import Follower, News
+from zkv.core.mapsync.follower import Follower, MapUpdate
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.replication.read_leases import ReadLeases
 from zkv.core.node.replication.takeover import Takeovers
-from zkv.core.node.serving.executor import Requests
-from zkv.core.node.serving.multi_shard_scan import Survey, Surveys
-from zkv.core.node.serving.scan import Walk
-from zkv.core.node.serving.sessions import Record
+from zkv.core.node.serving.executor import Executor
+from zkv.core.node.serving.multi_shard_scan import MultiScanReply, MultiScans
+from zkv.core.node.serving.scan import ShardScan
+from zkv.core.node.serving.sessions import BatchRecord
 from zkv.core.node.serving.watch_history import History
-from zkv.core.node.state import Local
-from zkv.core.node.storage.timing_wheel import Expiry
+from zkv.core.node.state import NodeState
+from zkv.core.node.storage.timing_wheel import TimingWheel
 from zkv.core.protocol import wire
 from zkv.core.shardmap import Delta
-from zkv.sim.mutations.catalog import PLANTS, Patch, Plant
+from zkv.sim.mutations.catalog import MUTATIONS, Mutation, Patch
 
 
-def unseen(function: Plant) -> Plant:
+def blind_mutation(function: Mutation) -> Mutation:
     """Register a plant."""
-    PLANTS["unseen-" + function.__name__.replace("_", "-")] = function
+    MUTATIONS["unseen-" + function.__name__.replace("_", "-")] = function
     return function
 
 
-@unseen
+@blind_mutation
 def takeovers_end_one_batch_early(patch: Patch) -> None:
     """A takeover ends when members have acknowledged the batch *before* the one with what they lacked.
 
     P's last write reached N and not C; P dies. N sends it to C, serves at once, and shows it (or tells a retry that it
     is done). The batch is lost and N dies: C takes over, and the write that was seen or acknowledged is gone.
     """
-    patch.edit(Takeovers, "_acked", "acked >= seq", "acked >= seq - 1")
+    patch.edit(Takeovers, "_is_acked", "acked >= seq", "acked >= seq - 1")
 
 
-@unseen
+@blind_mutation
 def read_leases_outlast_the_primarys(patch: Patch) -> None:
     """A read lease always lasts for a whole lease, although the primary's own may be about to end.
 
@@ -57,11 +57,11 @@ def read_leases_outlast_the_primarys(patch: Patch) -> None:
     which was all that it knew of, serves, and takes a write; B still reads, and shows the value before.
     """
     patch.edit(
-        ReadLeases, "grant", "min(group.until_ms for group in groups) - local.now_ms", "float(local.settings.lease_ms)"
+        ReadLeases, "grant", "min(group.until_ms for group in groups) - state.now_ms", "float(state.settings.lease_ms)"
     )
 
 
-@unseen
+@blind_mutation
 def retries_looked_up_in_an_old_index(patch: Patch) -> None:
     """The index by which retries are found is not made anew when a further part of the batch is remembered.
 
@@ -69,20 +69,20 @@ def retries_looked_up_in_an_old_index(patch: Patch) -> None:
     makes the index, and executes the rest; its answer is lost. The third does not find the rest, and executes it a
     second time: an increment counts twice, or a later write of somebody else is overwritten.
     """
-    patch.edit(Record, "add", "self._found = None", "pass")
+    patch.edit(BatchRecord, "add", "self._by_index = None", "pass")
 
 
-@unseen
+@blind_mutation
 def reads_wait_for_their_first_version(patch: Patch) -> None:
     """A read of several keys waits for the commit of the first uncommitted version that it shows, not of the newest.
 
     P has written a and then b. A read shows both, and leaves when a is committed. P dies before the backups have b:
     what the read showed of b is gone, and the next read shows the value before.
     """
-    patch.edit(Requests, "_depend", "if counter > waits.get(group, 0):", "if group not in waits:")
+    patch.edit(Executor, "_depend_on_versions", "if counter > waits.get(group, 0):", "if group not in waits:")
 
 
-@unseen
+@blind_mutation
 def expiry_slots_end_too_soon(patch: Patch) -> None:
     """A slot of the timing wheel counts as over one millisecond before its end.
 
@@ -90,10 +90,10 @@ def expiry_slots_end_too_soon(patch: Patch) -> None:
     entry is taken out of the wheel, is not due yet, and is forgotten there: nothing deletes it any more. Unless some
     other entry is due at that moment, reads show it for good after its expiry.
     """
-    patch.edit(Expiry, "take", "now_ms + 1 >> bits", "now_ms + 2 >> bits")
+    patch.edit(TimingWheel, "take", "now_ms + 1 >> bits", "now_ms + 2 >> bits")
 
 
-@unseen
+@blind_mutation
 def histories_inherited_but_for_the_last_event(patch: Patch) -> None:
     """A new copy inherits the history of its shard without the last event before the copy was begun.
 
@@ -103,17 +103,17 @@ def histories_inherited_but_for_the_last_event(patch: Patch) -> None:
     patch.edit(History, "inherit", "event.version <= version", "event.version < version")
 
 
-@unseen
+@blind_mutation
 def surveys_silent_about_unserved_shards(patch: Patch) -> None:
     """A survey names the shards that it left out for want of room, but not those that are not served here now.
 
     A client surveys P by an old map, just after a shard went from P to N (or while a takeover lasts for longer than
     requests wait). The client takes the shard for empty: keys that exist all the time are missing in a scan.
     """
-    patch.edit(Surveys, "answer", "if one in untold]", "if one in left]")
+    patch.edit(MultiScans, "execute", "if one in omitted]", "if one in left]")
 
 
-@unseen
+@blind_mutation
 def map_changes_applied_over_a_gap(patch: Patch) -> None:
     """A change of the map is applied even if changes before it are missing: each names whole entries, after all.
 
@@ -121,22 +121,22 @@ def map_changes_applied_over_a_gap(patch: Patch) -> None:
     map 12 now, asks for nothing, and never learns of s. P goes on serving s with grants that seem to know all, beside
     N; the client asks P for s until that entry changes again, and its calls time out.
     """
-    former = Follower.news
+    former = Follower.read_update
 
-    def news(self: Follower, source: Any, header: Any, frame: bytes, known: Any, now_ms: float) -> News | None:
+    def news(self: Follower, source: Any, header: Any, frame: bytes, known: Any, now_ms: float) -> MapUpdate | None:
         if header.kind == wire.MAP_DELTA and known.version:
             delta = Delta.from_wire(wire.decode_body(frame))
             if delta.base > known.version and delta.cluster == known.cluster:
-                self.pulls.answered(source)
+                self.pulls.on_reply(source)
                 new = replace(known, version=delta.base).with_changes(delta)
                 new.check(delta)
-                return News(new, delta, frame[wire.HEADER.size :])
+                return MapUpdate(new, delta, frame[wire.HEADER.size :])
         return former(self, source, header, frame, known, now_ms)
 
-    patch.set(Follower, "news", news)
+    patch.set(Follower, "read_update", news)
 
 
-@unseen
+@blind_mutation
 def refusals_end_the_doubt(patch: Patch) -> None:
     """A definite refusal of a retry makes the client forget that an earlier try may have been done.
 
@@ -146,12 +146,12 @@ def refusals_end_the_doubt(patch: Patch) -> None:
     patch.edit(
         Batch,
         "merge",
-        "self.doubt.add(index)",
-        "self.doubt.add(index)\n        elif latest:\n            self.doubt.discard(index)",
+        "self.in_doubt.add(index)",
+        "self.in_doubt.add(index)\n        elif latest:\n            self.in_doubt.discard(index)",
     )
 
 
-@unseen
+@blind_mutation
 def any_answer_is_that_of_the_only_call(patch: Patch) -> None:
     """On the client's short way any plain answer of the node counts as that of the call, for only one is under way.
 
@@ -159,20 +159,20 @@ def any_answer_is_that_of_the_only_call(patch: Patch) -> None:
     That call ends with the answer of the former one: a read shows another key's value, or a write is reported done
     that has not been executed yet, and may be lost. Its own answer then ends the call after it.
     """
-    patch.edit(ClientAlone, "answer", "request != asked.request", "type(value) is list")
+    patch.edit(ClientAlone, "receive", "request != sent.request", "type(value) is list")
 
 
-@unseen
+@blind_mutation
 def first_failure_speaks_for_all(patch: Patch) -> None:
     """If a call fails, all its open operations in a batch get the failure of the first of them.
 
     A batch has writes of two shards. That of the first was refused by each try; that of the second was sent to a node
     that did it and gave no answer. At the deadline both are reported as certainly not done.
     """
-    patch.edit(Ending, "fail", "for index in indices]", "for index in indices[:1]] * len(indices)")
+    patch.edit(Unanswered, "fail", "for index in indices]", "for index in indices[:1]] * len(indices)")
 
 
-@unseen
+@blind_mutation
 def moves_wait_for_nobody(patch: Patch) -> None:
     """An entry by which the manager moves a shard has no wait list: nobody has failed, so there is nobody to wait for.
 
@@ -185,7 +185,7 @@ def moves_wait_for_nobody(patch: Patch) -> None:
     )
 
 
-@unseen
+@blind_mutation
 def returned_members_never_trusted(patch: Patch) -> None:
     """A member that was taken for down and came back never counts as fresh again (two operands are exchanged).
 
@@ -196,7 +196,7 @@ def returned_members_never_trusted(patch: Patch) -> None:
     patch.edit(Roster, "_trusted", "awake_ms - since_ms", "since_ms - awake_ms")
 
 
-@unseen
+@blind_mutation
 def restarted_managers_run_ahead(patch: Patch) -> None:
     """A restarted manager takes the cluster time in a heartbeat for that of its own start, not of the present moment.
 
@@ -204,10 +204,10 @@ def restarted_managers_run_ahead(patch: Patch) -> None:
     slowly, a node that joins now believes it at once. Where that one becomes primary, entries expire that much too
     early; if others lead again, new expiries differ likewise.
     """
-    patch.edit(ClusterClock, "heard", "cluster_ms - now_ms", "cluster_ms - self._since_ms")
+    patch.edit(ClusterClock, "observe", "cluster_ms - now_ms", "cluster_ms - self._since_ms")
 
 
-@unseen
+@blind_mutation
 def postponed_change_forgotten(patch: Patch) -> None:
     """The manager does not remember that a change was postponed, and decides anew only when a member's state changes.
 
@@ -217,7 +217,7 @@ def postponed_change_forgotten(patch: Patch) -> None:
     patch.edit(Manager, "_survive", "self._postponed = plan.postponed", "self._postponed = False")
 
 
-@unseen
+@blind_mutation
 def survey_keeps_what_it_read_of_lost_shards(patch: Patch) -> None:
     """A survey that waits for a commit when its node loses a shard is sent with what it read of that shard.
 
@@ -225,14 +225,14 @@ def survey_keeps_what_it_read_of_lost_shards(patch: Patch) -> None:
     need not wait any more, and leaves with the write. N never had it: a scan has shown what never was.
     """
 
-    def demote(self: Survey, shards: set[int]) -> None:
+    def demote(self: MultiScanReply, shards: set[int]) -> None:
         self.shards = [shard for shard in self.shards if shard not in shards]
         self.blocked -= shards
 
-    patch.set(Survey, "demote", demote)
+    patch.set(MultiScanReply, "demote", demote)
 
 
-@unseen
+@blind_mutation
 def chunks_commit_what_went_before(patch: Patch) -> None:
     """Replication: a batch that needs no commit (a chunk of a fill, a re-sent tail) moves its stream's commit point to
     itself, past writes that are still uncommitted.
@@ -241,10 +241,10 @@ def chunks_commit_what_went_before(patch: Patch) -> None:
     chunk. B takes the write for committed: it shows it under a read lease, and forgets it as part of its tail. P dies.
     Nobody can give C what it lacks: the takeover fails or never ends; or C leads, and the value that was seen is gone.
     """
-    patch.edit(Local, "send_batch", "elif not stream.uncommitted:", "else:")
+    patch.edit(NodeState, "send_batch", "elif not stream.uncommitted:", "else:")
 
 
-@unseen
+@blind_mutation
 def second_changes_end_the_wait(patch: Patch) -> None:
     """Takeover: a primary whose epoch changes once more *during* its takeover counts as one that was active and stays.
 
@@ -262,7 +262,7 @@ def second_changes_end_the_wait(patch: Patch) -> None:
     patch.set(Takeovers, "begin", begin)
 
 
-@unseen
+@blind_mutation
 def joined_groups_take_further_shards(patch: Patch) -> None:
     """Fills: a shard is added to a group with the same backups and learners, also if the learner has joined already.
 
@@ -273,7 +273,7 @@ def joined_groups_take_further_shards(patch: Patch) -> None:
     patch.edit(Primary, "activate", "group is None or group.joined", "group is None")
 
 
-@unseen
+@blind_mutation
 def shards_that_leave_take_the_batch_along(patch: Patch) -> None:
     """Sessions: if a node gives up a shard, it forgets each part of a batch that touches the shard, also what the part
     says of other shards.
@@ -281,10 +281,10 @@ def shards_that_leave_take_the_batch_along(patch: Patch) -> None:
     x increments keys of s and t with one request to P. The answer is lost, and just then s moves away from P. x tries
     again: P, still primary of t, does not know the operation any more, and increments t's key a second time.
     """
-    patch.edit(Record, "forget", "[row for row in part.rows() if row[1] not in shards]", "[]")
+    patch.edit(BatchRecord, "forget", "[row for row in part.rows() if row[1] not in shards]", "[]")
 
 
-@unseen
+@blind_mutation
 def returned_leases_come_back(patch: Patch) -> None:
     """Leases: a backup that is asked to return its read leases returns those that it has, and still takes the one that
     is under way.
@@ -293,10 +293,10 @@ def returned_leases_come_back(patch: Patch) -> None:
     overtakes the grant. B returns all, and then takes the grant. P acknowledges the write before B has it, and B shows
     the value before.
     """
-    patch.edit(ReadLeases, "recalled", " if asked > token", "")
+    patch.edit(ReadLeases, "on_recall", " if asked > token", "")
 
 
-@unseen
+@blind_mutation
 def filled_learners_save_no_shard(patch: Patch) -> None:
     """Manager: if no member of a set is left, the set stays as it is, even if a learner has all of the data.
 
@@ -306,7 +306,7 @@ def filled_learners_save_no_shard(patch: Patch) -> None:
     patch.edit(reconfigure, "survivors", "keep = stay + ready", "keep = stay and stay + ready")
 
 
-@unseen
+@blind_mutation
 def ended_operations_sent_again(patch: Patch) -> None:
     """Client: a retry that waits in the queue of a node is sent as it was queued, with operations that ended meanwhile.
 
@@ -314,18 +314,18 @@ def ended_operations_sent_again(patch: Patch) -> None:
     does not answer greetings yet. The first caller's time is over, and it is told "certainly not done". Then N answers,
     and both writes are sent and executed.
     """
-    patch.edit(Sending, "_send_try", "not batch.left.issuperset(one.indices)", "False")
+    patch.edit(Sender, "_send_attempt", "not batch.remaining.issuperset(attempt.indices)", "False")
 
 
-@unseen
+@blind_mutation
 def new_walks_skip_where_they_begin(patch: Patch) -> None:
     """Scans: a walk that begins at a cursor takes only the keys *behind* it, but the cursor is the next key's hash.
 
     A client has got the first page of a shard, and its node dies, or drops the walk. The next node begins a new walk at
     the client's cursor, and leaves out the one key that was next: a scan lacks a key that exists all the time.
     """
-    patch.edit(Walk, "sort", "row[0] >= cursor", "row[0] > cursor")
+    patch.edit(ShardScan, "sort", "row[0] >= cursor", "row[0] > cursor")
 
 
-__all__ = ["PLANTS"]
+__all__ = ["MUTATIONS"]
 """All plants, those of `plants` included."""

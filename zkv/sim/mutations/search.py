@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 
-class Catch(NamedTuple):
+class SearchResult(NamedTuple):
     """The result for one planted bug."""
 
     plant: str
@@ -25,21 +25,23 @@ class Catch(NamedTuple):
     """The first line of the failure."""
 
 
-def hunt(plants: Sequence[str], first_seed: int, seeds: int, run: Callable[[int, str], Any]) -> Iterator[Catch]:
+def search_mutations(
+    mutations: Sequence[str], first_seed: int, seeds: int, run: Callable[[int, str], Any]
+) -> Iterator[SearchResult]:
     """Run each plant with up to `seeds` seeds, until it is caught. `run(seed, plant)` returns an outcome."""
-    for plant in plants:
+    for mutation in mutations:
         began_s = time.process_time()
         caught, what, tried = None, "", 0
         for seed in range(first_seed, first_seed + seeds):
             tried += 1
-            failure = run(seed, plant).failure
+            failure = run(seed, mutation).failure
             if failure is not None:
                 caught, what = seed, failure.splitlines()[0]
                 break
-        yield Catch(plant, tried, caught, round(time.process_time() - began_s, 1), what)
+        yield SearchResult(mutation, tried, caught, round(time.process_time() - began_s, 1), what)
 
 
-def cover(met: Mapping[int, Collection[str]], kinds: Collection[str], most: int) -> list[int]:
+def covering_seeds(met: Mapping[int, Collection[str]], kinds: Collection[str], most: int) -> list[int]:
     """At most `most` seeds that together meet as many of `kinds` as possible. `met`: seed -> kinds that it meets."""
     chosen: list[int] = []
     missing = set(kinds)
@@ -53,4 +55,4 @@ def cover(met: Mapping[int, Collection[str]], kinds: Collection[str], most: int)
     return sorted(chosen)
 
 
-__all__ = ["Catch", "cover", "hunt"]
+__all__ = ["SearchResult", "covering_seeds", "search_mutations"]

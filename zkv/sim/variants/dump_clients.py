@@ -19,35 +19,35 @@ from zkv.core.client.calls import Call
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Hello, Welcome, encode, read
 from zkv.dump.format import BadDump, End, Entries, Foot, Head, Reader, Writer
-from zkv.dump.load_batches import Batch, Batches, CountedTime, put_of, verify
-from zkv.dump.snapshots import Pictures
+from zkv.dump.load_batches import Batch, Batches, OffsetClock, prepare_put, verify
+from zkv.dump.snapshots import SnapshotWriter
 from zkv.errors import Unavailable
 from zkv.linearizability import LOADED, OK, Operation, Violation
-from zkv.sim.checks.write_ledger import Picture
+from zkv.sim.checks.write_ledger import DumpedShard
 from zkv.sim.processes import MANAGER_PID, ClientProcess, Process
 
 if TYPE_CHECKING:
-    from zkv.sim.cluster import World
+    from zkv.sim.cluster import SimCluster
 
-ASK_MS: Final = 500.0
+RESEND_MS: Final = 500.0
 TIMEOUT_MS: Final = 3000.0
 """Timeout of each call, and of asking for the time."""
 CALLS_AT_ONCE: Final = 3
 
 
-class Timekeeper(Process):
+class ClusterTimeQuery(Process):
     """Asks the manager for the cluster's time, as a command does before it begins, until the timeout."""
 
-    def __init__(self, world: World, pid: str, then: Callable[[int | None], None]) -> None:
+    def __init__(self, sim: SimCluster, pid: str, on_done: Callable[[int | None], None]) -> None:
         """`then` is given the time (0: the manager does not know it), or None where no manager answered."""
-        super().__init__(world, pid)
-        self._then = then
+        super().__init__(sim, pid)
+        self._on_done = on_done
         self._until_ms = self.now_ms() + TIMEOUT_MS
         self._asked_ms = float("-inf")
-        world.processes[pid] = self
+        sim.processes[pid] = self
         self.wake_in(0.0)
 
-    def turn(self) -> None:
+    def step(self) -> None:
         now_ms = self.now_ms()
         for _, frame in self.drain():
             if wire.decode_header(frame).kind == wire.WELCOME:
@@ -55,42 +55,42 @@ class Timekeeper(Process):
                 return
         if now_ms >= self._until_ms:
             self._end(None)
-        elif now_ms >= self._asked_ms + ASK_MS:
+        elif now_ms >= self._asked_ms + RESEND_MS:
             self._asked_ms = now_ms
             frame = encode(Hello(None), 0, 1, 0, 0)
-            self.world.network.send(self.pid, MANAGER_PID, (self.pid.encode(), frame))
-        self.wake_at(min(self._asked_ms + ASK_MS, self._until_ms))
+            self.sim.network.send(self.pid, MANAGER_PID, (self.pid.encode(), frame))
+        self.wake_at(min(self._asked_ms + RESEND_MS, self._until_ms))
 
     def _end(self, cluster_ms: int | None) -> None:
         self.kill()
-        self._then(cluster_ms)
+        self._on_done(cluster_ms)
 
 
 class Command:
     """A process that dumps or loads. If it is killed, what it has done stays, and `then` is not called."""
 
-    def __init__(self, world: World, pid: str, then: Callable[[bool], None]) -> None:
+    def __init__(self, sim: SimCluster, pid: str, on_done: Callable[[bool], None]) -> None:
         """`then` is called with whether all was done, unless it is killed."""
-        self.world = world
-        self.began_ms = world.clockwork.now_ms
-        self._then = then
-        self._timekeeper = Timekeeper(world, f"{pid}-time", self._told)
-        self.client = ClientProcess(world, pid, subscribed=True)
-        world.processes[pid] = self.client
+        self.sim = sim
+        self.began_ms = sim.clock.now_ms
+        self._on_done = on_done
+        self._time_query = ClusterTimeQuery(sim, f"{pid}-time", self._on_time)
+        self.client = ClientProcess(sim, pid, subscribed=True)
+        sim.processes[pid] = self.client
 
     def kill(self) -> None:
         """SIGKILL."""
-        self._timekeeper.kill()
+        self._time_query.kill()
         self.client.kill()
 
     def pause(self) -> None:
         """SIGSTOP."""
-        self._timekeeper.pause()
+        self._time_query.pause()
         self.client.pause()
 
     def resume(self) -> None:
         """SIGCONT."""
-        self._timekeeper.resume()
+        self._time_query.resume()
         self.client.resume()
 
     @property
@@ -98,34 +98,36 @@ class Command:
         """Whether it is under way."""
         return self.client.alive
 
-    def _told(self, cluster_ms: int | None) -> None:
+    def _on_time(self, cluster_ms: int | None) -> None:
         if cluster_ms is None:
-            self._end(False)
+            self._finish(False)
         else:
             self._begin(cluster_ms)
 
     def _begin(self, cluster_ms: int) -> None:
         raise NotImplementedError
 
-    def _end(self, done: bool) -> None:
+    def _finish(self, done: bool) -> None:
         if self.alive:
             self.kill()
-            self._then(done)
+            self._on_done(done)
 
 
 class Dump(Command):
     """`zkv-admin dump`."""
 
-    def __init__(self, world: World, pid: str, rng: random.Random, at_once: int, then: Callable[[bool], None]) -> None:
+    def __init__(
+        self, sim: SimCluster, pid: str, rng: random.Random, at_once: int, on_done: Callable[[bool], None]
+    ) -> None:
         self._rng = rng
         self._at_once = at_once
         self._sink = io.BytesIO()
-        self._pages: Pictures | None = None
+        self._pages: SnapshotWriter | None = None
         self._first_ms: dict[tuple[int, int], float] = {}
         """(shard, attempt) -> when its first page was asked for."""
         self._last: dict[tuple[int, int], tuple[float, int]] = {}
         """(shard, attempt) -> when its last page came: in true time, and the latest cluster time of all nodes."""
-        super().__init__(world, pid, then)
+        super().__init__(sim, pid, on_done)
 
     @property
     def data(self) -> bytes:
@@ -133,50 +135,50 @@ class Dump(Command):
         return self._sink.getvalue()
 
     @property
-    def begun_anew(self) -> int:
+    def restarts(self) -> int:
         """How many pictures it began anew."""
-        return 0 if self._pages is None else self._pages.state.begun_anew
+        return 0 if self._pages is None else self._pages.state.restarts
 
     def _begin(self, cluster_ms: int) -> None:
         """Learn the map; write the head."""
 
         def mapped() -> None:
             if call.failures:
-                self._end(False)
+                self._finish(False)
                 return
             shard_map = self.client.core.map
             head = Head(shard_map.cluster, len(shard_map.shards), cluster_ms, "the simulation")
-            self._pages = Pictures(self._sink, head, self._rng.getrandbits, at_once=self._at_once)
-            self._go_on()
+            self._pages = SnapshotWriter(self._sink, head, self._rng.getrandbits, concurrency=self._at_once)
+            self._request_pages()
 
         call: Call = self.client.submit(operations.GET, [], None, TIMEOUT_MS, ([], mapped))
 
-    def _go_on(self) -> None:
+    def _request_pages(self) -> None:
         """Fetch the next pages, or end."""
         pages = self._pages
         assert pages is not None
-        if pages.over:
-            self.world.fired["pictures begun anew"] += self.begun_anew
-            self._end(True)
+        if pages.done:
+            self.sim.counters["pictures begun anew"] += self.restarts
+            self._finish(True)
             return
-        asked = pages.ask()
+        asked = pages.next_request()
         for name in zip(asked.shards, asked.attempts, strict=True):
-            self._first_ms.setdefault(name, self.world.clockwork.now_ms)
+            self._first_ms.setdefault(name, self.sim.clock.now_ms)
 
         def came() -> None:
             if call.failures:
-                self._end(False)
+                self._finish(False)
                 return
             for name in zip(asked.shards, asked.attempts, strict=True):
-                self._last[name] = self.world.clockwork.now_ms, self._latest_ms()
+                self._last[name] = self.sim.clock.now_ms, self._latest_ms()
             versions, values, _, _ = call.columns()
             try:
-                pages.take(versions, values)
+                pages.write_pages(versions, values)
             except Unavailable:
-                self.world.fired["dumps given up"] += 1
-                self._end(False)
+                self.sim.counters["dumps given up"] += 1
+                self._finish(False)
                 return
-            self._go_on()
+            self._request_pages()
 
         call: Call = self.client.submit(
             operations.SCAN,
@@ -189,10 +191,10 @@ class Dump(Command):
         )
 
     def _latest_ms(self) -> int:
-        nodes = [process for process in self.world.nodes.values() if process.alive]
-        return max((process.core.local.clock.at(process.now_ms()) for process in nodes), default=0)
+        nodes = [process for process in self.sim.nodes.values() if process.alive]
+        return max((process.core.state.clock.at(process.now_ms()) for process in nodes), default=0)
 
-    def pictures(self) -> list[Picture]:
+    def snapshots(self) -> list[DumpedShard]:
         """The finished pictures, read as from any dump. Raises `Violation` where an incomplete dump passes for a whole
         one, or the other way round."""
         done = []
@@ -208,14 +210,14 @@ class Dump(Command):
                 elif isinstance(content, End):
                     name = content.shard, content.attempt
                     ended_ms, cluster_ms = self._last[name]
-                    picture = Picture(content.shard, content.position, self._first_ms[name], ended_ms, cluster_ms)
-                    picture.rows = rows.get(name, {})
-                    done.append(picture)
+                    snapshot = DumpedShard(content.shard, content.position, self._first_ms[name], ended_ms, cluster_ms)
+                    snapshot.rows = rows.get(name, {})
+                    done.append(snapshot)
                 whole |= isinstance(content, Foot)
         except BadDump as error:
             if "cut short" not in str(error) and self.data:
                 raise Violation(f"a dump that was broken off is damaged: {error}") from error
-        if whole != (self._pages is not None and self._pages.over):
+        if whole != (self._pages is not None and self._pages.done):
             raise Violation(f"a dump that was broken off passes for a whole one, or a whole one does not: {done}")
         return done
 
@@ -225,7 +227,7 @@ def _rows_of(entries: Entries) -> Iterator[tuple[Any, tuple[int, Any, int]]]:
     return zip(entries.keys, zip(*columns, strict=True), strict=True)
 
 
-def renamed(dump: bytes, prefix: str) -> bytes:
+def with_key_prefix(dump: bytes, prefix: str) -> bytes:
     """The same dump with a prefix before each key. Entries from earlier loads are left out, or their number would
     grow."""
     sink = io.BytesIO()
@@ -247,7 +249,7 @@ def renamed(dump: bytes, prefix: str) -> bytes:
     return sink.getvalue()
 
 
-class Loading(NamedTuple):
+class LoadedPut(NamedTuple):
     """A put of a load."""
 
     operation: Operation
@@ -262,11 +264,11 @@ class Load(Command):
 
     def __init__(
         self,
-        world: World,
+        sim: SimCluster,
         pid: str,
         dump: bytes,
         most_keys: int,
-        then: Callable[[bool], None],
+        on_done: Callable[[bool], None],
         *,
         if_absent: bool = False,
     ) -> None:
@@ -275,70 +277,70 @@ class Load(Command):
         self._op = operations.PUT_IF_ABSENT if if_absent else operations.PUT
         self._contents = verify(io.BytesIO(dump))
         self._batches: Iterator[Batch] = iter(())
-        self._under_way = 0
+        self._in_flight = 0
         self._ended = False
-        self._asked_ms = world.clockwork.now_ms
-        self._told_ms = 0.0
-        self._time: CountedTime | None = None
-        self.puts: list[Loading] = []
+        self._asked_ms = sim.clock.now_ms
+        self._replied_ms = 0.0
+        self._time: OffsetClock | None = None
+        self.puts: list[LoadedPut] = []
         self.expired = self.kept = 0
-        super().__init__(world, pid, then)
+        super().__init__(sim, pid, on_done)
 
     def _begin(self, cluster_ms: int) -> None:
         if self._contents.expiring and not cluster_ms:
-            self._end(False)
+            self._finish(False)
             return
-        self._told_ms = self.world.clockwork.now_ms
-        self._time = CountedTime(cluster_ms, lambda: int(self.client.now_ms()))
-        batches = Batches(io.BytesIO(self.dump), self._contents, most_keys=self._most_keys)
+        self._replied_ms = self.sim.clock.now_ms
+        self._time = OffsetClock(cluster_ms, lambda: int(self.client.now_ms()))
+        batches = Batches(io.BytesIO(self.dump), self._contents, max_keys=self._most_keys)
         self._batches = iter(batches)
-        self._go_on()
+        self._send_batches()
 
-    def _go_on(self) -> None:
+    def _send_batches(self) -> None:
         """Keep `CALLS_AT_ONCE` calls under way, then end."""
-        while not self._ended and self._under_way < CALLS_AT_ONCE:
+        while not self._ended and self._in_flight < CALLS_AT_ONCE:
             batch = next(self._batches, None)
             if batch is None:
                 self._ended = True
             else:
                 self._put(batch)
-        if self._ended and not self._under_way:
-            self._check_whole()
-            self._end(True)
+        if self._ended and not self._in_flight:
+            self._check_complete()
+            self._finish(True)
 
     def _put(self, batch: Batch) -> None:
-        world, now_ms = self.world, self.world.clockwork.now_ms
+        sim, now_ms = self.sim, self.sim.clock.now_ms
         assert self._time is not None
-        put = put_of(batch, self._time.now_ms())
+        put = prepare_put(batch, self._time.now_ms())
         self.expired += put.expired
-        world.fired["entries that expired before they were loaded"] += put.expired
+        sim.counters["entries that expired before they were loaded"] += put.expired
         if not put.keys:
             return
         expiries = dict(zip(batch.keys, batch.expiries, strict=True))
-        slowest, fastest = world.clock_rates
-        late_ms = fastest * (self._told_ms - self._asked_ms) + (fastest - slowest) * (now_ms - self._told_ms)
+        slowest, fastest = sim.clock_rates
+        late_ms = fastest * (self._replied_ms - self._asked_ms) + (fastest - slowest) * (now_ms - self._replied_ms)
         operations = []
         for key, value, ttl_ms in zip(put.keys, put.values, put.ttls or [0] * len(put.keys), strict=True):
-            operation = world.history.begin(self.client.pid, "put", str(key), value, now_ms)
+            operation = sim.history.begin(self.client.pid, "put", str(key), value, now_ms)
             operation.ttl_ms = ttl_ms
             operations.append(operation)
-            self.puts.append(Loading(operation, expiries[key], late_ms))
+            self.puts.append(LoadedPut(operation, expiries[key], late_ms))
 
         def came() -> None:
-            self._under_way -= 1
+            self._in_flight -= 1
             if any(operation.outcome != OK for operation in operations):
-                self._end(False)  # no answer, or no room
+                self._finish(False)  # no answer, or no room
                 return
             self.kept += sum(not operation.existed for operation in operations)
-            world.fired["entries loaded"] += len(operations)
-            world.fired["entries loaded that expire"] += sum(bool(operation.ttl_ms) for operation in operations)
-            self._go_on()
+            sim.counters["entries loaded"] += len(operations)
+            sim.counters["entries loaded that expire"] += sum(bool(operation.ttl_ms) for operation in operations)
+            self._send_batches()
 
-        self._under_way += 1
+        self._in_flight += 1
         keys = [operation.key for operation in operations]
         self.client.submit(self._op, keys, put.values, TIMEOUT_MS, (operations, came), ttls=put.ttls)
 
-    def _check_whole(self) -> None:
+    def _check_complete(self) -> None:
         """Raise `Violation` unless the load has put all entries of the dump that had not expired, each once, and no
         others."""
         assert self._time is not None
@@ -366,4 +368,4 @@ def entries_of(dump: bytes) -> dict[str, tuple[Any, int]]:
     return found
 
 
-__all__ = ["Dump", "Load", "Loading", "entries_of", "renamed"]
+__all__ = ["Dump", "Load", "LoadedPut", "entries_of", "with_key_prefix"]

@@ -11,13 +11,13 @@ from typing import Final
 from zkv.core import operations
 from zkv.linearizability import EXPIRING_COUNTER
 from zkv.sim.processes import ClientProcess
-from zkv.sim.run import EXPIRING_WRITES, READS, Campaign
+from zkv.sim.run import EXPIRING_WRITES, READS, SimRun
 
 OPS: Final = (operations.INCR_WITH_TTL, operations.INCR_IF_PRESENT, operations.PUT_KEEPING_TTL)
 _INCREMENTS: Final = OPS[:2]
 
 
-class LimiterCampaign(Campaign):
+class LimiterRun(SimRun):
     """A run from one seed with counters that expire."""
 
     def __init__(self, seed: int) -> None:

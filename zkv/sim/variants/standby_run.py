@@ -15,114 +15,116 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-from zkv.core.manager.effects import Effect, Persist, Probe, Publish, Send, Stored
+from zkv.core.manager.effects import Effect, Persist, Probe, Publish, Send, StoredState
 from zkv.core.manager.manager import Manager
-from zkv.core.manager.state.election import HEAD, Answer, Read, Swap, head_of
-from zkv.core.manager.state.leadership import Office
-from zkv.core.manager.state.pages import Book
-from zkv.core.mapsync.leader_discovery import Leaders
+from zkv.core.manager.state.election import HEAD, Read, StoreReply, Swap, head_of
+from zkv.core.manager.state.leadership import Leadership
+from zkv.core.manager.state.pages import StatePages
+from zkv.core.mapsync.leader_discovery import LeaderDiscovery
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH
 from zkv.core.settings import ClusterSettings
 from zkv.linearizability import Violation
-from zkv.sim.cluster import World
+from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, NodeProcess, Process
-from zkv.sim.run import Campaign
+from zkv.sim.run import SimRun
 
 PIDS: Final = (MANAGER_PID, "manager2", "manager3")
-REGISTER_PID: Final = "register"
-WAY_MS: Final = (0.2, 6.0)
+STORE_PID: Final = "register"
+STORE_LATENCY_MS: Final = (0.2, 6.0)
 """To the register, or back."""
 
 
-class OfficeProcess(ManagerProcess):
+class StandbyProcess(ManagerProcess):
     """One of the managers. `core` is that of its last term."""
 
-    world: StandbyWorld
+    sim: StandbyCluster
 
-    def __init__(self, world: StandbyWorld, pid: str) -> None:
-        super().__init__(world, pid)
-        self.office = Office(self.core.boot, pid, world.settings, self._appoint)
-        self.answer: Answer | None = None
+    def __init__(self, sim: StandbyCluster, pid: str) -> None:
+        super().__init__(sim, pid)
+        self.leadership = Leadership(self.core.boot, pid, sim.settings, self._create_manager)
+        self.store_reply: StoreReply | None = None
         self._decided: list[Persist] = []
         self._sent: dict[int, list[Persist]] = {}
         """Serial number -> the decisions in that swap."""
-        self._undone: deque[Effect | Read | Swap] = deque()
+        self._pending: deque[Effect | Read | Swap] = deque()
 
-    def _appoint(self, book: Book, now_ms: float) -> Manager:
-        world, write = self.world, book.write
+    def _create_manager(self, pages: StatePages, now_ms: float) -> Manager:
+        sim, write = self.sim, pages.write
 
         def watched(effects: Iterable[Effect]) -> dict[str, bytes]:
             self._decided += [effect for effect in effects if isinstance(effect, Persist)]
             return write(effects)
 
-        book.write = watched  # type: ignore[method-assign]
-        boot = world.rng.randrange(2**32, 2**63)
-        self.core = world.manager_class(
-            world.settings, boot, "beats", "maps", book.stored, world.cluster, now_ms, founding=True, elected=self.pid
+        pages.write = watched  # type: ignore[method-assign]
+        boot = sim.rng.randrange(2**32, 2**63)
+        self.core = sim.manager_class(
+            sim.settings, boot, "beats", "maps", pages.stored, sim.cluster, now_ms, founding=True, elected=self.pid
         )
         self.knows_time = False
-        self.set_whims()
+        self.apply_reconfig_rates()
         return self.core
 
-    def turn(self) -> None:
-        if not self._undone:
-            self._step()
-        world = self.world
-        while self._undone:
-            if world.rng.random() < world.stumbling * (10 if isinstance(self._undone[0], Swap) else 1):
-                world.fired["managers stopped between effects"] += 1
+    def step(self) -> None:
+        if not self._pending:
+            self._step_leadership()
+        sim = self.sim
+        while self._pending:
+            if sim.rng.random() < sim.pause_rate * (10 if isinstance(self._pending[0], Swap) else 1):
+                sim.counters["managers stopped between effects"] += 1
                 self.pause()
-                world.clockwork.after(world.lapse_ms(), self.resume)
+                sim.clock.after(sim.fault_duration_ms(), self.resume)
                 return
-            self._carry_out(self._undone.popleft())
-        self.wake_at(self.now_ms() if self.inbox or self.answer else self.office.next_wake_ms)
+            self._apply_effect(self._pending.popleft())
+        self.wake_at(self.now_ms() if self.inbox or self.store_reply else self.leadership.next_wake_ms)
 
-    def _step(self) -> None:
-        (probes, self.probes), (answer, self.answer) = (self.probes, []), (self.answer, None)
-        wall_ms, led = self.wall_ms + int(self.world.clockwork.now_ms - self.born_ms), self.office.election.leads
-        effects, request = self.office.step(self.drain(), self.now_ms(), probes, wall_ms, answer=answer)
-        if led and not self.office.election.leads:
-            self.world.fired["leaders deposed"] += 1
+    def _step_leadership(self) -> None:
+        (probes, self.probes), (answer, self.store_reply) = (self.probes, []), (self.store_reply, None)
+        wall_ms, led = self.wall_ms + int(self.sim.clock.now_ms - self.born_ms), self.leadership.election.leads
+        effects, request = self.leadership.step(self.drain(), self.now_ms(), probes, wall_ms, reply=answer)
+        if led and not self.leadership.election.leads:
+            self.sim.counters["leaders deposed"] += 1
             self._decided, self._sent = [], {}
-        self._undone += [*([request] if request else ()), *effects]
+        self._pending += [*([request] if request else ()), *effects]
 
-    def _carry_out(self, effect: Effect | Read | Swap) -> None:
-        world = self.world
+    def _apply_effect(self, effect: Effect | Read | Swap) -> None:
+        sim = self.sim
         if isinstance(effect, Send | Publish):
             version = wire.decode_header(effect.frame).map_version
-            if version and not world.map.has_passed(version):
+            if version and not sim.map.descends_from(version):
                 raise Violation(f"{self.pid} tells of map {version}, which the register does not hold (SAFETY 39)")
         match effect:
             case Send(route, frame):
-                world.network.send(self.pid, route.decode(), (MANAGER, frame))
+                sim.network.send(self.pid, route.decode(), (MANAGER, frame))
             case Publish(frame):
-                for pid, leaders in world.leaders.items():
-                    if leaders.current == self.pid and getattr(world.processes[pid], "subscribed", True):
-                        world.network.send(self.pid, pid, (PUBLISH, frame))
+                for pid, leaders in sim.leaders.items():
+                    if leaders.current == self.pid and getattr(sim.processes[pid], "subscribed", True):
+                        sim.network.send(self.pid, pid, (PUBLISH, frame))
             case Probe(boot):
-                world.probe(self, boot)
+                sim.probe(self, boot)
             case Swap(_, pages) if len(pages) > 1:
                 if (serial := head_of(pages).serial) not in self._sent:
                     self._sent, self._decided = {serial: self._decided}, []
-                world.ask_register(self, effect, self._sent[serial])
+                sim.send_to_store(self, effect, self._sent[serial])
             case Read() | Swap():
-                world.ask_register(self, effect, [])
+                sim.send_to_store(self, effect, [])
 
 
-class StandbyWorld(World):
+class StandbyCluster(SimCluster):
     """`manager` is the one that the register names."""
 
     def __init__(self, seed: int, settings: ClusterSettings, **named: Any) -> None:
         self.pids = PIDS[: 2 + seed % 2]
-        self.leaders: dict[str, Leaders] = defaultdict(lambda: Leaders(self.rng.sample(self.pids, len(self.pids))))
+        self.leaders: dict[str, LeaderDiscovery] = defaultdict(
+            lambda: LeaderDiscovery(self.rng.sample(self.pids, len(self.pids)))
+        )
         self.pages: dict[str, bytes] = {}
         self.version = 0
-        self.timeouts = self.stumbling = 0.0
+        self.timeout_rate = self.pause_rate = 0.0
         """Probabilities that a request times out, and that a manager stops before an effect."""
         super().__init__(seed, settings, **named)
 
-    def lapse_ms(self) -> float:
+    def fault_duration_ms(self) -> float:
         """How long a fault lasts: about as long as standbys wait."""
         return self.rng.choice((0.1, 0.5, 1.0, 1.3, 1.5, 2.0, 4.0, 8.0)) * self.settings.dead_ms
 
@@ -130,12 +132,12 @@ class StandbyWorld(World):
         """Start those that do not run."""
         for pid in self.pids:
             if pid not in self.processes or not self.processes[pid].alive:
-                self.processes[pid] = process = OfficeProcess(self, pid)
+                self.processes[pid] = process = StandbyProcess(self, pid)
                 if not self.version:
                     self.manager = process
         return self.manager
 
-    def restart_manager_on(self, stored: Stored | None) -> None:
+    def restart_manager_on(self, stored: StoredState | None) -> None:
         self.start_manager()  # the register loses nothing
 
     def start_rival(self, misled: NodeProcess) -> None:
@@ -143,62 +145,67 @@ class StandbyWorld(World):
 
     # --- the register ----------------------------------------------------------------------------------------------
 
-    def ask_register(self, asker: OfficeProcess, request: Read | Swap, decided: list[Persist]) -> None:
+    def send_to_store(self, sender: StandbyProcess, request: Read | Swap, decided: list[Persist]) -> None:
         """Answer a request, or let it time out: then it is done at once, late, or never."""
-        after, rng = self.clockwork.after, self.rng
+        after, rng = self.clock.after, self.rng
 
-        def tell(answer: Answer) -> None:
-            asker.answer = answer
-            asker.wake_in(0.0)
+        def tell(answer: StoreReply) -> None:
+            sender.store_reply = answer
+            sender.wake_in(0.0)
 
         def unanswered() -> None:
-            is_done = self._serve(asker, request, decided).version is not None
-            self.fired["swaps done without an answer"] += is_done and bool(decided)
+            is_done = self._serve(sender, request, decided).version is not None
+            self.counters["swaps done without an answer"] += is_done and bool(decided)
 
         def answered() -> None:
-            after(rng.uniform(*WAY_MS), partial(tell, self._serve(asker, request, decided)))
+            after(rng.uniform(*STORE_LATENCY_MS), partial(tell, self._serve(sender, request, decided)))
 
-        is_cut = (asker.pid, REGISTER_PID) in self.network.cut
-        if not is_cut and rng.random() >= self.timeouts:
-            after(rng.uniform(*WAY_MS), answered)
+        is_partitioned = (sender.pid, STORE_PID) in self.network.partitioned
+        if not is_partitioned and rng.random() >= self.timeout_rate:
+            after(rng.uniform(*STORE_LATENCY_MS), answered)
             return
         timeout_ms = rng.choice((0.02, 0.5)) * self.settings.dead_ms
-        self.fired["register time-outs"] += 1
-        after(timeout_ms, partial(tell, Answer(trouble="timed out")))
-        if not is_cut and rng.random() < 0.8:
-            after(rng.choice((0.0, timeout_ms, self.lapse_ms())) + rng.uniform(0, 2 * WAY_MS[1]), unanswered)
+        self.counters["register time-outs"] += 1
+        after(timeout_ms, partial(tell, StoreReply(trouble="timed out")))
+        if not is_partitioned and rng.random() < 0.8:
+            after(
+                rng.choice((0.0, timeout_ms, self.fault_duration_ms())) + rng.uniform(0, 2 * STORE_LATENCY_MS[1]),
+                unanswered,
+            )
 
-    def _serve(self, asker: OfficeProcess, request: Read | Swap, decided: list[Persist]) -> Answer:
+    def _serve(self, sender: StandbyProcess, request: Read | Swap, decided: list[Persist]) -> StoreReply:
         if isinstance(request, Read):
-            return Answer(
+            return StoreReply(
                 self.version, {name: self.pages[name] for name in self.pages if request.whole or name == HEAD}
             )
         leader, named = head_of(self.pages).leader, head_of(request.pages).leader
         if request.version != self.version:
-            self.fired["changes of former leaders refused"] += bool(decided) and named != leader
-            return Answer()
+            self.counters["changes of former leaders refused"] += bool(decided) and named != leader
+            return StoreReply()
         if named != leader:
             if decided:
-                raise Violation(f"a change of {asker.pid} counts, while {self.manager.pid} leads (SAFETY 39)")
-            self.manager = asker
-            self.fired["leaders elected"] += 1
+                raise Violation(f"a change of {sender.pid} counts, while {self.manager.pid} leads (SAFETY 39)")
+            self.manager = sender
+            self.counters["leaders elected"] += 1
         self.pages |= request.pages
         self.version += 1
         try:
             for persist in decided:
                 self.persist(persist)
         except ValueError as error:
-            raise Violation(f"a change of {asker.pid} does not follow on the last one: {error}") from error
-        if decided and ((stored := Book(self.pages).stored) is None or replace(stored, events=()) != self.disk):
+            raise Violation(f"a change of {sender.pid} does not follow on the last one: {error}") from error
+        if decided and (
+            (stored := StatePages(self.pages).stored) is None or replace(stored, events=()) != self.manager_state
+        ):
             raise Violation("the pages do not say what was decided")
-        return Answer(self.version)
+        return StoreReply(self.version)
 
     # --- finding the leader, as `zkv.runtime.transport.links` does ---------------------------------------------------------------
 
     def _manager_of(self, process: Process, frame: bytes) -> str:
         leaders = self.leaders[process.pid]
-        for pid, question in leaders.questions(process.now_ms(), frame):
-            self.network.send(process.pid, pid, (process.pid.encode(), question))
+        for pid, request in leaders.requests(process.now_ms(), frame):
+            self.network.send(process.pid, pid, (process.pid.encode(), request))
         return leaders.current
 
     def _deliver(self, sender: str, receiver: str, message: Any) -> None:
@@ -209,9 +216,9 @@ class StandbyWorld(World):
             is_for_core = leaders.receive(sender, message[1], process.now_ms())
             if leaders.current != former:
                 if isinstance(process, NodeProcess):
-                    process.core.contact.moved(process.core.local)
+                    process.core.manager_link.on_manager_changed(process.core.state)
                 else:
-                    process.core.contact.moved()
+                    process.core.liveness.on_manager_changed()
                 process.wake_in(0.0)
             if not is_for_core:
                 return
@@ -221,51 +228,51 @@ class StandbyWorld(World):
         return any(self.processes[pid].alive for pid in self.pids)
 
 
-class StandbyCampaign(Campaign):
+class StandbyRun(SimRun):
     """A run from one seed with several managers."""
 
-    world: StandbyWorld
+    sim: StandbyCluster
 
     def __init__(self, seed: int) -> None:
-        super().__init__(seed, StandbyWorld)
-        self.storm_ms *= 1.5
+        super().__init__(seed, StandbyCluster)
+        self.fault_phase_ms *= 1.5
         self.pause_ms *= 3  # what matters here are changes of the map
 
     def _form(self) -> None:
         super()._form()
-        self.world.timeouts = self.rng.choice((0.0, 0.05, 0.3))
-        self.world.stumbling = self.rng.choice((0.0, 0.0005, 0.003))
-        self._strike_later()
+        self.sim.timeout_rate = self.rng.choice((0.0, 0.05, 0.3))
+        self.sim.pause_rate = self.rng.choice((0.0, 0.0005, 0.003))
+        self._schedule_leader_fault()
 
-    def _strike_later(self) -> None:
-        self.world.clockwork.after(self.rng.expovariate(0.25 / self.world.settings.dead_ms), self._strike)
+    def _schedule_leader_fault(self) -> None:
+        self.sim.clock.after(self.rng.expovariate(0.25 / self.sim.settings.dead_ms), self._disrupt_leader)
 
-    def _strike(self) -> None:
+    def _disrupt_leader(self) -> None:
         """Kill the leader, stop it, or cut it off: from the register, from all others, or from both."""
-        world, leader = self.world, self.world.manager
-        if not self.storm:
+        sim, leader = self.sim, self.sim.manager
+        if not self.in_fault_phase:
             return
-        others = self.rng.choice(([REGISTER_PID], [*world.processes], [REGISTER_PID, *world.processes]))
+        others = self.rng.choice(([STORE_PID], [*sim.processes], [STORE_PID, *sim.processes]))
         choice = self.rng.random()
         if choice < 0.25:
-            world.crash_manager()
+            sim.crash_manager()
         elif choice < 0.5:
-            world.fired["manager pauses"] += 1
+            sim.counters["manager pauses"] += 1
             leader.pause()
-            world.clockwork.after(world.lapse_ms(), leader.resume)
+            sim.clock.after(sim.fault_duration_ms(), leader.resume)
         else:
-            world.fired["leaders cut off"] += 1
+            sim.counters["leaders cut off"] += 1
             links = [link for other in others for link in ((leader.pid, other), (other, leader.pid))]
             for link in links:
-                world.network.sever(link, hold=False)
-            world.clockwork.after(world.lapse_ms(), partial(world.network.heal, links))
-        world.clockwork.after(world.lapse_ms(), self._revive)
-        self._strike_later()
+                sim.network.partition(link, hold=False)
+            sim.clock.after(sim.fault_duration_ms(), partial(sim.network.heal, links))
+        sim.clock.after(sim.fault_duration_ms(), self._restart_managers)
+        self._schedule_leader_fault()
 
-    def _revive(self) -> None:
-        self.world.start_manager()
+    def _restart_managers(self) -> None:
+        self.sim.start_manager()
 
-    def _calm(self) -> None:
-        self.world.timeouts = self.world.stumbling = 0.0
-        self._revive()
-        super()._calm()
+    def _stop_faults(self) -> None:
+        self.sim.timeout_rate = self.sim.pause_rate = 0.0
+        self._restart_managers()
+        super()._stop_faults()

@@ -11,7 +11,7 @@ from zkv.cli.common import progress_line
 
 @pytest.mark.parametrize("terminal", [True, False])
 def test_counter(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], terminal: bool) -> None:
-    monkeypatch.setattr(progress_line, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(progress_line, "DELAY_S", 0.0)
     monkeypatch.setattr(sys.stderr, "isatty", lambda: terminal)
     with progress_line.counter("{:,} keys deleted") as show:
         show(1000)
@@ -20,7 +20,7 @@ def test_counter(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[
 
 
 def test_what_is_quick_has_no_counter(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    monkeypatch.setattr(progress_line, "PATIENCE_S", 1000.0)
+    monkeypatch.setattr(progress_line, "DELAY_S", 1000.0)
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     with progress_line.counter("{:,} keys") as show:
         show(1)

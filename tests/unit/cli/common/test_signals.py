@@ -8,7 +8,7 @@ import time
 import click
 import pytest
 
-from zkv.cli.common.signals import ended_by_signals
+from zkv.cli.common.signals import exit_on_signal
 
 
 def test_a_signal_that_meets_a_finalizer_is_not_lost() -> None:
@@ -17,7 +17,7 @@ def test_a_signal_that_meets_a_finalizer_is_not_lost() -> None:
             signal.raise_signal(signal.SIGTERM)
 
     def command() -> None:
-        with ended_by_signals():
+        with exit_on_signal():
             Garbage()
             time.sleep(30)
 

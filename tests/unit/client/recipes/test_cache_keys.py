@@ -9,7 +9,7 @@ from functools import cached_property, wraps
 
 import pytest
 
-from zkv.client.recipes.cache_keys import digest_of_arguments, digest_of_value, name_of
+from zkv.client.recipes.cache_keys import cache_name, digest_of_arguments, digest_of_value
 
 
 class Text(str):
@@ -77,8 +77,8 @@ def defined(source):
 
 def test_name_of_second_function_with_one_name_differs():
     first, second = "def twice(): return 1", "def twice(): return 2"
-    assert name_of(defined(first), None) == name_of(defined("\n" + first), None) == f"{__name__}.twice"
-    assert name_of(defined(second), None) == name_of(defined(second), None) != f"{__name__}.twice"
+    assert cache_name(defined(first), None) == cache_name(defined("\n" + first), None) == f"{__name__}.twice"
+    assert cache_name(defined(second), None) == cache_name(defined(second), None) != f"{__name__}.twice"
 
 
 def test_name_of_one_function_differs_by_wrapper_and_key():
@@ -87,7 +87,7 @@ def test_name_of_one_function_differs_by_wrapper_and_key():
     def times(factor):
         return wraps(function)(lambda x: factor * function(x))
 
-    names = [name_of(one, None) for one in (function, times(2), times(3))]
-    names += [name_of(function, lambda x: x.id), name_of(function, lambda x: x.owner)]
+    names = [cache_name(one, None) for one in (function, times(2), times(3))]
+    names += [cache_name(function, lambda x: x.id), cache_name(function, lambda x: x.owner)]
     assert len(set(names)) == 5
-    assert name_of(times(2), None) == names[1]
+    assert cache_name(times(2), None) == names[1]

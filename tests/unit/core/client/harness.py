@@ -56,23 +56,23 @@ def map_of(s: tuple[int, ...], t: tuple[int, ...], version: int = 1, **states: i
     return ShardMap(CLUSTER, version, members, (Shard(version, version, s), Shard(version, version, t)))
 
 
-class Talk:
+class ClientHarness:
     """A client core under test, and what the nodes and the manager send to it."""
 
     def __init__(self, s: tuple[int, ...] = (A, B), t: tuple[int, ...] = (B, C), *, welcome: bool = True) -> None:
         self.core = ClientCore(77, random.Random(1))
         self.now_ms = 0.0
         self.sent: list[tuple[Address, bytes]] = []
-        self.deaf: set[int] = set()
+        self.silent: set[int] = set()
         """Nodes that do not answer HELLOs."""
         if welcome:
             self.welcome()
-            self.tell(map_of(s, t))
+            self.send_map(map_of(s, t))
 
     def welcome(self) -> None:
         self.step(MANAGER, wire.encode(wire.WELCOME, CLUSTER, 1, 0, 0, [{}, "tcp://m:1", "tcp://m:2", 1, 0]))
 
-    def tell(self, shard_map: ShardMap) -> None:
+    def send_map(self, shard_map: ShardMap) -> None:
         self.step(MANAGER, wire.encode(wire.MAP, CLUSTER, 1, 0, shard_map.version, shard_map.to_wire()))
 
     def step(self, source: Address = MANAGER, *frames: bytes) -> None:
@@ -80,7 +80,7 @@ class Talk:
         out = self.core.step([(source, frame) for frame in frames], self.now_ms)
         self.sent += out
         for to, frame in out:
-            if frame[3] == wire.HELLO and isinstance(to, int) and to != MANAGER and to not in self.deaf:
+            if frame[3] == wire.HELLO and isinstance(to, int) and to != MANAGER and to not in self.silent:
                 body = [wire.decode_body(frame), int(self.node_ms(to)), "name"]
                 self.step(to, wire.encode(wire.HELLO_ACK, CLUSTER, to, 0, 1, body))
 

@@ -6,33 +6,33 @@ import random
 
 import pytest
 
-from tests.unit.core.client.harness import CLUSTER, S2, S3, A, B, C, S, T, Talk, columns, failure_of, map_of
+from tests.unit.core.client.harness import CLUSTER, S2, S3, A, B, C, ClientHarness, S, T, columns, failure_of, map_of
 from zkv.core import operations
 from zkv.core.client import calls, retry_policy, routing
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
 from zkv.core.client.liveness import HELLO_MS
 from zkv.core.client.routing import SMALL_OPS
-from zkv.core.client.sending import HOLD_MS, REPLICA_TRY_MS, TRY_MS
+from zkv.core.client.sending import ATTEMPT_MS, HOLD_MS, REPLICA_ATTEMPT_MS
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.shardmap import DEAD, shard_of
 
 
-def submit(talk: Talk, op: int | bytes, keys: list[str], timeout_ms: float = 5000.0, ack: int = 0) -> Call:
+def submit(talk: ClientHarness, op: int | bytes, keys: list[str], timeout_ms: float = 5000.0, ack: int = 0) -> Call:
     """Submit a call, without a turn of the core."""
     ops = [op] * len(keys) if isinstance(op, int) else list(op)
     values = None if operations.TAKES_VALUE.isdisjoint(ops) else [f"v{place}" for place in range(len(keys))]
     return talk.core.submit(Call(op, keys, values, talk.now_ms, talk.now_ms + timeout_ms, ack))
 
 
-def readers(hedging: bool = False, sticky: bool = False) -> Talk:
+def readers(hedging: bool = False, sticky: bool = False) -> ClientHarness:
     """A `Talk` whose client may read at any replica."""
-    talk = Talk.__new__(Talk)
+    talk = ClientHarness.__new__(ClientHarness)
     talk.core = ClientCore(77, random.Random(1), hedging=hedging, sticky=sticky)
-    talk.now_ms, talk.sent, talk.deaf = 0.0, [], set()
+    talk.now_ms, talk.sent, talk.silent = 0.0, [], set()
     talk.welcome()
-    talk.tell(map_of((A, B, C), (B, C, A)))
+    talk.send_map(map_of((A, B, C), (B, C, A)))
     return talk
 
 
@@ -40,7 +40,7 @@ def readers(hedging: bool = False, sticky: bool = False) -> Talk:
 
 
 def test_what_is_asked_at_once_travels_together() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     puts = [submit(talk, operations.PUT, [key]) for key in (S, S2, S3)]
     gets = [submit(talk, operations.GET, [key]) for key in (S, S2)]
     talk.step()
@@ -48,14 +48,14 @@ def test_what_is_asked_at_once_travels_together() -> None:
     assert (put.op, put.keys, put.batch) == (operations.PUT, [S, S2, S3], 1)
     assert (get.op, get.keys, get.batch) == (operations.GET, [S, S2], 0)
     talk.reply(put, [11, 12, 13])
-    assert [call.answer().version for call in puts] == [11, 12, 13]
+    assert [call.single_result().version for call in puts] == [11, 12, 13]
     assert not any(call.done for call in gets)
     talk.reply(get, [5, 6], values=["one", None])
-    assert [call.answer().value for call in gets] == ["one", None]
+    assert [call.single_result().value for call in gets] == ["one", None]
 
 
 def test_a_lone_operation_leaves_at_once_and_the_next_gather_while_it_is_under_way() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     submit(talk, operations.PUT, [S])
     talk.step()
     first = talk.request()
@@ -68,7 +68,7 @@ def test_a_lone_operation_leaves_at_once_and_the_next_gather_while_it_is_under_w
 
 
 def test_they_do_not_gather_for_long() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     submit(talk, operations.PUT, [S])
     talk.step()
     submit(talk, operations.PUT, [S2])
@@ -77,7 +77,7 @@ def test_they_do_not_gather_for_long() -> None:
 
 
 def test_small_calls_share_and_large_ones_travel_alone() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     small = [submit(talk, operations.GET, [S] * SMALL_OPS), submit(talk, operations.GET, [S2])]
     large = submit(talk, operations.GET, [S] * (SMALL_OPS + 1))
     talk.step()
@@ -90,7 +90,7 @@ def test_small_calls_share_and_large_ones_travel_alone() -> None:
 
 @pytest.mark.parametrize("how", ["ack", "deadline"])
 def test_what_does_not_go_together_travels_apart(how: str) -> None:
-    talk = Talk()
+    talk = ClientHarness()
     submit(talk, operations.PUT, [S])
     if how == "ack":
         submit(talk, operations.PUT, [S2], ack=wire.ACK_PRIMARY)
@@ -101,7 +101,7 @@ def test_what_does_not_go_together_travels_apart(how: str) -> None:
 
 
 def test_a_shared_batch_has_the_nearest_deadline() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     submit(talk, operations.PUT, [S], timeout_ms=5000)
     submit(talk, operations.PUT, [S2], timeout_ms=4500)
     talk.step()
@@ -109,7 +109,7 @@ def test_a_shared_batch_has_the_nearest_deadline() -> None:
 
 
 def test_one_call_that_ends_early_does_not_end_its_neighbours() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     hasty, patient = (
         submit(talk, operations.PUT, [S], timeout_ms=4100),
         submit(talk, operations.PUT, [S2], timeout_ms=8000),
@@ -117,16 +117,16 @@ def test_one_call_that_ends_early_does_not_end_its_neighbours() -> None:
     talk.step()
     request = talk.request()
     talk.now_ms = 4100.0
-    talk.core.common.links[A].tries[request.number].timeout_ms = 1e6
+    talk.core.state.links[A].in_flight[request.number].timeout_ms = 1e6
     talk.step()
     assert (failure_of(hasty).kind, failure_of(hasty).unknown) == (calls.TIMED_OUT, True)
     assert not patient.done
     talk.reply(request, [3, 4])
-    assert patient.answer().version == 4
+    assert patient.single_result().version == 4
 
 
 def test_a_call_that_is_abandoned_leaves_its_neighbours_alone() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     gone, stays = submit(talk, operations.PUT, [S]), submit(talk, operations.PUT, [S2])
     waiting = submit(talk, operations.GET, [S3])
     talk.core.abandon(waiting)
@@ -134,11 +134,11 @@ def test_a_call_that_is_abandoned_leaves_its_neighbours_alone() -> None:
     request = talk.request()
     talk.core.abandon(gone)
     talk.reply(request, [3, 4])
-    assert stays.answer().version == 4
+    assert stays.single_result().version == 4
 
 
 def test_a_shared_batch_that_is_refused_in_part_is_settled_in_part() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     one, other = submit(talk, operations.PUT, [S]), submit(talk, operations.PUT, [S2])
     talk.step()
     talk.reply(talk.request(), [7, 0], [wire.OK, wire.NOT_READY])
@@ -148,16 +148,16 @@ def test_a_shared_batch_that_is_refused_in_part_is_settled_in_part() -> None:
     again = talk.request()
     assert (again.keys, again.indices, again.attempt) == ([S2], [1], 2)
     talk.reply(again, [8])
-    assert other.answer().version == 8
+    assert other.single_result().version == 8
 
 
 def test_operations_that_wait_go_to_the_new_primary() -> None:
-    talk = Talk()
-    talk.deaf.add(A)
+    talk = ClientHarness()
+    talk.silent.add(A)
     submit(talk, operations.PUT, [S])
     talk.step()
     assert not talk.requests()
-    talk.tell(map_of((B, C), (B, C), version=2))
+    talk.send_map(map_of((B, C), (B, C), version=2))
     assert talk.request().to == B
 
 
@@ -165,11 +165,11 @@ def test_operations_that_wait_go_to_the_new_primary() -> None:
 
 
 def test_each_operation_of_a_call_fails_for_itself() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     call = talk.put(S, T)
     to_a, to_b = sorted(talk.requests(), key=lambda request: request.to)
     talk.reply(to_b, [9])
-    talk.core.common.links[A].tries[to_a.number].timeout_ms = 1e6
+    talk.core.state.links[A].in_flight[to_a.number].timeout_ms = 1e6
     talk.wait(5000)
     assert set(call.failures) == {0}
     assert call.failures[0].unknown
@@ -178,13 +178,13 @@ def test_each_operation_of_a_call_fails_for_itself() -> None:
 
 
 def test_shards_that_nobody_holds_fail_alone_and_at_once() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     call = submit(talk, operations.GET, [S, T] * SMALL_OPS)
     news = map_of((A,), (B, C), version=2, a=DEAD)
-    talk.tell(news)
-    talk.tell(news)  # the client has asked for a newer map, and there is none
+    talk.send_map(news)
+    talk.send_map(news)  # the client has asked for a newer map, and there is none
     to_b = next(request for request in talk.requests() if request.to == B)
-    assert call.open
+    assert call.pending
     talk.reply(to_b, [1] * SMALL_OPS, values=["v"] * SMALL_OPS, map_version=2)
     assert call.done
     assert set(call.failures) == set(range(0, 2 * SMALL_OPS, 2))
@@ -193,7 +193,7 @@ def test_shards_that_nobody_holds_fail_alone_and_at_once() -> None:
 
 
 def test_an_answer_that_is_lost_ends_its_operation_as_unknown() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     call = talk.put(S, S2)
     talk.reply(talk.request(), [0, 4], [wire.OVERTAKEN, wire.OK])
     assert call.done
@@ -205,7 +205,7 @@ def test_an_answer_that_is_lost_ends_its_operation_as_unknown() -> None:
 
 
 def test_operations_of_different_kinds_travel_in_one_message_and_in_order() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     ops = bytes((operations.PUT, operations.GET, operations.DELETE))
     call = talk.core.submit(Call(ops, [S, S, S], ["v", None, None], 0.0, 5000.0))
     talk.step()
@@ -218,7 +218,7 @@ def test_operations_of_different_kinds_travel_in_one_message_and_in_order() -> N
 
 def test_a_long_call_of_that_kind_waits_for_each_of_its_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(routing, "BATCH_OPS", 2)
-    talk = Talk()
+    talk = ClientHarness()
     call = talk.core.submit(Call(bytes((operations.PUT,) * 5), [S, S2, S, S2, S], list("abcde"), 0.0, 5000.0))
     talk.step()
     for count in (2, 2, 1):
@@ -232,25 +232,25 @@ def test_a_long_call_of_that_kind_waits_for_each_of_its_batches(monkeypatch: pyt
 
 
 def test_a_silent_node_costs_one_request() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     talk.put(S)
     assert len(talk.requests()) == 1
-    talk.deaf.add(A)
-    talk.wait(TRY_MS)
+    talk.silent.add(A)
+    talk.wait(ATTEMPT_MS)
     for _ in range(20):
         submit(talk, operations.PUT, [S2])
         talk.wait(HELLO_MS)
     assert not talk.requests(), "greetings alone are sent to it"
-    talk.deaf.clear()
+    talk.silent.clear()
     talk.wait(HELLO_MS)
     assert {request.to for request in talk.requests()} == {A}
 
 
 def test_what_never_left_for_a_silent_node_was_certainly_not_done() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     talk.put(S)
-    talk.deaf.add(A)
-    talk.wait(TRY_MS)
+    talk.silent.add(A)
+    talk.wait(ATTEMPT_MS)
     call, other = (submit(talk, operations.PUT, [S2], timeout_ms=timeout_ms) for timeout_ms in (1000, 2000))
     for _ in range(10):
         talk.wait(100)
@@ -263,7 +263,7 @@ def test_what_never_left_for_a_silent_node_was_certainly_not_done() -> None:
 def test_a_large_call_ends_as_one() -> None:
     """All its operations fail at once, and each failure still names the right shard, and whether the operation may have
     been done."""
-    talk = Talk()
+    talk = ClientHarness()
     keys = [f"key{number}" for number in range(20_000)]
     call = talk.put(*keys, timeout_ms=1000)
     talk.wait(1000)
@@ -276,7 +276,7 @@ def test_a_large_call_ends_as_one() -> None:
 
 
 def test_a_call_whose_time_has_passed_is_not_sent() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     call = submit(talk, operations.PUT, [S], timeout_ms=100)
     talk.wait(100)
     assert not talk.requests()
@@ -285,7 +285,7 @@ def test_a_call_whose_time_has_passed_is_not_sent() -> None:
 
 def test_retries_wait_when_their_budget_is_spent(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retry_policy, "RETRY_BURST", 2.0)
-    talk = Talk()
+    talk = ClientHarness()
     talk.put(S)
     tries = 0
     for _ in range(200):
@@ -309,7 +309,7 @@ def test_reads_go_to_any_replica_and_to_the_primary_when_that_cannot_say() -> No
     again = talk.request()
     assert (again.to, again.op) == (A, operations.GET)
     talk.reply(again, [4], values=["v"])
-    assert call.answer().value == "v"
+    assert call.single_result().value == "v"
 
 
 def test_a_replica_that_does_not_answer_is_left_for_the_primary() -> None:
@@ -320,7 +320,7 @@ def test_a_replica_that_does_not_answer_is_left_for_the_primary() -> None:
         if request.to != A:
             break
         talk.reply(request, [4], values=["v"])
-    talk.wait(REPLICA_TRY_MS)
+    talk.wait(REPLICA_ATTEMPT_MS)
     again = talk.request()
     assert (again.to, again.op) == (A, operations.GET)
     talk.reply(again, [4], values=["v"])
@@ -344,13 +344,13 @@ def test_a_late_read_is_hedged_and_the_first_answer_counts() -> None:
     talk.wait(50)
     assert not talk.requests(), "one hedge a read"
     talk.reply(hedge, [4], values=["v"])
-    assert call.answer().source == hedge.to
+    assert call.single_result().source == hedge.to
     talk.reply(slow, [3], values=["old"])
-    assert call.answer().value == "v"
+    assert call.single_result().value == "v"
 
 
 def test_an_unexpected_frame_of_a_correct_length_is_needed() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     call = talk.call(operations.GET, [S, S2])
     request = talk.request()
     talk.reply(request, [1, 2], values=["only one"])
@@ -367,18 +367,18 @@ def test_a_read_that_waits_for_a_silent_replica_goes_elsewhere() -> None:
     """A fresh client greets its replica first; one that does not answer must not cost the read its whole deadline."""
     for seed in range(20):
         talk = readers()
-        talk.core.routing.chooser.rng.seed(seed)
-        talk.deaf = {B, C}
+        talk.core.router.selector.rng.seed(seed)
+        talk.silent = {B, C}
         call = talk.call(operations.GET_ANY, [S])
         if not talk.requests():
             break
     else:
         pytest.fail("the primary was chosen each time")
     for _ in range(4):
-        talk.wait(REPLICA_TRY_MS / 2)
+        talk.wait(REPLICA_ATTEMPT_MS / 2)
     request = next(request for request in talk.requests() if request.to == A)
     talk.reply(request, [4], values=["v"])
-    assert call.answer().value == "v"
+    assert call.single_result().value == "v"
 
 
 def test_being_sent_to_the_primary_is_no_retry() -> None:
@@ -396,11 +396,11 @@ def test_being_sent_to_the_primary_is_no_retry() -> None:
 
 def test_what_was_never_sent_pays_for_no_retry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(routing, "BATCH_OPS", 1)
-    talk = Talk()
-    talk.deaf.add(A)
+    talk = ClientHarness()
+    talk.silent.add(A)
     many = int(2 * retry_policy.RETRY_BURST)
     call = talk.call(operations.GET, [S] * max(many, SMALL_OPS + 1))
-    talk.tell(map_of((B, C), (B, C), version=2))
+    talk.send_map(map_of((B, C), (B, C), version=2))
     for _ in range(call.count):
         for request in talk.requests():
             talk.reply(request, [1], values=["v"], map_version=2)
@@ -410,7 +410,7 @@ def test_what_was_never_sent_pays_for_no_retry(monkeypatch: pytest.MonkeyPatch) 
 
 def test_small_calls_do_not_wait_behind_a_large_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(routing, "BATCH_OPS", 1)
-    talk = Talk()
+    talk = ClientHarness()
     talk.call(operations.GET, [S] * (SMALL_OPS + 20))
     talk.requests()
     small = submit(talk, operations.GET, [S2])
@@ -422,14 +422,14 @@ def test_small_calls_do_not_wait_behind_a_large_one(monkeypatch: pytest.MonkeyPa
 
 
 def test_many_calls_that_end_together_cost_a_pass_each() -> None:
-    talk = Talk()
-    talk.deaf.add(A)
+    talk = ClientHarness()
+    talk.silent.add(A)
     waiting = [submit(talk, operations.PUT, [S], timeout_ms=1000) for _ in range(3000)]
     talk.step()
     for call in waiting[:1000]:
         talk.core.abandon(call)
     talk.wait(1000)
     assert all(call.done for call in waiting)
-    talk.deaf.clear()
+    talk.silent.clear()
     talk.wait(HELLO_MS)
     assert not talk.requests(), "nobody waits for them any more"

@@ -6,14 +6,29 @@ from typing import Any
 
 import pytest
 
-from tests.unit.core.client.harness import CLOCKS, CLUSTER, S2, S3, T2, A, B, C, S, T, Talk, columns, failure_of, map_of
+from tests.unit.core.client.harness import (
+    CLOCKS,
+    CLUSTER,
+    S2,
+    S3,
+    T2,
+    A,
+    B,
+    C,
+    ClientHarness,
+    S,
+    T,
+    columns,
+    failure_of,
+    map_of,
+)
 from zkv.core import operations
-from zkv.core.client.batches import Batch, Try
+from zkv.core.client.batches import Attempt, Batch
 from zkv.core.client.calls import REFUSED, Call
 from zkv.core.client.links import CLOCK_DRIFT, LATE_LIMIT, Link
 from zkv.core.client.retry_policy import BACKOFF_MAX_MS
 from zkv.core.client.routing import BATCH_OPS, SMALL_OPS
-from zkv.core.client.sending import HOLD_MS, TRY_MS, WINDOW
+from zkv.core.client.sending import ATTEMPT_MS, HOLD_MS, WINDOW
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, Address
 from zkv.core.shardmap import DEAD, DOWN, Delta, Shard
@@ -23,7 +38,7 @@ from zkv.core.transport.fragments import Fragments
 
 
 def test_operations_go_to_their_primaries_and_merge_in_the_callers_order() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     call = talk.put(T, S, T2)
     to_b, to_a = sorted(talk.requests(), key=lambda request: request.to == A)
     assert (to_b.to, to_b.keys, to_b.values) == (B, [T, T2], [f"v{T}", f"v{T2}"])
@@ -37,7 +52,7 @@ def test_operations_go_to_their_primaries_and_merge_in_the_callers_order() -> No
 
 
 def test_values_and_misses_of_a_read_come_back_in_place() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     call = talk.call(operations.GET, [S, T, S2])
     for request in talk.requests():
         talk.reply(request, [7] * len(request.keys), values=[f"is {key}" for key in request.keys])
@@ -45,7 +60,7 @@ def test_values_and_misses_of_a_read_come_back_in_place() -> None:
 
 
 def test_long_calls_are_cut_and_the_window_bounds_what_is_under_way() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     talk.call(operations.GET, [S] * (BATCH_OPS * (WINDOW + 2) - 5))
     requests = talk.requests()
     assert len(requests) == WINDOW
@@ -65,7 +80,7 @@ def test_no_other_thread_ever_finds_a_call_done_that_is_being_routed(count: int)
             found.append(call.done)
             return super().encode(*how)
 
-    talk = Talk()
+    talk = ClientHarness()
     call = Call(operations.GET, [Watched(S) for _ in range(count)], None, talk.now_ms, talk.now_ms + 1000.0)
     talk.core.submit(call)
     talk.step()
@@ -74,11 +89,11 @@ def test_no_other_thread_ever_finds_a_call_done_that_is_being_routed(count: int)
 
 
 def test_an_empty_call_is_done_at_once() -> None:
-    assert Talk().call(operations.GET, []).done
+    assert ClientHarness().call(operations.GET, []).done
 
 
 def test_a_refused_part_is_tried_again_and_merged_by_index() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     call = talk.put(S, S2, S3)
     first = talk.request()
     talk.reply(first, [10, 0, 12], [wire.OK, wire.NOT_READY, wire.OK])
@@ -91,10 +106,10 @@ def test_a_refused_part_is_tried_again_and_merged_by_index() -> None:
 
 
 def test_parts_that_end_up_at_two_primaries_keep_their_identity() -> None:
-    talk = Talk(s=(A, B), t=(A, C))
+    talk = ClientHarness(s=(A, B), t=(A, C))
     call = talk.put(S, T, S2)
     first = talk.request()
-    talk.tell(map_of((B,), (C,), 2, a=DEAD))
+    talk.send_map(map_of((B,), (C,), 2, a=DEAD))
     by_node = {request.to: request for request in talk.requests()}
     assert (by_node[B].batch, by_node[B].indices) == (first.batch, [0, 2])
     assert (by_node[C].batch, by_node[C].indices) == (first.batch, [1])
@@ -105,23 +120,23 @@ def test_parts_that_end_up_at_two_primaries_keep_their_identity() -> None:
 
 
 def test_a_newer_map_shown_by_a_node_is_pulled_from_it_and_the_manager() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     talk.put(S)
     talk.reply(talk.request(), [0], [wire.MOVED], map_version=2)
     assert "MAP_PULL" in talk.kinds(A)
     assert "MAP_PULL" in talk.kinds(MANAGER)
-    talk.tell(map_of((B,), (B, C), 2))
+    talk.send_map(map_of((B,), (B, C), 2))
     assert talk.request().to == B, "a new map cuts the pause short"
 
 
 def test_the_map_is_given_to_a_node_that_asks() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     talk.step(A, wire.encode(wire.MAP_PULL, CLUSTER, A, 0, 1, None))
     assert talk.kinds(A) == ["MAP"]
 
 
 def test_deltas_fit_or_the_map_is_pulled() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     for base, version in ((1, 2), (4, 5)):
         delta = Delta(CLUSTER, base, version, {0: Shard(version, version, (C,))})
         talk.step(MANAGER, wire.encode(wire.MAP_DELTA, CLUSTER, 1, 0, version, delta.to_wire()))
@@ -132,8 +147,8 @@ def test_deltas_fit_or_the_map_is_pulled() -> None:
 
 def test_who_waits_for_a_dead_primary_asks_for_the_map_but_not_all_the_time() -> None:
     """The map that names another may have been sent while the client did not hear the manager."""
-    talk = Talk()
-    talk.tell(map_of((A, B), (B, C), version=2, a=DEAD, b=DOWN))
+    talk = ClientHarness()
+    talk.send_map(map_of((A, B), (B, C), version=2, a=DEAD, b=DOWN))
     talk.put(S)
     talk.sent.clear()
     turns = 0
@@ -148,10 +163,10 @@ def test_who_waits_for_a_dead_primary_asks_for_the_map_but_not_all_the_time() ->
 
 
 def test_rule_24_a_retry_has_the_batch_number_of_its_first_try() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     call = talk.put(S)
     first = talk.request()
-    talk.wait(TRY_MS)
+    talk.wait(ATTEMPT_MS)
     second = talk.request()
     assert (second.batch, second.attempt, second.number) == (first.batch, 2, first.number + 1)
     talk.reply(second, [10])
@@ -161,7 +176,7 @@ def test_rule_24_a_retry_has_the_batch_number_of_its_first_try() -> None:
 
 
 def test_rule_24_the_watermark_is_the_lowest_batch_without_all_results() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     for _ in range(3):
         talk.put(S)
         talk.wait(HOLD_MS)
@@ -177,7 +192,7 @@ def test_rule_24_the_watermark_is_the_lowest_batch_without_all_results() -> None
 
 
 def test_rule_24_a_call_that_was_given_up_is_below_the_watermark() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     call = talk.put(S, timeout_ms=100)
     talk.requests()
     talk.wait(100)
@@ -194,7 +209,7 @@ def test_rule_24_a_call_that_was_given_up_is_below_the_watermark() -> None:
 
 
 def test_rule_24_missing_counts_only_as_the_answer_to_the_latest_try() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     call = talk.call(operations.DELETE, [S, S2])
     first = talk.request()
     talk.reply(first, [0, 0], [wire.NOT_READY, wire.NOT_READY])
@@ -208,11 +223,11 @@ def test_rule_24_missing_counts_only_as_the_answer_to_the_latest_try() -> None:
 
 
 def test_rule_24_an_older_trys_missing_is_no_answer_but_its_success_is() -> None:
-    talk = Talk(s=(A, B), t=(A, B))
+    talk = ClientHarness(s=(A, B), t=(A, B))
     call = talk.call(operations.DELETE, [S, T])
     first = talk.request()
-    attempt = talk.core.common.links[A].tries[first.number]
-    talk.core.routing.retry(attempt.batch, [0, 1])  # while the first is still under way
+    attempt = talk.core.state.links[A].in_flight[first.number]
+    talk.core.router.retry(attempt.batch, [0, 1])  # while the first is still under way
     talk.step()
     second = talk.request()
     talk.reply(first, [9, 11], [wire.UNMET, wire.OK])
@@ -222,7 +237,7 @@ def test_rule_24_an_older_trys_missing_is_no_answer_but_its_success_is() -> None
 
 
 def test_rule_24_a_client_that_wakes_from_a_pause_looks_at_its_deadlines_first() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     call = talk.put(S, timeout_ms=300)
     request = talk.request()
     talk.now_ms = 301.0
@@ -235,7 +250,7 @@ def test_rule_24_a_client_that_wakes_from_a_pause_looks_at_its_deadlines_first()
 
 
 def test_rule_26_a_request_names_its_deadline_in_the_nodes_clock() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     talk.now_ms = 40.0
     talk.put(S, T, timeout_ms=300)
     for request in talk.requests():
@@ -243,7 +258,7 @@ def test_rule_26_a_request_names_its_deadline_in_the_nodes_clock() -> None:
 
 
 def test_rule_26_a_late_refusal_corrects_the_estimate() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     call = talk.put(S, timeout_ms=300)
     first = talk.request()
     talk.reply(first, [0], [wire.LATE], node_ms=talk.node_ms(A) + 10_000)
@@ -257,7 +272,7 @@ def test_rule_26_a_late_refusal_corrects_the_estimate() -> None:
 def test_rule_26_a_refusal_that_was_long_under_way_spoils_no_good_estimate() -> None:
     """A request waits for four seconds in a link, so it comes late and is refused: that says nothing against the clock.
     Else the next deadline would be four seconds beyond what the caller gave."""
-    talk = Talk()
+    talk = ClientHarness()
     call = talk.put(S, timeout_ms=9000)
     first = talk.request()
     slow_ms = 4000.0
@@ -274,39 +289,39 @@ def test_rule_26_a_refusal_corrects_an_estimate_from_which_the_clock_has_drifted
     """An exact estimate is old, the node's clock is quick, and its answers take too long to show that. Without a
     correction all requests come late, for ever. (Found by the simulator.)"""
     link, drifted_ms = Link(), 2000.0
-    link.hear_clock(0.0, 0.0, 0.1)
+    link.record_clock(0.0, 0.0, 0.1)
     age_ms = drifted_ms / CLOCK_DRIFT
-    link.doubt_clock(age_ms)
-    link.hear_clock(age_ms - 400.0, age_ms + drifted_ms - 200.0, age_ms)
+    link.assume_max_drift(age_ms)
+    link.record_clock(age_ms - 400.0, age_ms + drifted_ms - 200.0, age_ms)
     assert link.offset_ms is not None
     assert link.offset_ms >= drifted_ms
 
 
 def test_the_clock_estimate_is_an_upper_bound_that_tightens_and_ages() -> None:
     link = Link()
-    link.hear_clock(100.0, 1100.0, 180.0)
+    link.record_clock(100.0, 1100.0, 180.0)
     assert link.offset_ms == 1001.0, "as if the node had answered the moment we asked"
-    link.hear_clock(200.0, 1260.0, 300.0)
+    link.record_clock(200.0, 1260.0, 300.0)
     assert link.offset_ms == 1001.0, "a slower round trip says less"
-    link.hear_clock(300.0, 1290.0, 310.0)
+    link.record_clock(300.0, 1290.0, 310.0)
     assert link.offset_ms == 991.0
     age_ms = 50_000.0
-    link.hear_clock(310.0, 991.0 + 310.0 + age_ms, 310.0 + age_ms)
+    link.record_clock(310.0, 991.0 + 310.0 + age_ms, 310.0 + age_ms)
     assert link.offset_ms == 991.0, "an answer that was under way for all this time says nothing"
     worse_ms = CLOCK_DRIFT * age_ms - 1
-    link.hear_clock(310.0 + age_ms, 990.0 + worse_ms + 310.0 + age_ms, 310.0 + age_ms)
+    link.record_clock(310.0 + age_ms, 990.0 + worse_ms + 310.0 + age_ms, 310.0 + age_ms)
     assert link.offset_ms == 991.0 + worse_ms, "clocks drift: an old estimate gives way to what may be so by now"
 
 
 def test_greetings_that_waited_for_a_connection_say_nothing_of_a_clock() -> None:
     """After ten minutes without a network all HELLOs that waited are sent, and answered at once. An old one would make
     the estimate of the node's clock wrong by the time that it waited."""
-    talk = Talk()
+    talk = ClientHarness()
     talk.put(S)
     talk.reply(talk.request(), [1])
-    talk.deaf.add(A)
+    talk.silent.add(A)
     talk.put(S)
-    talk.wait(TRY_MS)
+    talk.wait(ATTEMPT_MS)
     (waited,) = [frame for to, frame in talk.sent if to == A and frame[3] == wire.HELLO]
     talk.wait(600_000)
     call = talk.put(S)
@@ -318,8 +333,8 @@ def test_greetings_that_waited_for_a_connection_say_nothing_of_a_clock() -> None
 
 @pytest.mark.parametrize("wrong_ms", [0.0, 600_000.0])
 def test_a_deadline_that_is_too_far_away_is_the_clocks_fault_or_the_callers(wrong_ms: float) -> None:
-    talk = Talk()
-    talk.deaf.add(A)
+    talk = ClientHarness()
+    talk.silent.add(A)
     talk.now_ms = wrong_ms
     call = talk.put(S)
     body = [talk.now_ms - wrong_ms, int(talk.node_ms(A)), "name"]  # the very first greeting: nothing else is known
@@ -340,10 +355,10 @@ def test_a_deadline_that_is_too_far_away_is_the_clocks_fault_or_the_callers(wron
 # --- far away, or slow ------------------------------------------------------------------------------------------------
 
 
-def far(round_trip_ms: float) -> Talk:
+def far(round_trip_ms: float) -> ClientHarness:
     """A client that has learned from a greeting how long an answer of node A takes."""
-    talk = Talk()
-    talk.deaf.add(A)
+    talk = ClientHarness()
+    talk.silent.add(A)
     call = talk.put(S)
     talk.now_ms += round_trip_ms
     body = [talk.now_ms - round_trip_ms, int(talk.node_ms(A)), "name"]
@@ -360,8 +375,8 @@ def test_patience_with_a_node_follows_how_far_it_is() -> None:
         talk = far(round_trip_ms)
         talk.put(S)
         talk.requests()
-        talk.deaf.clear()
-        talk.wait(TRY_MS + 400)
+        talk.silent.clear()
+        talk.wait(ATTEMPT_MS + 400)
         talk.step()
         assert bool(talk.requests()) == asked_twice
 
@@ -376,16 +391,16 @@ def test_a_late_answer_counts() -> None:
         talk.wait(500)
     assert talk.requests() == []
     talk.reply(request, [7], values=["late"])
-    assert call.answer().value == "late"
+    assert call.single_result().value == "late"
 
 
 def test_a_late_answer_to_a_pipeline_does_not_tear_it_apart() -> None:
     """An UNMET only counts in the answer to the latest try. If the conditional put alone were tried again, it would run
     after the delete that follows it in the pipeline. (Found by the simulator.)"""
-    talk = Talk()
+    talk = ClientHarness()
     call = talk.call(bytes((operations.PUT_IF_PRESENT, operations.DELETE)), [S, S], ["v", None], timeout_ms=60_000)
     first = talk.request()
-    talk.wait(3 * TRY_MS)
+    talk.wait(3 * ATTEMPT_MS)
     again = talk.requests()[-1]
     talk.reply(first, [9, 10], [wire.UNMET, wire.OK])
     assert not call.done
@@ -399,8 +414,10 @@ def test_a_late_answer_to_a_pipeline_does_not_tear_it_apart() -> None:
 def test_late_answers_that_are_waited_for_are_bounded() -> None:
     link = Link()
     for number in range(LATE_LIMIT + 3):
-        link.tries[number] = Try(Batch(operations.GET, 0, [0], [0], ["k"], None, None), operations.GET, range(1), 1)
-        link.give_up(number)
+        link.in_flight[number] = Attempt(
+            Batch(operations.GET, 0, [0], [0], ["k"], None, None), operations.GET, range(1), 1
+        )
+        link.mark_late(number)
     assert list(link.late) == [*range(3, LATE_LIMIT + 3)]
 
 
@@ -410,7 +427,7 @@ def test_late_answers_that_are_waited_for_are_bounded() -> None:
 def test_what_is_on_its_way_is_not_sent_again_however_long_it_takes() -> None:
     """Each window of pieces takes 400 ms, so a value of 4 MiB takes 2 s each way: longer than the client usually waits
     before it tries again."""
-    talk, node, value = Talk(), Fragments(), bytes(2**22)
+    talk, node, value = ClientHarness(), Fragments(), bytes(2**22)
 
     def transfer(frames: list[tuple[Address, bytes]]) -> bytes:
         """Exchange pieces and acknowledgements until the node has a request, or the call is done."""
@@ -433,7 +450,7 @@ def test_what_is_on_its_way_is_not_sent_again_however_long_it_takes() -> None:
     call = talk.call(operations.GET, [S], None, 60_000)
     reply = wire.encode(wire.REPLY, CLUSTER, A, 0, 1, [talk.request().number, 1, 0, None, wire.pack_u64([9]), [value]])
     transfer(node.outgoing([(b"c", reply)], talk.now_ms))
-    assert call.answer().value == value
+    assert call.single_result().value == value
     assert talk.core.counts["requests"] == 2
 
 
@@ -441,7 +458,7 @@ def test_what_is_on_its_way_is_not_sent_again_however_long_it_takes() -> None:
 
 
 def test_strange_answers_are_ignored() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     call = talk.put(S)
     request = talk.request()
     talk.step(A, b"", b"zk", wire.encode(wire.REPLY, CLUSTER, A, 0, 1, None))
@@ -459,7 +476,7 @@ def test_strange_answers_are_ignored() -> None:
 @pytest.mark.parametrize("node_ms", [float("inf"), float("-inf"), float("nan"), 2**64 - 1, -1, "noon", None, True])
 def test_a_clock_that_cannot_be_is_not_believed(node_ms: Any) -> None:
     """If the client took it for the node's clock, it would crash when it computes the deadline of its next request."""
-    talk = Talk()
+    talk = ClientHarness()
     call = talk.put(S)
     request = talk.request()
     for body in ([request.number, 1, node_ms, None, wire.pack_u64([9]), None], [talk.now_ms, node_ms, "a"]):
@@ -472,7 +489,7 @@ def test_a_clock_that_cannot_be_is_not_believed(node_ms: Any) -> None:
 
 
 def test_a_reply_whose_statuses_do_not_fit_leaves_its_try_open() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     call = talk.put(S)
     request = talk.request()
     for statuses in (b"", b"\1\1", [0], "x"):

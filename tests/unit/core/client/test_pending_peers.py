@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from tests.unit.core.client.harness import CLUSTER, A, B, C, S, T, Talk, failure_of, map_of
+from tests.unit.core.client.harness import CLUSTER, A, B, C, ClientHarness, S, T, failure_of, map_of
 from zkv.core import operations
 from zkv.core.client.calls import ABSENT, GONE
-from zkv.core.client.pending_peers import KNOCK_MS, REPLACED_MS
+from zkv.core.client.pending_peers import PROBE_AFTER_MS, REPLACED_MS
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.shardmap import DEAD
@@ -13,22 +13,22 @@ from zkv.core.shardmap import DEAD
 NOBODY = "nothing listens there"
 
 
-def knocks(talk: Talk) -> set[int]:
+def knocks(talk: ClientHarness) -> set[int]:
     """The peers that the host was asked to knock on since the last call."""
-    found, talk.core.presence.knocks = set(talk.core.presence.knocks), []
+    found, talk.core.pending_peers.to_probe = set(talk.core.pending_peers.to_probe), []
     return found
 
 
-def found(talk: Talk, why: str | None, *peers: int) -> None:
+def found(talk: ClientHarness, why: str | None, *peers: int) -> None:
     """The host reports why these peers are gone; None: they may be there."""
     for peer in peers:
-        talk.core.knocked(peer, why)
+        talk.core.on_probe_result(peer, why)
     talk.step()
 
 
-def end(talk: Talk, *peers: int) -> None:
+def end(talk: ClientHarness, *peers: int) -> None:
     """These processes end: connections break, ports refuse."""
-    talk.deaf.update(peers)
+    talk.silent.update(peers)
     for peer in peers:
         talk.core.disconnected(peer)
     talk.step()
@@ -36,10 +36,10 @@ def end(talk: Talk, *peers: int) -> None:
 
 
 def test_where_nobody_listens_a_call_fails_at_once_and_the_next_one_looks_anew() -> None:
-    talk = Talk(welcome=False)
+    talk = ClientHarness(welcome=False)
     first = talk.call(operations.GET, [S])
     assert not knocks(talk), "an answer may take a moment"
-    talk.wait(KNOCK_MS)
+    talk.wait(PROBE_AFTER_MS)
     assert knocks(talk) == {MANAGER}
     found(talk, NOBODY, MANAGER)
     assert failure_of(first)[:3] == (ABSENT, NOBODY, False)
@@ -47,13 +47,13 @@ def test_where_nobody_listens_a_call_fails_at_once_and_the_next_one_looks_anew()
     assert knocks(talk) == {MANAGER}, "who was not there a moment ago is looked for without delay"
     assert not second.done, "what was found before it says nothing about now"
     talk.welcome()
-    talk.tell(map_of((A, B), (B, C)))
+    talk.send_map(map_of((A, B), (B, C)))
     talk.reply(talk.request(), [7], values=["v"])
-    assert second.answer().value == "v"
+    assert second.single_result().value == "v"
 
 
 def test_a_manager_that_is_only_silent_costs_the_whole_deadline() -> None:
-    talk = Talk(welcome=False)
+    talk = ClientHarness(welcome=False)
     call = talk.call(operations.GET, [S], timeout_ms=1000.0)
     for _ in range(99):
         talk.wait(10.0)
@@ -64,7 +64,7 @@ def test_a_manager_that_is_only_silent_costs_the_whole_deadline() -> None:
 
 
 def test_a_node_that_is_gone_is_waited_for_while_anybody_could_replace_it() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     call = talk.put(S)
     end(talk, A)
     assert not call.done
@@ -78,10 +78,10 @@ def test_a_node_that_is_gone_is_waited_for_while_anybody_could_replace_it() -> N
 
 def test_nobody_looks_for_a_node_that_has_left_the_map() -> None:
     """Each look is a thread and a connection, four times a second. After some hundred deaths little else was done."""
-    talk = Talk()
+    talk = ClientHarness()
     call = talk.put(S)
     end(talk, A)
-    talk.tell(map_of((B, C), (B, C), version=2, a=DEAD))
+    talk.send_map(map_of((B, C), (B, C), version=2, a=DEAD))
     knocks(talk)
     talk.core.disconnected(A)  # the host may learn of that later
     for _ in range(5):
@@ -91,7 +91,7 @@ def test_nobody_looks_for_a_node_that_has_left_the_map() -> None:
 
 
 def test_a_broken_connection_has_the_rest_sent_again_under_the_same_identity() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     call = talk.put(S)
     first = talk.request()
     talk.core.disconnected(A)
@@ -100,11 +100,11 @@ def test_a_broken_connection_has_the_rest_sent_again_under_the_same_identity() -
     again = talk.request()
     assert (again.to, again.batch, again.attempt) == (A, first.batch, 2)
     talk.reply(again, [7])
-    assert call.answer().version == 7
+    assert call.single_result().version == 7
 
 
 def test_rule_25_where_everybody_is_gone_what_had_been_sent_is_unknown_and_the_rest_was_not_done() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     sent = talk.put(S)
     end(talk, B)
     unsent = talk.put(T)
@@ -112,15 +112,15 @@ def test_rule_25_where_everybody_is_gone_what_had_been_sent_is_unknown_and_the_r
     end(talk, A, MANAGER)
     assert not sent.done, "C was not asked for anything yet"
     assert knocks(talk) == {A, B, MANAGER}
-    talk.deaf.add(C)
+    talk.silent.add(C)
     talk.wait(100.0)
     assert "HELLO" in talk.kinds(C)
-    talk.wait(KNOCK_MS)
+    talk.wait(PROBE_AFTER_MS)
     assert C in knocks(talk)
     found(talk, NOBODY, C)
     assert talk.core.gone
-    assert (failure_of(sent).kind, failure_of(sent).unknown, sent.in_vain) == (GONE, True, False)
-    assert (failure_of(unsent).kind, failure_of(unsent).unknown, unsent.in_vain) == (GONE, False, True)
+    assert (failure_of(sent).kind, failure_of(sent).unknown, sent.can_resubmit) == (GONE, True, False)
+    assert (failure_of(unsent).kind, failure_of(unsent).unknown, unsent.can_resubmit) == (GONE, False, True)
 
 
 def stranger(kind: int = wire.REFUSED) -> bytes:
@@ -129,7 +129,7 @@ def stranger(kind: int = wire.REFUSED) -> bytes:
 
 
 def test_another_cluster_in_the_managers_place_is_none_of_ours_while_a_node_lives() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     call = talk.put(S, timeout_ms=60_000.0)
     talk.core.disconnected(MANAGER)
     for _ in range(20):
@@ -138,14 +138,14 @@ def test_another_cluster_in_the_managers_place_is_none_of_ours_while_a_node_live
     assert not talk.core.gone
     assert talk.core.map.cluster == CLUSTER
     talk.reply(talk.requests()[-1], [7])
-    assert call.answer().version == 7
+    assert call.single_result().version == 7
 
 
 def test_another_cluster_in_the_managers_place_and_only_silence_from_ours() -> None:
     """No connection is refused by a machine that is switched off, so a long silence must be enough."""
-    talk = Talk()
+    talk = ClientHarness()
     call = talk.put(S, timeout_ms=60_000.0)
-    talk.deaf |= {A, B, C}
+    talk.silent |= {A, B, C}
     talk.core.disconnected(A)
     for _ in range(40):
         talk.step(MANAGER, stranger())
@@ -155,7 +155,7 @@ def test_another_cluster_in_the_managers_place_and_only_silence_from_ours() -> N
 
 
 def test_a_cluster_that_forms_anew_before_there_was_a_map_is_simply_the_one() -> None:
-    talk = Talk(welcome=False)
+    talk = ClientHarness(welcome=False)
     talk.welcome()
     call = talk.call(operations.GET, [S])
     talk.step(MANAGER, stranger())
@@ -167,17 +167,17 @@ def test_a_cluster_that_forms_anew_before_there_was_a_map_is_simply_the_one() ->
 
 def test_a_node_on_the_managers_port_takes_no_map_away() -> None:
     """A client that has a map needs the manager only to learn of changes."""
-    talk = Talk()
+    talk = ClientHarness()
     call = talk.put(S)
     talk.step(MANAGER, wire.encode(wire.HELLO_ACK, CLUSTER, C, 0, 1, [0.0, 5, "c"]))
     assert not call.done
     assert talk.core.map.version == 1
     talk.reply(talk.request(), [7])
-    assert call.answer().version == 7
+    assert call.single_result().version == 7
 
 
 def test_expired_call_reports_the_probe_result_of_a_primary_that_refuses_connections() -> None:
-    talk = Talk()
+    talk = ClientHarness()
     call = talk.call(operations.GET, [S], timeout_ms=1000.0)
     end(talk, A)
     for _ in range(21):

@@ -8,10 +8,10 @@ from collections import Counter
 import pytest
 
 from zkv.core.client import replica_selection, retry_policy
-from zkv.core.client.batches import Batch, Try
+from zkv.core.client.batches import Attempt, Batch
 from zkv.core.client.links import Link
-from zkv.core.client.replica_selection import PROBE_EVERY, Chooser
-from zkv.core.client.retry_policy import BACKOFF_MAX_MS, RETRY_BURST, RetryBudget, pause_ms
+from zkv.core.client.replica_selection import PROBE_EVERY, ReplicaSelector
+from zkv.core.client.retry_policy import BACKOFF_MAX_MS, RETRY_BURST, RetryBudget, backoff_ms
 
 A, B, C = 1, 2, 3
 
@@ -23,15 +23,15 @@ def link(latency_ms: float | None, under_way: int = 0, *, silent: bool = False) 
     made.pinged_ms = 0.0 if silent else None
     if under_way:
         batch = Batch(1, 0, range(under_way), [0] * under_way, ["k"] * under_way, None, None)
-        made.tries[1] = Try(batch, 1, range(under_way), 1)
+        made.in_flight[1] = Attempt(batch, 1, range(under_way), 1)
     return made
 
 
 def choices(links: dict[int, Link], number: int, *, sticky: int | None = None, turns: int = 1) -> Counter[int]:
-    chooser = Chooser(random.Random(1), sticky=sticky)
+    chooser = ReplicaSelector(random.Random(1), sticky=sticky)
     chosen: Counter[int] = Counter()
     for _ in range(turns):
-        chooser.begin()
+        chooser.reset_loads()
         for _ in range(number):
             chosen[chooser.choose(5, (A, B, C), links)] += 1
     return chosen
@@ -77,41 +77,41 @@ def test_sticky_reads_stay_where_they_are_while_that_one_answers() -> None:
 
 def test_latency_rises_at_once_and_falls_slowly() -> None:
     node = Link()
-    node.hear_latency(1.0)
-    node.hear_latency(20.0)
+    node.record_latency(1.0)
+    node.record_latency(20.0)
     assert node.latency_ms == 20.0
-    node.hear_latency(1.0)
+    node.record_latency(1.0)
     assert node.latency_ms == pytest.approx(20 - 19 * 0.2)
 
 
 def test_hedges_are_a_small_part_of_all_reads() -> None:
-    chooser = Chooser(random.Random(1), sticky=None)
+    chooser = ReplicaSelector(random.Random(1), sticky=None)
     hedges = 0
     for _ in range(10_000):
-        chooser.asked(1)
-        hedges += chooser.may_hedge(1)
+        chooser.earn_hedges(1)
+        hedges += chooser.take_hedges(1)
     assert hedges <= 10_000 * replica_selection.HEDGE_SHARE + 1
 
 
 def test_hedges_are_not_saved_up_for_ever() -> None:
-    chooser = Chooser(random.Random(1), sticky=None)
-    chooser.asked(10**6)
-    assert sum(chooser.may_hedge(1) for _ in range(1000)) == replica_selection.HEDGE_BURST
+    chooser = ReplicaSelector(random.Random(1), sticky=None)
+    chooser.earn_hedges(10**6)
+    assert sum(chooser.take_hedges(1) for _ in range(1000)) == replica_selection.HEDGE_BURST
 
 
 def test_late_is_relative_to_the_usual() -> None:
-    chooser = Chooser(random.Random(1), sticky=None)
-    assert chooser.late_ms == float("inf"), "nothing is usual yet"
+    chooser = ReplicaSelector(random.Random(1), sticky=None)
+    assert chooser.hedge_delay_ms == float("inf"), "nothing is usual yet"
     for _ in range(1000):
-        chooser.heard(4.0)
-    assert chooser.late_ms == pytest.approx(12.0, rel=0.1)
+        chooser.record_latency(4.0)
+    assert chooser.hedge_delay_ms == pytest.approx(12.0, rel=0.1)
 
 
 def test_retries_are_a_part_of_first_tries_beyond_a_few() -> None:
     budget = RetryBudget()
     retries = 0
     for _ in range(10_000):
-        budget.first_try()
+        budget.on_first_attempt()
         retries += budget.take(0.0)
     assert retries <= RETRY_BURST + 10_000 * retry_policy.RETRY_SHARE
 
@@ -126,5 +126,5 @@ def test_a_spent_budget_refills_with_time() -> None:
 
 def test_pauses_grow_to_a_limit() -> None:
     rng = random.Random(1)
-    assert all(pause_ms(attempt, rng) <= BACKOFF_MAX_MS for attempt in range(1, 100))
-    assert max(pause_ms(1, rng) for _ in range(100)) < min(pause_ms(5, rng) for _ in range(100))
+    assert all(backoff_ms(attempt, rng) <= BACKOFF_MAX_MS for attempt in range(1, 100))
+    assert max(backoff_ms(1, rng) for _ in range(100)) < min(backoff_ms(5, rng) for _ in range(100))

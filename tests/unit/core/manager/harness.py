@@ -9,12 +9,12 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from zkv.core.manager.effects import Effect, Event, Persist, Probe, Publish, Send, Stored, applied
+from zkv.core.manager.effects import Effect, Event, Persist, Probe, Publish, Send, StoredState, apply_persist
 from zkv.core.manager.manager import Manager
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Load
 from zkv.core.settings import ClusterSettings
-from zkv.core.shardmap import LINE_STEP, STATE_NAMES
+from zkv.core.shardmap import STATE_NAMES, TIMELINE_GAP
 
 CLUSTER = 0xC1
 LOW = 2**32
@@ -27,7 +27,7 @@ def boot_of(name: str) -> int:
     return LOW + int(name[0], 16) + 16 * name.count("'")
 
 
-class World:
+class ManagerHarness:
     """A manager under test, its disk and its nodes."""
 
     def __init__(
@@ -39,16 +39,16 @@ class World:
         """Content of the operator's placement file; empty: there is none."""
         self._offered: str | None = None
         self.working = working
-        self.filling = True
+        self.backfilling = True
         """Whether working nodes fill learners."""
         self.load: dict[str, Load] = {}
         self.now_ms = 50_000.0
-        self.disk: Stored | None = None
+        self.disk: StoredState | None = None
         self.names: dict[int, str] = {}
-        self.speaking: set[str] = set()
+        self.heartbeating: set[str] = set()
         """Nodes that send heartbeats."""
-        self.accusing: dict[str, str] = {}
-        self.complaining: dict[int, str] = {}
+        self.peer_reports: dict[str, str] = {}
+        self.client_reports: dict[int, str] = {}
         """Client -> the nodes that it cannot reach."""
         self.events: list[Event] = []
         self.notes: list[str] = []
@@ -62,7 +62,7 @@ class World:
             self.run(100)
             for name in names:
                 self.active(name)
-            self.story()
+            self.transcript()
 
     def start_manager(self, boot: int) -> None:
         file = "map.json" if self.layout else None
@@ -83,7 +83,7 @@ class World:
         for effect in effects:
             match effect:
                 case Persist():
-                    self.disk = applied(self.disk, effect)
+                    self.disk = apply_persist(self.disk, effect)
                     if effect.delta:
                         told = effect.delta.version
                 case Event():
@@ -97,7 +97,7 @@ class World:
                     header = wire.decode_header(frame)
                     assert header.map_version <= told, "sent before it was durable"
                     self.sent.append((route, header, wire.decode_body(frame)))
-        assert told - before <= 1 or told - before >= LINE_STEP, "one version a step"
+        assert told - before <= 1 or told - before >= TIMELINE_GAP, "one version a step"
         assert self.disk is not None
         assert self.disk.map == self.manager.map
         return effects
@@ -116,7 +116,7 @@ class World:
         route = b"" if kind == wire.HEARTBEAT else name.encode()
         return route, wire.encode(kind, cluster, boot_of(name), self.manager.boot, self.manager.map.version, body)
 
-    def ask(self, kind: int, name: str, body: Any, cluster: int = CLUSTER) -> list[tuple[int, Any]]:
+    def request(self, kind: int, name: str, body: Any, cluster: int = CLUSTER) -> list[tuple[int, Any]]:
         """Send one frame, and return (kind, body) of each answer to this sender."""
         self.sent.clear()
         self.step([self.frame(kind, name, body, cluster)])
@@ -126,52 +126,52 @@ class World:
         self, name: str, endpoint: str = "", node: str = "", bound: bool = True, zone: str = "", weight: float = 1.0
     ) -> list[tuple[int, Any]]:
         self.names[boot_of(name)] = name
-        self.speaking.add(name)
+        self.heartbeating.add(name)
         address = endpoint or f"tcp://{name[0]}:1"
         body = {"name": node or name, "endpoint": address, "zone": zone, "weight": weight}
         body |= {"bound": bound, "stack": 1}
-        return self.ask(wire.JOIN, name, body, cluster=0)
+        return self.request(wire.JOIN, name, body, cluster=0)
 
     def active(self, name: str) -> None:
         """`name` reports all shards that it leads as active."""
         rows = [(n, s.epoch) for n, s in enumerate(self.manager.map.shards) if s.primary == boot_of(name)]
         numbers, epochs = [n for n, _ in rows], [e for _, e in rows]
-        self.ask(wire.ACTIVE, name, [wire.pack_u64(numbers), wire.pack_u64(epochs)])
+        self.request(wire.ACTIVE, name, [wire.pack_u64(numbers), wire.pack_u64(epochs)])
 
     def work(self) -> None:
         """Each node that sends heartbeats reports the shards that it leads as active; once they are, it reports their
         live learners as filled."""
-        for name in sorted(self.speaking):
+        for name in sorted(self.heartbeating):
             boot = boot_of(name)
             led = [(n, s) for n, s in enumerate(self.manager.map.shards) if s.primary == boot and not s.withheld]
             if any(self.manager._active[n] != s.epoch for n, s in led):
                 self.active(name)
-            elif self.filling:
-                self.fill(name)
+            elif self.backfilling:
+                self.report_backfilled(name)
 
-    def fill(self, name: str) -> None:
+    def report_backfilled(self, name: str) -> None:
         """`name` reports all learners of the shards that it leads as filled."""
         learners: dict[int, list[tuple[int, int]]] = {}
         for number, shard in enumerate(self.manager.map.shards):
             if shard.primary == boot_of(name):
                 for boot in shard.learners:
-                    if self.names[boot] in self.speaking and boot not in self.manager.filled.get(number, ()):
+                    if self.names[boot] in self.heartbeating and boot not in self.manager.backfilled.get(number, ()):
                         learners.setdefault(boot, []).append((number, shard.epoch))
         for boot, rows in learners.items():
             body = [boot, wire.pack_u64([n for n, _ in rows]), wire.pack_u64([e for _, e in rows])]
-            assert self.ask(wire.FILLED, name, body) == [(wire.FILLED_ACK, body)]
+            assert self.request(wire.FILLED, name, body) == [(wire.FILLED_ACK, body)]
 
     def admin(self, verb: str, **args: Any) -> Any:
         """Send an operator's command, and return the answer."""
-        ((kind, (ok, result)),) = self.ask(wire.ADMIN, "F", [verb, args], cluster=0)
+        ((kind, (ok, result)),) = self.request(wire.ADMIN, "F", [verb, args], cluster=0)
         assert kind == wire.ADMIN_REPLY
         return result if ok else f"refused: {result}"
 
-    def told(self, kind: str) -> list[Event]:
+    def events_of(self, kind: str) -> list[Event]:
         """The events of one kind."""
         return [event for event in self.events if event.kind == kind]
 
-    def rest(self, limit_ms: float = 60_000.0) -> None:
+    def run_until_stable(self, limit_ms: float = 60_000.0) -> None:
         """Let time pass until the map has been the same for three seconds."""
         quiet_ms, version = 0.0, self.manager.map.version
         while quiet_ms < 3000:
@@ -187,23 +187,23 @@ class World:
             self.now_ms += 50
             frames = []
             if self.now_ms % 100 == 0:
-                for name in sorted(self.speaking):
+                for name in sorted(self.heartbeating):
                     frames.append(self.frame(wire.HEARTBEAT, name, list(self.load.get(name, Load(1, 2)))))
-                    if name in self.accusing:
-                        body = [boot_of(other) for other in self.accusing[name].split()]
+                    if name in self.peer_reports:
+                        body = [boot_of(other) for other in self.peer_reports[name].split()]
                         frames.append(self.frame(wire.ACCUSE, name, [body]))
-                for client, nodes in self.complaining.items():
+                for client, nodes in self.client_reports.items():
                     body = [boot_of(other) for other in nodes.split()]
                     frames.append((b"c", wire.encode(wire.ACCUSE, CLUSTER, client, 0, 0, [body])))
             self.step(frames)
             if self.working and self.manager.map.version:
                 self.work()
 
-    def proof(self, name: str) -> None:
-        self.speaking.discard(name)
-        assert self.ask(wire.DEAD, "E", [boot_of(name)], cluster=0) == [(wire.DEAD_ACK, [boot_of(name)])]
+    def report_dead(self, name: str) -> None:
+        self.heartbeating.discard(name)
+        assert self.request(wire.DEAD, "E", [boot_of(name)], cluster=0) == [(wire.DEAD_ACK, [boot_of(name)])]
 
-    def story(self) -> str:
+    def transcript(self) -> str:
         """The events since the last call, and the map."""
         notes, self.notes = self.notes, []
         return "\n".join([*notes, *self.map()])
@@ -217,14 +217,14 @@ class World:
                 line += f", teaches {' '.join(names[b] for b in shard.learners)}"
             if shard.withheld:
                 line += ", withheld"
-            if shard.wait:
-                line += f", waits for {' '.join(sorted(names[b] for b in shard.wait))}"
+            if shard.wait_list:
+                line += f", waits for {' '.join(sorted(names[b] for b in shard.wait_list))}"
             lines.append(line)
         gone = [(names[m.boot], STATE_NAMES[m.state]) for m in self.manager.map.members.values() if m.state]
         lines += [f"{name} is {state}" for name, state in sorted(gone)]
         return lines
 
 
-def told(text: str) -> str:
+def dedent_transcript(text: str) -> str:
     """An expected story, without the indentation that it has in the test."""
     return "\n".join(line.strip() for line in text.strip().splitlines())

@@ -2,10 +2,10 @@
 
 import pytest
 
-from tests.unit.core.manager.harness import World
+from tests.unit.core.manager.harness import ManagerHarness
 from zkv.core.manager.cluster_clock import ClusterClock
 from zkv.core.manager.effects import Persist
-from zkv.core.manager.state.pages import Book
+from zkv.core.manager.state.pages import StatePages
 from zkv.core.settings import ClusterSettings
 
 WALL_MS = 1_800_000_000_000
@@ -15,7 +15,7 @@ HOUR_MS = 3_600_000
 def anchor_after(step_ms, clock_id):
     """Run a new cluster for ten seconds, during which the wall clock is stepped, and return its last anchor."""
     clock = ClusterClock(ClusterSettings(), is_new=True, now_ms=0.0, clock_id=clock_id)
-    clock.settle(0.0, WALL_MS, ())
+    clock.resolve(0.0, WALL_MS, ())
     clock.renew_anchor(0.0, WALL_MS)
     assert clock.renew_anchor(5000.0, WALL_MS + 5000) is None
     clock.renew_anchor(10_000.0, WALL_MS + 10_000 + step_ms)
@@ -24,7 +24,7 @@ def anchor_after(step_ms, clock_id):
 
 def resumed_ms(anchor, now_ms, wall_ms, clock_id):
     clock = ClusterClock(ClusterSettings(), is_new=False, now_ms=now_ms - 5000, anchor=anchor, clock_id=clock_id)
-    assert clock.settle(now_ms, wall_ms, ())
+    assert clock.resolve(now_ms, wall_ms, ())
     return clock.at(now_ms)
 
 
@@ -45,7 +45,7 @@ def test_wall_clock_reset_by_a_reboot_does_not_take_cluster_time_before_the_anch
 
 
 def test_manager_stores_the_anchor_when_its_wall_clock_is_stepped():
-    world = World()
+    world = ManagerHarness()
     effects = world.manager.step([], world.now_ms, (), int(world.now_ms) + HOUR_MS)
-    stored = Book(Book({}).write([Persist(None, world.disk), *effects])).stored
+    stored = StatePages(StatePages({}).write([Persist(None, world.disk), *effects])).stored
     assert stored.anchor.by_wall_clock(int(world.now_ms) + HOUR_MS) == world.manager.clock.at(world.now_ms)

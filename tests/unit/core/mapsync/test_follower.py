@@ -6,24 +6,24 @@ from itertools import pairwise
 
 import pytest
 
-from zkv.core.mapsync.follower import MOST_MS, Follower, News, Pulls
+from zkv.core.mapsync.follower import MAX_BACKOFF_MS, Follower, MapUpdate, PullBackoff
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.wire import Malformed
 from zkv.core.shardmap import Delta, Member, Shard, ShardMap
 
 
-def asked_at(pulls: Pulls, source: str, first_ms: int, last_ms: int) -> list[int]:
+def asked_at(pulls: PullBackoff, source: str, first_ms: int, last_ms: int) -> list[int]:
     """When `source` is asked, if the caller wants to ask every millisecond."""
     return [now_ms for now_ms in range(first_ms, last_ms) if pulls.begin(source, now_ms)]
 
 
 def test_who_does_not_answer_is_asked_less_and_less_often() -> None:
     """At a fixed pace the answers would queue up on a narrow network. (Found by the simulator.)"""
-    times = asked_at(Pulls(20.0), "manager", 0, 5000)
+    times = asked_at(PullBackoff(20.0), "manager", 0, 5000)
     pauses = [later - earlier for earlier, later in pairwise(times)]
     assert pauses[:6] == [20, 40, 80, 160, 320, 640]
-    assert set(pauses[6:]) == {int(MOST_MS)}
+    assert set(pauses[6:]) == {int(MAX_BACKOFF_MS)}
 
 
 def test_a_map_that_contradicts_itself_is_nobodys_news() -> None:
@@ -31,9 +31,9 @@ def test_a_map_that_contradicts_itself_is_nobodys_news() -> None:
     known = ShardMap(1, 1, {member.boot: member}, (Shard(1, 1, (member.boot,)),))
     follower = Follower(lambda source: None, 20.0)
 
-    def news(kind: int, version: int, body: object) -> News | None:
+    def news(kind: int, version: int, body: object) -> MapUpdate | None:
         frame = wire.encode(kind, 1, 7, 0, version, body)
-        return follower.news(MANAGER, wire.decode_header(frame), frame, known, 0.0)
+        return follower.read_update(MANAGER, wire.decode_header(frame), frame, known, 0.0)
 
     for removed, members in (((member.boot,), ()), ((), (member._replace(stack=2**63),))):
         with pytest.raises(Malformed):
@@ -46,9 +46,9 @@ def test_a_map_that_contradicts_itself_is_nobodys_news() -> None:
 
 
 def test_who_answers_is_asked_again_soon() -> None:
-    pulls = Pulls(20.0)
+    pulls = PullBackoff(20.0)
     last_ms = asked_at(pulls, "manager", 0, 1000)[-1]
-    pulls.answered("manager")
+    pulls.on_reply("manager")
     assert asked_at(pulls, "manager", last_ms + 1, last_ms + 50) == [last_ms + 20]
     assert pulls.begin("server1", last_ms), "others are asked by themselves"
 
@@ -63,5 +63,5 @@ def test_an_old_map_is_no_reason_to_ask_again_at_once() -> None:
     frame = wire.encode(wire.MAP, 1, 7, 0, 4, known.to_wire())
     for now_ms in map(float, range(2000)):
         follower.pull((MANAGER,), now_ms)
-        assert follower.news(MANAGER, wire.decode_header(frame), frame, known, now_ms) is None
+        assert follower.read_update(MANAGER, wire.decode_header(frame), frame, known, now_ms) is None
     assert len(asked) < 12

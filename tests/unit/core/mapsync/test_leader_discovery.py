@@ -6,8 +6,8 @@ from itertools import permutations
 
 import pytest
 
-from zkv.core.manager.state.election import HEAD, Answer, Election, Head
-from zkv.core.mapsync.leader_discovery import Leaders
+from zkv.core.manager.state.election import HEAD, Election, Head, StoreReply
+from zkv.core.mapsync.leader_discovery import LeaderDiscovery
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Hello, Leader, encode
 
@@ -20,9 +20,9 @@ def word(cluster: int, leads: bool, *managers: str) -> bytes:
 
 @pytest.mark.parametrize("order", [*permutations("abc")])
 def test_the_order_of_a_list_decides_between_two_clusters(order: tuple[str, ...]) -> None:
-    leaders, said = Leaders("abc"), {"a": word(OURS, False), "b": word(OURS, True), "c": word(OTHER, True)}
+    leaders, said = LeaderDiscovery("abc"), {"a": word(OURS, False), "b": word(OURS, True), "c": word(OTHER, True)}
     for now_ms in (0, 200):
-        leaders.questions(now_ms, encode(Hello(None), 0, 9, 0, 0))
+        leaders.requests(now_ms, encode(Hello(None), 0, 9, 0, 0))
         for endpoint in order:
             leaders.receive(endpoint, said[endpoint], now_ms + 1)
             assert leaders.current != "c"
@@ -30,10 +30,10 @@ def test_the_order_of_a_list_decides_between_two_clusters(order: tuple[str, ...]
 
 
 def test_a_node_follows_managers_that_have_lost_their_state_and_prefers_its_own() -> None:
-    leaders = Leaders("a")
-    assert not leaders.questions(0, encode(Hello(None), OURS, 9, 0, 0))
+    leaders = LeaderDiscovery("a")
+    assert not leaders.requests(0, encode(Hello(None), OURS, 9, 0, 0))
     leaders.receive("a", word(OTHER, False, "b", "c"), 1)
-    assert [*dict(leaders.questions(2))] == ["a", "b", "c"]
+    assert [*dict(leaders.requests(2))] == ["a", "b", "c"]
     for endpoint, cluster, current in (("b", OTHER, "b"), ("c", OURS, "c"), ("b", OTHER, "c")):
         leaders.receive(endpoint, word(cluster, True), 3)
         assert leaders.current == current
@@ -54,5 +54,5 @@ def test_only_a_register_that_was_watched_is_no_backup(serials: tuple[int, ...],
     for place, serial in enumerate(serials):
         now_ms, head = place * pause_ms, wire.pack([*Head(2, serial, 0, ["a"], True)])
         assert election.request(now_ms) or election.request(now_ms)
-        election.answer(Answer(serial, {HEAD: head}) if serial else Answer(trouble="away"), now_ms)
+        election.on_reply(StoreReply(serial, {HEAD: head}) if serial else StoreReply(trouble="away"), now_ms)
     assert election.is_sure == is_sure

@@ -8,7 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zkv.core.manager.cluster_clock import ClusterClock
-from zkv.core.node.cluster_clock import ASK_MS, SOON_MS, STRAY_MS, Clock
+from zkv.core.node.cluster_clock import LATE_REPLY_MS, RETRY_MS, SYNC_INTERVAL_MS
+from zkv.core.node.cluster_clock import ClusterClock as Clock
 from zkv.core.settings import ClusterSettings
 
 DRIFT = 0.1
@@ -18,25 +19,25 @@ TRUE_MS = 1_700_000_000_000
 
 def exchange(clock: Clock, sent_ms: float, made_ms: float, came_ms: float, offset_ms: int = TRUE_MS) -> None:
     """A question, and an answer that the manager made when the node's clock showed `made_ms`."""
-    clock.asked(sent_ms)
-    clock.learn(int(made_ms + offset_ms), came_ms)
+    clock.record_request(sent_ms)
+    clock.record_reply(int(made_ms + offset_ms), came_ms)
 
 
 def test_nothing_is_known_before_an_answer() -> None:
     clock = Clock(DRIFT)
     assert clock.at(500.0) == 0
-    clock.learn(TRUE_MS, 500.0)
+    clock.record_reply(TRUE_MS, 500.0)
     assert clock.at(500.0) == 0, "nobody had asked"
-    clock.asked(600.0)
-    clock.learn(0, 610.0)
+    clock.record_request(600.0)
+    clock.record_reply(0, 610.0)
     assert clock.at(610.0) == 0, "the manager does not know it either"
 
 
 def test_the_first_answer_is_never_taken_for_too_late_a_time() -> None:
     clock = Clock(DRIFT)
     for sent_ms in (0.0, 200.0, 4000.0):
-        clock.asked(sent_ms)  # the manager is not there yet
-    clock.learn(TRUE_MS + 5000, 5001.0)
+        clock.record_request(sent_ms)  # the manager is not there yet
+    clock.record_reply(TRUE_MS + 5000, 5001.0)
     assert TRUE_MS + 5000 - 1 <= clock.at(5000.0) <= TRUE_MS + 5000
 
 
@@ -44,10 +45,10 @@ def test_the_manager_is_asked_once_a_second() -> None:
     clock = Clock(DRIFT)
     assert clock.is_due(0.0)
     exchange(clock, 0.0, 299.0, 300.0)
-    assert clock.is_due(300.0 + SOON_MS), "the first answer may have been slow"
+    assert clock.is_due(300.0 + RETRY_MS), "the first answer may have been slow"
     exchange(clock, 400.0, 401.0, 402.0)
-    assert not clock.is_due(400.0 + ASK_MS - 1)
-    assert clock.is_due(400.0 + ASK_MS)
+    assert not clock.is_due(400.0 + SYNC_INTERVAL_MS - 1)
+    assert clock.is_due(400.0 + SYNC_INTERVAL_MS)
 
 
 def test_time_goes_on_without_the_manager() -> None:
@@ -55,9 +56,9 @@ def test_time_goes_on_without_the_manager() -> None:
     exchange(clock, 100.0, 100.0, 100.0)
     day_ms = 86_400_000
     for number in range(100):
-        clock.asked(200.0 + number * ASK_MS)
+        clock.record_request(200.0 + number * SYNC_INTERVAL_MS)
     assert clock.at(100.0 + day_ms) == TRUE_MS + 100 + day_ms
-    clock.learn(0, 100.0 + day_ms)
+    clock.record_reply(0, 100.0 + day_ms)
     assert clock.at(100.0 + day_ms) == TRUE_MS + 100 + day_ms, "a restarted one that does not know changes nothing"
 
 
@@ -89,16 +90,16 @@ def test_it_is_never_far_from_the_bounds_of_an_answer(ways: list[tuple[int, int]
     for there_ms, back_ms in ways:
         sent_ms, made_ms = real_ms, real_ms + there_ms
         real_ms = made_ms + back_ms
-        clock.asked(sent_ms * (1 + drift))
-        clock.learn(int(TRUE_MS + made_ms), real_ms * (1 + drift))
+        clock.record_request(sent_ms * (1 + drift))
+        clock.record_reply(int(TRUE_MS + made_ms), real_ms * (1 + drift))
         # It may be behind by the time that the answer took, or ahead by that of the question; and the clock drifts.
         slack_ms = 3 + 3000 + 0.05 * 6000
         assert TRUE_MS + real_ms - slack_ms <= clock.at(real_ms * (1 + drift)) <= TRUE_MS + real_ms + slack_ms
         real_ms += 1000.0
     for _ in range(400):  # quick exchanges, at last
         real_ms += 1000.0
-        clock.asked(real_ms * (1 + drift))
-        clock.learn(int(TRUE_MS + real_ms), (real_ms + 1) * (1 + drift))
+        clock.record_request(real_ms * (1 + drift))
+        clock.record_reply(int(TRUE_MS + real_ms), (real_ms + 1) * (1 + drift))
     assert abs(clock.at((real_ms + 1) * (1 + drift)) - (TRUE_MS + real_ms + 1)) <= 3
 
 
@@ -111,9 +112,9 @@ def test_an_answer_is_not_taken_for_that_to_a_later_question() -> None:
     for tick in range(600):
         now_ms = tick * 100.0
         while coming and coming[0][0] <= now_ms:
-            clock.learn(coming.pop(0)[1], now_ms)
+            clock.record_reply(coming.pop(0)[1], now_ms)
         if clock.is_due(now_ms):
-            clock.asked(now_ms)
+            clock.record_request(now_ms)
             asked.append(now_ms)
             delay_ms = 1500.0 if 5000 < now_ms < 40_000 else 0.0
             coming.append((now_ms + delay_ms, int(TRUE_MS + now_ms)))
@@ -125,23 +126,23 @@ def test_an_answer_is_not_taken_for_that_to_a_later_question() -> None:
 def test_a_slow_manager_that_does_not_know_the_time_is_not_asked_soon() -> None:
     """A former one may have been asked, too, and its answer would be taken for that to the next question."""
     clock = Clock(DRIFT)
-    clock.asked(0.0)
-    clock.learn(0, 400.0)
+    clock.record_request(0.0)
+    clock.record_reply(0, 400.0)
     assert not clock.is_due(799.0)
     assert clock.is_due(800.0)
 
 
 def test_after_a_lost_answer_it_is_asked_again() -> None:
     clock = Clock(DRIFT)
-    clock.asked(0.0)
-    assert clock.is_due(ASK_MS)
-    clock.asked(ASK_MS)
-    clock.learn(TRUE_MS + 50_000, 50_000.0)
-    assert clock.is_due(50_000.0 + STRAY_MS), "however long it took"
+    clock.record_request(0.0)
+    assert clock.is_due(SYNC_INTERVAL_MS)
+    clock.record_request(SYNC_INTERVAL_MS)
+    clock.record_reply(TRUE_MS + 50_000, 50_000.0)
+    assert clock.is_due(50_000.0 + LATE_REPLY_MS), "however long it took"
 
 
 def test_a_manager_whose_map_may_be_old_does_not_begin_time_anew() -> None:
     """All its members may be dead, and others that know the time about to speak. (Found by the simulator.)"""
     clock = ClusterClock(ClusterSettings(), is_new=False, now_ms=0.0)
-    assert clock.settle(5000.0, 10**12, None) is None
-    assert clock.settle(5000.0, 10**12, ()) is not None
+    assert clock.resolve(5000.0, 10**12, None) is None
+    assert clock.resolve(5000.0, 10**12, ()) is not None

@@ -19,7 +19,7 @@ from zkv.core import operations
 from zkv.core.node import node
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
-from zkv.core.protocol.messages import PARTS, AdoptPart, FillPart, WritesPart
+from zkv.core.protocol.messages import PARTS, AdoptPart, BackfillPart, WritesPart
 from zkv.core.shardmap import shard_of
 
 KINDS = sorted(wire.KIND_NAMES)
@@ -188,7 +188,7 @@ def test_a_frame_of_another_cluster_is_refused() -> None:
     bench = Bench(s="PB", t="PC")
     frame = wire.encode(wire.LEASE, CLUSTER + 1, bench.boot("B"), 0, 9, [1, 0])
     assert list(statuses(bench, frame)) == ["REFUSED"]
-    assert bench.node("P").local.given.granted_ms(bench.boot("B")) == float("-inf")
+    assert bench.node("P").state.grants.granted_ms(bench.boot("B")) == float("-inf")
 
 
 def test_a_refusal_is_never_refused() -> None:
@@ -206,7 +206,7 @@ def test_a_refusal_of_what_a_node_asked_in_a_former_cluster_does_not_end_it() ->
     bench.start("N")
     refusal = wire.encode(wire.REFUSED, CLUSTER, bench.manager_boot, 0, 1, [0, wire.WRONG_CLUSTER, "not that one"])
     bench.node("N").step([(MANAGER, refusal)], bench.clock_ms("N"))
-    assert (bench.node("N").contact.rejected, bench.node("N").contact.trouble) == (None, None)
+    assert (bench.node("N").manager_link.rejected, bench.node("N").manager_link.trouble) == (None, None)
 
 
 def test_a_refused_request_is_told_by_its_number() -> None:
@@ -259,7 +259,7 @@ def test_a_tail_that_comes_after_the_activation_is_not_read() -> None:
     assert answers.held
     bench.heal(answers)
     bench.advance(5)
-    assert bench.node("P").local.fired["malformed frames"] == 0
+    assert bench.node("P").state.counters["malformed frames"] == 0
     check_health(bench)
 
 
@@ -278,7 +278,7 @@ def test_frames_under_a_map_that_never_comes_are_not_kept(monkeypatch: pytest.Mo
 
 # --- what a primary would never send ---------------------------------------------------------------------------------
 
-WRITES, ADOPT, FILL = map(PARTS.index, (WritesPart, AdoptPart, FillPart))
+WRITES, ADOPT, FILL = map(PARTS.index, (WritesPart, AdoptPart, BackfillPart))
 TWO = wire.pack_u64([(1 << 40) + 10**6, (1 << 40) + 10**6 + 1])
 S_TWICE = wire.pack_u16([0, 0])
 
@@ -301,13 +301,13 @@ S_TWICE = wire.pack_u16([0, 0])
 def test_a_part_that_cannot_be_is_not_taken_and_not_acknowledged(part: list[Any]) -> None:
     bench = Bench(s="PB", t="PC")
     bench.put("P", [S, S2], ["old", "old"], ttls=[5000, 0])
-    store = bench.node("B").local.store
+    store = bench.node("B").state.store
     before, used, expiring = dict(store.tables[0]), store.bytes, store.expiry.count
-    stream = bench.node("P").local.outgoing[bench.boot("B")]
+    stream = bench.node("P").state.outgoing[bench.boot("B")]
     header = wire.encode_header(wire.BATCH, CLUSTER, bench.boot("P"), bench.boot("B"), 1)
     data = header + wire.STREAM.pack(stream.last_seq + 1, 0) + wire.pack([part])
     bench.replay(Frame("P", "B", b"P", data))
-    assert bench.node("B").local.fired["malformed frames"] == 1
+    assert bench.node("B").state.counters["malformed frames"] == 1
     assert (dict(store.tables[0]), store.bytes, store.expiry.count) == (before, used, expiring)
     assert stream.acked == stream.last_seq
     check_health(bench)
@@ -319,6 +319,6 @@ def test_a_welcome_without_a_time_is_dropped(cluster_ms: Any) -> None:
     bench = Bench(s="PB", t="PC")
     body = [bench.settings.to_wire(), "tcp://m:1", "tcp://m:2", bench.manager_boot, cluster_ms]
     bench.replay(Frame("M", "P", MANAGER, wire.encode(wire.WELCOME, CLUSTER, bench.manager_boot, 0, 0, body)))
-    assert bench.node("P").local.fired["malformed frames"] == 1
+    assert bench.node("P").state.counters["malformed frames"] == 1
     check_health(bench)
-    assert bench.node("P").local.load().cluster_ms == bench.cluster_ms
+    assert bench.node("P").state.load().cluster_ms == bench.cluster_ms

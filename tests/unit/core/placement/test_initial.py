@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from zkv.core.placement.initial import Candidate, form, natural_order, successor
+from zkv.core.placement.initial import Candidate, initial_placement, natural_order, successor
 
 
 @st.composite
@@ -57,7 +57,7 @@ def peers_of(placed: list[tuple[int, ...]]) -> dict[int, set[int]]:
 @settings(max_examples=300)
 def test_equal_nodes(cluster: tuple[list[Candidate], int, int, int]) -> None:
     nodes, shards, replicas, scatter_width = cluster
-    placed = form(nodes, shards, replicas, scatter_width)
+    placed = initial_placement(nodes, shards, replicas, scatter_width)
     check_placed(nodes, shards, replicas, placed)
     primaries = Counter(members[0] for members in placed)
     copies = Counter(boot for members in placed for boot in members)
@@ -73,7 +73,7 @@ def test_equal_nodes(cluster: tuple[list[Candidate], int, int, int]) -> None:
 @settings(max_examples=300)
 def test_zones_and_weights(cluster: tuple[list[Candidate], int, int, int]) -> None:
     nodes, shards, replicas, scatter_width = cluster
-    placed = form(nodes, shards, replicas, scatter_width)
+    placed = initial_placement(nodes, shards, replicas, scatter_width)
     check_placed(nodes, shards, replicas, placed)
     zone_of = {node.boot: node.zone for node in nodes}
     zones = len(set(zone_of.values()))
@@ -88,7 +88,7 @@ def test_zones_and_weights(cluster: tuple[list[Candidate], int, int, int]) -> No
 @settings(max_examples=300)
 def test_weights(cluster: tuple[list[Candidate], int, int, int]) -> None:
     nodes, shards, replicas, scatter_width = cluster
-    placed = form(nodes, shards, replicas, scatter_width)
+    placed = initial_placement(nodes, shards, replicas, scatter_width)
     check_placed(nodes, shards, replicas, placed)
     primaries = Counter(members[0] for members in placed)
     copies = Counter(boot for members in placed for boot in members)
@@ -107,7 +107,9 @@ def test_the_order_of_the_nodes_does_not_matter(
     nodes, shards, replicas, scatter_width = cluster
     shuffled = nodes[:]
     rng.shuffle(shuffled)
-    assert form(nodes, shards, replicas, scatter_width) == form(shuffled, shards, replicas, scatter_width)
+    assert initial_placement(nodes, shards, replicas, scatter_width) == initial_placement(
+        shuffled, shards, replicas, scatter_width
+    )
 
 
 @pytest.mark.parametrize(
@@ -116,7 +118,7 @@ def test_the_order_of_the_nodes_does_not_matter(
 )
 def test_few_sets_each_led_evenly(count: int, replicas: int, sets_a_primary: int) -> None:
     nodes = [Candidate(f"server{number}", number) for number in range(1, count + 1)]
-    placed = form(nodes, 1024, replicas, 4)
+    placed = initial_placement(nodes, 1024, replicas, 4)
     sets: dict[int, set[frozenset[int]]] = defaultdict(set)
     led: dict[frozenset[int], Counter[int]] = defaultdict(Counter)
     orders = set(placed)
@@ -133,7 +135,7 @@ def test_few_sets_each_led_evenly(count: int, replicas: int, sets_a_primary: int
 def test_a_known_placement() -> None:
     """Pinned, so that all versions of the manager place shards in the same way."""
     nodes = [Candidate(f"server{number}", number) for number in (10, 2, 1)]
-    assert form(nodes, 6, 2, 4) == [(1, 2), (2, 1), (1, 10), (10, 1), (2, 10), (10, 2)]
+    assert initial_placement(nodes, 6, 2, 4) == [(1, 2), (2, 1), (1, 10), (10, 1), (2, 10), (10, 2)]
 
 
 def test_names_sort_as_people_count() -> None:
@@ -166,7 +168,7 @@ def test_names_sort_as_people_count() -> None:
 )
 def test_the_impossible_is_refused(nodes: list[Candidate], shards: int, replicas: int) -> None:
     with pytest.raises(ValueError):
-        form(nodes, shards, replicas, 4)
+        initial_placement(nodes, shards, replicas, 4)
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from zkv.core.placement.initial import Candidate, form, shares
+from zkv.core.placement.initial import Candidate, initial_placement, shares
 from zkv.core.placement.rearrange import Arrangement, rearrange
 
 Sets = list[tuple[int, ...]]
@@ -203,7 +203,7 @@ def test_carried_out_in_pieces_a_plan_costs_hardly_more(seed: int) -> None:
     rng = random.Random(seed)
     old = cluster(7, zones="abcd")
     nodes = without(old, 3) + cluster(2, first=8, zones="abcd")
-    now: Sets = form(old, 128, 3, 4)
+    now: Sets = initial_placement(old, 128, 3, 4)
     planned = moved(now, rearrange(nodes, now, 3, 4).sets)
     done = 0
     for _ in range(20):
@@ -235,7 +235,7 @@ Change = Callable[[list[Candidate]], list[Candidate]]
 )
 def test_seven_nodes(change: Change, least: int) -> None:
     before = cluster(7)
-    current: Sets = form(before, 1024, 3, 4)
+    current: Sets = initial_placement(before, 1024, 3, 4)
     nodes = change(before)
     plan = rearrange(nodes, current, 3, 4)
     check(nodes, current, 3, plan)
@@ -245,7 +245,7 @@ def test_seven_nodes(change: Change, least: int) -> None:
 
 def test_drained_and_dead_are_the_same_to_the_plan() -> None:
     before = cluster(5)
-    current: Sets = form(before, 100, 3, 4)
+    current: Sets = initial_placement(before, 100, 3, 4)
     left = [tuple(boot for boot in members if boot != 2) for members in current]
     nodes = without(before, 2)
     plan, other = rearrange(nodes, current, 3, 4), rearrange(nodes, left, 3, 4)
@@ -254,7 +254,7 @@ def test_drained_and_dead_are_the_same_to_the_plan() -> None:
 
 def test_many_take_part_in_a_repair() -> None:
     before = cluster(10)
-    current: Sets = form(before, 1024, 3, 4)
+    current: Sets = initial_placement(before, 1024, 3, 4)
     sets = rearrange(without(before, 4), current, 3, 4).sets
     gained = copies_of([tuple(set(new) - set(old)) for old, new in zip(current, sets, strict=True)])
     assert len(gained) >= 8
@@ -269,7 +269,7 @@ def test_a_death_in_a_large_cluster_makes_few_new_peers() -> None:
         return found
 
     before = cluster(300)
-    current: Sets = form(before, 4800, 3, 8)
+    current: Sets = initial_placement(before, 4800, 3, 8)
     old = peers(current)
     assert max(map(len, old.values())) <= 8
     new = peers(rearrange(without(before, 100), current, 3, 8).sets)
@@ -281,7 +281,7 @@ def test_a_death_in_a_large_cluster_makes_few_new_peers() -> None:
 @pytest.mark.parametrize("replicas", [2, 3, 4])
 def test_zones(zones: str, replicas: int) -> None:
     before = cluster(10, zones=zones)
-    current: Sets = form(before, 60, replicas, 4)
+    current: Sets = initial_placement(before, 60, replicas, 4)
     for nodes in (before, without(before, 5), without(before, 2, 8), before + cluster(2, first=11, zones=zones)):
         check(nodes, current, replicas, rearrange(nodes, current, replicas, 4))
 
@@ -289,7 +289,7 @@ def test_zones(zones: str, replicas: int) -> None:
 def test_a_fresh_placement_stays() -> None:
     for zones in ("", "abc", "ab"):
         nodes = cluster(12, zones=zones)
-        current: Sets = form(nodes, 600, 3, 4)
+        current: Sets = initial_placement(nodes, 600, 3, 4)
         assert rearrange(nodes, current, 3, 4).sets == current
 
 
@@ -311,7 +311,7 @@ def test_too_many_copies_are_dropped_and_none_made() -> None:
 
 def test_a_primary_that_stays_leads_unless_balance_needs_it() -> None:
     before = cluster(7)
-    current: Sets = form(before, 1024, 3, 4)
+    current: Sets = initial_placement(before, 1024, 3, 4)
     for nodes in (without(before, 3), before + cluster(1, first=8)):
         sets = rearrange(nodes, current, 3, 4).sets
         changed = sum(old[0] in new and old[0] != new[0] for old, new in zip(current, sets, strict=True))

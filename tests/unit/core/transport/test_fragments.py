@@ -8,14 +8,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zkv.core.limits import PARTIAL_MS, UNREAD_ALL_BYTES, UNREAD_BYTES
+from zkv.core.limits import REASSEMBLY_TIMEOUT_MS, UNREAD_BYTES, UNREAD_TOTAL_BYTES
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address
 from zkv.core.protocol.wire import FRAGMENT_BYTES, Malformed
 from zkv.core.transport import reassembly
-from zkv.core.transport.fragment_window import PIECE_BYTES, QUEUE_MS, QUICK_LASTS_MS, WINDOW, WINDOW_BYTES
-from zkv.core.transport.fragments import OF_CLIENTS, STALLED_MS, UNCUT_PIECES, UNDOUBTED_BYTES, Fragments
-from zkv.core.transport.reassembly import PIECES_LIMIT
+from zkv.core.transport.fragment_window import FAST_LINK_TTL_MS, QUEUE_MS, SMALL_FRAGMENT_BYTES, WINDOW, WINDOW_BYTES
+from zkv.core.transport.fragments import ALWAYS_WHOLE_BYTES, CLIENT_KINDS, FAST_WHOLE_FRAGMENTS, STALLED_MS, Fragments
+from zkv.core.transport.reassembly import FRAGMENTS_LIMIT
 
 SENDER, RECEIVER = 2**32 + 1, 2**32 + 2
 
@@ -41,7 +41,7 @@ class Link:
 
     def sort(self, out: list[tuple[Address, bytes]]) -> None:
         assert all(to == RECEIVER for to, _ in out)
-        assert all(len(frame) <= FRAGMENT_BYTES + 100 or frame[3] in OF_CLIENTS for _, frame in out)
+        assert all(len(frame) <= FRAGMENT_BYTES + 100 or frame[3] in CLIENT_KINDS for _, frame in out)
         self.pieces.extend(frame for _, frame in out)
 
     def arrive(self) -> None:
@@ -114,27 +114,27 @@ def test_the_cut_falls_where_a_frame_grows_too_long(extra: int) -> None:
 @pytest.mark.parametrize("kind", [wire.REQUEST, wire.REPLY])
 def test_what_clients_ask_and_hear_is_cut_short_until_the_link_is_known_to_be_quick(kind: int) -> None:
     link = Link()
-    frame = frame_of(UNCUT_PIECES, kind)
+    frame = frame_of(FAST_WHOLE_FRAGMENTS, kind)
     link.send(frame)
-    assert [len(piece) - PIECE_BYTES < 100 for piece in link.pieces] == [True] * WINDOW
+    assert [len(piece) - SMALL_FRAGMENT_BYTES < 100 for piece in link.pieces] == [True] * WINDOW
     link.run()
     link.send(frame)
     assert list(link.pieces) == [frame], "the pieces were back at once: now it travels whole"
     link.run()
-    link.send(longer := frame_of(UNCUT_PIECES + 0.1, kind))
+    link.send(longer := frame_of(FAST_WHOLE_FRAGMENTS + 0.1, kind))
     assert len(link.pieces) == WINDOW
     assert len(link.pieces[0]) > FRAGMENT_BYTES
     link.run()
-    link.now_ms += QUICK_LASTS_MS + 1
+    link.now_ms += FAST_LINK_TTL_MS + 1
     link.send(frame)
-    assert len(link.pieces[0]) - PIECE_BYTES < 100, "that was long ago"
+    assert len(link.pieces[0]) - SMALL_FRAGMENT_BYTES < 100, "that was long ago"
     link.run()
     assert link.arrived == [frame, frame, longer, frame]
 
 
 def test_on_a_slow_link_all_pieces_are_short() -> None:
     link = Link()
-    for fill, longest in ((0, FRAGMENT_BYTES), (1, PIECE_BYTES)):
+    for fill, longest in ((0, FRAGMENT_BYTES), (1, SMALL_FRAGMENT_BYTES)):
         link.send(frame_of(3, fill=fill))
         assert longest <= len(link.pieces[0]) < longest + 100
         while link.pieces:
@@ -225,7 +225,7 @@ def test_a_broken_connection_ends_all_its_transfers() -> None:
     link.pieces.clear()
     link.sender.forget(RECEIVER)
     link.receiver.forget(b"route")
-    assert link.receiver._partials._bytes == 0
+    assert link.receiver._reassembler._bytes == 0
     link.send(frame)
     link.run()
     assert link.arrived == [frame]
@@ -245,34 +245,34 @@ def test_incomplete_transfers_are_forgotten_though_nothing_arrives() -> None:
     receiver = Fragments()
     for number in range(5):
         take(receiver, b"%d" % number, first_piece(SENDER), float(number))
-    assert len(receiver._partials.by_source) == 5
-    assert receiver.next_wake_ms() == PARTIAL_MS
-    receiver.outgoing([], PARTIAL_MS + 2.5)
-    assert len(receiver._partials.by_source) == 2
-    receiver.outgoing([], PARTIAL_MS + 4)
-    assert (len(receiver._partials.by_source), receiver.next_wake_ms()) == (0, float("inf"))
+    assert len(receiver._reassembler.by_source) == 5
+    assert receiver.next_wake_ms() == REASSEMBLY_TIMEOUT_MS
+    receiver.outgoing([], REASSEMBLY_TIMEOUT_MS + 2.5)
+    assert len(receiver._reassembler.by_source) == 2
+    receiver.outgoing([], REASSEMBLY_TIMEOUT_MS + 4)
+    assert (len(receiver._reassembler.by_source), receiver.next_wake_ms()) == (0, float("inf"))
 
 
 def test_a_connection_has_one_incomplete_frame() -> None:
     receiver = Fragments()
     for number in range(100):
         take(receiver, b"route", first_piece(SENDER + number % 3, number))
-    assert len(receiver._partials.by_source) == 1
-    assert receiver._partials._bytes == 1000 + wire.HEADER.size
+    assert len(receiver._reassembler.by_source) == 1
+    assert receiver._reassembler._bytes == 1000 + wire.HEADER.size
 
 
 def test_where_there_is_no_room_the_frame_gives_way_that_does_not_grow(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reassembly, "PARTIAL_BYTES", 10_000)
+    monkeypatch.setattr(reassembly, "REASSEMBLY_BYTES", 10_000)
     receiver = Fragments()
     honest = b"honest"
     take(receiver, honest, first_piece(SENDER, count=20))
     for index in range(1, 20):
         take(receiver, b"%d" % index, first_piece(SENDER))
         whole = take(receiver, honest, first_piece(SENDER, count=20, index=index))
-        assert receiver._partials._bytes <= 10_000
+        assert receiver._reassembler._bytes <= 10_000
         if index < 7:
             assert whole is None
-            assert receiver.moves(honest, 0.0)
+            assert receiver.is_progressing(honest, 0.0)
 
 
 def test_a_frame_that_may_not_be_long_does_not_come_in_pieces() -> None:
@@ -287,7 +287,7 @@ def test_who_does_not_read_is_sent_nothing_long() -> None:
     """8 MiB of answers are sent whole. The next one is sent in pieces, and as these are not acknowledged, no further
     long answer is sent."""
     node, answer, now_ms, sent = Fragments(), frame_of(0.2, wire.REPLY), 0.0, 0
-    assert len(answer) < UNDOUBTED_BYTES
+    assert len(answer) < ALWAYS_WHOLE_BYTES
     for _ in range(600):
         now_ms += 300.0
         sent += sum(len(frame) for _, frame in node.outgoing([(b"r", answer)], now_ms))
@@ -306,9 +306,9 @@ def test_many_who_do_not_read_are_sent_less_each() -> None:
     for _ in range(400):
         now_ms += 300.0
         sent += sum(len(frame) for _, frame in node.outgoing([(route, answer) for route in routes], now_ms))
-    assert all(node.has_enough(route, now_ms) for route in routes)
-    assert sent < 1.5 * UNREAD_ALL_BYTES
-    assert not node.has_enough(b"other", now_ms)
+    assert all(node.is_backlogged(route, now_ms) for route in routes)
+    assert sent < 1.5 * UNREAD_TOTAL_BYTES
+    assert not node.is_backlogged(b"other", now_ms)
 
 
 @pytest.mark.parametrize("pieces", [0.2, 3])
@@ -331,7 +331,14 @@ def test_who_reads_is_sent_all_he_asks_for(pieces: float) -> None:
 
 @pytest.mark.parametrize(
     "body",
-    [[1, 0, 1, b""], [1, 2, 2, b""], [1, -1, 2, b""], [1, 0, PIECES_LIMIT + 1, b""], [1, 0, 2, "x"], [1, 0, 2, None]],
+    [
+        [1, 0, 1, b""],
+        [1, 2, 2, b""],
+        [1, -1, 2, b""],
+        [1, 0, FRAGMENTS_LIMIT + 1, b""],
+        [1, 0, 2, "x"],
+        [1, 0, 2, None],
+    ],
 )
 def test_impossible_pieces_are_malformed(body: list[object]) -> None:
     piece = wire.encode(wire.FRAGMENT, 1, SENDER, RECEIVER, 0, body)
@@ -370,9 +377,11 @@ def test_whatever_happens_no_frame_arrives_wrong(events: list[str]) -> None:
                 link.send()
         assert set(link.arrived) <= set(sent)
         for outbox in link.sender._outboxes.values():
-            under_way = sum(len(one.sent_ms) - one.acked for one in outbox.begun.values())
-            assert outbox.pace.under_way == under_way <= WINDOW_BYTES // FRAGMENT_BYTES
-            assert outbox.bytes == sum(map(len, outbox.frames)) + sum(len(one.frame) for one in outbox.begun.values())
+            under_way = sum(len(one.sent_ms) - one.acked for one in outbox.transfers.values())
+            assert outbox.window.in_flight == under_way <= WINDOW_BYTES // FRAGMENT_BYTES
+            assert outbox.bytes == sum(map(len, outbox.frames)) + sum(
+                len(one.frame) for one in outbox.transfers.values()
+            )
     link.pieces.clear()
     link.acks.clear()
     link.now_ms += 1.0

@@ -11,20 +11,20 @@ from types import SimpleNamespace
 
 import pytest
 
-from zkv.cli.commands.remote_options import remote_of
+from zkv.cli.commands.remote_options import build_remote
 from zkv.errors import LaunchError, ManagerUnreachable, SettingError
 from zkv.launcher.files import disk_writer
-from zkv.launcher.files.datadir import left_in, plan_files
+from zkv.launcher.files.datadir import previous_cluster, spec_files
 from zkv.launcher.files.disk_writer import Content, FileWriter, full_disk
 from zkv.launcher.files.resume import Options, resume
 from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.nodes import Nodes
 from zkv.launcher.remote.agent import _running_in
-from zkv.launcher.remote.data_locations import Places
-from zkv.launcher.spec import Autoscale, Plan, Remote, Traits
+from zkv.launcher.remote.data_locations import DataLocations
+from zkv.launcher.spec import Autoscale, ClusterSpec, NodeTraits, Remote
 from zkv.runtime.client.discovery import find_manager
 from zkv.runtime.files.origin import is_copied, origin_of
-from zkv.runtime.partition_file import Cuts
+from zkv.runtime.partition_file import PartitionTable
 from zkv.runtime.system import start_time_of
 
 ENCODINGS = pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
@@ -35,8 +35,8 @@ def store(run_dir, **fields):
     data = run_dir / "data"
     (data / "server1").mkdir(parents=True)
     (data / "server1/00000001.log").touch()
-    plan = Plan(run_dir=str(run_dir), nodes=1, replicas=1, data_dir=str(data), **fields)
-    for path, content in plan_files(plan, {"server1": Traits("rack")}, formed=True).items():
+    plan = ClusterSpec(run_dir=str(run_dir), nodes=1, replicas=1, data_dir=str(data), **fields)
+    for path, content in spec_files(plan, {"server1": NodeTraits("rack")}, formed=True).items():
         path.write_bytes(content.data)
     return data
 
@@ -48,26 +48,26 @@ def resave(file, encoding):
 @ENCODINGS
 def test_plan_and_places_saved_by_an_editor_are_read_unchanged(tmp_path, encoding):
     data = store(tmp_path, respawn=True)
-    Places(Remote("slurm"), hosts={"server1": "alpha"}).write(data)
-    before = left_in(str(data)), Places.read(data)
+    DataLocations(Remote("slurm"), hosts={"server1": "alpha"}).write(data)
+    before = previous_cluster(str(data)), DataLocations.read(data)
     resave(data / "plan.json", encoding)
     resave(data / "places.json", encoding)
-    assert (left_in(str(data)), Places.read(data)) == before
+    assert (previous_cluster(str(data)), DataLocations.read(data)) == before
     assert before[0]["options"]["respawn"] is True
 
 
 def test_places_without_version_are_read(tmp_path):
     old = {"remote": ["slurm", "", "", "/shared", []], "name": "abcd", "hosts": {"server1": "alpha"}, "retired": []}
     (tmp_path / "places.json").write_text(json.dumps(old))
-    assert Places.read(tmp_path).directory == "/shared/abcd"
+    assert DataLocations.read(tmp_path).directory == "/shared/abcd"
 
 
 @pytest.mark.parametrize(
     ("name", "content", "read"),
     [
-        ("plan.json", '{"version": 99}', lambda path: left_in(str(path))),
-        ("places.json", '{"version": 99}', Places.read),
-        ("cuts.json", '{"version": 99}', lambda path: Cuts.read(path / "cuts.json")),
+        ("plan.json", '{"version": 99}', lambda path: previous_cluster(str(path))),
+        ("places.json", '{"version": 99}', DataLocations.read),
+        ("cuts.json", '{"version": 99}', lambda path: PartitionTable.read(path / "cuts.json")),
         ("processes.json", '[{"version": 99}]', _running_in),
         ("cluster.json", '{"format": 99}', lambda path: RunDir(path).acquire()),
     ],
@@ -97,7 +97,7 @@ def test_left_in_points_files_inside_a_copied_run_directory_to_the_copy(tmp_path
     (a / "own.secret").touch()
     (a / "data/map.json").touch()
     shutil.copytree(a, b)
-    left = left_in(str(b / "data"))
+    left = previous_cluster(str(b / "data"))
     assert (left["secret"], left["options"]["shard_map"]) == (str(b / "own.secret"), str(b / "data/map.json"))
 
 
@@ -132,20 +132,22 @@ def test_keeper_adopts_recorded_process_only_in_its_own_directory(tmp_path):
 def test_resume_keeps_autoscale_and_web_until_they_are_turned_off(tmp_path):
     pytest.importorskip("nicegui")
     data = str(store(tmp_path, autoscale=Autoscale(1, 4, 2.0), web=["--allow-changes"]))
-    kept = resume(Options(), left_in(data), data, 0).fields
+    kept = resume(Options(), previous_cluster(data), data, 0).fields
     assert (kept["autoscale"], kept["web"]) == (Autoscale(1, 4, 2.0), ["--allow-changes"])
-    assert Plan(run_dir="/run", nodes=5, replicas=1, **kept).nodes == 5
-    off = resume(Options(autoscale=False, web=False), left_in(data), data, 0).fields
+    assert ClusterSpec(run_dir="/run", nodes=5, replicas=1, **kept).nodes == 5
+    off = resume(Options(autoscale=False, web=False), previous_cluster(data), data, 0).fields
     assert (off["autoscale"], off["web"]) == (None, None)
 
 
 def test_resume_refuses_missing_shard_map_only_without_manager_state(tmp_path):
     data = store(tmp_path, shard_map=str(tmp_path / "gone.json"))
     with pytest.raises(SettingError, match="--no-shard-map"):
-        resume(Options(), left_in(str(data)), str(data), 0)
+        resume(Options(), previous_cluster(str(data)), str(data), 0)
     (data / "manager").mkdir()
     (data / "manager/manager.sqlite").touch()
-    assert resume(Options(), left_in(str(data)), str(data), 0).fields["shard_map"] == str(tmp_path / "gone.json")
+    assert resume(Options(), previous_cluster(str(data)), str(data), 0).fields["shard_map"] == str(
+        tmp_path / "gone.json"
+    )
 
 
 def test_remote_of_keeps_each_slurm_option_that_is_not_given():
@@ -155,7 +157,7 @@ def test_remote_of_keeps_each_slurm_option_that_is_not_given():
         "mem": "8G",
         "time": "",
     }
-    assert remote_of(given, None, None, former) == former._replace(
+    assert build_remote(given, None, None, former) == former._replace(
         options=["--account=x", "--cpus-per-task=2", "--mem=8G"]
     )
 
@@ -193,14 +195,16 @@ def test_add_of_several_nodes_reports_those_that_started_despite_a_failure():
             raise LaunchError("no more processes")
         return SimpleNamespace(name=name, pid=1, up=True, endpoint=None, boot_id=1, exit_status=None)
 
-    nodes = Nodes(Plan(run_dir="/run", nodes=1, replicas=1), start=start, later=None, say=lambda text: None)
+    nodes = Nodes(
+        ClusterSpec(run_dir="/run", nodes=1, replicas=1), start=start, call_later=None, announce=lambda text: None
+    )
     answers = []
     reply = SimpleNamespace(error=lambda message, nodes: answers.append([node["name"] for node in nodes]))
-    nodes.answer_when_ready(reply, nodes.add(2))
+    nodes.reply_when_ready(reply, nodes.add(2))
     first, second = nodes.children()
-    nodes.ended(first, "ended with status 1")
+    nodes.on_exit(first, "ended with status 1")
     assert answers == []
-    nodes.ready(second)
+    nodes.on_ready(second)
     assert answers == [["server2"]]
     with pytest.raises(LaunchError) as failed:
         nodes.add(2)

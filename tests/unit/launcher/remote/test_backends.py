@@ -12,14 +12,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from zkv.cli.commands.remote_options import BESIDE_NODE_BYTES, memory_of
+from zkv.cli.commands.remote_options import RESERVED_BYTES, memory_limit_for
 from zkv.core.shardmap import Shard, ShardMap
 from zkv.errors import SettingError
 from zkv.launcher.loop import Loop
 from zkv.launcher.remote import slurm
 from zkv.launcher.remote.agent import _is_usable
 from zkv.launcher.remote.backends import Allocation, Slurm, Ssh
-from zkv.launcher.remote.supervisor import SILENCE, ManyMachines
+from zkv.launcher.remote.supervisor import MISSED_PINGS_LIMIT, RemoteSupervisor
 from zkv.launcher.spec import Remote
 from zkv.runtime.node.resident_memory import MIB, overhead_bytes
 
@@ -44,7 +44,7 @@ def script(tmp_path, monkeypatch):
 @pytest.fixture
 def loop():
     with closing(Loop()) as made:
-        made.later(30, lambda: pytest.fail("nothing happened"))
+        made.call_later(30, lambda: pytest.fail("nothing happened"))
         yield made
 
 
@@ -79,8 +79,8 @@ def test_allocation_after_a_failed_step_follows_the_controller(script, in_job, l
     script("squeue", squeue)
     engine, lost = Allocation(Remote("allocation")), Mock()
     engine.begin(loop, 2, tmp_path / "log", Mock(), lost)
-    engine.failed("n2")
-    loop.turn()
+    engine.record_failure("n2")
+    loop.run_once()
     assert lost.called == is_lost
     assert engine.place("server2", "n2", Counter(["n1"]))[0].name == host
 
@@ -113,7 +113,7 @@ def test_slurm_uses_the_cluster_of_its_job_and_outlives_salloc(script, loop, tmp
     monkeypatch.setattr(loop, "post", lambda callback: post(lambda: answered.append(callback())))
     engine.begin(loop, 2, tmp_path / "log", Mock(), lost)
     while not answered:
-        loop.turn()
+        loop.run_once()
     for taken, host in ((["n1"], "n2"), (["n1", "n2"], "")):
         placed, command = engine.place("server3", "", Counter(taken))
         assert (placed.name, "--clusters=b" in command) == (host, True)
@@ -125,9 +125,9 @@ def test_slurm_uses_the_cluster_of_its_job_and_outlives_salloc(script, loop, tmp
 def test_ssh_keeps_a_node_on_an_unlisted_host_that_has_answered_since_it_failed(script, tmp_path):
     (tmp_path / "hosts").write_text("alpha")
     engine = Ssh(Remote(f"ssh:{tmp_path}/hosts"))
-    engine.failed("beta")
+    engine.record_failure("beta")
     assert engine.place("server2", "beta", Counter())[0].name == "alpha"
-    engine.reached("beta")
+    engine.record_success("beta")
     assert engine.place("server2", "beta", Counter())[0].name == "beta"
 
 
@@ -139,28 +139,30 @@ def test_keeper_keeps_a_process_unless_its_address_is_gone(monkeypatch, number, 
     assert _is_usable("tcp://127.0.0.1:5", "") == stays
 
 
-@pytest.mark.parametrize(("replicas", "silence", "ends"), [((5,), 1, False), ((6,), 1, True), ((6,), -SILENCE, False)])
+@pytest.mark.parametrize(
+    ("replicas", "silence", "ends"), [((5,), 1, False), ((6,), 1, True), ((6,), -MISSED_PINGS_LIMIT, False)]
+)
 def test_silent_step_is_ended_only_if_no_shard_depends_on_its_node(replicas, silence, ends):
-    launcher = Mock(_engine=Mock(lasting=False), _in_doubt=set())
+    launcher = Mock(_backend=Mock(persistent=False), _in_doubt=set())
     machine = Mock(processes={"server1": SimpleNamespace(endpoint="tcp://127.0.0.1:5", boot_id=5)})
-    machine.name, machine.silence = "server1", SILENCE + silence
-    ManyMachines._give_up_silent(launcher, machine)
+    machine.name, machine.missed_pings = "server1", MISSED_PINGS_LIMIT + silence
+    RemoteSupervisor._drop_unresponsive(launcher, machine)
     assert not machine.pipes.close.called
-    launcher.talk.ask.call_args.args[1](ShardMap(1, 1, {}, (Shard(1, 1, replicas),)))
+    launcher.manager_link.request.call_args.args[1](ShardMap(1, 1, {}, (Shard(1, 1, replicas),)))
     assert machine.pipes.close.called == ends
 
 
 @pytest.mark.parametrize("mem_mib", [300, 512, 1024, 8192])
 @pytest.mark.parametrize("history", [16 * MIB, 100 * MIB])
 def test_memory_of_leaves_room_for_the_overhead(mem_mib, history):
-    limit = memory_of(str(mem_mib), history)["memory_limit_bytes"]
+    limit = memory_limit_for(str(mem_mib), history)["memory_limit_bytes"]
     assert limit > 0
-    assert limit + overhead_bytes(limit, history) + BESIDE_NODE_BYTES <= mem_mib * MIB
+    assert limit + overhead_bytes(limit, history) + RESERVED_BYTES <= mem_mib * MIB
 
 
 def test_memory_of_handles_large_zero_and_too_small_sizes():
-    assert memory_of("10G", 16 * MIB) == {"memory_limit_bytes": 6 * 1024 * MIB}
-    assert memory_of("0", 16 * MIB) == {"memory_limit_bytes": 0}
+    assert memory_limit_for("10G", 16 * MIB) == {"memory_limit_bytes": 6 * 1024 * MIB}
+    assert memory_limit_for("0", 16 * MIB) == {"memory_limit_bytes": 0}
     with pytest.raises(SettingError, match="210M"):
-        memory_of("209M", 16 * MIB)
-    assert memory_of("210M", 16 * MIB)["memory_limit_bytes"] >= MIB
+        memory_limit_for("209M", 16 * MIB)
+    assert memory_limit_for("210M", 16 * MIB)["memory_limit_bytes"] >= MIB

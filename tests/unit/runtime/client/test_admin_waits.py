@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.unit.core.manager.harness import World
+from tests.unit.core.manager.harness import ManagerHarness
 from zkv.errors import Unavailable
 from zkv.runtime.client import admin_waits
 
@@ -21,27 +21,27 @@ def preparing(world, name):
         assert isinstance(world.admin("drain", name=name), dict)
 
     link = SimpleNamespace(settings=lambda: world.settings, map=lambda: world.manager.map, drain=drain)
-    return admin_waits.preparing_stop(link, name)
+    return admin_waits.poll_until_stoppable(link, name)
 
 
 def test_preparing_stop_of_one_node_returns_at_once():
-    world = World("ABCD", shards=12, working=True)
+    world = ManagerHarness("ABCD", shards=12, working=True)
     assert next(preparing(world, "A"), None) is None
     assert world.manager.status()["draining"] == ["A"]
 
 
 @pytest.mark.parametrize("settings", [{"replicas": 1}, {"min_in_sync": 3}, {"ack": "primary"}])
 def test_preparing_stop_waits_if_other_copies_do_not_suffice(settings):
-    world = World("ABCD", shards=12, working=True, **settings)
+    world = ManagerHarness("ABCD", shards=12, working=True, **settings)
     steps = preparing(world, "A")
     assert next(steps) > 0
-    world.rest()
+    world.run_until_stable()
     assert next(steps, None) is None
 
 
 @pytest.fixture
 def second_stop():
-    world = World("ABCDE", shards=20, working=True)
+    world = ManagerHarness("ABCDE", shards=20, working=True)
     assert next(preparing(world, "A"), None) is None
     steps = preparing(world, "B")
     assert next(steps) > 0
@@ -50,12 +50,12 @@ def second_stop():
 
 def test_preparing_stop_of_second_node_returns_when_copies_have_moved(second_stop):
     world, steps = second_stop
-    world.proof("A")
-    world.rest()
+    world.report_dead("A")
+    world.run_until_stable()
     assert next(steps, None) is None
 
 
-@pytest.mark.parametrize("event", [lambda world: world.proof("C"), lambda world: world.admin("join", name="B")])
+@pytest.mark.parametrize("event", [lambda world: world.report_dead("C"), lambda world: world.admin("join", name="B")])
 def test_preparing_stop_raises_if_drain_cannot_go_on(second_stop, event):
     world, steps = second_stop
     event(world)

@@ -9,24 +9,24 @@ from contextlib import closing
 
 import pytest
 
-from zkv.dump.atomic_file import WholeFile
+from zkv.dump.atomic_file import AtomicFile
 from zkv.errors import LaunchError, SettingError, UsageError
-from zkv.launcher.files.datadir import kept
+from zkv.launcher.files.datadir import open_data_dir
 from zkv.launcher.files.rundir import RunDir
-from zkv.launcher.spec import Plan
+from zkv.launcher.spec import ClusterSpec
 from zkv.runtime.files.lock import LocksUnsupported, open_locked
 from zkv.runtime.manager.stores.sqlite import Sqlite
 from zkv.runtime.wal.node_directory import adopt_copy, check_unused
-from zkv.runtime.wal.writer import Log
+from zkv.runtime.wal.writer import WalWriter
 
 PLACES = {
-    "node": Log,
+    "node": WalWriter,
     "offline check": check_unused,
     "restore": adopt_copy,
-    "dump": lambda path: WholeFile(path / "dump").__enter__(),
+    "dump": lambda path: AtomicFile(path / "dump").__enter__(),
     "run directory": lambda path: RunDir(path).acquire(),
-    "data directory": lambda path: kept(
-        Plan(nodes=3, replicas=3, run_dir=str(path / "run"), data_dir=str(path))
+    "data directory": lambda path: open_data_dir(
+        ClusterSpec(nodes=3, replicas=3, run_dir=str(path / "run"), data_dir=str(path))
     ).__enter__(),
 }
 
@@ -59,7 +59,7 @@ def test_open_locked_refuses_a_held_lock_until_it_is_closed(tmp_path):
 def test_log_reports_an_io_error_of_flock_as_such(tmp_path, monkeypatch):
     fail_with(monkeypatch, "flock", errno.EIO)
     with pytest.raises(UsageError) as caught:
-        Log(tmp_path)
+        WalWriter(tmp_path)
     assert caught.value.__cause__.errno == errno.EIO
 
 

@@ -22,7 +22,7 @@ def visited() -> Iterator[list[int]]:
             generations.append(info["generation"])
 
     thresholds = gc.get_threshold()
-    gc_tuning.begin()
+    gc_tuning.configure()
     gc.callbacks.append(note)
     yield generations
     gc.callbacks.remove(note)
@@ -34,11 +34,11 @@ def test_what_is_kept_becomes_permanent_and_no_older_generation_is_ever_collecte
     kept: list[list[int]] = []
     before = gc.get_freeze_count()
     for _ in range(50):
-        kept += [[n] for n in range(gc_tuning.YOUNG // 2)]  # lists: the collector keeps track of them
-        gc_tuning.rest()
+        kept += [[n] for n in range(gc_tuning.YOUNG_THRESHOLD // 2)]  # lists: the collector keeps track of them
+        gc_tuning.collect_and_freeze()
     assert set(visited) == {0}
     assert len(visited) >= 25
-    assert gc.get_freeze_count() - before >= len(kept) - 2 * gc_tuning.YOUNG
+    assert gc.get_freeze_count() - before >= len(kept) - 2 * gc_tuning.YOUNG_THRESHOLD
     assert gc.get_count()[1:] == (0, 0)
 
 
@@ -53,12 +53,12 @@ def test_cycles_of_a_turn_are_found_and_what_is_permanent_is_freed_by_its_count(
     stays = Loop()
     stays_on = weakref.ref(stays)
     dropped = weakref.ref(Loop())
-    kept = [[n] for n in range(2 * gc_tuning.YOUNG)]
-    gc_tuning.rest()
+    kept = [[n] for n in range(2 * gc_tuning.YOUNG_THRESHOLD)]
+    gc_tuning.collect_and_freeze()
     assert dropped() is None
     frozen = gc.get_freeze_count()
     kept.clear()
-    assert gc.get_freeze_count() <= frozen - gc_tuning.YOUNG
+    assert gc.get_freeze_count() <= frozen - gc_tuning.YOUNG_THRESHOLD
     stays.itself = None  # type: ignore[assignment]  # no cycle any more
     del stays
     assert stays_on() is None
@@ -68,10 +68,10 @@ def test_what_is_freed_of_the_frozen_puts_nothing_off(visited: list[int]) -> Non
     """The collector's own threshold counts objects made less objects freed, frozen ones included. So it would be
     reached late or never while entries are overwritten."""
     table = {number: (number, 0, 0) for number in range(20_000)}
-    gc_tuning.rest()
+    gc_tuning.collect_and_freeze()
     for number in range(20_000):
         table[number] = (number, 1, 0)
     visited.clear()
-    gc_tuning.rest()
-    assert gc.get_count()[0] < gc_tuning.YOUNG
+    gc_tuning.collect_and_freeze()
+    assert gc.get_count()[0] < gc_tuning.YOUNG_THRESHOLD
     assert visited

@@ -14,7 +14,7 @@ import sys
 import pytest
 
 from zkv.core.settings import NodeConfig
-from zkv.runtime.node.bind_address import Place, place_of
+from zkv.runtime.node.bind_address import NodeAddress, choose_address
 from zkv.runtime.system import is_listened_on
 from zkv.runtime.transport import probes
 from zkv.runtime.transport.addresses import is_local, route_to, stack_id
@@ -56,7 +56,7 @@ def test_nobody_is_looked_for_in_another_stack() -> None:
 
 def test_rule_32_a_firewall_that_refuses_is_no_proof() -> None:
     with listener() as server:
-        assert not probes._proves(errno.ECONNREFUSED, server.getsockname()[1])
+        assert not probes._proves_exit(errno.ECONNREFUSED, server.getsockname()[1])
 
 
 def test_one_stack_has_one_identity_and_a_namespace_another() -> None:
@@ -87,28 +87,33 @@ def test_the_way_to_a_host_has_an_address_at_this_end() -> None:
 @pytest.mark.parametrize(
     ("where", "place"),
     [
-        ({}, Place("tcp://127.0.0.1:0", "127.0.0.1", 0)),
-        ({"manager": "tcp://localhost:5550"}, Place("tcp://127.0.0.1:0", "127.0.0.1", 0)),
-        ({"bind": "tcp://10.0.0.2:5560"}, Place("tcp://10.0.0.2:5560", "10.0.0.2", 0)),
-        ({"bind": "tcp://0.0.0.0:5560", "advertise": "tcp://host:7000"}, Place("tcp://0.0.0.0:5560", "host", 7000)),
-        ({"advertise": "tcp://127.0.0.1:7000"}, Place("tcp://127.0.0.1:7000", "127.0.0.1", 7000)),
-        ({"advertise": "tcp://203.0.113.7:7000"}, Place("tcp://127.0.0.1:7000", "203.0.113.7", 7000)),
+        ({}, NodeAddress("tcp://127.0.0.1:0", "127.0.0.1", 0)),
+        ({"manager": "tcp://localhost:5550"}, NodeAddress("tcp://127.0.0.1:0", "127.0.0.1", 0)),
+        ({"bind": "tcp://10.0.0.2:5560"}, NodeAddress("tcp://10.0.0.2:5560", "10.0.0.2", 0)),
+        (
+            {"bind": "tcp://0.0.0.0:5560", "advertise": "tcp://host:7000"},
+            NodeAddress("tcp://0.0.0.0:5560", "host", 7000),
+        ),
+        ({"advertise": "tcp://127.0.0.1:7000"}, NodeAddress("tcp://127.0.0.1:7000", "127.0.0.1", 7000)),
+        ({"advertise": "tcp://203.0.113.7:7000"}, NodeAddress("tcp://127.0.0.1:7000", "203.0.113.7", 7000)),
     ],
 )
-def test_where_a_node_is_follows_from_its_manager_and_from_what_it_is_told(where: dict[str, str], place: Place) -> None:
-    assert place_of(NodeConfig(name="server1", **where)) == place  # type: ignore[arg-type]
+def test_where_a_node_is_follows_from_its_manager_and_from_what_it_is_told(
+    where: dict[str, str], place: NodeAddress
+) -> None:
+    assert choose_address(NodeConfig(name="server1", **where)) == place  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
     ("place", "bound", "endpoint", "own"),
     [
-        (Place("", "127.0.0.1", 0), "tcp://127.0.0.1:4711", "tcp://127.0.0.1:4711", True),
-        (Place("", "127.0.0.1", 0), "tcp://0.0.0.0:4711", "tcp://127.0.0.1:4711", True),
-        (Place("", "::1", 0), "tcp://[::]:4711", "tcp://[::1]:4711", True),
-        (Place("", "127.0.0.1", 7000), "tcp://0.0.0.0:4711", "tcp://127.0.0.1:7000", False),
-        (Place("", "203.0.113.7", 4711), "tcp://0.0.0.0:4711", "tcp://203.0.113.7:4711", False),
-        (Place("", "host", 4711), "tcp://127.0.0.1:4711", "tcp://host:4711", False),
+        (NodeAddress("", "127.0.0.1", 0), "tcp://127.0.0.1:4711", "tcp://127.0.0.1:4711", True),
+        (NodeAddress("", "127.0.0.1", 0), "tcp://0.0.0.0:4711", "tcp://127.0.0.1:4711", True),
+        (NodeAddress("", "::1", 0), "tcp://[::]:4711", "tcp://[::1]:4711", True),
+        (NodeAddress("", "127.0.0.1", 7000), "tcp://0.0.0.0:4711", "tcp://127.0.0.1:7000", False),
+        (NodeAddress("", "203.0.113.7", 4711), "tcp://0.0.0.0:4711", "tcp://203.0.113.7:4711", False),
+        (NodeAddress("", "host", 4711), "tcp://127.0.0.1:4711", "tcp://host:4711", False),
     ],
 )
-def test_what_is_only_advertised_may_be_a_forwarders(place: Place, bound: str, endpoint: str, own: bool) -> None:
-    assert (place.endpoint(bound), place.is_own(bound)) == (endpoint, own)
+def test_what_is_only_advertised_may_be_a_forwarders(place: NodeAddress, bound: str, endpoint: str, own: bool) -> None:
+    assert (place.endpoint(bound), place.is_direct(bound)) == (endpoint, own)

@@ -34,7 +34,7 @@ def test_only_the_newest_of_questions_that_repeat_waits() -> None:
 def test_every_answer_is_noticed_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """A socket that still counts as read does not announce the next frame: every second answer was missed, and cost the
     caller the whole wait."""
-    monkeypatch.setattr(links, "MOMENT_MS", 1000 * WAIT_S)
+    monkeypatch.setattr(links, "FAST_PATH_WAIT_MS", 1000 * WAIT_S)
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     router = context.socket(zmq.ROUTER)
     ours = Links(context, f"tcp://127.0.0.1:{router.bind_to_random_port('tcp://127.0.0.1')}")
@@ -50,7 +50,7 @@ def test_every_answer_is_noticed_at_once(monkeypatch: pytest.MonkeyPatch) -> Non
     answers = threading.Thread(target=answer)
     answers.start()
     for number in range(10):
-        assert ours.ask(MANAGER, b"zk  question %d" % number) == b"zk  answer %d" % number
+        assert ours.send_and_wait(MANAGER, b"zk  question %d" % number) == b"zk  answer %d" % number
     answers.join()
     ours.close()
     context.destroy(linger=0)

@@ -75,7 +75,7 @@ def test_nothing_is_overlooked(pairs: Pairs, seed: int) -> None:
                         assert take(socket) == b"%d" % taken[number]
                     except zmq.Again:
                         break
-                    pairs.poller.used(socket)
+                    pairs.poller.mark_used(socket)
                     taken[number] += 1
 
 

@@ -11,8 +11,8 @@ import zmq
 from zkv.core.limits import SHORT_BYTES
 from zkv.core.protocol import wire
 from zkv.runtime.transport import receive, sockets
-from zkv.runtime.transport.connection_limits import Connections
-from zkv.runtime.transport.receive import Intake
+from zkv.runtime.transport.connection_limits import ConnectionLimits
+from zkv.runtime.transport.receive import Receiver
 
 WAIT_MS = 30_000
 
@@ -45,8 +45,8 @@ def ends(make: Make) -> tuple[Socket, Socket]:
     return router, dealer
 
 
-def taker() -> Intake:
-    return Intake(Connections(encrypted=False), keyed=False)
+def taker() -> Receiver:
+    return Receiver(ConnectionLimits(encrypted=False), has_roles=False)
 
 
 def frame_of(size: int, kind: int = wire.REQUEST) -> bytes:
@@ -54,7 +54,7 @@ def frame_of(size: int, kind: int = wire.REQUEST) -> bytes:
 
 
 def test_what_a_turn_leaves_stays_in_the_socket(ends: tuple[Socket, Socket], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(receive, "TURN_BYTES", 250_000)
+    monkeypatch.setattr(receive, "STEP_BYTES", 250_000)
     router, dealer = ends
     sent = [frame_of(100_000 + number) for number in range(10)]
     for frame in sent:
@@ -63,7 +63,7 @@ def test_what_a_turn_leaves_stays_in_the_socket(ends: tuple[Socket, Socket], mon
     while len(arrived) < len(sent):
         assert router.poll(WAIT_MS)
         before = len(arrived)
-        taker().routed(router, arrived)
+        taker().read_router(router, arrived)
         assert len(arrived) - before <= 3
     assert [frame for _, frame in arrived] == sent
 
@@ -79,7 +79,7 @@ def test_who_sends_what_cannot_be_ours_is_ended(ends: tuple[Socket, Socket], par
     dealer.send_multipart(parts)
     assert router.poll(WAIT_MS)
     taken: list[tuple[bytes, bytes]] = []
-    taker().routed(router, taken)
+    taker().read_router(router, taken)
     assert taken == []
     assert monitor.poll(WAIT_MS)
     monitor.close()
@@ -94,10 +94,10 @@ def test_who_subscribes_to_something_is_ended(make: Make) -> None:
         sockets.connect(socket, endpoint)
     stranger.subscribe(b"weather")
     while not monitor.poll(1):
-        taker().subscriptions(publisher)
+        taker().read_subscriptions(publisher)
     monitor.close()
     arrived: list[tuple[bytes, bytes]] = []
     while not arrived:
         publisher.send(b"map")
-        taker().published(ours, arrived, 1)
+        taker().read_subscriber(ours, arrived, 1)
     assert arrived == [(b"", b"map")]

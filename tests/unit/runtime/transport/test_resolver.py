@@ -16,7 +16,7 @@ from zkv.runtime.manager.stores.etcd_gateway import Gateway
 from zkv.runtime.node import bind_address
 from zkv.runtime.transport import address_selection, resolver, sockets
 from zkv.runtime.transport.addresses import Route
-from zkv.runtime.transport.diagnose import look_at
+from zkv.runtime.transport.diagnose import diagnose
 from zkv.runtime.transport.links import Links
 
 FRAME = b"zk  hello"
@@ -74,7 +74,7 @@ def turn_until(links, condition):
     deadline, frames = now_s() + WAIT_S, []
     while not condition():
         assert now_s() < deadline
-        links.follow_names()
+        links.refresh_addresses()
         links.drain(links.poller.poll(10), frames)
 
 
@@ -96,8 +96,8 @@ def test_failed_lookup_keeps_last_good_addresses(dns):
 
 def test_probe_with_unfinished_lookup_reports_no_certain_absence(dns):
     dns.answering.clear()
-    assert look_at("tcp://a.test:1,b.test:1", None).why is None
-    assert address_selection.unresolved(["tcp://a.test:1"]) is not None
+    assert diagnose("tcp://a.test:1,b.test:1", None).why is None
+    assert address_selection.unresolved_reason(["tcp://a.test:1"]) is not None
 
 
 def test_workers_run_every_job_once_in_bounded_threads():
@@ -181,7 +181,7 @@ def test_link_and_side_port_follow_changed_address(dns, context, old_stays):
         resolver.refresh("a.test")
     else:
         old.close()
-    turn_until(links, lambda: links.moved)
+    turn_until(links, lambda: links.manager_changed)
     deliver(links, new)
     links.subscribe(side)
     turn_until(links, lambda: maps.poll(0))
@@ -191,9 +191,9 @@ def test_link_and_side_port_follow_changed_address(dns, context, old_stays):
 def test_node_refuses_ipv4_wildcard_if_it_would_announce_ipv6(monkeypatch):
     monkeypatch.setattr(bind_address, "route_to", lambda *_: Route("fd00::2", "fd00::1"))
     where = {"name": "a", "manager": "tcp://[fd00::1]:5550"}
-    assert bind_address.place_of(NodeConfig(bind="tcp://[::]:5560", **where)).host == "fd00::2"
+    assert bind_address.choose_address(NodeConfig(bind="tcp://[::]:5560", **where)).host == "fd00::2"
     with pytest.raises(SettingError):
-        bind_address.place_of(NodeConfig(bind="tcp://0.0.0.0:5560", **where))
+        bind_address.choose_address(NodeConfig(bind="tcp://0.0.0.0:5560", **where))
 
 
 def test_etcd_gateway_reconnects_to_the_last_address_while_dns_is_silent(dns):

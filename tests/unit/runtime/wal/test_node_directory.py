@@ -19,7 +19,7 @@ from zkv.errors import UsageError, ZkvError
 from zkv.runtime.wal import compaction, maintenance, node_directory, writer
 from zkv.runtime.wal.maintenance import Maintenance
 from zkv.runtime.wal.segments import read_extent, segment_files
-from zkv.runtime.wal.writer import Log
+from zkv.runtime.wal.writer import WalWriter
 
 
 class Host:
@@ -28,19 +28,19 @@ class Host:
     def __init__(self, path, durability="process"):
         self.path, self.bench, self.values, self.turns = path, Bench(s="P", t="P"), {}, 0
         self.node = self.bench.node("P")
-        self.node.local.notes = []
-        self.log = Log(path, durability=durability)
-        self.log.begin(self.node.summary())
+        self.node.state.wal_records = []
+        self.log = WalWriter(path, durability=durability)
+        self.log.begin(self.node.segment_header())
         self.maintenance = Maintenance(self.log, self.node)
 
     def turn(self):
         self.turns += 1
-        notes = self.node.take_notes()
+        notes = self.node.take_wal_records()
         if notes:
-            self.node.noted(self.log.append(notes, self.node.summary))
+            self.node.on_wal_appended(self.log.append(notes, self.node.segment_header))
         self.maintenance.report(1000.0 * self.turns)
         self.maintenance.step(len(notes or b""), 1000.0 * self.turns)
-        return self.node.local.disk_trouble
+        return self.node.state.disk_trouble
 
     def write(self, count, keys=1000):
         for _ in range(count):
@@ -48,7 +48,7 @@ class Host:
             self.turn()
 
     def entries(self):
-        return [dict(table) for table in self.node.local.store.tables]
+        return [dict(table) for table in self.node.state.store.tables]
 
 
 @pytest.fixture
@@ -90,11 +90,13 @@ def contents(path):
 
 def recalled(path):
     """Start on a directory as a node does, and return its entries."""
-    with closing(Log(path)) as wal:
+    with closing(WalWriter(path)) as wal:
         node = Node("P", 2**40, "tcp://P:2", disk=True)
-        node.recall(wal.records(), 0.0, newest=wal.newest(), whole=wal.whole, is_incomplete=wal.is_incomplete)
-        wal.begin(node.summary())
-    return node.local.store.tables
+        node.recover(
+            wal.records(), 0.0, newest=wal.newest_summary(), whole=wal.is_intact, is_incomplete=wal.is_incomplete
+        )
+        wal.begin(node.segment_header())
+    return node.state.store.tables
 
 
 def copy_files(source, target, names):
@@ -161,7 +163,7 @@ def test_newer_format_is_refused_by_name(start) -> None:
     (path / "format").write_text("zkv node log 4\n")
     assert "zkv node log 4" in node_directory.inspect(path).problem
     with pytest.raises(UsageError, match="zkv node log 4"):
-        Log(path)
+        WalWriter(path)
     assert command(recover, path)[0] == 2
 
 
@@ -293,7 +295,7 @@ HARMS = {
 @pytest.mark.parametrize("is_copy", [False, True])
 @pytest.mark.parametrize("harm", HARMS)
 def test_gap_is_reported_and_recover_keeps_all_readable_entries(start, tmp_path, monkeypatch, harm, is_copy) -> None:
-    monkeypatch.setattr(compaction, "CROWDED", 100.0)  # every segment stays needed
+    monkeypatch.setattr(compaction, "SIZE_RATIO", 100.0)  # every segment stays needed
     host = start()
     host.write(130)
     path = shutil.copytree(stopped(host), tmp_path / "copy") if is_copy else stopped(host)
@@ -317,7 +319,7 @@ def test_gap_is_reported_and_recover_keeps_all_readable_entries(start, tmp_path,
 def test_set_aside_wal_is_restored_only_if_the_node_has_no_newer_data(start, has_new_data) -> None:
     host = start()
     host.write(30)
-    with closing(Log(stopped(host))) as wal:
+    with closing(WalWriter(stopped(host))) as wal:
         wal.set_aside()
     again = start()
     again.write(3 * has_new_data)
@@ -353,7 +355,7 @@ LOSSES = {
 def test_idle_node_notices_lost_files_and_rewrites_its_wal(start, loss) -> None:
     host = start()
     host.write(70)
-    with host.log._settling:
+    with host.log._files_lock:
         LOSSES[loss](host.path)
     eventually(lambda: host.turn() == "failed", "it is noticed")
     if loss == "moved":
@@ -376,7 +378,7 @@ def failing(code):
     ("call", "code"), [("write", errno.EIO), ("write", errno.EROFS), ("write", errno.ENOSPC), ("fdatasync", errno.EIO)]
 )
 def test_io_error_marks_the_wal_until_it_is_rewritten(start, monkeypatch, call, code) -> None:
-    monkeypatch.setattr(maintenance, "RETRY_MOST_MS", 1000.0)
+    monkeypatch.setattr(maintenance, "RETRY_MAX_MS", 1000.0)
     host = start()
     host.write(30)
     with monkeypatch.context() as patch:
@@ -384,7 +386,7 @@ def test_io_error_marks_the_wal_until_it_is_rewritten(start, monkeypatch, call, 
         eventually(lambda: host.turn() == "failed", "it is noticed while idle")
         host.write(30)
         assert node_directory.inspect(host.path).is_incomplete
-        assert host.log.kept <= 30
+        assert host.log.synced_appends <= 30
     eventually(lambda: not host.turn(), "it is rewritten")
     assert not node_directory.inspect(stopped(host)).is_incomplete
     assert recalled(host.path) == host.entries()
@@ -402,7 +404,7 @@ def test_stop_during_a_rewrite_leaves_the_old_entries_marked_incomplete(start) -
 def test_rewrite_leaves_a_directory_alone_that_has_replaced_its_own(start) -> None:
     host, other = start(), stopped(start("other"))
     content = {file.name: file.read_bytes() for file in other.iterdir()}
-    with host.log._settling:
+    with host.log._files_lock:
         shutil.rmtree(host.path)
         other.rename(host.path)
     eventually(lambda: host.turn() == "failed", "it is noticed")
@@ -420,7 +422,7 @@ def test_nearly_full_disk_is_reported_until_there_is_space(start, monkeypatch) -
 
 
 def test_begin_on_a_full_disk_names_the_cause(tmp_path, monkeypatch) -> None:
-    with closing(Log(tmp_path)) as wal, monkeypatch.context() as patch:
+    with closing(WalWriter(tmp_path)) as wal, monkeypatch.context() as patch:
         patch.setattr(os, "write", failing(errno.ENOSPC))
         with pytest.raises(ZkvError, match=os.strerror(errno.ENOSPC)):
             wal.begin(b"summary")

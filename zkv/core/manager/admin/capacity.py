@@ -12,48 +12,52 @@ from zkv.core.protocol.messages import Load
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, Member, ShardMap
 
-DRAIN_FILL: Final = 0.85
+DRAIN_MAX_USAGE: Final = 0.85
 """A drain may fill a node to this part of its limit. A node refuses writes at 0.9, and shards differ in size."""
 
 
 class Shortage(NamedTuple):
-    """A node that a drain would fill beyond `DRAIN_FILL`."""
+    """A node that a drain would fill beyond `DRAIN_MAX_USAGE`."""
 
     name: str
     needed_bytes: int
     limit_bytes: int
 
 
-def is_over(load: Load) -> bool:
+def is_over_limit(load: Load) -> bool:
     """Whether a node uses more memory than its limit."""
     return 0 < load.limit_bytes < load.bytes
 
 
-def _staying(load: Load) -> int:
+def _required_bytes(load: Load) -> int:
     """The memory that a node needs for what it holds."""
     return max(0, load.bytes - load.loose_bytes)
 
 
-def memory(map: ShardMap, members: Collection[Member], load: Mapping[int, Load], replicas: int) -> dict[str, Any]:
+def memory_status(
+    map: ShardMap, members: Collection[Member], load: Mapping[int, Load], replicas: int
+) -> dict[str, Any]:
     """The "memory" of a STATUS.
 
     `load`: boot -> what its last heartbeat said; `replicas`: how many copies each shard is to have.
     """
     up = sorted((one for one in members if one.state == UP), key=lambda one: natural_order(one.name))
-    held = {one.boot: load.get(one.boot, Load()) for one in up}
-    limits = [one.limit_bytes for one in held.values()]
-    largest = max((one for one in up if not one.draining), key=lambda one: _staying(held[one.boot]), default=None)
+    loads = {one.boot: load.get(one.boot, Load()) for one in up}
+    limits = [one.limit_bytes for one in loads.values()]
+    largest = max(
+        (one for one in up if not one.draining), key=lambda one: _required_bytes(loads[one.boot]), default=None
+    )
     return {
-        "bytes": sum(one.bytes for one in held.values()),
+        "bytes": sum(one.bytes for one in loads.values()),
         "limit_bytes": sum(limits) if limits and all(limits) else 0,
-        "over": [one.name for one in up if is_over(held[one.boot])],
+        "over": [one.name for one in up if is_over_limit(loads[one.boot])],
         "largest": largest.name if largest is not None else "",
-        "fits_after_loss": _fits_without(map, up, held, replicas, largest),
+        "fits_after_loss": _fits_without(map, up, loads, replicas, largest),
     }
 
 
 def _fits_without(
-    map: ShardMap, up: Collection[Member], held: Mapping[int, Load], replicas: int, lost: Member | None
+    map: ShardMap, up: Collection[Member], loads: Mapping[int, Load], replicas: int, lost: Member | None
 ) -> bool | None:
     """Whether the other nodes have room for all copies that they should hold once `lost` is gone. None if that is
     unknown, as some node has no limit.
@@ -61,21 +65,23 @@ def _fits_without(
     A node holds each shard at most once, so room beyond one copy of all data does not count. If fewer nodes remain than
     each shard should have copies, each needs room for one copy of all data.
     """
-    rest = [held[one.boot].limit_bytes for one in up if one is not lost and not one.draining]
-    if lost is None or not map.version or not all(one.limit_bytes for one in held.values()):
+    other_limits = [loads[one.boot].limit_bytes for one in up if one is not lost and not one.draining]
+    if lost is None or not map.version or not all(one.limit_bytes for one in loads.values()):
         return None
     copies = sum(len(shard.replicas) for shard in map.shards) / len(map.shards)
-    once = sum(_staying(one) for one in held.values()) / copies
+    data_set_bytes = sum(_required_bytes(one) for one in loads.values()) / copies
     # One byte more, because of rounding errors.
-    return bool(rest) and sum(min(limit, once) for limit in rest) + 1 >= once * min(replicas, len(rest))
+    return bool(other_limits) and sum(min(limit, data_set_bytes) for limit in other_limits) + 1 >= data_set_bytes * min(
+        replicas, len(other_limits)
+    )
 
 
-def shortage(
+def find_shortage(
     map: ShardMap, remaining: Sequence[Member], load: Mapping[int, Load], settings: ClusterSettings
 ) -> Shortage | None:
     """Return the node that would be fullest if `remaining` held all copies, or None if they have room.
 
-    Invariant: an accepted drain, together with all drains in progress, gives no node more than `DRAIN_FILL` of its
+    Invariant: an accepted drain, together with all drains in progress, gives no node more than `DRAIN_MAX_USAGE` of its
     limit in data that it cannot evict or leave on its disk. The estimate starts from the size of the whole data set,
     so it does not depend on how far those drains have come.
     """
@@ -84,22 +90,22 @@ def shortage(
     if not any(limits) or not copies:
         return None
     replicas = min(settings.replicas, len(remaining))
-    held = [load[boot] for boot in copies]
+    loads = [load[boot] for boot in copies]
     data_sets = copies.total() / len(map.shards)
     # A node evicts only from the shards that it leads, which are one in `replicas` of those that it holds.
-    kept = 1 - _evictable(held, settings.eviction) / replicas
-    with_disk = kept * sum(_staying(one) for one in held) / data_sets
-    without_disk = kept * sum(one.bytes + one.away_bytes for one in held) / data_sets
+    kept = 1 - _evictable_fraction(loads, settings.eviction) / replicas
+    with_disk = kept * sum(_required_bytes(one) for one in loads) / data_sets
+    without_disk = kept * sum(one.bytes + one.away_bytes for one in loads) / data_sets
     found = []
     for node, limit, share in zip(remaining, limits, shares(candidates(remaining), replicas), strict=True):
         needed = round(share * (with_disk if node.disk else without_disk))
-        if limit and needed > DRAIN_FILL * limit and share * len(map.shards) > copies[node.boot]:
+        if limit and needed > DRAIN_MAX_USAGE * limit and share * len(map.shards) > copies[node.boot]:
             found.append(Shortage(node.name, needed, limit))
     return max(found, key=lambda one: one.needed_bytes / one.limit_bytes, default=None)
 
 
-def _evictable(held: Collection[Load], eviction: str) -> float:
+def _evictable_fraction(loads: Collection[Load], eviction: str) -> float:
     """Return the part of all entries that the eviction policy may remove."""
     if eviction == "ttl":
-        return min(1.0, sum(one.expiring_keys for one in held) / max(1, sum(one.keys for one in held)))
+        return min(1.0, sum(one.expiring_keys for one in loads) / max(1, sum(one.keys for one in loads)))
     return 1.0 if eviction == "lru" else 0.0

@@ -12,78 +12,78 @@ class _Takeover:
     """Shards that changed in one step because members failed, until all are served again."""
 
     def __init__(self, now_ms: float, shards: set[int]) -> None:
-        self.begun_ms = now_ms
+        self.started_ms = now_ms
         self.total = len(shards)
-        self.left = shards
+        self.pending = shards
 
 
-class Progress:
+class DurationTracker:
     """What is in progress, and since when."""
 
     def __init__(self, log: EventLog) -> None:
         self._log = log
         self._takeovers: list[_Takeover] = []
-        self._named_ms: dict[int, float] = {}
+        self._backfill_start_ms: dict[int, float] = {}
         """shard -> when its learners were named."""
-        self._unwell_ms: float | None = None
+        self._unhealthy_since_ms: float | None = None
         """Since when the cluster is not healthy."""
-        self._was_well = False
+        self._was_healthy = False
 
-    def changed(self, delta: Delta, now_ms: float) -> None:
+    def record_delta(self, delta: Delta, now_ms: float) -> None:
         """Note a change of the map."""
         for number, shard in delta.shards.items():
             if shard.learners:
-                self._named_ms[number] = now_ms
+                self._backfill_start_ms[number] = now_ms
             else:
-                self._named_ms.pop(number, None)
+                self._backfill_start_ms.pop(number, None)
 
-    def taken_over(self, shards: Iterable[int], now_ms: float) -> None:
+    def start_takeover(self, shards: Iterable[int], now_ms: float) -> None:
         """Note that `shards` have changed because members failed. Those still in an earlier takeover keep its start
         time."""
         fresh = set(shards)
         for takeover in self._takeovers:
-            fresh -= takeover.left
+            fresh -= takeover.pending
         if fresh:
             self._takeovers.append(_Takeover(now_ms, fresh))
 
-    def activated(self, shards: Iterable[int], now_ms: float) -> None:
+    def record_activation(self, shards: Iterable[int], now_ms: float) -> None:
         """`shards` are served."""
         served = set(shards)
         for takeover in self._takeovers:
-            before = len(takeover.left)
-            takeover.left -= served
-            if before and not takeover.left:
-                duration_ms = round(now_ms - takeover.begun_ms, 1)
+            before = len(takeover.pending)
+            takeover.pending -= served
+            if before and not takeover.pending:
+                duration_ms = round(now_ms - takeover.started_ms, 1)
                 text = f"{takeover.total} shards are served again, {duration_ms} ms after the decision"
                 self._log.add("takeover", text, shards=takeover.total, duration_ms=duration_ms)
-        self._takeovers = [takeover for takeover in self._takeovers if takeover.left]
+        self._takeovers = [takeover for takeover in self._takeovers if takeover.pending]
 
-    def given_up(self, shards: Iterable[int], now_ms: float) -> None:
+    def record_loss(self, shards: Iterable[int], now_ms: float) -> None:
         """Stop waiting for `shards`: they are lost. So the cluster is not healthy, be it for a moment."""
         gone = set(shards)
         if gone:
-            self.health(False, now_ms)
+            self.record_health(False, now_ms)
         for takeover in self._takeovers:
-            takeover.left -= gone
-        self._takeovers = [takeover for takeover in self._takeovers if takeover.left]
+            takeover.pending -= gone
+        self._takeovers = [takeover for takeover in self._takeovers if takeover.pending]
 
-    def promoted(self, map: ShardMap, learners: Mapping[int, list[int]], now_ms: float) -> None:
+    def record_promotions(self, map: ShardMap, learners: Mapping[int, list[int]], now_ms: float) -> None:
         """Log that `learners` are in sync now. Call this before `changed`."""
         for boot in sorted(learners):
-            begun_ms = min(self._named_ms.get(number, now_ms) for number in learners[boot])
-            duration_ms = round(now_ms - begun_ms, 1)
+            started_ms = min(self._backfill_start_ms.get(number, now_ms) for number in learners[boot])
+            duration_ms = round(now_ms - started_ms, 1)
             count, name = len(learners[boot]), map.name_of(boot)
             text = f"{name} has been filled with {count} shards within {duration_ms} ms"
             self._log.add("fill", text, node=name, shards=count, duration_ms=duration_ms)
 
-    def health(self, healthy: bool, now_ms: float) -> None:
+    def record_health(self, healthy: bool, now_ms: float) -> None:
         """Note whether the cluster is healthy."""
         if not healthy:
-            if self._was_well and self._unwell_ms is None:
-                self._unwell_ms = now_ms
+            if self._was_healthy and self._unhealthy_since_ms is None:
+                self._unhealthy_since_ms = now_ms
             return
-        self._was_well = True
-        if self._unwell_ms is not None:
-            duration_ms = round(now_ms - self._unwell_ms, 1)
-            self._unwell_ms = None
+        self._was_healthy = True
+        if self._unhealthy_since_ms is not None:
+            duration_ms = round(now_ms - self._unhealthy_since_ms, 1)
+            self._unhealthy_since_ms = None
             self._log.add("healed", f"the cluster is healthy again, after {duration_ms} ms", duration_ms=duration_ms)

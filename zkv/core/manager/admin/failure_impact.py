@@ -14,7 +14,9 @@ from zkv.core.protocol.messages import Load
 from zkv.core.shardmap import UP, Member, ShardMap
 
 
-def stakes(map: ShardMap, members: Collection[Member], load: Mapping[int, Load]) -> dict[str, list[dict[str, Any]]]:
+def failure_impact(
+    map: ShardMap, members: Collection[Member], load: Mapping[int, Load]
+) -> dict[str, list[dict[str, Any]]]:
     """The "stakes" of a STATUS: for "hosts" and "zones" a list, the dearest first."""
     up = {one.boot: one for one in members if one.state == UP}
     sets = Counter(shard.replicas for shard in map.shards)
@@ -22,17 +24,19 @@ def stakes(map: ShardMap, members: Collection[Member], load: Mapping[int, Load])
     copies = sum(count * len(heard.intersection(replicas)) for replicas, count in sets.items())
     shard_keys = sum(load[boot].keys for boot in heard) / max(1, copies)
     return {
-        "hosts": _costs({boot: one.host for boot, one in up.items()}, sets, shard_keys),
-        "zones": _costs({boot: one.zone for boot, one in up.items()}, sets, shard_keys),
+        "hosts": _impact_by_domain({boot: one.host for boot, one in up.items()}, sets, shard_keys),
+        "zones": _impact_by_domain({boot: one.zone for boot, one in up.items()}, sets, shard_keys),
     }
 
 
-def _costs(places: Mapping[int, str], sets: Counter[tuple[int, ...]], shard_keys: float) -> list[dict[str, Any]]:
+def _impact_by_domain(
+    domains: Mapping[int, str], sets: Counter[tuple[int, ...]], shard_keys: float
+) -> list[dict[str, Any]]:
     """For each place the shards that have all their copies there (lost), or some (short)."""
     lost: Counter[str] = Counter()
     short: Counter[str] = Counter()
     for replicas, count in sets.items():
-        holding = {places[boot] for boot in replicas if boot in places}
+        holding = {domains[boot] for boot in replicas if boot in domains}
         for name in holding:
             (short if len(holding) > 1 else lost)[name] += count
     return [
@@ -43,5 +47,5 @@ def _costs(places: Mapping[int, str], sets: Counter[tuple[int, ...]], shard_keys
             "short_shards": short[name],
             "short_keys": round(short[name] * shard_keys),
         }
-        for name in sorted(set(places.values()), key=lambda name: (-lost[name], -short[name], natural_order(name)))
+        for name in sorted(set(domains.values()), key=lambda name: (-lost[name], -short[name], natural_order(name)))
     ]

@@ -16,11 +16,11 @@ from typing import NamedTuple
 from zkv.core.placement.layout import Layout
 from zkv.core.shardmap import UP, Member, ShardMap
 
-Mender = Callable[[int, frozenset[int]], bool]
+RepairCheck = Callable[[int, frozenset[int]], bool]
 """(shard, members that are up and hold it) -> whether a node could take another copy."""
 
 
-class Survey(NamedTuple):
+class HealthReport(NamedTuple):
     """The cluster's health, with counts of shards."""
 
     health: str
@@ -35,14 +35,14 @@ class Survey(NamedTuple):
     """Shards with learners."""
 
 
-def survey(
+def assess_health(
     map: ShardMap,
     members: Collection[Member],
     active: Sequence[int],
     graceful: AbstractSet[int],
     wanted: Callable[[int], int],
-    can_be_mended: Mender,
-) -> Survey:
+    can_repair: RepairCheck,
+) -> HealthReport:
     """The health of the cluster.
 
     `graceful`: shards that have just moved for balance with all their copies, so they may be inactive for a moment;
@@ -50,11 +50,11 @@ def survey(
     it, if `living` are up and hold one.
     """
     if not map.version:
-        return Survey("forming")
+        return HealthReport("forming")
     up = {member.boot for member in members if member.state == UP}
     living: dict[tuple[int, ...], frozenset[int]] = {}
-    ill = inactive = lost = withheld = short = moving = 0
-    mending = False
+    unserved = inactive = lost = withheld = short = moving = 0
+    repairing = False
     for number, shard in enumerate(map.shards):
         alive = living.get(shard.replicas)
         if alive is None:
@@ -65,36 +65,36 @@ def survey(
             continue
         if active[number] != shard.epoch or shard.replicas[0] not in up:
             inactive += 1
-            ill += number not in graceful
+            unserved += number not in graceful
         if len(alive) < wanted(number):
             short += 1
             lost += not alive
-            mending = mending or bool(alive and (shard.learners or can_be_mended(number, alive)))
+            repairing = repairing or bool(alive and (shard.learners or can_repair(number, alive)))
     health = "healthy"
     if lost or withheld:
         health = "unavailable"
-    elif ill:
+    elif unserved:
         health = "healing"
     elif short:
-        health = "healing" if mending else "degraded"
-    return Survey(health, inactive, lost, withheld, short, moving)
+        health = "healing" if repairing else "degraded"
+    return HealthReport(health, inactive, lost, withheld, short, moving)
 
 
-def mender(holders: Collection[Member], layout: Layout | None) -> Mender:
-    """Make a `Mender`. Another copy can go to any of `holders`, or with a `layout` to those that it names for the
+def make_repair_check(eligible: Collection[Member], layout: Layout | None) -> RepairCheck:
+    """Make a `RepairCheck`. Another copy can go to any of `holders`, or with a `layout` to those that it names for the
     shard."""
     if layout is None:
-        boots = {member.boot for member in holders}
+        boots = {member.boot for member in eligible}
         return lambda _, living: not boots <= living
-    names = {member.name: member.boot for member in holders}
+    names = {member.name: member.boot for member in eligible}
     return lambda number, living: any(names.get(name, 0) not in (0, *living) for name in layout.shards[number])
 
 
-class Moved:
+class GracefulMoves:
     """Shards that moved for balance and are not active yet. After `patience_ms` this counts as a fault."""
 
-    def __init__(self, patience_ms: float) -> None:
-        self._patience_ms = patience_ms
+    def __init__(self, timeout_ms: float) -> None:
+        self._timeout_ms = timeout_ms
         self.since_ms: dict[int, float] = {}
 
     def begin(self, shards: Iterable[int], now_ms: float) -> None:
@@ -108,6 +108,6 @@ class Moved:
 
     def expire(self, now_ms: float) -> bool:
         """Drop shards that have been inactive for too long. Returns whether there were any."""
-        late = [number for number, since_ms in self.since_ms.items() if now_ms - since_ms > self._patience_ms]
+        late = [number for number, since_ms in self.since_ms.items() if now_ms - since_ms > self._timeout_ms]
         self.end(late)
         return bool(late)

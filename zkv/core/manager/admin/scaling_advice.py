@@ -18,9 +18,9 @@ BUSY_PERMILLE: Final = 750
 """More than this on average is too busy."""
 IDLE_PERMILLE: Final = 200
 """Less than this on average is idle."""
-STILL_PERMILLE: Final = 500
+AFTER_DRAIN_PERMILLE: Final = 500
 """After a removal the average must stay below this."""
-FREE_PART: Final = 0.15
+MIN_FREE_FRACTION: Final = 0.15
 """A node needs at least this part of its memory free."""
 
 
@@ -31,31 +31,38 @@ def advise(
 
     `nodes`: those that may hold shards; `copies`: how many each holds; `replicas`: how many each shard is to have.
     """
-    heard = [(node, loads[node.boot]) for node in nodes if node.boot in loads]
-    if not heard or len(heard) < len(nodes):
-        return _advice("none", None, "not every node has told its load yet", {"nodes": len(nodes), "heard": len(heard)})
-    busy = round(sum(load.busy_permille for _, load in heard) / len(heard))
-    rest = len(heard) - 1
-    shared = round(busy * len(heard) / rest) if rest else None
+    reported = [(node, loads[node.boot]) for node in nodes if node.boot in loads]
+    if not reported or len(reported) < len(nodes):
+        return _advice(
+            "none", None, "not every node has told its load yet", {"nodes": len(nodes), "heard": len(reported)}
+        )
+    busy = round(sum(load.busy_permille for _, load in reported) / len(reported))
+    others = len(reported) - 1
+    shared = round(busy * len(reported) / others) if others else None
     figures: dict[str, Any] = {
-        "nodes": len(heard),
+        "nodes": len(reported),
         "replicas": replicas,
         "busy_permille": busy,
         "busy_permille_with_one_less": shared,
-        "bytes": sum(load.bytes for _, load in heard),
+        "bytes": sum(load.bytes for _, load in reported),
     }
     if busy > BUSY_PERMILLE:
         return _advice("add", None, f"the nodes are busy for {busy / 10:g} % of the time on average", figures)
-    tight = min(heard, key=lambda one: _free(one[1]))
-    free = max(0.0, _free(tight[1]))
+    tight = min(reported, key=lambda one: _free_fraction(one[1]))
+    free = max(0.0, _free_fraction(tight[1]))
     figures["least_free_permille"] = round(1000 * free)
-    if free < FREE_PART:
+    if free < MIN_FREE_FRACTION:
         part = f"{100 * free:.0f} % of the memory that {tight[0].name} could have is free"
         return _advice("add", None, part, figures)
     held = Counter({node.boot: copies.get(node.boot, 0) for node in nodes})
-    least = min((node for node, _ in heard), key=lambda node: (held[node.boot], natural_order(node.name)))
-    idle = len(heard) > max(replicas, 1) and busy < IDLE_PERMILLE and shared is not None and shared < STILL_PERMILLE
-    if idle and _has_room(loads[least.boot], [load for node, load in heard if node is not least]):
+    least = min((node for node, _ in reported), key=lambda node: (held[node.boot], natural_order(node.name)))
+    idle = (
+        len(reported) > max(replicas, 1)
+        and busy < IDLE_PERMILLE
+        and shared is not None
+        and shared < AFTER_DRAIN_PERMILLE
+    )
+    if idle and _has_room(loads[least.boot], [load for node, load in reported if node is not least]):
         reason = f"busy for {busy / 10:g} % of the time on average, and with one less for {(shared or 0) / 10:g} %"
         return _advice("drain", least.name, reason, figures)
     return _advice("none", None, "the nodes are neither too busy nor idle enough to do with one less", figures)
@@ -65,21 +72,21 @@ def _advice(advice: str, node: str | None, reason: str, figures: dict[str, Any])
     return {"advice": advice, "node": node, "reason": reason, "figures": figures}
 
 
-def _free(load: Load) -> float:
+def _free_fraction(load: Load) -> float:
     """The free part of a node's memory, by what its machine has left or by its limit, whichever is less; 1 if
     unknown."""
     free = load.free_bytes / (load.free_bytes + load.rss_bytes) if load.rss_bytes and load.free_bytes else 1.0
     return min(free, 1 - load.bytes / load.limit_bytes) if load.limit_bytes else free
 
 
-def _has_room(leaving: Load, rest: Sequence[Load]) -> bool:
-    """Whether the data of one node fits into the others, with `FREE_PART` of their memory left free."""
-    share = max(leaving.bytes, leaving.rss_bytes) / len(rest)
-    more = leaving.bytes / len(rest)
-    if any(load.bytes + more > (1 - FREE_PART) * load.limit_bytes for load in rest if load.limit_bytes):
+def _has_room(leaving: Load, others: Sequence[Load]) -> bool:
+    """Whether the data of one node fits into the others, with `MIN_FREE_FRACTION` of their memory left free."""
+    share = max(leaving.bytes, leaving.rss_bytes) / len(others)
+    more = leaving.bytes / len(others)
+    if any(load.bytes + more > (1 - MIN_FREE_FRACTION) * load.limit_bytes for load in others if load.limit_bytes):
         return False
     return all(
-        load.free_bytes - share >= FREE_PART * (load.free_bytes + load.rss_bytes)
-        for load in rest
+        load.free_bytes - share >= MIN_FREE_FRACTION * (load.free_bytes + load.rss_bytes)
+        for load in others
         if load.rss_bytes and load.free_bytes
     )

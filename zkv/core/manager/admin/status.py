@@ -6,9 +6,9 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from zkv.core.manager.admin.capacity import memory
-from zkv.core.manager.admin.failure_impact import stakes
-from zkv.core.manager.admin.health import Survey
+from zkv.core.manager.admin.capacity import memory_status
+from zkv.core.manager.admin.failure_impact import failure_impact
+from zkv.core.manager.admin.health import HealthReport
 from zkv.core.manager.membership.disk_reports import NOT_DURABLE
 from zkv.core.protocol.messages import Load
 from zkv.core.settings import ClusterSettings
@@ -18,7 +18,7 @@ DURABILITIES: Final = ("none", "process", "disk")
 """By the number in a HEARTBEAT."""
 
 
-class Reports(NamedTuple):
+class NodeReports(NamedTuple):
     """What the members have reported, by boot id."""
 
     load: Mapping[int, Load]
@@ -30,9 +30,9 @@ def status(
     map: ShardMap,
     settings: ClusterSettings,
     members: Collection[Member],
-    weighed: Collection[Member],
-    found: Survey,
-    reports: Reports,
+    weighted: Collection[Member],
+    health: HealthReport,
+    reports: NodeReports,
 ) -> dict[str, Any]:
     """The state of the cluster.
 
@@ -40,10 +40,10 @@ def status(
     of `pressure`.
     """
     load = reports.load
-    primaries, copies = holdings(map)
+    primaries, copies = count_copies(map)
     # A restarted node replaces its former boots in the list, unless they still have copies.
     back = {member.name for member in members if member.state == UP}
-    weights = {member.boot: member.weight for member in weighed}
+    weights = {member.boot: member.weight for member in weighted}
     nodes = []
     for member in sorted(members, key=lambda member: (member.name, -member.state, member.boot)):
         if member.state != UP and not copies[member.boot] and member.name in back:
@@ -92,18 +92,18 @@ def status(
         )
     loads = load.values()
     return {
-        "health": "degraded" if found.health == "healthy" and reports.disk_troubles else found.health,
+        "health": "degraded" if health.health == "healthy" and reports.disk_troubles else health.health,
         "map_version": map.version,
         "shards": settings.shards,
         "replicas": settings.replicas,
         "cluster": f"{map.cluster:016x}",
         "expected_nodes": settings.nodes,
-        "inactive_shards": found.inactive if map.version else settings.shards,
-        "lost_shards": found.lost,
-        "withheld_shards": found.withheld,
-        "short_shards": found.short,
+        "inactive_shards": health.inactive if map.version else settings.shards,
+        "lost_shards": health.lost,
+        "withheld_shards": health.withheld,
+        "short_shards": health.short,
         "moving": {
-            "shards": found.moving,
+            "shards": health.moving,
             "left_keys": sum(one.fill_left_keys for one in loads),
             "fill_keys": sum(one.fill_keys for one in loads),
             "fill_bytes": sum(one.fill_bytes for one in loads),
@@ -112,14 +112,14 @@ def status(
         "on_loss": settings.on_loss,
         "eviction": settings.eviction,
         "overflow": settings.overflow,
-        "memory": memory(map, members, load, settings.replicas),
-        "stakes": stakes(map, members, load),
-        "balance": balance(map, weighed),
+        "memory": memory_status(map, members, load, settings.replicas),
+        "stakes": failure_impact(map, members, load),
+        "balance": balance(map, weighted),
         "nodes": nodes,
     }
 
 
-def holdings(map: ShardMap) -> tuple[Counter[int], Counter[int]]:
+def count_copies(map: ShardMap) -> tuple[Counter[int], Counter[int]]:
     """Count primaries and copies by boot."""
     sets = Counter(shard.replicas for shard in map.shards)
     primaries: Counter[int] = Counter()
@@ -136,15 +136,15 @@ def balance(map: ShardMap, members: Collection[Member]) -> dict[str, float]:
     nodes = [member for member in members if member.state == UP and not member.draining]
     if not map.version or not nodes:
         return {"primaries": 0.0, "copies": 0.0}
-    primaries, copies = holdings(map)
+    primaries, copies = count_copies(map)
     off = {}
     for name, held in (("primaries", primaries), ("copies", copies)):
-        parts = _parts([node.weight for node in nodes], sum(held.values()), len(map.shards))
+        parts = _weighted_shares([node.weight for node in nodes], sum(held.values()), len(map.shards))
         off[name] = round(max(abs(held[node.boot] - part) for node, part in zip(nodes, parts, strict=True)), 2)
     return off
 
 
-def _parts(weights: Sequence[float], total: float, limit: float) -> list[float]:
+def _weighted_shares(weights: Sequence[float], total: float, limit: float) -> list[float]:
     """Divide `total` by weight, no part above `limit`: a node cannot hold a shard twice."""
     parts = [0.0] * len(weights)
     free = list(range(len(weights)))

@@ -22,7 +22,7 @@ def describe(name: str, trouble: str) -> str:
     return f"{name}: {TROUBLES.get(trouble, f'it reports disk trouble ({trouble!r})')}"
 
 
-class Disks:
+class DiskReports:
     """The disk trouble that each member reported last. Not durable: members repeat their reports."""
 
     def __init__(self, log: EventLog) -> None:

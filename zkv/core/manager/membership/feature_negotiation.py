@@ -30,7 +30,7 @@ class Release(NamedTuple):
         return cls(version or features.UNANNOUNCED_VERSION, features.SUPPORTED.intersection(supported or ()))
 
 
-class Versions:
+class FeatureNegotiation:
     """The releases of the members, and the features that are enabled."""
 
     def __init__(self, enabled: frozenset[str], log: EventLog) -> None:

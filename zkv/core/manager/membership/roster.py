@@ -22,13 +22,13 @@ from typing import Any, Final, NamedTuple
 
 from zkv.core.manager.effects import Probe
 from zkv.core.manager.event_log import EventLog
-from zkv.core.manager.membership.client_reports import Complaints
-from zkv.core.manager.membership.failure_detector import Detector
-from zkv.core.manager.membership.flap_damping import Relapses
-from zkv.core.manager.membership.peer_reports import Accusations
-from zkv.core.manager.membership.unreachable import ADVICE, CLIENTS, PEERS, Reach, apart
+from zkv.core.manager.membership.client_reports import ClientReports
+from zkv.core.manager.membership.failure_detector import FailureDetector
+from zkv.core.manager.membership.flap_damping import FlapDamping
+from zkv.core.manager.membership.peer_reports import PeerReports
+from zkv.core.manager.membership.unreachable import ADVICE, CLIENTS, PEERS, UnreachableNodes, hidden_by_loopback
 from zkv.core.manager.shards.reconfigure import leaves_a_primary, neighbours, referenced
-from zkv.core.mapsync.relay_tree import Tree
+from zkv.core.mapsync.relay_tree import RelayTree
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Join, Load, Relay
 from zkv.core.settings import BOOT_ID_HIGH, BOOT_ID_LOW, ClusterSettings, NodeConfig, is_loopback
@@ -45,7 +45,7 @@ DEAD_LIMIT: Final = 16
 PROBATION_MS: Final = 1000.0
 """How long a member that came back is given no shards. Relapses make it longer."""
 MEMBER_LIMIT: Final = 8192
-GRAVES_LIMIT: Final = 8192
+RETIRED_LIMIT: Final = 8192
 PROBE_MAX_MS: Final = 5000.0
 ZONE_LIMIT: Final = 256
 FORMERS_LIMIT: Final = 1024
@@ -60,7 +60,7 @@ class Refusal(Exception):
         self.text = text
 
 
-class Verdict(NamedTuple):
+class Liveness(NamedTuple):
     """The roster's judgement in one step."""
 
     fresh: set[int]
@@ -73,7 +73,7 @@ class _Index:
     """Finds the members with which a JOIN has to be compared: a thousand nodes may join at once."""
 
     def __init__(self, members: Iterable[Member]) -> None:
-        self.tree = Tree()
+        self.tree = RelayTree()
         self.boots: dict[tuple[str, object], list[int]] = {}
         """(trait, its value) -> who had it when it joined, in that order."""
         for member in members:
@@ -82,7 +82,7 @@ class _Index:
     def add(self, member: Member) -> None:
         self.tree.add(member.boot)
         traits = ("name", member.name), ("endpoint", member.endpoint), ("loopback", is_loopback(member.endpoint))
-        for trait in (*traits, *(("former", boot) for boot in member.formers)):
+        for trait in (*traits, *(("former", boot) for boot in member.former_boots)):
             self.boots.setdefault(trait, []).append(member.boot)
 
 
@@ -90,7 +90,7 @@ class Roster:
     """The members and their states. The manager copies `members` into the next version of the map."""
 
     def __init__(
-        self, settings: ClusterSettings, map: ShardMap, log: EventLog, now_ms: float, *, awaited: bool = False
+        self, settings: ClusterSettings, map: ShardMap, log: EventLog, now_ms: float, *, connected: bool = False
     ) -> None:
         """`awaited`: whether the members are connected already, as they have looked for a leader."""
         self._settings = settings
@@ -106,20 +106,20 @@ class Roster:
         self.forced: set[int] = set()
         """Draining members that must leave even if no other node can take their copies. Not durable: an operator has to
         ask again after a restart."""
-        self._asked: list[Probe] = []
-        self._detector = Detector(settings, now_ms)
-        self._accusations = Accusations(settings)
-        self._complaints = Complaints(settings)
-        self._reach = Reach()
+        self._pending_probes: list[Probe] = []
+        self._detector = FailureDetector(settings, now_ms)
+        self._peer_reports = PeerReports(settings)
+        self._client_reports = ClientReports(settings)
+        self._unreachable = UnreachableNodes()
         self._suspected: set[int] = set()
         self._alarm_ms = float("inf")
         """When silence makes the next member suspected or down, as of the last beacon."""
         self._probation_ms: dict[int, float] = {}
         """Member that came back -> when its probation ends, on the awake clock."""
-        self._probations: Relapses[int] = Relapses(PROBATION_MS)
+        self._probations: FlapDamping[int] = FlapDamping(PROBATION_MS)
         self._neighbours: tuple[int, dict[int, set[int]]] = (-1, {})
         """(map version, member -> members that share a shard with it)"""
-        self._graves: dict[int, None] = {}
+        self._retired: dict[int, None] = {}
         """Boots that must not join again: proven dead or drained. Oldest first."""
         self._since_ms: dict[int, float] = {}
         """boot -> when its state changed, on the awake clock."""
@@ -127,13 +127,13 @@ class Roster:
         """Member that came back from DOWN lately -> when. No shard is left to it alone yet, as others may follow."""
         self._probes: dict[int, tuple[float, float]] = {}
         """boot -> when to probe next, and the interval."""
-        self._calm: tuple[Verdict, list[Member]] | None = None
+        self._cached: tuple[Liveness, list[Member]] | None = None
         """The last verdict and the members that are down, if only silence or a complaint can change these."""
         for boot, member in self.members.items():
             self._since_ms[boot] = 0.0
             if member.state != DEAD:
                 self._detector.watch(
-                    boot, settings.suspect_ms / 2 + 4 * settings.round_trip_ms if awaited else RECONNECT_MS
+                    boot, settings.suspect_ms / 2 + 4 * settings.round_trip_ms if connected else RECONNECT_MS
                 )
 
     @property
@@ -153,26 +153,26 @@ class Roster:
         return self._detector.awake_ms
 
     @property
-    def shunned(self) -> set[int]:
+    def excluded(self) -> set[int]:
         """Members that should not be primary where another in-sync member can be."""
-        return set(self._complaints.shunned)
+        return set(self._client_reports.excluded)
 
     @property
-    def is_uneasy(self) -> bool:
+    def is_unstable(self) -> bool:
         """Whether a member that is up is suspected, or came back a short while ago."""
         return bool(self._suspected or self._probation_ms)
 
-    def keep_pace(self, beat_ms: float, now_ms: float, *, resting: bool) -> None:
+    def on_beacon(self, interval_ms: float, now_ms: float, *, idle: bool) -> None:
         """Called with each beacon. The next one follows in `beat_ms`. `resting`: heartbeats only answer beacons."""
-        self._detector.beat_ms = beat_ms
-        self._detector.asked_ms = self.awake_ms if resting else None
+        self._detector.beacon_interval_ms = interval_ms
+        self._detector.beacon_sent_ms = self.awake_ms if idle else None
         up = [boot for boot, member in self.members.items() if member.state == UP]
-        self._alarm_ms = now_ms + self._detector.next_ms(up)
+        self._alarm_ms = now_ms + self._detector.next_timeout_ms(up)
 
     @property
-    def answers_ms(self) -> float:
+    def reply_time_ms(self) -> float:
         """How long members take to answer a beacon."""
-        return self._detector.answers_ms
+        return self._detector.reply_time_ms
 
     def relay_of(self, boot: int) -> Relay:
         """Whom a member asks for maps, if the cluster is large."""
@@ -182,60 +182,60 @@ class Roster:
         self._index = self._index or _Index(self.members.values())
         return self._index
 
-    def _with(self, trait: str, *values: object) -> list[Member]:
+    def _find(self, trait: str, *values: object) -> list[Member]:
         return [self.members[boot] for value in values for boot in self._indexed().boots.get((trait, value), ())]
 
     def take_probes(self) -> list[Probe]:
         """Probes since the last call."""
-        asked, self._asked = self._asked, []
-        return asked
+        probes, self._pending_probes = self._pending_probes, []
+        return probes
 
     # --- what happens to members -----------------------------------------------------------------------------------
 
-    def join(self, boot: int, asked: Join) -> None:
+    def join(self, boot: int, request: Join) -> None:
         """Handle a node's request to become a member or to stay one. Raises `Refusal` or `Malformed`."""
         known = self.members.get(boot)
-        if known is not None and known.state == DEAD and asked.lives:
+        if known is not None and known.state == DEAD and request.lives:
             # The node has seen the map that calls it dead. So the proof was wrong, and the node may have the last copy
             # of a shard.
             self._detector.watch(boot)
-            self._detector.heard(boot, heartbeat=False)
-            self._take_back(known, "lives, although there was a proof of its death")
+            self._detector.record_frame(boot, heartbeat=False)
+            self._readmit(known, "lives, although there was a proof of its death")
             return
-        if boot in self._graves or (known is not None and known.state == DEAD):
+        if boot in self._retired or (known is not None and known.state == DEAD):
             raise Refusal(
                 wire.WRONG_BOOT, f"boot {boot:016x} was proven dead, or has left the cluster; start the node again"
             )
-        joining = _member(boot, asked)
+        joining = _member_from(boot, request)
         if known is not None:
             if known.disk != joining.disk:  # its WAL has failed, or was rewritten (SAFETY 35)
                 self.members[boot] = known._replace(disk=joining.disk)
                 self.dirty = True
             return
-        self._succeed(joining)
-        if self.formed and asked.member:
+        self._retire_formers(joining)
+        if self.formed and request.member:
             # Its peers would number their streams to it from 1 again, and it would take their new batches for
             # duplicates.
             text = f"boot {boot:016x} has been a member, and was forgotten or let go; start the node again"
             raise Refusal(wire.WRONG_BOOT, text)
-        if not asked.member:
-            self._check_reach(joining)
-        for other in self._with("endpoint", joining.endpoint):
+        if not request.member:
+            self._check_reachable(joining)
+        for other in self._find("endpoint", joining.endpoint):
             if other.state == DEAD:
                 continue
-            if self._detector.is_speaking(other.boot):
+            if self._detector.is_responsive(other.boot):
                 # This JOIN may be older than the member at that endpoint. It proves nothing until that member is
                 # silent.
-                self._ask_for_proof(other)
+                self._request_probe(other)
                 raise Refusal(wire.BAD_REQUEST, f"{label(other)} still speaks from {other.endpoint}")
-            if _has_its_port(joining, other):
-                self.bury(other.boot, f"a new process, {boot:016x}, listens on its endpoint")
-        for other in self._with("name", joining.name):
+            if _has_bound_same_port(joining, other):
+                self.mark_dead(other.boot, f"a new process, {boot:016x}, listens on its endpoint")
+        for other in self._find("name", joining.name):
             if other.state != UP:
                 continue
-            if self._detector.is_speaking(other.boot):
+            if self._detector.is_responsive(other.boot):
                 # If that member has just died, the probe proves it, and the next attempt to join succeeds.
-                self._ask_for_proof(other)
+                self._request_probe(other)
                 raise Refusal(
                     wire.BAD_REQUEST,
                     f"the name {joining.name} is taken by the node at {other.endpoint}; choose another name",
@@ -245,39 +245,39 @@ class Roster:
         if len(self.members) >= MEMBER_LIMIT:
             raise Refusal(wire.BAD_REQUEST, f"the table of members is full, with {MEMBER_LIMIT}")
         self._detector.watch(boot, RECONNECT_MS)
-        self._detector.heard(boot, heartbeat=False)
+        self._detector.record_frame(boot, heartbeat=False)
         self._indexed().add(joining)
         self._set(joining)
         count = "" if self.formed else f" ({len(self.members)} of {self._settings.nodes})"
-        self._tell("join", joining, f"joins from {joining.endpoint}{count}", endpoint=joining.endpoint)
+        self._log_event("join", joining, f"joins from {joining.endpoint}{count}", endpoint=joining.endpoint)
 
-    def speaks(self, boot: int) -> bool:
+    def is_responsive(self, boot: int) -> bool:
         """Whether something was heard of a member lately."""
-        return boot in self.members and self._detector.is_speaking(boot)
+        return boot in self.members and self._detector.is_responsive(boot)
 
-    def _succeed(self, joining: Member) -> None:
+    def _retire_formers(self, joining: Member) -> None:
         """Bury the earlier starts of a node that has their data. It has locked their directory, so they have ended. But
         a machine can be copied with all its disks: so raises `Refusal` if one of them speaks, or another node came back
         with the same data (SAFETY 36)."""
-        for other in self._with("former", *joining.formers):
-            is_rival = other.state == UP and other.boot not in joining.formers
-            if is_rival and not set(other.formers).isdisjoint(joining.formers):
+        for other in self._find("former", *joining.former_boots):
+            is_rival = other.state == UP and other.boot not in joining.former_boots
+            if is_rival and not set(other.former_boots).isdisjoint(joining.former_boots):
                 raise Refusal(wire.BAD_REQUEST, f"{label(other)} came back with the same data")
-        for former in [self.members[boot] for boot in joining.formers if boot in self.members]:
+        for former in [self.members[boot] for boot in joining.former_boots if boot in self.members]:
             if former.state == DEAD:
                 continue
-            if self._detector.is_speaking(former.boot):
-                self._ask_for_proof(former)
+            if self._detector.is_responsive(former.boot):
+                self._request_probe(former)
                 raise Refusal(wire.BAD_REQUEST, f"{label(former)}, whose data it has, still speaks")
-            self.bury(former.boot, f"its next start, {joining.boot:016x}, has opened its data")
+            self.mark_dead(former.boot, f"its next start, {joining.boot:016x}, has opened its data")
 
-    def _check_reach(self, joining: Member) -> None:
+    def _check_reachable(self, joining: Member) -> None:
         """Raise `Refusal` if the new node and the others could not reach each other, as some have loopback
         addresses."""
-        if not self._with("loopback", not is_loopback(joining.endpoint)):
+        if not self._find("loopback", not is_loopback(joining.endpoint)):
             return
         up = [member for member in self.members.values() if member.state == UP]
-        hidden = apart([joining, *up])
+        hidden = hidden_by_loopback([joining, *up])
         if joining.boot in hidden:
             raise Refusal(wire.BAD_REQUEST, f"it says that it is at {joining.endpoint}, {ADVICE}")
         if self.formed and 2 * len(hidden) > len(up):
@@ -289,24 +289,24 @@ class Roster:
         """Note a heartbeat, with the load that the node reports."""
         if boot in self.members:
             self.load[boot] = load
-            self.sign_of_life(boot, heartbeat=True)
+            self.record_frame(boot, heartbeat=True)
 
-    def sign_of_life(self, boot: int, heartbeat: bool = False) -> None:
+    def record_frame(self, boot: int, heartbeat: bool = False) -> None:
         """Note a frame from `boot`, which need not be a member."""
         member = self.members.get(boot)
         if member is None:
             return
-        self._detector.heard(boot, heartbeat)
-        if member.state == DOWN and not self._accusations.is_isolated(boot):
-            self._take_back(member, "is back")
+        self._detector.record_frame(boot, heartbeat)
+        if member.state == DOWN and not self._peer_reports.is_isolated(boot):
+            self._readmit(member, "is back")
 
-    def _take_back(self, member: Member, how: str) -> None:
+    def _readmit(self, member: Member, how: str) -> None:
         boot = member.boot
         self._set(member._replace(state=UP))
         self._returned_ms[boot] = self.awake_ms
-        self._probations.strike(boot, self.awake_ms)
-        self._probation_ms[boot] = self.awake_ms + self._probations.term_ms(boot)
-        self._tell("back", member, how)
+        self._probations.record_failure(boot, self.awake_ms)
+        self._probation_ms[boot] = self.awake_ms + self._probations.penalty_ms(boot)
+        self._log_event("back", member, how)
 
     def is_silent(self, boot: int) -> bool:
         """Whether `boot`, which is not proven dead, has been silent for `dead_ms`."""
@@ -321,25 +321,25 @@ class Roster:
             for one in self.members.values()
         )
 
-    def accuse(self, boot: int, accused: Collection[int]) -> None:
+    def report_unreachable(self, boot: int, unreachable: Collection[int]) -> None:
         """Note that `boot`, a member or a client, cannot reach `accused`, and can reach the others."""
-        known = [other for other in accused if other in self.members]
+        known = [other for other in unreachable if other in self.members]
         if boot in self.members:
-            self._accusations.report(boot, known, self.awake_ms)
+            self._peer_reports.report(boot, known, self.awake_ms)
         else:
-            self._complaints.report(boot, known, self.awake_ms)
+            self._client_reports.report(boot, known, self.awake_ms)
 
-    def bury(self, boot: int, evidence: str) -> None:
+    def mark_dead(self, boot: int, evidence: str) -> None:
         """Mark `boot` as proven dead (SAFETY 32). This takes effect at once."""
         member = self.members.get(boot)
         if member is None or not self.formed:
-            self._graves[boot] = None
-            while len(self._graves) > GRAVES_LIMIT:
-                del self._graves[next(iter(self._graves))]
+            self._retired[boot] = None
+            while len(self._retired) > RETIRED_LIMIT:
+                del self._retired[next(iter(self._retired))]
         if member is None or member.state == DEAD:
             return
         self._stop_watching(boot)
-        self._tell("death", member, f"is dead: {evidence}", evidence=evidence)
+        self._log_event("death", member, f"is dead: {evidence}", evidence=evidence)
         if self.formed:
             self._set(member._replace(state=DEAD))
         else:
@@ -355,17 +355,17 @@ class Roster:
         if member.draining != draining:
             self.members[boot] = member._replace(draining=draining)
             self.dirty = True
-            self._tell("drain", member, "is to be drained" if draining else "stays: it is drained no more")
+            self._log_event("drain", member, "is to be drained" if draining else "stays: it is drained no more")
 
-    def _suspend(self, boot: int, kind: str, why: str) -> None:
+    def _mark_down(self, boot: int, kind: str, why: str) -> None:
         """Mark `boot` as DOWN, on suspicion."""
         member = self.members[boot]
-        self._tell(kind, member, f"is taken for down: {why}", evidence=why)
+        self._log_event(kind, member, f"is taken for down: {why}", evidence=why)
         self._set(member._replace(state=DOWN))
 
     def _set(self, member: Member) -> None:
         self.members[member.boot] = member
-        self._calm = None
+        self._cached = None
         self._since_ms[member.boot] = self.awake_ms
         for table in (self._returned_ms, self._probation_ms):
             table.pop(member.boot, None)
@@ -374,15 +374,15 @@ class Roster:
     def _remove(self, boot: int) -> None:
         self._stop_watching(boot)
         del self.members[boot]
-        self._calm = self._index = None
+        self._cached = self._index = None
         del self._since_ms[boot]
         self.dirty = True
 
     def _stop_watching(self, boot: int) -> None:
         self._detector.forget(boot)
-        self._accusations.forget(boot)
-        self._complaints.forget(boot)
-        self._reach.forget(boot)
+        self._peer_reports.forget(boot)
+        self._client_reports.forget(boot)
+        self._unreachable.forget(boot)
         self._probations.forget(boot)
         self._suspected.discard(boot)
         self.forced.discard(boot)
@@ -391,74 +391,78 @@ class Roster:
 
     # --- judgement -------------------------------------------------------------------------------------------------
 
-    def judge(self, map: ShardMap, now_ms: float) -> Verdict:
+    def evaluate(self, map: ShardMap, now_ms: float) -> Liveness:
         """Judge all silent and accused members together (SAFETY 31, 32). `map`: the present one.
 
         Each heartbeat may cause a step. To look at all members each time would cost the square of their number.
         """
-        detector, disputed = self._detector, bool(self._accusations or self._complaints)
-        if self._calm is not None and detector.all_heard and not disputed:
-            verdict, down = self._calm
+        detector, has_reports = self._detector, bool(self._peer_reports or self._client_reports)
+        if self._cached is not None and detector.all_heard and not has_reports:
+            liveness, down = self._cached
             self._probe(down, now_ms)
-            return verdict
-        verdict, self._calm = self._judge_all(map, now_ms), None
-        if self.formed and not (disputed or self._suspected or self._returned_ms):
-            detector.mark(verdict.fresh)
-            self._calm = verdict, [member for member in self.members.values() if member.state == DOWN]
-        return verdict
+            return liveness
+        liveness, self._cached = self._evaluate_all(map, now_ms), None
+        if self.formed and not (has_reports or self._suspected or self._returned_ms):
+            detector.mark(liveness.fresh)
+            self._cached = liveness, [member for member in self.members.values() if member.state == DOWN]
+        return liveness
 
-    def _judge_all(self, map: ShardMap, now_ms: float) -> Verdict:
+    def _evaluate_all(self, map: ShardMap, now_ms: float) -> Liveness:
         self._probe(self.members.values(), now_ms)
         live = self._trusted()
         if not self.formed:
-            return Verdict(live, set())
+            return Liveness(live, set())
         awake_ms = self.awake_ms
-        pairs = self._weigh_accusations(map, live)
-        doubted = self._detector.doubting
+        pairs = self._apply_peer_reports(map, live)
+        was_mass_silence = self._detector.in_mass_silence
         up = [boot for boot, member in self.members.items() if member.state == UP]
-        self._tell_suspects(up)
-        for boot in self._detector.judge(up, lambda one: self._accusations.is_accused(one, live, awake_ms)):
-            self._suspend(boot, "down", f"silent for {self._detector.silence_ms(boot):.0f} ms")
-        if self._detector.doubting and not doubted:
+        self._log_suspects(up)
+        for boot in self._detector.find_down(up, lambda one: self._peer_reports.is_reported(one, live, awake_ms)):
+            self._mark_down(boot, "down", f"silent for {self._detector.silence_ms(boot):.0f} ms")
+        if self._detector.in_mass_silence and not was_mass_silence:
             self._log.add("doubt", "most nodes fell silent at once: waiting for a proof, or for this to last")
-        if self._complaints:
-            self._weigh_complaints(map)
-        return Verdict({boot for boot in live if self.members[boot].state == UP}, pairs)
+        if self._client_reports:
+            self._apply_client_reports(map)
+        return Liveness({boot for boot in live if self.members[boot].state == UP}, pairs)
 
-    def _weigh_accusations(self, map: ShardMap, live: set[int]) -> set[tuple[int, int]]:
+    def _apply_peer_reports(self, map: ShardMap, live: set[int]) -> set[tuple[int, int]]:
         """Mark members as DOWN that most peers cannot reach. Returns pairs that disagree, in both orders."""
-        if not self._accusations:
+        if not self._peer_reports:
             return set()
         if self._neighbours[0] != map.version:
             self._neighbours = (map.version, neighbours(map))
-        speaking = {boot for boot in live if self._detector.is_speaking(boot)}
-        judgement = self._accusations.judge(live, speaking, self._neighbours[1], self.awake_ms)
-        for boot in judgement.isolated:
-            self._reach.missed(boot, PEERS, self.awake_ms)
-            self._suspend(boot, "isolated", "most of its peers cannot reach it")
-        for boot in judgement.pardoned:
-            self._tell("pardoned", self.members[boot], "is given another chance: no peer accuses it any more")
-        for accuser, accused in judgement.pairs:
-            self._reach.missed(accused, self.members[accuser].name, self.awake_ms)
+        responsive = {boot for boot in live if self._detector.is_responsive(boot)}
+        decisions = self._peer_reports.evaluate(live, responsive, self._neighbours[1], self.awake_ms)
+        for boot in decisions.isolated:
+            self._unreachable.record(boot, PEERS, self.awake_ms)
+            self._mark_down(boot, "isolated", "most of its peers cannot reach it")
+        for boot in decisions.readmitted:
+            self._log_event("pardoned", self.members[boot], "is given another chance: no peer accuses it any more")
+        for reporter, unreachable in decisions.pairs:
+            self._unreachable.record(unreachable, self.members[reporter].name, self.awake_ms)
         # The backup leaves, whichever of the two complains. Each may be primary of some shard that they share.
-        return {pair for one, other in judgement.pairs for pair in ((one, other), (other, one))}
+        return {pair for one, other in decisions.pairs for pair in ((one, other), (other, one))}
 
-    def _weigh_complaints(self, map: ShardMap) -> None:
+    def _apply_client_reports(self, map: ShardMap) -> None:
         """Shun nodes that clients cannot reach."""
         up = {boot for boot, member in self.members.items() if member.state == UP}
-        found, over = self._complaints.judge(up, lambda shunned: leaves_a_primary(map, up, shunned), self.awake_ms)
-        for boot in self._complaints.lasting:
-            self._reach.missed(boot, CLIENTS, self.awake_ms)
+        found, over = self._client_reports.evaluate(
+            up, lambda shunned: leaves_a_primary(map, up, shunned), self.awake_ms
+        )
+        for boot in self._client_reports.persistent:
+            self._unreachable.record(boot, CLIENTS, self.awake_ms)
         for boot in found:
-            self._tell("shunned", self.members[boot], "is to lead no shard: clients cannot reach it")
+            self._log_event("shunned", self.members[boot], "is to lead no shard: clients cannot reach it")
         for boot in over:
-            self._tell("pardoned", self.members[boot], "may lead shards again: no client complains any more")
+            self._log_event("pardoned", self.members[boot], "may lead shards again: no client complains any more")
 
-    def _tell_suspects(self, up: Collection[int]) -> None:
+    def _log_suspects(self, up: Collection[int]) -> None:
         suspects = set(self._detector.suspects(up))
         for boot in sorted(suspects - self._suspected):
             silent_ms = round(self._detector.silence_ms(boot))
-            self._tell("suspect", self.members[boot], f"is suspected: silent for {silent_ms} ms", silence_ms=silent_ms)
+            self._log_event(
+                "suspect", self.members[boot], f"is suspected: silent for {silent_ms} ms", silence_ms=silent_ms
+            )
         self._suspected = suspects
 
     def _trusted(self) -> set[int]:
@@ -483,22 +487,22 @@ class Roster:
             heartbeat_ms = float(self._settings.heartbeat_ms)
             due_ms, interval_ms = self._probes.get(boot, (now_ms, heartbeat_ms))
             if now_ms >= due_ms:
-                self._ask_for_proof(member)
+                self._request_probe(member)
                 if member.state == DOWN:
                     interval_ms = min(2 * interval_ms, max(PROBE_MAX_MS, heartbeat_ms))
                 due_ms = now_ms + interval_ms
             self._probes[boot] = (due_ms, interval_ms)
 
-    def _ask_for_proof(self, member: Member) -> None:
+    def _request_probe(self, member: Member) -> None:
         """Probe the member's port if it has bound that itself: a forwarder may refuse while the node behind it is
         up."""
-        if member.bound and member.stack:
-            self._asked.append(Probe(member.boot, member.endpoint, member.stack))
+        if member.owns_port and member.stack:
+            self._pending_probes.append(Probe(member.boot, member.endpoint, member.stack))
 
-    def tidy(self, map: ShardMap, active: Sequence[int]) -> None:
+    def prune(self, map: ShardMap, active: Sequence[int]) -> None:
         """Remove members that no shard names, if they are drained or have been dead or down for long."""
         awake_ms = self.awake_ms
-        self._probations.tidy(awake_ms)
+        self._probations.prune(awake_ms)
         limit_ms = {DEAD: FORGET_DEAD_MS, DOWN: FORGET_DOWN_MS, UP: float("inf")}
         dead = [boot for boot, member in self.members.items() if member.state == DEAD]
         surplus = frozenset(dead[:-DEAD_LIMIT])
@@ -512,27 +516,27 @@ class Roster:
         if not old:
             return
         held = referenced(map, active)
-        for member in [one for one in self.members.values() if one.formers and held.isdisjoint(one.formers)]:
-            self.members[member.boot] = member._replace(formers=())
+        for member in [one for one in self.members.values() if one.former_boots and held.isdisjoint(one.former_boots)]:
+            self.members[member.boot] = member._replace(former_boots=())
             self.dirty = True
         for boot in old:
             member = self.members[boot]
             # A node that is up and has the data of a named start may be the only one that has it.
-            if boot in held or (member.state == UP and not held.isdisjoint(member.formers)):
+            if boot in held or (member.state == UP and not held.isdisjoint(member.former_boots)):
                 continue
             if member.state != DOWN:
-                self._graves[boot] = None
+                self._retired[boot] = None
             if member.state == UP:
-                self._tell("drained", member, "is drained: it holds nothing any more, and leaves")
+                self._log_event("drained", member, "is drained: it holds nothing any more, and leaves")
             self._remove(boot)
 
     def candidates(self) -> list[Member]:
         """The nodes that can form a cluster."""
         fresh = [member for member in self.members.values() if self._detector.is_fresh(member.boot)]
-        hidden = apart(fresh)
+        hidden = hidden_by_loopback(fresh)
         return [member for member in fresh if member.boot not in hidden] if hidden else fresh
 
-    def holders(self, on_probation: bool = False) -> list[Member]:
+    def eligible_members(self, on_probation: bool = False) -> list[Member]:
         """The members that may be given shards. `on_probation`: whether to include those on probation.
 
         Of two members with one name only the newer one counts: it replaces the other, whose death is not noticed yet.
@@ -552,21 +556,21 @@ class Roster:
         self._probation_ms.clear()
 
     def unreachable(self) -> list[dict[str, Any]]:
-        """Members that the manager hears and others cannot reach, with the reasons: see `Reach.told`."""
-        return self._reach.told(self.members.values(), self.is_silent, self.awake_ms)
+        """Members that the manager hears and others cannot reach, with the reasons: see `UnreachableNodes.status`."""
+        return self._unreachable.status(self.members.values(), self.is_silent, self.awake_ms)
 
-    def parted(self) -> set[tuple[int, int]]:
+    def separated_pairs(self) -> set[tuple[int, int]]:
         """Pairs of members, the lower boot first, that should share no shard for now."""
-        return self._accusations.parted(self.awake_ms)
+        return self._peer_reports.separated_pairs(self.awake_ms)
 
-    def _tell(self, kind: str, member: Member, text: str, **data: Any) -> None:
+    def _log_event(self, kind: str, member: Member, text: str, **data: Any) -> None:
         self._log.add(kind, f"{label(member)} {text}", node=member.name, boot=f"{member.boot:016x}", **data)
 
 
-def _has_its_port(joining: Member, other: Member) -> bool:
+def _has_bound_same_port(joining: Member, other: Member) -> bool:
     """Whether `joining` has bound the port that `other` had bound, which proves `other` dead (SAFETY 32). Both must
     have bound it themselves, in one network stack, as two machines may have the same address."""
-    return joining.bound and other.bound and joining.stack == other.stack != 0
+    return joining.owns_port and other.owns_port and joining.stack == other.stack != 0
 
 
 def label(member: Member) -> str:
@@ -574,10 +578,10 @@ def label(member: Member) -> str:
     return f"{member.name} ({member.boot:016x})"
 
 
-def _member(boot: int, asked: Join) -> Member:
+def _member_from(boot: int, request: Join) -> Member:
     """The member that a JOIN describes. Raises `Refusal`."""
-    name, endpoint, zone, weight, bound, stack = asked[:6]
-    host = asked.host or ""
+    name, endpoint, zone, weight, bound, stack = request[:6]
+    host = request.host or ""
     if not BOOT_ID_LOW <= boot <= BOOT_ID_HIGH:
         raise Refusal(wire.BAD_REQUEST, f"{boot} is not a boot id")
     if max(len(zone), len(host)) > ZONE_LIMIT:
@@ -586,9 +590,19 @@ def _member(boot: int, asked: Join) -> Member:
         NodeConfig(name=name, advertise=endpoint, zone=zone, host=host, weight=weight)
     except SettingError as error:
         raise Refusal(wire.BAD_REQUEST, str(error)) from error
-    disk, formers = bool(asked.disk), tuple(asked.formers or ())
+    disk, formers = bool(request.disk), tuple(request.formers or ())
     if len(formers) > FORMERS_LIMIT:
         raise Refusal(wire.BAD_REQUEST, f"a node has the data of at most {FORMERS_LIMIT} earlier starts")
     return Member(
-        boot, name, endpoint, zone, float(weight), UP, bound=bound, stack=stack, disk=disk, formers=formers, host=host
+        boot,
+        name,
+        endpoint,
+        zone,
+        float(weight),
+        UP,
+        owns_port=bound,
+        stack=stack,
+        disk=disk,
+        former_boots=formers,
+        host=host,
     )

@@ -21,7 +21,7 @@ PEERS: Final = "most of its peers"
 ADVICE: Final = "which only its own machine can reach: start it with --advertise tcp://ADDRESS:PORT"
 
 
-def apart(members: Iterable[Member]) -> set[int]:
+def hidden_by_loopback(members: Iterable[Member]) -> set[int]:
     """The members at loopback addresses that others of `members` cannot reach, as they are on other machines.
 
     Only others with real addresses count. If all have loopback addresses there may be tunnels between the machines.
@@ -34,41 +34,41 @@ def apart(members: Iterable[Member]) -> set[int]:
     return {one.boot for one in hidden if stacks - {one.stack}}
 
 
-class Reach:
+class UnreachableNodes:
     """Nodes that others could not reach lately. Times are on the detector's awake clock."""
 
     def __init__(self) -> None:
-        self._missed: dict[int, tuple[float, str]] = {}
+        self._reports: dict[int, tuple[float, str]] = {}
         """boot -> when it was out of reach, and for whom."""
 
-    def missed(self, boot: int, by: str, awake_ms: float) -> None:
+    def record(self, boot: int, by: str, awake_ms: float) -> None:
         """Note that `by` cannot reach `boot`: `CLIENTS`, `PEERS` or a peer's name."""
-        self._missed[boot] = (awake_ms, by)
+        self._reports[boot] = (awake_ms, by)
 
     def forget(self, boot: int) -> None:
         """Forget `boot`."""
-        self._missed.pop(boot, None)
+        self._reports.pop(boot, None)
 
-    def told(
+    def status(
         self, members: Collection[Member], is_silent: Callable[[int], bool], awake_ms: float
     ) -> list[dict[str, Any]]:
         """Members that the manager hears and others cannot reach, each {"name", "boot", "endpoint", "reason"}."""
         living = [one for one in members if one.state != DEAD and not is_silent(one.boot)]
-        hidden = apart(living)
+        hidden = hidden_by_loopback(living)
         found = []
         for one in living:
             if one.boot in hidden:
                 reason = f"{one.name} says that it is at {one.endpoint}, {ADVICE}"
             else:
-                reason = self._quoted(one, awake_ms)
+                reason = self._describe(one, awake_ms)
             if reason:
                 about = {"name": one.name, "boot": f"{one.boot:016x}", "endpoint": one.endpoint}
                 found.append({**about, "reason": reason})
         return sorted(found, key=lambda one: natural_order(one["name"]))
 
-    def _quoted(self, member: Member, awake_ms: float) -> str:
+    def _describe(self, member: Member, awake_ms: float) -> str:
         """Who could not reach `member` lately, as a text; else empty."""
-        last_ms, by = self._missed.get(member.boot, (-SHOWN_MS, ""))
+        last_ms, by = self._reports.get(member.boot, (-SHOWN_MS, ""))
         if awake_ms - last_ms >= SHOWN_MS:
             return ""
         text = f"{by} could not reach {member.name} {(awake_ms - last_ms) / 1000:.0f} s ago at {member.endpoint}"

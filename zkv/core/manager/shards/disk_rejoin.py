@@ -22,12 +22,12 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Join
 from zkv.core.shardmap import DEAD, UP, Member, Shard, ShardMap
 
-TERM_MS: Final = 5000.0
+REJOIN_WAIT_MS: Final = 5000.0
 """How long the first to come back with a shard waits for the others. They may have more, if a machine has lost its last
 moments, or know a newer map, if the manager has an old copy of its state."""
 
 
-SILENT_MS: Final = 3000.0
+READING_TIMEOUT_MS: Final = 3000.0
 """A node that reads its data says so several times a second."""
 
 
@@ -43,7 +43,7 @@ class Claim(NamedTuple):
     """When it was first made, on the awake clock."""
 
 
-class Returns:
+class DiskRejoin:
     """The nodes that came back with data."""
 
     def __init__(self) -> None:
@@ -58,31 +58,31 @@ class Returns:
         self._reading.pop(joining.name, None)
         if joining.formers and joining.shards and joining.positions is not None:
             positions = dict(reversed([*zip(joining.shards, joining.positions, strict=True)]))
-            is_incomplete = len(positions) < len(joining.shards)  # see `Memoir.offered`
+            is_incomplete = len(positions) < len(joining.shards)  # see `RecoveredShards.add_to_join`
             since_ms = self._claims[boot].since_ms if boot in self._claims else awake_ms
             self._claims[boot] = Claim(frozenset(joining.formers), positions, is_incomplete, since_ms)
         else:
             self._claims.pop(boot, None)
 
-    def read(self, joining: Join, awake_ms: float) -> None:
+    def record_reading(self, joining: Join, awake_ms: float) -> None:
         """Note how far a node is that still reads its data."""
         self._reading[joining.name] = joining.reading or 0.0, awake_ms
 
     def reading(self, awake_ms: float) -> dict[str, float]:
         """The nodes that still read their data, and which part each has read."""
-        self._reading = {name: one for name, one in self._reading.items() if awake_ms - one[1] < SILENT_MS}
+        self._reading = {name: one for name, one in self._reading.items() if awake_ms - one[1] < READING_TIMEOUT_MS}
         return {name: part for name, (part, _) in self._reading.items()}
 
     def __bool__(self) -> bool:
         return bool(self._claims)
 
-    def regain(
+    def restore(
         self,
         map: ShardMap,
         lost: Iterable[int],
         members: Mapping[int, Member],
         fresh: AbstractSet[int],
-        filled: Mapping[int, AbstractSet[int]],
+        backfilled: Mapping[int, AbstractSet[int]],
         active: Sequence[int],
         version: int,
         awake_ms: float,
@@ -95,21 +95,23 @@ class Returns:
         load = Counter(shard.primary for shard in map.shards)
         for number in lost:
             shard = map.shards[number]
-            holders = {*shard.replicas, *filled.get(number, ())}
-            back = {
+            replicas = {*shard.replicas, *backfilled.get(number, ())}
+            returned = {
                 boot: claim.positions[number]
                 for boot, claim in self._claims.items()
-                if boot in fresh and number in claim.positions and not holders.isdisjoint(claim.formers)
+                if boot in fresh and number in claim.positions and not replicas.isdisjoint(claim.formers)
             }
-            if not back or not self._may_go_on(holders, back, members, awake_ms):
+            if not returned or not self._may_resume(replicas, returned, members, awake_ms):
                 continue
-            latest = max(back.values(), default=0)
-            complete = {boot: back[boot] for boot in back if self._is_complete(boot, holders, members)}
-            if not complete and self._may_be_complete(holders, members, fresh):
+            latest = max(returned.values(), default=0)
+            complete = {boot: returned[boot] for boot in returned if self._is_complete(boot, replicas, members)}
+            if not complete and self._may_be_complete(replicas, members, fresh):
                 continue
-            back = complete or back
-            furthest = max(back.values())
-            chosen = sorted((boot for boot in back if back[boot] == furthest), key=lambda boot: (load[boot], boot))
+            returned = complete or returned
+            furthest = max(returned.values())
+            chosen = sorted(
+                (boot for boot in returned if returned[boot] == furthest), key=lambda boot: (load[boot], boot)
+            )
             if not complete:
                 del chosen[1:]
                 self.incomplete.append(number)
@@ -119,13 +121,13 @@ class Returns:
             changes[number] = entry._replace(epoch=max(entry.epoch, wire.epoch_of(latest) + 1))
         return changes
 
-    def _is_complete(self, boot: int, holders: AbstractSet[int], members: Mapping[int, Member]) -> bool:
+    def _is_complete(self, boot: int, replicas: AbstractSet[int], members: Mapping[int, Member]) -> bool:
         """Whether neither the node nor the map says that the WAL of its former start lacks writes (SAFETY 35)."""
         claim = self._claims[boot]
-        return not claim.is_incomplete and all(members[former].disk for former in claim.formers & holders)
+        return not claim.is_incomplete and all(members[former].disk for former in claim.formers & replicas)
 
     def _may_be_complete(
-        self, holders: AbstractSet[int], members: Mapping[int, Member], fresh: AbstractSet[int]
+        self, replicas: AbstractSet[int], members: Mapping[int, Member], fresh: AbstractSet[int]
     ) -> bool:
         """Whether some holder may still bring a complete copy: it is not proven dead, or it had a working disk and no
         node has come back with its data or under its name."""
@@ -133,26 +135,26 @@ class Returns:
         formers = {former for boot, claim in self._claims.items() if boot in fresh for former in claim.formers}
         return any(
             members[boot].name not in names and (members[boot].disk or members[boot].state != DEAD)
-            for boot in holders - formers
+            for boot in replicas - formers
         )
 
-    def missed(self, shards: Iterable[Shard]) -> set[int]:
+    def missing_replicas(self, shards: Iterable[Shard]) -> set[int]:
         """The holders of these entries with whose data nobody has come back."""
-        holders = {boot for shard in shards for boot in shard.replicas}
-        return holders.difference(*(claim.formers for claim in self._claims.values()))
+        replicas = {boot for shard in shards for boot in shard.replicas}
+        return replicas.difference(*(claim.formers for claim in self._claims.values()))
 
-    def _may_go_on(
-        self, holders: AbstractSet[int], back: Iterable[int], members: Mapping[int, Member], awake_ms: float
+    def _may_resume(
+        self, replicas: AbstractSet[int], returned: Iterable[int], members: Mapping[int, Member], awake_ms: float
     ) -> bool:
         """Whether a shard may go on with those that are back."""
-        if any(members[boot].state == UP for boot in holders):
+        if any(members[boot].state == UP for boot in replicas):
             return False
-        missing = set(holders).difference(*(self._claims[boot].formers for boot in back))
-        since_ms = min(self._claims[boot].since_ms for boot in back)
+        missing = set(replicas).difference(*(self._claims[boot].formers for boot in returned))
+        since_ms = min(self._claims[boot].since_ms for boot in returned)
         if not self.reading(awake_ms).keys().isdisjoint(members[boot].name for boot in missing):
             return False
         awaited = any(members[boot].disk or members[boot].state != DEAD for boot in missing)
-        return not awaited or awake_ms - since_ms >= TERM_MS
+        return not awaited or awake_ms - since_ms >= REJOIN_WAIT_MS
 
 
-__all__ = ["Returns"]
+__all__ = ["DiskRejoin"]

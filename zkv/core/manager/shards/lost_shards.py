@@ -10,73 +10,80 @@ from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 
 from zkv.core.epochs import first_epoch
-from zkv.core.manager.event_log import EventLog, listed
+from zkv.core.manager.event_log import EventLog, join_names
 from zkv.core.manager.shards.reconfigure import is_proven_lost, reset_entry
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, UP, Member, Shard, ShardMap
 
 
-class Losses:
+class LostShards:
     """The shards that are lost at present."""
 
     def __init__(self, settings: ClusterSettings, log: EventLog) -> None:
         self._settings = settings
         self._log = log
-        self.known = False
+        self.is_current = False
         """Whether `look` has been called yet."""
         self.since_ms: dict[int, float] = {}
         """shard -> since when it is lost, on the awake clock."""
-        self.asked: set[int] = set()
+        self.reset_requested: set[int] = set()
         """Shards that the operator wants to create anew, now."""
 
-    def look(
-        self, map: ShardMap, members: Mapping[int, Member], filled: Mapping[int, AbstractSet[int]], awake_ms: float
+    def refresh(
+        self, map: ShardMap, members: Mapping[int, Member], backfilled: Mapping[int, AbstractSet[int]], awake_ms: float
     ) -> list[int]:
         """Find out which shards are lost. Returns those that have just been lost."""
-        self.known = True
+        self.is_current = True
         up = {boot for boot, member in members.items() if member.state == UP}
-        dark = {replicas: up.isdisjoint(replicas) for replicas in {shard.replicas for shard in map.shards}}
-        if not self.since_ms and not any(dark.values()):
+        all_down = {replicas: up.isdisjoint(replicas) for replicas in {shard.replicas for shard in map.shards}}
+        if not self.since_ms and not any(all_down.values()):
             return []
         lost = {
             number
             for number, shard in enumerate(map.shards)
-            if dark[shard.replicas] and up.isdisjoint(filled.get(number, ()))
+            if all_down[shard.replicas] and up.isdisjoint(backfilled.get(number, ()))
         }
         found = sorted(lost - self.since_ms.keys())
         self.since_ms = {number: self.since_ms.get(number, awake_ms) for number in sorted(lost)}
         if found:
             text = f"{len(found)} shards are UNAVAILABLE: none of those that had their data is up"
-            awaited = self.awaited(map, members, filled)
-            asleep = {members[boot] for number in found for boot in map.shards[number].replicas if members[boot].disk}
-            if asleep:
-                names = listed(sorted({member.name for member in asleep}))
+            awaited = self.awaited(map, members, backfilled)
+            on_disk = {members[boot] for number in found for boot in map.shards[number].replicas if members[boot].disk}
+            if on_disk:
+                names = join_names(sorted({member.name for member in on_disk}))
                 text += f"; their data is on the disks of {names}: start them again"
             elif awaited:
-                text += f"; {hope([member.name for member in awaited])}"
+                text += f"; {describe_awaited([member.name for member in awaited])}"
             self._log.add("lost", text, shards=len(found), first=found[0])
         return found
 
     def awaited(
-        self, map: ShardMap, members: Mapping[int, Member], filled: Mapping[int, AbstractSet[int]]
+        self, map: ShardMap, members: Mapping[int, Member], backfilled: Mapping[int, AbstractSet[int]]
     ) -> list[Member]:
         """Members that may come back with the data of lost shards: they are not proven dead."""
-        boots = {boot for number in self.since_ms for boot in unproven(map, members, filled.get(number, set()), number)}
+        boots = {
+            boot
+            for number in self.since_ms
+            for boot in possible_survivors(map, members, backfilled.get(number, set()), number)
+        }
         return [member for boot, member in members.items() if boot in boots]
 
-    def due(
-        self, map: ShardMap, members: Mapping[int, Member], filled: Mapping[int, AbstractSet[int]], awake_ms: float
+    def due_for_reset(
+        self, map: ShardMap, members: Mapping[int, Member], backfilled: Mapping[int, AbstractSet[int]], awake_ms: float
     ) -> list[int]:
         """Lost shards to create anew: all nodes with their data are proven dead, and an operator asked for it, or the
         settings allow it after a grace period."""
-        asked, self.asked = self.asked, set()
+        requested, self.reset_requested = self.reset_requested, set()
         before_ms = awake_ms - 1000 * self._settings.loss_grace_s
-        by_itself = self._settings.on_loss == "reset"
+        automatic = self._settings.on_loss == "reset"
         return [
             number
             for number, since_ms in sorted(self.since_ms.items())
-            if (number in asked or (by_itself and since_ms <= before_ms and not _on_disks(map.shards[number], members)))
-            and is_proven_lost(map.shards[number], members, filled.get(number, frozenset()))
+            if (
+                number in requested
+                or (automatic and since_ms <= before_ms and not _on_disks(map.shards[number], members))
+            )
+            and is_proven_lost(map.shards[number], members, backfilled.get(number, frozenset()))
         ]
 
     def reset(
@@ -106,19 +113,21 @@ def _on_disks(shard: Shard, members: Mapping[int, Member]) -> bool:
     return any(members[boot].disk for boot in shard.replicas)
 
 
-def hope(names: Iterable[str]) -> str:
+def describe_awaited(names: Iterable[str]) -> str:
     """Text that names nodes with data of lost shards, and a remedy."""
     known = sorted(set(names))
-    return f"{listed(known)} may still have their data: {remedy(known)}"
+    return f"{join_names(known)} may still have their data: {remedy(known)}"
 
 
 def remedy(names: Iterable[str]) -> str:
     """What an operator can do about silent nodes whose data is missing, as the end of a sentence."""
     known = sorted(set(names))
     them, have = ("it", "it has") if len(known) == 1 else ("them", "they have")
-    return f"bring {them} back, or if {have} ended for good: zkv-admin declare-dead {listed(known, ' ')}"
+    return f"bring {them} back, or if {have} ended for good: zkv-admin declare-dead {join_names(known, ' ')}"
 
 
-def unproven(map: ShardMap, members: Mapping[int, Member], filled: AbstractSet[int], shard: int) -> list[int]:
+def possible_survivors(
+    map: ShardMap, members: Mapping[int, Member], backfilled: AbstractSet[int], shard: int
+) -> list[int]:
     """Members that had all of a shard's data and are not proven dead."""
-    return [boot for boot in (*map.shards[shard].replicas, *sorted(filled)) if members[boot].state != DEAD]
+    return [boot for boot in (*map.shards[shard].replicas, *sorted(backfilled)) if members[boot].state != DEAD]

@@ -19,7 +19,7 @@ from typing import NamedTuple
 from zkv.core.shardmap import Shard
 
 
-class Kind(Enum):
+class MoveKind(Enum):
     """Why a shard changes."""
 
     REPAIR = "learners for copies that are lacking"
@@ -29,28 +29,28 @@ class Kind(Enum):
     HANDOVER = "another member becomes primary"
 
 
-class Step(NamedTuple):
+class MoveStep(NamedTuple):
     """The members of the next entry."""
 
-    kind: Kind
+    kind: MoveKind
     replicas: tuple[int, ...]
     learners: tuple[int, ...] = ()
 
 
-class Guests(NamedTuple):
+class SpecialMembers(NamedTuple):
     """Members that are treated differently."""
 
-    staying: AbstractSet[int] = frozenset()
+    on_probation: AbstractSet[int] = frozenset()
     """They are on probation: they keep their copies and get no new ones."""
-    leaving: AbstractSet[int] = frozenset()
+    draining: AbstractSet[int] = frozenset()
     """They are drained, and leave first."""
     forced: AbstractSet[int] = frozenset()
     """They leave even if a copy is lost with them."""
 
 
 def next_step(
-    shard: Shard, target: tuple[int, ...], wanted: int, filled: AbstractSet[int], guests: Guests
-) -> Step | None:
+    shard: Shard, target: tuple[int, ...], wanted: int, backfilled: AbstractSet[int], special: SpecialMembers
+) -> MoveStep | None:
     """The next change; None if there is none before a fill ends.
 
     `target`: the members that should hold the shard, the primary first; fewer than `wanted` if not enough are up.
@@ -60,43 +60,45 @@ def next_step(
     if not target:
         return None
     if shard.learners:
-        return _after_fills(shard, target, wanted, filled, guests)
+        return _after_backfills(shard, target, wanted, backfilled, special)
     replicas = shard.replicas
     missing = tuple(boot for boot in target if boot not in replicas)
-    held = any(boot in guests.staying and boot not in target for boot in replicas)
+    held = any(boot in special.on_probation and boot not in target for boot in replicas)
     if missing and len(replicas) < wanted:
-        return Step(Kind.REPAIR, replicas, missing[: wanted - len(replicas)] if held else missing)
+        return MoveStep(MoveKind.REPAIR, replicas, missing[: wanted - len(replicas)] if held else missing)
     if held:
         return None
     if missing:
-        return Step(Kind.MOVE, replicas, missing)
-    settled = _settled(replicas, target, wanted, guests)
-    if set(settled) != set(replicas):
-        return Step(Kind.TRIM, settled)
-    if settled[0] != replicas[0]:
-        return Step(Kind.HANDOVER, settled)
+        return MoveStep(MoveKind.MOVE, replicas, missing)
+    best = _best_replicas(replicas, target, wanted, special)
+    if set(best) != set(replicas):
+        return MoveStep(MoveKind.TRIM, best)
+    if best[0] != replicas[0]:
+        return MoveStep(MoveKind.HANDOVER, best)
     return None
 
 
-def _after_fills(
-    shard: Shard, target: tuple[int, ...], wanted: int, filled: AbstractSet[int], guests: Guests
-) -> Step | None:
+def _after_backfills(
+    shard: Shard, target: tuple[int, ...], wanted: int, backfilled: AbstractSet[int], special: SpecialMembers
+) -> MoveStep | None:
     """The step after the fills; None while a learner that is still wanted is not filled."""
-    if any(boot in target and boot not in filled for boot in shard.learners):
+    if any(boot in target and boot not in backfilled for boot in shard.learners):
         return None
-    ready = tuple(boot for boot in shard.learners if boot in filled)
+    ready = tuple(boot for boot in shard.learners if boot in backfilled)
     if not ready and not any(boot in target for boot in shard.learners):
-        return Step(Kind.TRIM, shard.replicas)  # no learner is wanted any more
-    settled = _settled(shard.replicas + ready, target, wanted, guests)
-    held = any(boot in guests.staying and boot not in target for boot in settled)
-    missing = () if held else tuple(boot for boot in target if boot not in settled)
-    return Step(Kind.PROMOTION, settled, missing)
+        return MoveStep(MoveKind.TRIM, shard.replicas)  # no learner is wanted any more
+    best = _best_replicas(shard.replicas + ready, target, wanted, special)
+    held = any(boot in special.on_probation and boot not in target for boot in best)
+    missing = () if held else tuple(boot for boot in target if boot not in best)
+    return MoveStep(MoveKind.PROMOTION, best, missing)
 
 
-def _settled(in_sync: Sequence[int], target: tuple[int, ...], wanted: int, guests: Guests) -> tuple[int, ...]:
+def _best_replicas(
+    in_sync: Sequence[int], target: tuple[int, ...], wanted: int, special: SpecialMembers
+) -> tuple[int, ...]:
     """The best set that `in_sync` allows: members of `target`, and others up to `wanted`."""
     chosen = [boot for boot in target if boot in in_sync]
-    others = [boot for boot in in_sync if boot not in target and boot not in guests.forced]
-    others.sort(key=lambda boot: (boot in guests.leaving, boot not in guests.staying))
+    others = [boot for boot in in_sync if boot not in target and boot not in special.forced]
+    others.sort(key=lambda boot: (boot in special.draining, boot not in special.on_probation))
     chosen += others[: max(0, wanted - len(chosen))]
     return tuple(chosen) or tuple(in_sync)

@@ -19,7 +19,7 @@ SHOWN = 10
 """Shard numbers that a text lists."""
 
 
-class Placement:
+class PlacementSource:
     """The operator's placement, if there is one."""
 
     def __init__(self, file: str | None, stored: str, settings: ClusterSettings, log: EventLog) -> None:
@@ -32,7 +32,7 @@ class Placement:
         self._offered: str | None = None
         self._refused: str | None = None
         self._accepted_ms = 0
-        self.trouble = ""
+        self.read_error = ""
         """Why the file cannot be read at present; set by the host."""
         self._known: frozenset[str] = frozenset()
         """Names of members when the offered text was last checked."""
@@ -49,7 +49,7 @@ class Placement:
         """Note the file's new text."""
         self._offered, self._new = text, True
 
-    def settle(self, members: Collection[Member], formed: bool, wall_ms: int) -> str | None:
+    def apply_offer(self, members: Collection[Member], formed: bool, wall_ms: int) -> str | None:
         """Decide about the offered text. Returns the text to make durable, or None if it stays the same."""
         if self._file is None:
             if not self._text:
@@ -59,11 +59,11 @@ class Placement:
             return ""
         if self._offered is None or (not self._new and _names(members) == self._known):
             return None
-        self._known, told, self._new = _names(members), not self._new, False
+        self._known, is_recheck, self._new = _names(members), not self._new, False
         try:
             layout = self._checked(self._offered, formed)
         except LayoutError as error:
-            if not told:
+            if not is_recheck:
                 self._log.add("layout_refused", f"{self._file} is refused: {error}", reason=str(error))
             self._refused = str(error)
             return None
@@ -86,16 +86,18 @@ class Placement:
             raise LayoutError(f"{unknown[0]} is not a node of this cluster: start it first, or take it out")
         return layout
 
-    def formation(self, candidates: Sequence[Member], epoch: int) -> dict[int, Shard]:
+    def initial_entries(self, candidates: Sequence[Member], epoch: int) -> dict[int, Shard]:
         """The first entries of all shards; none until all nodes that should hold shards have joined."""
         assert self.layout is not None
         boots = {member.name: member.boot for member in candidates}
         needed = sorted({name for names in self.layout.shards for name in names})
         if not boots.keys() >= set(needed):
             return {}
-        somebody = (boots[needed[0]],)
+        placeholder = (boots[needed[0]],)
         return {
-            number: Shard(epoch, 1, tuple(boots[name] for name in names) or somebody, born=epoch, withheld=not names)
+            number: Shard(
+                epoch, 1, tuple(boots[name] for name in names) or placeholder, created_epoch=epoch, withheld=not names
+            )
             for number, names in enumerate(self.layout.shards)
         }
 
@@ -113,8 +115,8 @@ class Placement:
     def _warnings(self) -> list[str]:
         empty = self.layout.empty if self.layout else []
         warnings = []
-        if self.trouble:
-            warnings.append(f"{self._file} cannot be read ({self.trouble}): the last good placement holds")
+        if self.read_error:
+            warnings.append(f"{self._file} cannot be read ({self.read_error}): the last good placement holds")
         if empty:
             shown = ", ".join(map(str, empty[:SHOWN])) + (", …" if len(empty) > SHOWN else "")
             what = f"{len(empty)} shards have no holder ({shown})"

@@ -23,17 +23,17 @@ from collections.abc import Set as AbstractSet
 from types import MappingProxyType
 from typing import NamedTuple
 
-from zkv.core.placement.initial import Candidate, form, successor
+from zkv.core.placement.initial import Candidate, initial_placement, successor
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, DOWN, UP, Member, Shard, ShardMap
 
 EPOCH_STEP = 1000
 """More changes of a shard than a manager makes without a member hearing of one."""
-RELUCTANCE = 1 << 32
+LAST_CHOICE_PENALTY = 1 << 32
 """Added to the number of primaries of a reluctant member, so that it is chosen last."""
 
 
-class Plan(NamedTuple):
+class Reconfiguration(NamedTuple):
     """The entries that change, and whether a change was postponed until a suspect is heard or counts as down."""
 
     shards: dict[int, Shard]
@@ -50,11 +50,11 @@ class Survivors(NamedTuple):
     """Whether more members should leave, but none with fresh heartbeats remains."""
 
 
-def formation(candidates: Iterable[Member], settings: ClusterSettings, epoch: int) -> dict[int, Shard]:
+def initial_entries(candidates: Iterable[Member], settings: ClusterSettings, epoch: int) -> dict[int, Shard]:
     """The first entries of all shards: version 1, this epoch, spread over `candidates`."""
     nodes = [Candidate(member.name, member.boot, member.zone, member.weight, member.host) for member in candidates]
-    sets = form(nodes, settings.shards, settings.replicas, settings.scatter_width)
-    return {number: Shard(epoch, 1, replicas, born=epoch) for number, replicas in enumerate(sets)}
+    sets = initial_placement(nodes, settings.shards, settings.replicas, settings.scatter_width)
+    return {number: Shard(epoch, 1, replicas, created_epoch=epoch) for number, replicas in enumerate(sets)}
 
 
 def reconfigure(
@@ -64,10 +64,10 @@ def reconfigure(
     drops: AbstractSet[tuple[int, int]],
     active: Sequence[int],
     version: int,
-    filled: Mapping[int, AbstractSet[int]] | None = None,
-    reluctant: AbstractSet[int] = frozenset(),
-    worn: AbstractSet[int] = frozenset(),
-) -> Plan:
+    backfilled: Mapping[int, AbstractSet[int]] | None = None,
+    last_choice: AbstractSet[int] = frozenset(),
+    exhausted: AbstractSet[int] = frozenset(),
+) -> Reconfiguration:
     """The shards of `old` that have to change, given the members as they are now.
 
     `fresh`: members that are up with fresh heartbeats; `drops`: pairs (primary, backup) that cannot work together;
@@ -75,32 +75,32 @@ def reconfigure(
     shard, the learners reported filled under its present epoch; `reluctant`: members that become primary only if no
     other can; `worn`: primaries that need new epochs for all their shards, as their versions are nearly used up.
     """
-    filled = filled or {}
+    backfilled = backfilled or {}
     kept: dict[tuple[int, ...], Survivors] = {}
     changes: dict[int, Shard] = {}
     load = Counter(shard.primary for shard in old.shards)
-    load.update(dict.fromkeys(reluctant, RELUCTANCE))
+    load.update(dict.fromkeys(last_choice, LAST_CHOICE_PENALTY))
     postponed = False
     for number, shard in enumerate(old.shards):
         if shard.learners:
-            left = survivors(shard, members, fresh, drops, filled.get(number, frozenset()))
+            left = survivors(shard, members, fresh, drops, backfilled.get(number, frozenset()))
         elif (known := kept.get(shard.replicas)) is not None:
             left = known
         else:
             left = kept[shard.replicas] = survivors(shard, members, fresh, drops, frozenset())
         postponed = postponed or left.postponed
         if left.replicas == shard.replicas and left.learners == shard.learners:
-            if shard.primary not in worn:
+            if shard.primary not in exhausted:
                 continue
-            ready = tuple(boot for boot in shard.learners if boot in filled.get(number, ()))
+            ready = tuple(boot for boot in shard.learners if boot in backfilled.get(number, ()))
             left = Survivors((*shard.replicas, *ready), tuple(boot for boot in shard.learners if boot not in ready))
-        all_of_them = (*shard.replicas, *(boot for boot in left.replicas if boot not in shard.replicas))
-        gone = set(all_of_them).difference(left.replicas)
-        keep = successor(all_of_them, gone, set(left.replicas).difference(fresh), load)
+        in_sync = (*shard.replicas, *(boot for boot in left.replicas if boot not in shard.replicas))
+        gone = set(in_sync).difference(left.replicas)
+        keep = successor(in_sync, gone, set(left.replicas).difference(fresh), load)
         load[shard.primary] -= 1
         load[keep[0]] += 1
         changes[number] = next_entry(shard, version, members, active[number], keep, left.learners)
-    return Plan(changes, postponed)
+    return Reconfiguration(changes, postponed)
 
 
 def survivors(
@@ -108,14 +108,14 @@ def survivors(
     members: Mapping[int, Member],
     fresh: AbstractSet[int],
     drops: AbstractSet[tuple[int, int]],
-    filled: AbstractSet[int],
+    backfilled: AbstractSet[int],
 ) -> Survivors:
     """Which members of a shard stay."""
     replicas = shard.replicas
     unchanged = Survivors(replicas, shard.learners)
     stay = tuple(boot for boot in replicas if members[boot].state == UP)
     living = tuple(boot for boot in shard.learners if members[boot].state == UP)
-    ready = tuple(boot for boot in living if boot in filled)
+    ready = tuple(boot for boot in living if boot in backfilled)
     keep = stay + ready
     if not keep:
         return unchanged
@@ -147,10 +147,10 @@ def next_entry(
     """
     wait = wait_list(shard, replicas, members, active == shard.epoch)
     hidden = shard.withheld if withheld is None else withheld
-    return Shard(shard.epoch + 1, version, replicas, learners, wait, shard.born, hidden)
+    return Shard(shard.epoch + 1, version, replicas, learners, wait, shard.created_epoch, hidden)
 
 
-def renewed(
+def with_raised_epochs(
     old: ShardMap, changes: Mapping[int, Shard], version: int, members: Mapping[int, Member], active: Sequence[int]
 ) -> dict[int, Shard]:
     """`changes`, and all other shards unchanged, under epochs far above those of `old`. A former manager may have given
@@ -185,14 +185,14 @@ def wait_list(shard: Shard, keep: Collection[int], members: Mapping[int, Member]
     Learners grant leases and never hold one. Nodes that have left the table of members hold none either: they stay in
     it until the shard is known to be active without them (`referenced`).
     """
-    held = shard.replicas if activated else (*shard.wait, *shard.replicas)
+    held = shard.replicas if activated else (*shard.wait_list, *shard.replicas)
     waiting = [boot for boot in held if boot not in keep and boot in members and members[boot].state != DEAD]
     return tuple(dict.fromkeys(waiting))
 
 
-def is_proven_lost(shard: Shard, members: Mapping[int, Member], filled: AbstractSet[int]) -> bool:
+def is_proven_lost(shard: Shard, members: Mapping[int, Member], backfilled: AbstractSet[int]) -> bool:
     """Whether everyone who had all of the shard's data is proven dead; being silent is not enough (SAFETY 33)."""
-    return all(members[boot].state == DEAD for boot in (*shard.replicas, *sorted(filled)))
+    return all(members[boot].state == DEAD for boot in (*shard.replicas, *sorted(backfilled)))
 
 
 def subset_violation(old: Shard, new: Shard, members: Mapping[int, Member] = MappingProxyType({})) -> str | None:
@@ -208,11 +208,15 @@ def subset_violation(old: Shard, new: Shard, members: Mapping[int, Member] = Map
         return f"withheld, and yet filled, at epoch {new.epoch}"
     if new.epoch > old.epoch + 1:
         return None
-    if new.born != old.born:
-        return None if new.born == new.epoch and not new.learners else f"born at {new.born}, in epoch {new.epoch}"
+    if new.created_epoch != old.created_epoch:
+        return (
+            None
+            if new.created_epoch == new.epoch and not new.learners
+            else f"born at {new.created_epoch}, in epoch {new.epoch}"
+        )
     had = {*old.replicas, *old.learners}
-    strangers = [boot for boot in new.replicas if boot not in had]
-    if any(boot not in members or had.isdisjoint(members[boot].formers) for boot in strangers):
+    newcomers = [boot for boot in new.replicas if boot not in had]
+    if any(boot not in members or had.isdisjoint(members[boot].former_boots) for boot in newcomers):
         return f"members that were not in sync joined the set at epoch {new.epoch}"
     return None
 
@@ -232,9 +236,9 @@ def neighbours(map: ShardMap) -> dict[int, set[int]]:
     return pairs
 
 
-def leaves_a_primary(map: ShardMap, up: AbstractSet[int], shunned: AbstractSet[int]) -> bool:
+def leaves_a_primary(map: ShardMap, up: AbstractSet[int], excluded: AbstractSet[int]) -> bool:
     """Whether each shard with an in-sync member that is up has one that is not shunned."""
-    rest = up - shunned
+    rest = up - excluded
     sets = {shard.replicas for shard in map.shards}
     return all(up.isdisjoint(replicas) or not rest.isdisjoint(replicas) for replicas in sets)
 
@@ -246,6 +250,6 @@ def referenced(map: ShardMap, active: Sequence[int]) -> set[int]:
     for replicas, learners in {(shard.replicas, shard.learners) for shard in map.shards}:
         boots.update(replicas, learners)
     for shard, epoch in zip(map.shards, active, strict=True):
-        if shard.wait and epoch != shard.epoch:
-            boots.update(shard.wait)
+        if shard.wait_list and epoch != shard.epoch:
+            boots.update(shard.wait_list)
     return boots

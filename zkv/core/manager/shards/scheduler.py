@@ -16,18 +16,18 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from typing import Final, NamedTuple
 
-from zkv.core.manager.shards.moves import Guests, Kind, Step, next_step
+from zkv.core.manager.shards.moves import MoveKind, MoveStep, SpecialMembers, next_step
 from zkv.core.manager.shards.reconfigure import next_entry
 from zkv.core.placement.initial import Candidate, natural_order
 from zkv.core.placement.layout import Layout
-from zkv.core.placement.rearrange import Arrangement, Bound, in_slices
+from zkv.core.placement.rearrange import Arrangement, Bound, rearrange_in_slices
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, Member, Shard, ShardMap, is_large
 
-MOVES_AT_LEAST: Final = 8
-MOVES_PART: Final = 16
-"""One in this many shards may move for balance at once, but always `MOVES_AT_LEAST`."""
-LEISURE_BEATS: Final = 3
+MIN_CONCURRENT_MOVES: Final = 8
+CONCURRENT_MOVES_DIVISOR: Final = 16
+"""One in this many shards may move for balance at once, but always `MIN_CONCURRENT_MOVES`."""
+REBALANCE_TICKS: Final = 3
 """Shards that have all their copies change at every third heartbeat at most. Each change of the map delays the requests
 in progress by some milliseconds. With this limit that affects less than one call in a hundred."""
 
@@ -36,14 +36,14 @@ class Changes(NamedTuple):
     """What one step of steering decided."""
 
     shards: dict[int, Shard]
-    kinds: Counter[Kind]
+    kinds: Counter[MoveKind]
     promoted: dict[int, list[int]]
     """learner -> shards whose set it joins."""
     graceful: set[int]
     """Shards that had all their copies before, and still have them."""
 
 
-class World(NamedTuple):
+class ClusterView(NamedTuple):
     """The present state, as input for the steering."""
 
     map: ShardMap
@@ -52,18 +52,18 @@ class World(NamedTuple):
     """Members that are up with fresh heartbeats."""
     active: Sequence[int]
     """By shard, the newest epoch reported active."""
-    filled: Mapping[int, AbstractSet[int]]
+    backfilled: Mapping[int, AbstractSet[int]]
     """By shard, the learners reported filled under its present epoch."""
-    holders: Sequence[Member]
+    eligible: Sequence[Member]
     """Members that may be given shards."""
-    guests: Guests
-    shunned: AbstractSet[int]
+    special: SpecialMembers
+    excluded: AbstractSet[int]
     """Members that should not be primary where another can."""
-    parted: AbstractSet[tuple[int, int]]
+    separated: AbstractSet[tuple[int, int]]
     """Pairs of members that should share no shard."""
 
 
-class Steering:
+class Scheduler:
     """The target, and the shards that have not reached it yet."""
 
     def __init__(self, settings: ClusterSettings) -> None:
@@ -72,145 +72,151 @@ class Steering:
         """The operator's placement, if there is one."""
         self.target: list[tuple[int, ...]] = []
         """By shard, the members that should hold it, the primary first; fewer if not enough are up."""
-        self._plain: list[tuple[int, ...]] = []
+        self._base_target: list[tuple[int, ...]] = []
         """The target without regard to shunned members."""
-        self._basis: object = None
+        self._inputs: object = None
         self._slices: Iterator[Arrangement | None] = iter(())
         self.is_planning = False
         self._is_outdated = False
         """Whether the target is still that for other nodes."""
-        self._shunned: AbstractSet[int] = frozenset()
-        self._open: set[int] = set()
-        self._beats = 0
+        self._excluded: AbstractSet[int] = frozenset()
+        self._pending: set[int] = set()
+        self._ticks = 0
 
     def wanted(self, shard: int) -> int:
         """How many copies a shard should have."""
         return len(self.layout.shards[shard]) if self.layout else self._settings.replicas
 
-    def touched(self, shards: Iterable[int]) -> None:
+    def mark_changed(self, shards: Iterable[int]) -> None:
         """Note that `shards` have changed, so that `steps` checks them."""
-        self._open.update(shards)
+        self._pending.update(shards)
 
-    def start_over(self) -> None:
+    def reset_target(self) -> None:
         """Forget the target, so that the next one is computed from where the copies are."""
-        self._basis, self._plain = None, []
+        self._inputs, self._base_target = None, []
 
-    def aim(self, world: World, *, at_once: bool = False) -> None:
+    def update_target(self, view: ClusterView, *, at_once: bool = False) -> None:
         """Compute the target anew if its inputs have changed, or go on with that. `at_once`: until there is one."""
-        holders = sorted(world.holders, key=lambda member: natural_order(member.name))
-        basis = ([(one.boot, one.zone, one.weight) for one in holders], self.layout, world.parted)
-        if basis != self._basis:
-            self._basis = basis
-            self._slices = self._placed(world, holders)
+        eligible = sorted(view.eligible, key=lambda member: natural_order(member.name))
+        inputs = ([(one.boot, one.zone, one.weight) for one in eligible], self.layout, view.separated)
+        if inputs != self._inputs:
+            self._inputs = inputs
+            self._slices = self._start_planning(view, eligible)
             self.is_planning = self._is_outdated = True
-        plan, is_sliced = None, is_large(len(holders), len(world.map.shards))
+        plan, is_sliced = None, is_large(len(eligible), len(view.map.shards))
         for plan in self._slices:
             if is_sliced and not (plan is None and at_once and self._is_outdated):
                 break
         if plan is not None:
-            self._plain, self.is_planning, self._is_outdated = plan.sets, not plan.is_final, False
-            if world.parted:
-                _part(self._plain, world.map, holders, world.parted)
-        elif world.shunned == self._shunned:
+            self._base_target, self.is_planning, self._is_outdated = plan.sets, not plan.is_final, False
+            if view.separated:
+                _separate_pairs(self._base_target, view.map, eligible, view.separated)
+        elif view.excluded == self._excluded:
             return
-        self._shunned = set(world.shunned)
-        self.target = [self._led(holding) for holding in self._plain] if self._shunned else self._plain
-        self._open.update(range(len(world.map.shards)))
+        self._excluded = set(view.excluded)
+        self.target = (
+            [self._excluded_last(replicas) for replicas in self._base_target] if self._excluded else self._base_target
+        )
+        self._pending.update(range(len(view.map.shards)))
 
-    def _placed(self, world: World, holders: Sequence[Member]) -> Iterator[Arrangement | None]:
+    def _start_planning(self, view: ClusterView, eligible: Sequence[Member]) -> Iterator[Arrangement | None]:
         if self.layout:
-            boots = {member.name: member.boot for member in holders}
+            boots = {member.name: member.boot for member in eligible}
             sets = [tuple(boots[name] for name in names if name in boots) for names in self.layout.shards]
             return iter([Arrangement(sets, Bound())])
-        current = self._headed(world.map, frozenset(member.boot for member in holders))
-        return in_slices(candidates(holders), current, self._settings.replicas, self._settings.scatter_width)
+        current = self._expected_replicas(view.map, frozenset(member.boot for member in eligible))
+        return rearrange_in_slices(candidates(eligible), current, self._settings.replicas, self._settings.scatter_width)
 
-    def _headed(self, map: ShardMap, boots: frozenset[int]) -> list[tuple[int, ...]]:
+    def _expected_replicas(self, map: ShardMap, boots: frozenset[int]) -> list[tuple[int, ...]]:
         """Where the copies are, or are about to be. Fills in progress count as done, moves not begun as cancelled."""
-        headed = []
+        expected = []
         for number, shard in enumerate(map.shards):
             there = shard.replicas
             if shard.learners:
                 there = (*shard.replicas, *shard.learners)
-                if self._plain:
-                    aimed = [boot for boot in self._plain[number] if boot in there and boot in boots]
+                if self._base_target:
+                    aimed = [boot for boot in self._base_target[number] if boot in there and boot in boots]
                     rest = [boot for boot in there if boot in boots and boot not in aimed]
                     there = tuple(aimed + rest[: max(0, self._settings.replicas - len(aimed))])
-            headed.append(there)
-        return headed
+            expected.append(there)
+        return expected
 
-    def _led(self, holding: tuple[int, ...]) -> tuple[int, ...]:
+    def _excluded_last(self, replicas: tuple[int, ...]) -> tuple[int, ...]:
         """The same set, if possible with a primary that is not shunned."""
-        return tuple(sorted(holding, key=self._shunned.__contains__)) if self._shunned else holding
+        return tuple(sorted(replicas, key=self._excluded.__contains__)) if self._excluded else replicas
 
-    def steps(self, world: World) -> Changes:
+    def next_changes(self, view: ClusterView) -> Changes:
         """The shards to change now. Called once per heartbeat, after `aim`."""
-        map = world.map
+        map = view.map
         changes = Changes({}, Counter(), defaultdict(list), set())
         if self._is_outdated:
             return changes
-        self._beats += 1
-        leisure = self._beats % LEISURE_BEATS == 0
-        up = {boot for boot, member in world.members.items() if member.state == UP}
-        limit = max(MOVES_AT_LEAST, len(map.shards) // MOVES_PART)
-        shards, active = map.shards, world.active
-        under_way = sum(
+        self._ticks += 1
+        may_rebalance = self._ticks % REBALANCE_TICKS == 0
+        up = {boot for boot, member in view.members.items() if member.state == UP}
+        limit = max(MIN_CONCURRENT_MOVES, len(map.shards) // CONCURRENT_MOVES_DIVISOR)
+        shards, active = map.shards, view.active
+        in_progress = sum(
             1
-            for n in self._open
+            for n in self._pending
             if (shards[n].learners or active[n] != shards[n].epoch)
             and not shards[n].withheld
             and up.issuperset(shards[n].replicas)  # else it is stuck, nobody knows for how long
         )
-        for number in sorted(self._open):
+        for number in sorted(self._pending):
             shard, target = shards[number], self.target[number]
             if shard.withheld or not self.wanted(number):
-                if (entry := self._veiled(number, world)) is not None:
+                if (entry := self._toggle_withheld(number, view)) is not None:
                     changes.shards[number] = entry
                 elif shard.withheld:
-                    self._open.discard(number)
+                    self._pending.discard(number)
                 continue
-            whole = len(shard.replicas) >= self.wanted(number)
-            if (whole and not leisure) or active[number] != shard.epoch or not up.issuperset(shard.replicas):
+            is_complete = len(shard.replicas) >= self.wanted(number)
+            if (
+                (is_complete and not may_rebalance)
+                or active[number] != shard.epoch
+                or not up.issuperset(shard.replicas)
+            ):
                 continue
-            filled = world.filled.get(number, frozenset())
-            step = next_step(shard, target, self.wanted(number), filled, world.guests)
+            backfilled = view.backfilled.get(number, frozenset())
+            step = next_step(shard, target, self.wanted(number), backfilled, view.special)
             if step is None:
-                if not shard.learners and world.guests.staying.isdisjoint(shard.replicas):
-                    self._open.discard(number)
+                if not shard.learners and view.special.on_probation.isdisjoint(shard.replicas):
+                    self._pending.discard(number)
                 continue
-            if not _is_safe(step, shard, world.fresh):
+            if not _is_safe(step, shard, view.fresh):
                 continue
-            if step.kind in (Kind.MOVE, Kind.HANDOVER):
-                if under_way >= limit:
+            if step.kind in (MoveKind.MOVE, MoveKind.HANDOVER):
+                if in_progress >= limit:
                     continue
-                under_way += 1
+                in_progress += 1
             changes.kinds[step.kind] += 1
-            if whole:
+            if is_complete:
                 changes.graceful.add(number)
             for boot in step.replicas:
                 if boot in shard.learners:
                     changes.promoted[boot].append(number)
             changes.shards[number] = next_entry(
-                shard, map.version + 1, world.members, active[number], step.replicas, step.learners
+                shard, map.version + 1, view.members, active[number], step.replicas, step.learners
             )
         return changes
 
-    def _veiled(self, number: int, world: World) -> Shard | None:
+    def _toggle_withheld(self, number: int, view: ClusterView) -> Shard | None:
         """The next entry of a shard that is to be withheld, or no longer; else None. Its last holders keep the data
         until it is served again."""
-        shard, version = world.map.shards[number], world.map.version + 1
+        shard, version = view.map.shards[number], view.map.version + 1
         wanted = self.wanted(number)
         if shard.withheld == (not wanted):
             return None
         keep = shard.replicas
         if wanted:
             # Keep all holders. Those not wanted leave once others have replaced them.
-            candidates = [boot for boot in (*self.target[number], *keep) if boot in keep and boot in world.fresh]
+            candidates = [boot for boot in (*self.target[number], *keep) if boot in keep and boot in view.fresh]
             keep = tuple(dict.fromkeys((*candidates[:1], *keep)))
-        return next_entry(shard, version, world.members, world.active[number], keep, withheld=not wanted)
+        return next_entry(shard, version, view.members, view.active[number], keep, withheld=not wanted)
 
 
-def _is_safe(step: Step, shard: Shard, fresh: AbstractSet[int]) -> bool:
+def _is_safe(step: MoveStep, shard: Shard, fresh: AbstractSet[int]) -> bool:
     """Whether no member is replaced by suspects, and no suspect becomes primary (SAFETY 31)."""
     if step.replicas[0] != shard.primary and step.replicas[0] not in fresh:
         return False
@@ -222,31 +228,35 @@ def candidates(members: Iterable[Member]) -> list[Candidate]:
     return [Candidate(member.name, member.boot, member.zone, member.weight, member.host) for member in members]
 
 
-def _part(
-    target: list[tuple[int, ...]], map: ShardMap, holders: Sequence[Member], parted: AbstractSet[tuple[int, int]]
+def _separate_pairs(
+    target: list[tuple[int, ...]], map: ShardMap, eligible: Sequence[Member], separated: AbstractSet[tuple[int, int]]
 ) -> None:
     """Of each pair that cannot work together, replace one by the node with the fewest copies, if possible on a free
     host and in a free zone."""
-    zones = {member.boot: member.zone for member in holders}
-    hosts = {member.boot: member.host for member in holders}
-    copies = Counter(boot for holding in target for boot in holding)
-    for number, holding in enumerate(target):
-        for one, other in sorted(parted):
-            if one not in holding or other not in holding:
+    zones = {member.boot: member.zone for member in eligible}
+    hosts = {member.boot: member.host for member in eligible}
+    copies = Counter(boot for replicas in target for boot in replicas)
+    for number, replicas in enumerate(target):
+        for one, other in sorted(separated):
+            if one not in replicas or other not in replicas:
                 continue
             # Replace the one that is not in sync, else the later one.
-            goes = max((one, other), key=lambda boot: (boot not in map.shards[number].replicas, holding.index(boot)))
-            rest = [boot for boot in holding if boot != goes]
+            replaced = max(
+                (one, other), key=lambda boot: (boot not in map.shards[number].replicas, replicas.index(boot))
+            )
+            rest = [boot for boot in replicas if boot != replaced]
             taken = {zones[boot] for boot in rest}
             used = {hosts[boot] for boot in rest} - {""}
             free = [
                 boot
                 for boot in zones
-                if boot not in holding and not any((min(boot, b), max(boot, b)) in parted for b in rest)
+                if boot not in replicas and not any((min(boot, b), max(boot, b)) in separated for b in rest)
             ]
-            stands_in = min(free, key=lambda b: (hosts[b] in used, zones[b] in taken, copies[b]), default=None)
-            copies[goes] -= 1
-            if stands_in is not None:
-                copies[stands_in] += 1
-            holding = tuple(boot for boot in (stands_in if b == goes else b for b in holding) if boot is not None)
-        target[number] = holding
+            substitute = min(free, key=lambda b: (hosts[b] in used, zones[b] in taken, copies[b]), default=None)
+            copies[replaced] -= 1
+            if substitute is not None:
+                copies[substitute] += 1
+            replicas = tuple(
+                boot for boot in (substitute if b == replaced else b for b in replicas) if boot is not None
+            )
+        target[number] = replicas

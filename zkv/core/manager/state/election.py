@@ -17,18 +17,18 @@ from collections.abc import Sequence
 from math import inf
 from typing import Final, NamedTuple
 
-from zkv.core.manager.state.pages import Damaged, Pages
-from zkv.core.mapsync.leader_discovery import MANAGERS_MOST
+from zkv.core.manager.state.pages import DamagedState, Pages
+from zkv.core.mapsync.leader_discovery import MAX_MANAGERS
 from zkv.core.protocol import wire
-from zkv.core.protocol.codegen import Flag, Number, Texts, form_of
+from zkv.core.protocol.codegen import Flag, Number, Texts, as_array
 
 HEAD: Final = "head"
-PULSES: Final = 4
-LOOKS: Final = 10
+RENEWALS_PER_TIMEOUT: Final = 4
+POLLS_PER_TIMEOUT: Final = 10
 """Swaps of the leader, and reads of a standby, within the time after which that takes over."""
-PLEA_PART: Final = 0.7
+LEADERLESS_FRACTION: Final = 0.7
 """Part of that time after which it does so if most nodes look for a leader. They have waited before they began to."""
-GRACE: Final = 3
+NEW_LEADER_GRACE: Final = 3
 """So many times as long a new leader has to be found. Else, far apart, each would be deposed before it is."""
 REREAD_MS: Final = 2000.0
 """A standby reads a state that keeps changing no more often."""
@@ -48,7 +48,7 @@ class Head(NamedTuple):
     """Whether the leader knew that no member has a newer map than the register."""
 
 
-_FORM: Final = form_of(Head)
+_FORM: Final = as_array(Head)
 
 
 class Read(NamedTuple):
@@ -64,7 +64,7 @@ class Swap(NamedTuple):
     pages: Pages
 
 
-class Answer(NamedTuple):
+class StoreReply(NamedTuple):
     """What came of a `Read` or a `Swap`."""
 
     version: int | None = None
@@ -85,9 +85,9 @@ class _Write(NamedTuple):
 def head_of(pages: Pages) -> Head:
     """Raises Damaged."""
     try:
-        return _FORM.record_of(wire.unpack(pages[HEAD])) if HEAD in pages else Head()
+        return _FORM.decode(wire.unpack(pages[HEAD])) if HEAD in pages else Head()
     except wire.UNPARSABLE as error:
-        raise Damaged(f"its head does not parse ({error!r})") from error
+        raise DamagedState(f"its head does not parse ({error!r})") from error
 
 
 class Election:
@@ -111,7 +111,7 @@ class Election:
         """Calls of `write`, and how many of them the register has."""
         self._version: int | None = None
         """None: to be read before the next swap."""
-        self._asked: Read | Swap | None = None
+        self._in_flight: Read | Swap | None = None
         self._due_ms = -inf
         self._waiting: dict[str, bytes] = {}
         self._writing: _Write | None = None
@@ -119,15 +119,15 @@ class Election:
         """When the last swap that has succeeded was first sent."""
         self._same_head_ms = self._same_leader_ms = inf
         """Since when all reads have shown this head, and this leader."""
-        self._asked_ms = self._whole_ms = -inf
+        self._requested_ms = self._whole_ms = -inf
         self._is_whole = False
         """Whether `pages` are those of `_version`."""
-        self._has_enlisted = False
+        self._has_registered = False
 
     @property
     def next_wake_ms(self) -> float:
         """When `request` has another one."""
-        return inf if self._asked is not None else self._due_ms
+        return inf if self._in_flight is not None else self._due_ms
 
     def is_confirmed(self, now_ms: float) -> bool:
         """Whether it leads, and has pulsed so lately that no standby has lost patience."""
@@ -140,34 +140,34 @@ class Election:
         if not self.trouble:
             self._due_ms = -inf
 
-    def request(self, now_ms: float, missed_ms: float = inf) -> Read | Swap | None:
+    def request(self, now_ms: float, leaderless_ms: float = inf) -> Read | Swap | None:
         """What to ask the register now. `missed_ms`: since when most nodes have looked for a leader."""
         if now_ms < self.next_wake_ms:
             return None
-        self._asked = self._as_leader(now_ms) if self.leads else self._as_standby(now_ms, missed_ms)
-        if self._asked is not None:
-            self._asked_ms = now_ms
-        return self._asked
+        self._in_flight = self._as_leader(now_ms) if self.leads else self._as_standby(now_ms, leaderless_ms)
+        if self._in_flight is not None:
+            self._requested_ms = now_ms
+        return self._in_flight
 
-    def answer(self, answer: Answer, now_ms: float) -> None:
+    def on_reply(self, reply: StoreReply, now_ms: float) -> None:
         """Take the answer to the last request. Raises Damaged."""
-        asked, self._asked = self._asked, None
-        self._version, self.trouble, self._is_whole = answer.version, answer.trouble, False
+        request, self._in_flight = self._in_flight, None
+        self._version, self.trouble, self._is_whole = reply.version, reply.trouble, False
         self._due_ms = now_ms
-        if answer.trouble:
+        if reply.trouble:
             self._seen_ms = -inf
             self._same_head_ms = self._same_leader_ms = inf  # the leader may be as helpless
-            self._due_ms = self._asked_ms + self.takeover_ms / LOOKS
-        elif isinstance(asked, Read):
-            self._see(head_of(answer.pages), now_ms)
-            if asked.whole:
-                self.pages, self._is_whole, self._whole_ms = answer.pages, True, now_ms
-        elif asked is not None and answer.version is not None:
-            self.head, self._has_enlisted = head_of(asked.pages), True
+            self._due_ms = self._requested_ms + self.takeover_ms / POLLS_PER_TIMEOUT
+        elif isinstance(request, Read):
+            self._observe(head_of(reply.pages), now_ms)
+            if request.whole:
+                self.pages, self._is_whole, self._whole_ms = reply.pages, True, now_ms
+        elif request is not None and reply.version is not None:
+            self.head, self._has_registered = head_of(request.pages), True
             if self._writing is not None:
                 self._written(self._writing)
 
-    def _see(self, head: Head, now_ms: float) -> None:
+    def _observe(self, head: Head, now_ms: float) -> None:
         former, self.head = self.head, head
         is_same = (head.leader, head.serial) == (former.leader, former.serial)
         self._same_head_ms = min(self._same_head_ms, now_ms) if is_same else now_ms
@@ -177,7 +177,7 @@ class Election:
         elif not (self.leads and is_same):
             is_unbroken = now_ms - self._seen_ms < self.takeover_ms and not self.leads
             self.is_sure = is_unbroken and head.is_sure and (self.is_sure if is_same else head.serial > former.serial)
-            self._seen_ms = self._asked_ms
+            self._seen_ms = self._requested_ms
             self._stand_by()
 
     def _stand_by(self) -> None:
@@ -187,7 +187,7 @@ class Election:
         self.leads, self._writing = True, None
         self.durable, self._confirmed_ms = write.writes, write.began_ms
         if not self._waiting:
-            self._due_ms = write.began_ms + self.takeover_ms / PULSES
+            self._due_ms = write.began_ms + self.takeover_ms / RENEWALS_PER_TIMEOUT
 
     def _as_leader(self, now_ms: float) -> Read | Swap:
         if self._version is None:
@@ -198,29 +198,32 @@ class Election:
             self._writing, self._waiting = _Write(head, self._waiting, self.writes, now_ms), {}
         return self._swap(self._writing.head, self._writing.pages)
 
-    def _as_standby(self, now_ms: float, missed_ms: float) -> Read | Swap | None:
+    def _as_standby(self, now_ms: float, leaderless_ms: float) -> Read | Swap | None:
         if self._version is None:
             is_old = head_of(self.pages).changed != self.head.changed
             return Read(whole=is_old and now_ms - self._whole_ms >= REREAD_MS)
-        if self._is_vacant(missed_ms):
+        if self._is_vacant(leaderless_ms):
             return self._as_leader(now_ms) if self._is_whole else Read(whole=True)
-        if not self._has_enlisted and self._endpoint not in self.head.managers:
+        if not self._has_registered and self._endpoint not in self.head.managers:
             return self._swap(self.head, {})
-        self._version, self._due_ms = None, self._asked_ms + self.takeover_ms / LOOKS
+        self._version, self._due_ms = None, self._requested_ms + self.takeover_ms / POLLS_PER_TIMEOUT
         return None
 
-    def _is_vacant(self, missed_ms: float) -> bool:
+    def _is_vacant(self, leaderless_ms: float) -> bool:
         """As of when the last read was sent: its answer may have waited while this process was stopped."""
         return (
             self.head.leader in (0, self._boot)
-            or self._asked_ms - self._same_head_ms >= self.takeover_ms
-            or self._asked_ms
-            >= max(missed_ms + PLEA_PART * self.takeover_ms, self._same_leader_ms + GRACE * self.takeover_ms)
+            or self._requested_ms - self._same_head_ms >= self.takeover_ms
+            or self._requested_ms
+            >= max(
+                leaderless_ms + LEADERLESS_FRACTION * self.takeover_ms,
+                self._same_leader_ms + NEW_LEADER_GRACE * self.takeover_ms,
+            )
         )
 
     def _swap(self, head: Head, pages: Pages) -> Swap:
         assert self._version is not None
         managers: Sequence[str] = self.head.managers
         if self._endpoint not in managers:
-            managers = [self._endpoint, *managers][:MANAGERS_MOST]
-        return Swap(self._version, {**pages, HEAD: wire.pack(_FORM.fields_of(head._replace(managers=managers)))})
+            managers = [self._endpoint, *managers][:MAX_MANAGERS]
+        return Swap(self._version, {**pages, HEAD: wire.pack(_FORM.encode(head._replace(managers=managers)))})

@@ -19,16 +19,16 @@ from typing import Final
 from zkv import __version__
 from zkv.core.manager.effects import Effect, Persist, Publish, Send
 from zkv.core.manager.manager import Manager
-from zkv.core.manager.state.election import Answer, Election, Read, Swap
-from zkv.core.manager.state.pages import Book
-from zkv.core.mapsync.leader_discovery import ASK_MS
+from zkv.core.manager.state.election import Election, Read, StoreReply, Swap
+from zkv.core.manager.state.pages import StatePages
+from zkv.core.mapsync.leader_discovery import POLL_MS
 from zkv.core.protocol import wire
 from zkv.core.protocol.access import Rejections, protocol_refusal
 from zkv.core.protocol.addresses import ClientRoute
 from zkv.core.protocol.messages import Leader, Version, encode
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, ShardMap
-from zkv.core.transport.token_bucket import Rations
+from zkv.core.transport.token_bucket import TokenBuckets
 
 TAKEOVER_FACTOR: Final = 1.25
 """A silent leader is replaced after this many times `dead_ms`."""
@@ -37,26 +37,26 @@ ANNOUNCE_MS: Final = 1000.0
 _PULL: Final = bytes((wire.LEADER_PULL,))
 
 
-class Office:
+class Leadership:
     """`appoint(book, now_ms)` makes the manager of a term. `settings` hold until the register has some."""
 
     def __init__(
-        self, boot: int, endpoint: str, settings: ClusterSettings, appoint: Callable[[Book, float], Manager]
+        self, boot: int, endpoint: str, settings: ClusterSettings, make_manager: Callable[[StatePages, float], Manager]
     ) -> None:
         self._boot = boot
-        self._appoint = appoint
+        self._make_manager = make_manager
         self._settings = settings
         self.election = Election(boot, endpoint, TAKEOVER_FACTOR * settings.dead_ms)
         self.manager: Manager | None = None
         self.rejections = Rejections()
-        self._book = Book({})
+        self._pages = StatePages({})
         self._map = ShardMap.empty()
         """The newest that is known to be durable."""
         self._held: deque[tuple[int, ShardMap, list[Effect]]] = deque()
         """(writes that have to be durable first, the map then, effects)"""
-        self._pleas: dict[int, tuple[float, float]] = {}
+        self._leader_requests: dict[int, tuple[float, float]] = {}
         """Member -> since when it has looked for a leader, and when it asked last."""
-        self._maps = Rations(burst=3, every_ms=500.0)
+        self._map_limiter = TokenBuckets(burst=3, every_ms=500.0)
         self._announce_ms = -inf
         self.next_wake_ms = -inf
 
@@ -72,13 +72,13 @@ class Office:
         probes: Sequence[tuple[int, bool]] = (),
         wall_ms: int = 0,
         layout: str | None = None,
-        answer: Answer | None = None,
+        reply: StoreReply | None = None,
     ) -> tuple[list[Effect], Read | Swap | None]:
         """As `Manager.step`. Returns effects that may be carried out at once, and a request for the register, whose
         `answer` a later step gets. Raises Damaged."""
         election = self.election
-        if answer is not None:
-            self._learn(answer, now_ms)
+        if reply is not None:
+            self._on_store_reply(reply, now_ms)
         if self.manager is not None and layout is not None:
             self.manager.placement.offer(layout)
         manager = self.manager if election.is_confirmed(now_ms) else None
@@ -87,34 +87,36 @@ class Office:
             frames = [one for one in frames if one[1][3:4] == _PULL]
             self._hold(manager, manager.step(ours, now_ms, probes, wall_ms))
         effects = self._release()
-        effects += self._direct(frames, now_ms, leads=manager is not None)
+        effects += self._reply_directly(frames, now_ms, leads=manager is not None)
         if manager is not None and now_ms >= self._announce_ms:
             self._announce_ms = now_ms + ANNOUNCE_MS
-            effects.append(Publish(self._word(0, leads=True)))
-        request = election.request(now_ms, self._missed_ms(now_ms)) if now_ms >= election.next_wake_ms else None
+            effects.append(Publish(self._leader_frame(0, leads=True)))
+        request = (
+            election.request(now_ms, self._leaderless_since_ms(now_ms)) if now_ms >= election.next_wake_ms else None
+        )
         self.next_wake_ms = min(election.next_wake_ms, manager.next_wake_ms if manager else now_ms + ANNOUNCE_MS)
         return effects, request
 
-    def _learn(self, answer: Answer, now_ms: float) -> None:
+    def _on_store_reply(self, reply: StoreReply, now_ms: float) -> None:
         election, known = self.election, self.election.pages
-        election.answer(answer, now_ms)
+        election.on_reply(reply, now_ms)
         if election.pages is not known:
-            self._book = Book(election.pages)
-            if (stored := self._book.stored) is not None:
+            self._pages = StatePages(election.pages)
+            if (stored := self._pages.stored) is not None:
                 self._map, self._settings = stored.map, stored.settings
                 election.takeover_ms = TAKEOVER_FACTOR * stored.settings.dead_ms
         if not election.leads:
             self.manager = None
             self._held.clear()
         elif self.manager is None:
-            self.manager = self._appoint(self._book, now_ms)
+            self.manager = self._make_manager(self._pages, now_ms)
             self.manager.rejections = self.rejections
             self.manager.recovery.is_sure = election.is_sure
-            self._pleas.clear()
+            self._leader_requests.clear()
 
     def _hold(self, manager: Manager, effects: list[Effect]) -> None:
-        self.election.is_sure = bool(manager.map.version) and (manager.recovery.over or manager.recovery.is_sure)
-        if pages := self._book.write(effects):
+        self.election.is_sure = bool(manager.map.version) and (manager.recovery.is_done or manager.recovery.is_sure)
+        if pages := self._pages.write(effects):
             self.election.write(pages)
         if effects:
             self._held.append((self.election.writes, manager.map, effects))
@@ -126,9 +128,9 @@ class Office:
             free += [effect for effect in effects if not isinstance(effect, Persist)]
         return free
 
-    def _direct(self, frames: Sequence[tuple[bytes, bytes]], now_ms: float, *, leads: bool) -> list[Effect]:
+    def _reply_directly(self, frames: Sequence[tuple[bytes, bytes]], now_ms: float, *, leads: bool) -> list[Effect]:
         """Answer frames that are not for a `Manager`, once for each connection."""
-        answers: dict[tuple[bytes, int], bytes] = {}
+        replies: dict[tuple[bytes, int], bytes] = {}
         map = self._map
         for route, frame in frames:
             try:
@@ -136,35 +138,40 @@ class Office:
             except wire.Malformed:
                 self.rejections.add(route, frame, now_ms)
                 if route and (refusal := protocol_refusal(frame)):
-                    answers[route, wire.REFUSED] = refusal
+                    replies[route, wire.REFUSED] = refusal
                 continue
             if not route:
                 continue
             if header.kind == wire.VERSION_PULL and not isinstance(route, ClientRoute):
-                answers[route, wire.VERSION] = encode(Version(__version__), map.cluster, self._boot, header.sender, 0)
+                replies[route, wire.VERSION] = encode(Version(__version__), map.cluster, self._boot, header.sender, 0)
                 continue
-            answers[route, wire.LEADER] = self._word(header.sender, leads=leads)
+            replies[route, wire.LEADER] = self._leader_frame(header.sender, leads=leads)
             if header.sender in map.members and not isinstance(route, ClientRoute):
                 if not leads:
-                    self._hear_plea(header.sender, now_ms)
-            elif header.kind == wire.HELLO and self.election.trouble and map.version and self._maps.take(route, now_ms):
+                    self._record_leader_request(header.sender, now_ms)
+            elif (
+                header.kind == wire.HELLO
+                and self.election.trouble
+                and map.version
+                and self._map_limiter.take(route, now_ms)
+            ):
                 start = wire.encode_header(wire.MAP, map.cluster, self._boot, header.sender, map.version)
-                answers[route, wire.MAP] = start + wire.pack(map.to_wire())
-        return [Send(route, frame) for (route, _), frame in answers.items()]
+                replies[route, wire.MAP] = start + wire.pack(map.to_wire())
+        return [Send(route, frame) for (route, _), frame in replies.items()]
 
-    def _word(self, target: int, *, leads: bool) -> bytes:
-        word = Leader(leads, self.election.head.managers, self.election.trouble[: wire.REASON_CHARS])
-        return encode(word, self._map.cluster, self._boot, target, 0)
+    def _leader_frame(self, target: int, *, leads: bool) -> bytes:
+        message = Leader(leads, self.election.head.managers, self.election.trouble[: wire.REASON_CHARS])
+        return encode(message, self._map.cluster, self._boot, target, 0)
 
-    def _hear_plea(self, boot: int, now_ms: float) -> None:
-        self._pleas[boot] = self._pleas.get(boot, (now_ms,))[0], now_ms
+    def _record_leader_request(self, boot: int, now_ms: float) -> None:
+        self._leader_requests[boot] = self._leader_requests.get(boot, (now_ms,))[0], now_ms
 
-    def _missed_ms(self, now_ms: float) -> float:
+    def _leaderless_since_ms(self, now_ms: float) -> float:
         """Since when more than half of the members that are up have looked for a leader without a break."""
-        if not self._pleas:
+        if not self._leader_requests:
             return inf
-        lately_ms = now_ms - 3 * max(ASK_MS, self._settings.heartbeat_ms)
-        self._pleas = {boot: plea for boot, plea in self._pleas.items() if plea[1] > lately_ms}
+        lately_ms = now_ms - 3 * max(POLL_MS, self._settings.heartbeat_ms)
+        self._leader_requests = {boot: times for boot, times in self._leader_requests.items() if times[1] > lately_ms}
         up = [boot for boot, member in self._map.members.items() if member.state == UP] or self._map.living
-        since_ms = sorted(self._pleas[boot][0] for boot in up if boot in self._pleas)
+        since_ms = sorted(self._leader_requests[boot][0] for boot in up if boot in self._leader_requests)
         return since_ms[len(up) // 2] if len(since_ms) > len(up) // 2 else inf

@@ -17,32 +17,32 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from zkv.core.manager.event_log import listed
+from zkv.core.manager.event_log import join_names
 from zkv.core.shardmap import DEAD, DOWN, UP, Member, ShardMap
 
-DESERTED_MS = 10_000.0
+NO_MEMBERS_WAIT_MS = 10_000.0
 """If no member of the stored map is up, the map may be old: others may have replaced them, or one may have come back.
 The manager waits this long to hear from anybody."""
 
-BACK_MS = 5000.0
+RESTART_WAIT_MS = 5000.0
 """For so long, members that are dead and have their data on disk may be about to start again."""
 
-SPOKE_MS = 1000.0
+NEWER_MAP_SILENCE_MS = 1000.0
 """A newer map is awaited for this long after its owner was last heard,"""
-NEWER_MS = 10_000.0
+NEWER_MAP_WAIT_MS = 10_000.0
 """and for this long after the first claim, whoever makes more: a forger must not stop the manager for good."""
 
 
-class Recovery:
+class MapRecovery:
     """The members heard since the manager started. `adopted`: whether the map came from members."""
 
     def __init__(self, map: ShardMap, *, adopted: bool) -> None:
         self.adopted = adopted
-        self.over = not map.version
+        self.is_done = not map.version
         """Whether the manager may change the map. If there is none yet it may at once."""
         self.is_sure = False
         """Whether the stored map is known to be the newest (`election`). Then one member is enough."""
-        self.certain = True
+        self.heard_all = True
         """Whether every member that may know a later change was heard."""
         self._members = frozenset(map.members)
         self._expected = [boot for boot, member in map.members.items() if member.state == UP]
@@ -50,41 +50,43 @@ class Recovery:
         self._ahead_ms: dict[int, float] = {}
         """Process that has a newer map than ours -> when it last showed that."""
         self._awaits_until_ms = float("inf")
-        self._answered: set[int] = set()
+        self._replied: set[int] = set()
         """Processes whose map has come, and could not take the place of ours."""
         self._stuck = False
         self._awake_ms = 0.0
         """When `judge` was last called."""
 
-    def ahead(self, boot: int, awake_ms: float) -> None:
+    def record_newer_map(self, boot: int, awake_ms: float) -> None:
         """Note that `boot` has a newer map, for which it is asked."""
-        if self.over or boot in self._answered or awake_ms >= self._awaits_until_ms:
+        if self.is_done or boot in self._replied or awake_ms >= self._awaits_until_ms:
             return
-        self._awaits_until_ms = min(self._awaits_until_ms, awake_ms + NEWER_MS)
+        self._awaits_until_ms = min(self._awaits_until_ms, awake_ms + NEWER_MAP_WAIT_MS)
         self._ahead_ms[boot] = awake_ms
 
-    def answered(self, boot: int) -> None:
+    def record_map_reply(self, boot: int) -> None:
         """Note that the map of `boot` has come."""
         self._ahead_ms.pop(boot, None)
-        self._answered.add(boot)
+        self._replied.add(boot)
 
-    def heard(self, boot: int) -> None:
+    def record_known_map(self, boot: int) -> None:
         """Note that member `boot` works by a map that we know."""
-        if not self.over and boot in self._members:
+        if not self.is_done and boot in self._members:
             self._heard.add(boot)
 
-    def judge(self, members: Mapping[int, Member], awake_ms: float) -> bool:
+    def try_finish(self, members: Mapping[int, Member], awake_ms: float) -> bool:
         """Whether the recovery is over now. `members`: those of the roster; `awake_ms`: how long the manager has
         listened."""
         self._awake_ms = awake_ms
         missing = self._missing(members)
         self._stuck = False
-        if awake_ms < self._awaits_until_ms and any(awake_ms - ms < SPOKE_MS for ms in self._ahead_ms.values()):
+        if awake_ms < self._awaits_until_ms and any(
+            awake_ms - ms < NEWER_MAP_SILENCE_MS for ms in self._ahead_ms.values()
+        ):
             return False
-        if not self._heard and not missing and awake_ms < DESERTED_MS:
+        if not self._heard and not missing and awake_ms < NO_MEMBERS_WAIT_MS:
             return False
         if missing:
-            given_up = (DOWN, DEAD) if self._has_gone_on(members) else (DOWN,)
+            given_up = (DOWN, DEAD) if self._cluster_survived(members) else (DOWN,)
             if any(members[boot].state not in given_up for boot in missing):
                 return False
             heard = len(self._heard.intersection(self._expected))
@@ -92,11 +94,11 @@ class Recovery:
             self._stuck = not heard if self.is_sure else 2 * heard < heard + len(missing) + self.adopted
             if self._stuck:
                 return False
-        self.certain = not missing
-        self.over = True
+        self.heard_all = not missing
+        self.is_done = True
         return True
 
-    def _has_gone_on(self, members: Mapping[int, Member]) -> bool:
+    def _cluster_survived(self, members: Mapping[int, Member]) -> bool:
         """Whether most members have outlived the former manager, or one if our map is sure. Then this was no full stop,
         and a dead member's disk is awaited no more than a silent member."""
         living = sum(boot in self._heard and boot in members and members[boot].state == UP for boot in self._expected)
@@ -104,7 +106,7 @@ class Recovery:
 
     def _missing(self, members: Mapping[int, Member]) -> list[int]:
         """Members that were not heard, and may be: of the dead those that may come back with the map on their disks."""
-        returning = self._awake_ms < BACK_MS
+        returning = self._awake_ms < RESTART_WAIT_MS
         return [
             boot
             for boot in self._expected
@@ -116,14 +118,14 @@ class Recovery:
     @property
     def is_stuck(self) -> bool:
         """Whether silent members have to come back or be declared dead."""
-        return self._stuck and not self.over
+        return self._stuck and not self.is_done
 
-    def story(self, members: Mapping[int, Member]) -> str | None:
+    def describe_wait(self, members: Mapping[int, Member]) -> str | None:
         """Text for operators: what the manager waits for, and what they can do. None if it does not wait."""
-        if self.over:
+        if self.is_done:
             return None
         missing = self._missing(members)
-        silent = listed([members[boot].name for boot in missing])
+        silent = join_names([members[boot].name for boot in missing])
         heard = f"{len(self._heard.intersection(self._expected))} of {len(self._expected)} members have been heard"
         if not missing:
             return "all members that the manager knows are dead: it listens whether others have a newer map than it has"
@@ -135,4 +137,4 @@ class Recovery:
         )
 
 
-__all__ = ["Recovery"]
+__all__ = ["MapRecovery"]

@@ -18,8 +18,8 @@ from typing import Any, Final, NamedTuple
 
 from zkv.core import features
 from zkv.core.manager.cluster_clock import Anchor
-from zkv.core.manager.effects import Effect, Event, Persist, Stored, applied
-from zkv.core.manager.event_log import KEPT
+from zkv.core.manager.effects import Effect, Event, Persist, StoredState, apply_persist
+from zkv.core.manager.event_log import EVENTS_KEPT
 from zkv.core.manager.shards.reconfigure import subset_violation
 from zkv.core.protocol import wire
 from zkv.core.settings import ClusterSettings
@@ -34,11 +34,11 @@ FORMAT_WITHOUT_FEATURES: Final = 7
 """Written until a feature is enabled, so that a manager of zkv 0.1 can take over during an upgrade, but not later."""
 PAGE_SHARDS: Final = 1024
 PAGE_EVENTS: Final = 200
-RING_PAGES: Final = KEPT // PAGE_EVENTS + 1
+RING_PAGES: Final = EVENTS_KEPT // PAGE_EVENTS + 1
 """With these the largest state has fewer than 128 pages, which is what etcd takes in one transaction."""
 
 
-class Damaged(UsageError):
+class DamagedState(UsageError):
     """This is not the state of a manager. The members of the cluster still know what it held."""
 
 
@@ -59,7 +59,7 @@ def identity_of(pages: Pages) -> Identity | None:
         return None
 
 
-class Book:
+class StatePages:
     """The state, and which pages its changes make. Raises Damaged; UsageError for a newer format."""
 
     def __init__(self, pages: Pages) -> None:
@@ -68,7 +68,7 @@ class Book:
         except UsageError:
             raise
         except _UNPARSABLE as error:
-            raise Damaged(f"its pages do not parse ({error!r})") from error
+            raise DamagedState(f"its pages do not parse ({error!r})") from error
         self._events = list(self.stored.events[-PAGE_EVENTS:]) if self.stored else []
         """The newest, as far as their page may be written again."""
 
@@ -83,8 +83,8 @@ class Book:
         events = []
         for effect in effects:
             if isinstance(effect, Persist):
-                self.stored = _checked(self.stored, effect)
-                pages |= _changed(self.stored, effect)
+                self.stored = _apply_checked(self.stored, effect)
+                pages |= _changed_pages(self.stored, effect)
             elif isinstance(effect, Event):
                 events.append(effect)
         if events:
@@ -95,10 +95,10 @@ class Book:
         return {name: zlib.compress(wire.pack(body), 1) for name, body in pages.items()}
 
 
-def _checked(before: Stored | None, persist: Persist) -> Stored:
+def _apply_checked(before: StoredState | None, persist: Persist) -> StoredState:
     refusal = "the manager's state does not take this change"
     try:
-        after = applied(before, persist)
+        after = apply_persist(before, persist)
     except ValueError as error:
         raise ZkvError(f"{refusal}: {error}") from error
     if persist.delta and before and before.map.shards:
@@ -108,7 +108,7 @@ def _checked(before: Stored | None, persist: Persist) -> Stored:
     return after
 
 
-def _changed(stored: Stored, persist: Persist) -> dict[str, Any]:
+def _changed_pages(stored: StoredState, persist: Persist) -> dict[str, Any]:
     map, delta = stored.map, persist.delta or Delta(0, 0, 0, {})
     pages: dict[str, Any] = {
         "cluster": {
@@ -116,11 +116,11 @@ def _changed(stored: Stored, persist: Persist) -> dict[str, Any]:
             "id": stored.cluster,
             "settings": stored.settings.to_wire(),
             "version": map.version,
-            "line": list(map.line),
+            "line": list(map.timelines),
             "layout": stored.layout,
             "resets": stored.resets,
             "factors": dict(stored.factors),
-            "filled": [[number, sorted(boots)] for number, boots in stored.filled.items()],
+            "filled": [[number, sorted(boots)] for number, boots in stored.backfilled.items()],
             "features": sorted(stored.features),
             "anchor": stored.anchor,
         }
@@ -134,7 +134,7 @@ def _changed(stored: Stored, persist: Persist) -> dict[str, Any]:
     return pages
 
 
-def _read(pages: Pages) -> Stored:
+def _read(pages: Pages) -> StoredState:
     def body(name: str) -> Any:
         return wire.unpack(zlib.decompress(pages[name]))
 
@@ -152,13 +152,13 @@ def _read(pages: Pages) -> Stored:
     shards = [one for first in firsts for one in ShardMap.from_wire(body(f"shards/{first // PAGE_SHARDS}")).shards]
     members = ShardMap.from_wire(body("members")).members
     events = [Event(*row) for name in pages if name.startswith("events/") for row in body(name)]
-    return Stored(
+    return StoredState(
         about["id"],
         settings,
         ShardMap(about["id"], about["version"], members, tuple(shards), tuple(about["line"])),
         about["layout"],
         about["resets"],
-        tuple(sorted(events, key=lambda event: event.number)[-KEPT:]),
+        tuple(sorted(events, key=lambda event: event.number)[-EVENTS_KEPT:]),
         {number: frozenset(boots) for number, boots in about["filled"]},
         about["factors"],
         enabled,

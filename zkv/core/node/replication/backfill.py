@@ -29,20 +29,20 @@ from collections.abc import Set as AbstractSet
 from itertools import islice
 from typing import Any, Final
 
-from zkv.core.node.replication.backfill_reuse import abridged
+from zkv.core.node.replication.backfill_reuse import replace_with_digests
 from zkv.core.node.replication.groups import Group
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.serving.watch_history import Event
-from zkv.core.node.state import Local
-from zkv.core.node.storage.entries import StoredEntry, away_bytes, columns_of, size_of_stored
+from zkv.core.node.state import NodeState
+from zkv.core.node.storage.entries import StoredEntry, columns_of, size_of_stored, spilled_length
 from zkv.core.node.storage.sizes import size_of
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import (
+    BackfillPart,
+    BatchRecord,
     Filled,
-    FillPart,
     HistoryPart,
     Offer,
-    Remembered,
     Session,
     SessionsPart,
     packed_parts,
@@ -52,13 +52,13 @@ CHUNK_BYTES: Final = 64 * 1024
 """Keys and values of a chunk, unless one entry alone is longer."""
 CHUNK_ENTRIES: Final = 512
 """Entries of a chunk, or remembered operations examined for one."""
-BUSY_CHUNK_PART: Final = 4
+BUSY_CHUNK_DIVISOR: Final = 4
 """While clients keep the node busy, chunks are this many times smaller: clients wait while one is made or applied."""
 WINDOW_CHUNKS: Final = 4
 """Chunks to one learner that may be unacknowledged, besides those that a long round trip needs."""
 ENTRY_BYTES: Final = 16
 """What an entry costs beside its key and value."""
-FLOOR_PART: Final = 32
+MIN_RATE_DIVISOR: Final = 32
 """However busy the nodes are, fills get at least `fill_bytes_per_s / FLOOR_PART`, so that every copy is completed."""
 DELAY_MS: Final = 4.0
 """A chunk is late if its acknowledgement takes longer than this and a round trip."""
@@ -73,24 +73,24 @@ REPORT_MS: Final = 200.0
 """Interval at which reports are repeated until the manager has acknowledged them."""
 
 
-class Fill:
+class Backfill:
     """One learner of one group, on its way to being in sync."""
 
     __slots__ = (
         "all_sent",
-        "chosen",
         "group",
+        "history_batches",
+        "in_flight",
         "joined",
         "keys",
         "last_seq",
         "learner",
-        "left_keys",
-        "outstanding",
-        "past",
-        "pieces",
+        "pending_keys",
+        "remaining_keys",
         "reported",
         "sealed",
         "sent",
+        "session_rows",
         "shard",
         "shards",
     )
@@ -102,47 +102,47 @@ class Fill:
         """Shards that are sent, or being sent."""
         self.shards: deque[int] = deque()
         """Shards of this round still to be sent."""
-        self.pieces: Iterator[tuple[Session, int]] = iter(())
+        self.session_rows: Iterator[tuple[Session, int]] = iter(())
         """What is still to be sent of sessions, for the shards of this round; see `_pieces`."""
-        self.past: Iterator[bytes] = iter(())
+        self.history_batches: Iterator[bytes] = iter(())
         """What is still to be sent of the history of these shards; see `_past`."""
         self.shard = -1
         """The shard being sent, with its remaining `keys`."""
         self.keys: Iterator[Any] = iter(())
-        self.chosen: list[Any] = []
+        self.pending_keys: list[Any] = []
         """Keys of the next chunk, while some of their values are being read."""
-        self.left_keys = 0
+        self.remaining_keys = 0
         """About how many entries of this round are still to be sent."""
         self.sealed = True
         """Whether the learner was asked to have all of this round on its disk before it answers (SAFETY 34)."""
         self.all_sent = False
         """Whether nothing was left to send when a chunk was last made."""
-        self.outstanding: deque[tuple[int, float]] = deque()
+        self.in_flight: deque[tuple[int, float]] = deque()
         """(sequence number, when it was sent) of chunks under way."""
         self.last_seq = 0
         """The newest batch that the learner must have: the last chunk, or the batch with the shards' activation."""
         self.joined = False
         self.reported = False
 
-    def leave(self, shards: AbstractSet[int]) -> None:
+    def remove_shards(self, shards: AbstractSet[int]) -> None:
         """Forget that these were sent. If they come back they are sent again, from the start."""
         self.sent -= shards
         self.shards = deque(shard for shard in self.shards if shard not in shards)
         if self.shard in shards:
-            self.shard, self.keys, self.chosen = -1, iter(()), []
+            self.shard, self.keys, self.pending_keys = -1, iter(()), []
         self.sealed = False  # the end may have been refused with them
 
 
-class Fills:
+class Backfills:
     """All fills of one node, as a primary."""
 
-    def __init__(self, local: Local, primary: Primary) -> None:
-        self.local = local
+    def __init__(self, state: NodeState, primary: Primary) -> None:
+        self.state = state
         self.primary = primary
-        self.running: dict[tuple[Group, int], Fill] = {}
+        self.running: dict[tuple[Group, int], Backfill] = {}
         self._budget_bytes = 0.0
-        self._paid_ms = 0.0
-        self._yielding = 1 / FLOOR_PART
+        self._refilled_ms = 0.0
+        self._busy_rate_fraction = 1 / MIN_RATE_DIVISOR
         """Part of `fill_bytes_per_s` that is used while clients keep the node busy."""
         self._unreported: dict[int, dict[int, int]] = defaultdict(dict)
         """learner -> shard -> epoch of reports that the manager has not acknowledged."""
@@ -150,40 +150,40 @@ class Fills:
         self._offers: dict[int, dict[int, set[int]]] = {}
         """shard -> learner -> digests of the values that it has (`remnants`), under the present epoch."""
 
-    def offered(self, learner: int, offer: Offer) -> None:
+    def on_offer(self, learner: int, offer: Offer) -> None:
         """Note values that need not be sent."""
-        entry = self.local.map.shards[offer.shard]
-        if entry.epoch == offer.epoch and entry.primary == self.local.boot and learner in entry.learners:
+        entry = self.state.map.shards[offer.shard]
+        if entry.epoch == offer.epoch and entry.primary == self.state.boot and learner in entry.learners:
             self._offers.setdefault(offer.shard, {})[learner] = set(offer.digests)
 
     # --- a turn ----------------------------------------------------------------------------------------------------
 
-    def tend(self) -> float:
+    def tick(self) -> float:
         """Advance every fill, after all batches of the turn were sent, and report filled learners to the manager.
         Return when this must run next."""
         due_ms = self._advance()
-        self._announce()
+        self._send_reports()
         return min(due_ms, self._reported_ms + REPORT_MS) if self._unreported else due_ms
 
     def _advance(self) -> float:
         if not self.running and not any(group.learners for group in self.primary.groups):
             return float("inf")
-        self.local.must_tend = True  # an acknowledgement makes room for the next chunk
-        self._follow_groups()
-        self._earn()
-        learners: dict[int, list[Fill]] = defaultdict(list)
-        for fill in self.running.values():
-            learners[fill.learner].append(fill)
-        for fills in learners.values():
-            self._pump(fills)
-        for fill in self.running.values():
-            self._promote(fill)
-        self.local.fill_left_keys = sum(fill.left_keys for fill in self.running.values())
+        self.state.tick_due = True  # an acknowledgement makes room for the next chunk
+        self._sync_with_groups()
+        self._refill_budget()
+        learners: dict[int, list[Backfill]] = defaultdict(list)
+        for backfill in self.running.values():
+            learners[backfill.learner].append(backfill)
+        for backfills in learners.values():
+            self._send_chunks(backfills)
+        for backfill in self.running.values():
+            self._promote(backfill)
+        self.state.fill_left_keys = sum(backfill.remaining_keys for backfill in self.running.values())
         if self._budget_bytes > 0:
             return float("inf")
-        return self.local.now_ms + 1.0 - self._budget_bytes / self._rate()
+        return self.state.now_ms + 1.0 - self._budget_bytes / self._rate()
 
-    def _follow_groups(self) -> None:
+    def _sync_with_groups(self) -> None:
         """Begin fills for new groups, forget those whose groups are gone."""
         groups = self.primary.groups
         for key in [key for key in self.running if key[0] not in groups]:
@@ -191,230 +191,243 @@ class Fills:
         for group in groups:
             for learner in group.learners:
                 if (group, learner) not in self.running:
-                    self.running[group, learner] = Fill(group, learner)
-                    self.local.fired["fills begun"] += 1
+                    self.running[group, learner] = Backfill(group, learner)
+                    self.state.counters["fills begun"] += 1
 
-    def _earn(self) -> None:
+    def _refill_budget(self) -> None:
         """Add the bandwidth since the last turn to the budget, which is negative after too much was sent."""
-        local = self.local
+        state = self.state
         rate = self._rate()
-        earned = rate * (local.now_ms - self._paid_ms)
-        self._paid_ms = local.now_ms
+        earned = rate * (state.now_ms - self._refilled_ms)
+        self._refilled_ms = state.now_ms
         self._budget_bytes = min(self._budget_bytes + earned, rate * BURST_MS)
 
     def _rate(self) -> float:
         """Bytes per millisecond that may be sent now."""
-        return self.local.settings.fill_bytes_per_s / 1000 * (self._yielding if self._is_busy else 1.0)
+        return self.state.settings.fill_bytes_per_s / 1000 * (self._busy_rate_fraction if self._is_busy else 1.0)
 
     @property
     def _is_busy(self) -> bool:
-        return self.local.now_ms < self.local.busy_until_ms
+        return self.state.now_ms < self.state.busy_until_ms
 
-    def _learn(self, delay_ms: float) -> None:
+    def _adapt_rate(self, delay_ms: float) -> None:
         """Adapt the rate for busy times to a chunk that was acknowledged after `delay_ms`."""
         if delay_ms > DELAY_MS:
-            self._yielding = max(1 / FLOOR_PART, self._yielding * BACK_OFF)
+            self._busy_rate_fraction = max(1 / MIN_RATE_DIVISOR, self._busy_rate_fraction * BACK_OFF)
         else:
-            self._yielding = min(1.0, self._yielding * SPEED_UP)
+            self._busy_rate_fraction = min(1.0, self._busy_rate_fraction * SPEED_UP)
 
-    def _pump(self, fills: Iterable[Fill]) -> None:
+    def _send_chunks(self, backfills: Iterable[Backfill]) -> None:
         """Send the learner of these fills as many chunks as it may get now, one fill after the other."""
-        now_ms, way_ms = self.local.now_ms, 0.0
-        for fill in fills:
-            stream = self.local.stream_to(fill.learner)
-            way_ms = stream.round_trip.least_ms
-            while fill.outstanding and fill.outstanding[0][0] <= stream.acked:
-                self._learn(now_ms - fill.outstanding.popleft()[1] - way_ms)
-        under_way = sum(len(fill.outstanding) for fill in fills)
-        window = WINDOW_CHUNKS + int(self._rate() * way_ms / CHUNK_BYTES)
-        for fill in fills:
-            while under_way < window and self._budget_bytes > 0 and (packed := self._next_chunk(fill)):
-                fill.last_seq = self.local.send_batch(fill.learner, packed, commits=False)
-                fill.outstanding.append((fill.last_seq, now_ms))
-                under_way += 1
+        now_ms, rtt_ms = self.state.now_ms, 0.0
+        for backfill in backfills:
+            stream = self.state.stream_to(backfill.learner)
+            rtt_ms = stream.round_trip.estimate_ms
+            while backfill.in_flight and backfill.in_flight[0][0] <= stream.acked:
+                self._adapt_rate(now_ms - backfill.in_flight.popleft()[1] - rtt_ms)
+        in_flight = sum(len(backfill.in_flight) for backfill in backfills)
+        window = WINDOW_CHUNKS + int(self._rate() * rtt_ms / CHUNK_BYTES)
+        for backfill in backfills:
+            while in_flight < window and self._budget_bytes > 0 and (packed := self._next_chunk(backfill)):
+                backfill.last_seq = self.state.send_batch(backfill.learner, packed, commits=False)
+                backfill.in_flight.append((backfill.last_seq, now_ms))
+                in_flight += 1
                 self._budget_bytes -= len(packed)
-                self.local.fill_bytes += len(packed)
-                self.local.fired["chunks sent"] += 1
+                self.state.fill_bytes += len(packed)
+                self.state.counters["chunks sent"] += 1
 
     # --- what is sent ----------------------------------------------------------------------------------------------
 
-    def _next_chunk(self, fill: Fill) -> bytes | None:
+    def _next_chunk(self, backfill: Backfill) -> bytes | None:
         """The next batch of a fill, or None if all of it was sent; empty: it cannot be sent yet."""
         while True:
-            if sessions := self._session_rows(fill):
+            if sessions := self._next_sessions_batch(backfill):
                 return sessions
-            if past := next(fill.past, None):
+            if past := next(backfill.history_batches, None):
                 return past
-            if fill.shard in fill.group.shards and (chunk := self._entries(fill)) is not None:
+            if backfill.shard in backfill.group.shards and (chunk := self._next_entries_batch(backfill)) is not None:
                 return chunk
-            if not self._next_shard(fill):
-                fill.left_keys, fill.all_sent = 0, True
-                return None if fill.sealed else self._seal(fill)
+            if not self._next_shard(backfill):
+                backfill.remaining_keys, backfill.all_sent = 0, True
+                return None if backfill.sealed else self._seal(backfill)
 
-    def _seal(self, fill: Fill) -> bytes:
+    def _seal(self, backfill: Backfill) -> bytes:
         """The end of a round: a chunk without entries."""
-        fill.sealed = True
-        shard = min(fill.group.shards)
-        return packed_parts([FillPart(shard, self.local.map.shards[shard].epoch, (), (), (), ())])
+        backfill.sealed = True
+        shard = min(backfill.group.shards)
+        return packed_parts([BackfillPart(shard, self.state.map.shards[shard].epoch, (), (), (), ())])
 
-    def _next_shard(self, fill: Fill) -> bool:
+    def _next_shard(self, backfill: Backfill) -> bool:
         """Go on to the next shard of the round, or begin a round with new shards. Return False if there are none."""
-        if not fill.shards:
-            fresh = sorted(fill.group.shards - fill.sent)
+        if not backfill.shards:
+            fresh = sorted(backfill.group.shards - backfill.sent)
             if not fresh:
                 return False
             # The batch with the activation, where the subscription begins, has left: activations go before fills.
-            fill.last_seq = self.local.stream_to(fill.learner).last_seq
-            fill.all_sent = fill.sealed = False
-            fill.sent.update(fresh)
-            fill.shards.extend(fresh)
-            fill.pieces = self._pieces(fill)
+            backfill.last_seq = self.state.stream_to(backfill.learner).last_seq
+            backfill.all_sent = backfill.sealed = False
+            backfill.sent.update(fresh)
+            backfill.shards.extend(fresh)
+            backfill.session_rows = self._iter_sessions(backfill)
             # With the present epochs: if a shard leaves the fill before this is sent, the learner refuses it.
-            fill.past = self._past(fresh, [self.local.map.shards[shard].epoch for shard in fresh])
-            fill.shard = -1
-            fill.left_keys = sum(len(self.local.store.tables[shard]) for shard in fresh)
+            backfill.history_batches = self._iter_history(
+                fresh, [self.state.map.shards[shard].epoch for shard in fresh]
+            )
+            backfill.shard = -1
+            backfill.remaining_keys = sum(len(self.state.store.tables[shard]) for shard in fresh)
             return True
-        fill.shard = fill.shards.popleft()
-        fill.keys = iter(list(self.local.store.tables[fill.shard]))
+        backfill.shard = backfill.shards.popleft()
+        backfill.keys = iter(list(self.state.store.tables[backfill.shard]))
         return True
 
-    def _session_rows(self, fill: Fill) -> bytes | None:
+    def _next_sessions_batch(self, backfill: Backfill) -> bytes | None:
         """Return a batch of sessions as they are now: in each row, watermark and records are of the same moment."""
         rows = []
-        looked, part = 0, BUSY_CHUNK_PART if self._is_busy else 1
-        for row, cost in fill.pieces:
+        examined, part = 0, BUSY_CHUNK_DIVISOR if self._is_busy else 1
+        for row, cost in backfill.session_rows:
             rows.append(row)
-            looked += cost
-            if looked * part >= CHUNK_ENTRIES:
+            examined += cost
+            if examined * part >= CHUNK_ENTRIES:
                 break
         if not rows:
             return None
-        shards = sorted(fill.group.shards)
-        epochs = [self.local.map.shards[shard].epoch for shard in shards]
+        shards = sorted(backfill.group.shards)
+        epochs = [self.state.map.shards[shard].epoch for shard in shards]
         return packed_parts([SessionsPart(shards, epochs, rows)])
 
-    def _pieces(self, fill: Fill) -> Iterator[tuple[Session, int]]:
+    def _iter_sessions(self, backfill: Backfill) -> Iterator[tuple[Session, int]]:
         """Yield each client's session in pieces, each as it is when taken, and how many operations were examined. One
         client may have many thousands: a piece ends with the record in which `CHUNK_ENTRIES` are reached. Records made
         meanwhile reach the learner by its subscription."""
-        for client in self.local.sessions.clients():
-            session = self.local.sessions.find(client)
+        for client in self.state.sessions.clients():
+            session = self.state.sessions.find(client)
             if session is None:
                 continue
-            records: list[Remembered] = []
-            looked = 1
+            records: list[BatchRecord] = []
+            examined = 1
             for batch in list(session.records):
                 record = session.records.get(batch)
                 if record is None:
                     continue  # below the watermark by now
-                looked += len(record)
-                part = record.of_shards(fill.group.shards)
+                examined += len(record)
+                part = record.of_shards(backfill.group.shards)
                 if part is not None:
-                    results = False if record.forgetful else part.results
-                    told = [told for told in record.told.values() if told.shard in fill.group.shards]
-                    records.append(Remembered(batch, part.indices or (), part.shards, part.versions, results, told))
-                if looked >= CHUNK_ENTRIES:
-                    yield Session(client, session.watermark, records), looked
-                    records, looked = [], 1
-            yield Session(client, session.watermark, records), looked
+                    results = False if record.results_dropped else part.results
+                    told = [told for told in record.noop_results.values() if told.shard in backfill.group.shards]
+                    records.append(BatchRecord(batch, part.indices or (), part.shards, part.versions, results, told))
+                if examined >= CHUNK_ENTRIES:
+                    yield Session(client, session.watermark, records), examined
+                    records, examined = [], 1
+            yield Session(client, session.watermark, records), examined
 
-    def _past(self, shards: list[int], epochs: list[int]) -> Iterator[bytes]:
+    def _iter_history(self, shards: list[int], epochs: list[int]) -> Iterator[bytes]:
         """Yield batches with the history of these shards from before the learner subscribed under these epochs."""
-        history = self.local.history
+        history = self.state.history
         head = shards, epochs, list(map(history.floor, shards))
-        upto = self.local.store.committed
+        upto = self.state.store.committed
         rows: list[tuple[int, Event]] = []
-        looked = size = 0
-        for some, cost in history.past(shards):
+        examined = size = 0
+        for some, cost in history.export(shards):
             rows += [(shard, event) for shard, event in some if event.version <= upto[shard]]
-            looked += cost
+            examined += cost
             size += sum(size_of(event.key) + size_of(event.value) + ENTRY_BYTES for _, event in some)
-            if looked >= CHUNK_ENTRIES or size >= CHUNK_BYTES:
+            if examined >= CHUNK_ENTRIES or size >= CHUNK_BYTES:
                 if rows:
                     yield _history_part(head, rows)
-                rows, looked, size = [], 0, 0
+                rows, examined, size = [], 0, 0
         yield _history_part(head, rows)
 
-    def _entries(self, fill: Fill) -> bytes | None:
+    def _next_entries_batch(self, backfill: Backfill) -> bytes | None:
         """The next entries of the shard that is being sent, as they are now. Empty: some values are being read."""
-        table = self.local.store.tables[fill.shard]
-        chosen = fill.chosen or self._choose(fill, table)
+        table = self.state.store.tables[backfill.shard]
+        chosen = backfill.pending_keys or self._choose_keys(backfill, table)
         found = {key: entry for key in chosen if (entry := table.get(key)) is not None}
-        entries = self.local.overflow.whole(list(found.values()))
+        entries = self.state.overflow.load_values(list(found.values()))
         if entries is None:
-            fill.chosen = chosen
+            backfill.pending_keys = chosen
             return b""
-        fill.chosen, keys = [], list(found)
+        backfill.pending_keys, keys = [], list(found)
         if not keys:
             return None
-        self.local.fill_keys += len(keys)
-        epoch = self.local.map.shards[fill.shard].epoch
+        self.state.fill_keys += len(keys)
+        epoch = self.state.map.shards[backfill.shard].epoch
         versions, values, expiries = columns_of(entries)
-        if offered := self._offers.get(fill.shard, {}).get(fill.learner):
-            values = abridged(versions, values, offered)
-        return packed_parts([FillPart(fill.shard, epoch, keys, versions, values, expiries)])
+        if offered := self._offers.get(backfill.shard, {}).get(backfill.learner):
+            values = replace_with_digests(versions, values, offered)
+        return packed_parts([BackfillPart(backfill.shard, epoch, keys, versions, values, expiries)])
 
-    def _choose(self, fill: Fill, table: dict[str | bytes, StoredEntry]) -> list[Any]:
+    def _choose_keys(self, backfill: Backfill, table: dict[str | bytes, StoredEntry]) -> list[Any]:
         """The next keys, as many as fit into a chunk."""
         keys: list[Any] = []
-        size, part = 0, BUSY_CHUNK_PART if self._is_busy else 1
-        for key in fill.keys:
-            fill.left_keys -= 1
+        size, part = 0, BUSY_CHUNK_DIVISOR if self._is_busy else 1
+        for key in backfill.keys:
+            backfill.remaining_keys -= 1
             entry = table.get(key)
             if entry is None:
                 continue
             keys.append(key)
-            size += size_of(key) + size_of_stored(entry) + away_bytes(entry)
+            size += size_of(key) + size_of_stored(entry) + spilled_length(entry)
             if size * part >= CHUNK_BYTES or len(keys) * part >= CHUNK_ENTRIES:
                 break
         return keys
 
     # --- from learner to member ------------------------------------------------------------------------------------
 
-    def _promote(self, fill: Fill) -> None:
+    def _promote(self, backfill: Backfill) -> None:
         """Let a learner join once it has every chunk, and report it once it has all that is committed (SAFETY 22)."""
-        local, group = self.local, fill.group
-        acked = local.stream_to(fill.learner).acked
-        complete = fill.all_sent and group.shards <= fill.sent and acked >= fill.last_seq
-        leased = local.leases.until_ms((fill.learner,), group.changed) > local.now_ms
-        if complete and leased and not fill.joined:
-            fill.joined = True
-            self.primary.join(group, fill.learner)
-        if fill.joined and not fill.reported and self.has_all(fill, acked) and self.is_kept(fill):
-            fill.reported = True
-            local.fired["fills reported"] += 1
-            self._report(fill)
+        state, group = self.state, backfill.group
+        acked = state.stream_to(backfill.learner).acked
+        complete = backfill.all_sent and group.shards <= backfill.sent and acked >= backfill.last_seq
+        leased = state.leases.until_ms((backfill.learner,), group.changed) > state.now_ms
+        if complete and leased and not backfill.joined:
+            backfill.joined = True
+            self.primary.join(group, backfill.learner)
+        if (
+            backfill.joined
+            and not backfill.reported
+            and self.is_caught_up(backfill, acked)
+            and self.is_durable(backfill)
+        ):
+            backfill.reported = True
+            state.counters["fills reported"] += 1
+            self._report(backfill)
 
-    def has_all(self, fill: Fill, acked: int) -> bool:
+    def is_caught_up(self, backfill: Backfill, acked: int) -> bool:
         """Whether the learner acknowledged every batch up to the commit point."""
-        return acked >= max(fill.last_seq, fill.group.mark[fill.group.receivers.index(fill.learner)])
+        return acked >= max(
+            backfill.last_seq, backfill.group.committed_seqs[backfill.group.receivers.index(backfill.learner)]
+        )
 
-    def is_kept(self, fill: Fill) -> bool:
+    def is_durable(self, backfill: Backfill) -> bool:
         """Whether the learner has all that it was filled with on its disk, if it has one (SAFETY 34)."""
-        return self.local.stream_to(fill.learner).kept >= fill.last_seq
+        return self.state.stream_to(backfill.learner).synced_seq >= backfill.last_seq
 
-    def waits_for(self, learner: int) -> bool:
+    def awaits_sync(self, learner: int) -> bool:
         """Whether only that is missing."""
-        waiting = (fill for fill in self.running.values() if fill.learner == learner and not fill.reported)
-        return any(fill.joined and not self.is_kept(fill) for fill in waiting)
+        waiting = (
+            backfill for backfill in self.running.values() if backfill.learner == learner and not backfill.reported
+        )
+        return any(backfill.joined and not self.is_durable(backfill) for backfill in waiting)
 
     # --- reports ---------------------------------------------------------------------------------------------------
 
-    def _report(self, fill: Fill) -> None:
-        shards = self.local.map.shards
-        self._unreported[fill.learner].update((shard, shards[shard].epoch) for shard in sorted(fill.group.shards))
+    def _report(self, backfill: Backfill) -> None:
+        shards = self.state.map.shards
+        self._unreported[backfill.learner].update(
+            (shard, shards[shard].epoch) for shard in sorted(backfill.group.shards)
+        )
         self._reported_ms = float("-inf")
 
-    def _announce(self) -> None:
+    def _send_reports(self) -> None:
         """Report filled learners to the manager until it answers."""
-        local = self.local
-        if self._unreported and local.now_ms - self._reported_ms >= REPORT_MS:
-            self._reported_ms = local.now_ms
+        state = self.state
+        if self._unreported and state.now_ms - self._reported_ms >= REPORT_MS:
+            self._reported_ms = state.now_ms
             for learner, reports in self._unreported.items():
                 shards = list(islice(reports, REPORT_LIMIT))
-                local.send(MANAGER, Filled(learner, shards, [reports[shard] for shard in shards]))
+                state.send(MANAGER, Filled(learner, shards, [reports[shard] for shard in shards]))
 
-    def reported(self, learner: int, shards: Iterable[int], epochs: Iterable[int]) -> None:
+    def on_report_acked(self, learner: int, shards: Iterable[int], epochs: Iterable[int]) -> None:
         """Drop acknowledged reports."""
         reports = self._unreported.get(learner, {})
         for shard, epoch in zip(shards, epochs, strict=True):
@@ -427,9 +440,9 @@ class Fills:
 
     def report_again(self) -> None:
         """Repeat all reports to a manager that has started anew."""
-        for fill in self.running.values():
-            if fill.reported:
-                self._report(fill)
+        for backfill in self.running.values():
+            if backfill.reported:
+                self._report(backfill)
 
     def abandon(self, shards: Iterable[int]) -> None:
         """Forget what was sent and reported of these shards, because their epoch has changed.
@@ -439,8 +452,8 @@ class Fills:
         gone = set(shards)
         for shard in gone:
             self._offers.pop(shard, None)
-        for fill in self.running.values():
-            fill.leave(gone)
+        for backfill in self.running.values():
+            backfill.remove_shards(gone)
         for learner, reports in list(self._unreported.items()):
             for shard in gone.intersection(reports):
                 del reports[shard]

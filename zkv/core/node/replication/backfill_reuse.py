@@ -19,12 +19,12 @@ import xxhash
 from zkv.core.node.storage.entries import StoredEntry, is_large
 from zkv.core.node.storage.sizes import size_of
 from zkv.core.protocol import wire
-from zkv.core.protocol.messages import FillPart, Offer
+from zkv.core.protocol.messages import BackfillPart, Offer
 from zkv.core.shardmap import Shard
 
-KEPT_MS: Final = 120_000.0
+RETENTION_MS: Final = 120_000.0
 """How long the values of a shard wait for this node to become its learner."""
-OFFERED_MOST: Final = 30_000
+MAX_OFFERED: Final = 30_000
 """Values of one shard: their digests fit into one frame."""
 
 
@@ -33,7 +33,7 @@ def digest(version: int, value: Any) -> int:
     return xxhash.xxh3_64_intdigest(wire.pack(value), seed=version)
 
 
-def abridged(versions: Sequence[int], values: Sequence[Any], offered: Container[int]) -> list[Any]:
+def replace_with_digests(versions: Sequence[int], values: Sequence[Any], offered: Container[int]) -> list[Any]:
     """The values of a chunk, with `[digest]` for those that the learner has. No value is a list."""
     return [
         [name] if is_large(value) and (name := digest(version, value)) in offered else value
@@ -41,7 +41,7 @@ def abridged(versions: Sequence[int], values: Sequence[Any], offered: Container[
     ]
 
 
-class Remnants:
+class ReusableValues:
     """The long values that one node had in memory when it had read its log."""
 
     def __init__(self) -> None:
@@ -53,11 +53,11 @@ class Remnants:
 
     def keep(self, shard: int, entries: Iterable[StoredEntry]) -> None:
         """Note the values of a copy that may turn out to be outdated."""
-        long = islice((entry for entry in entries if type(entry) is tuple), OFFERED_MOST)
+        long = islice((entry for entry in entries if type(entry) is tuple), MAX_OFFERED)
         if values := {digest(version, value): value for version, value, _ in long}:
             self._values[shard], self._bytes[shard] = values, sum(map(size_of, values.values()))
 
-    def follow(self, shard: int, entry: Shard, boot: int, now_ms: float) -> Offer | None:
+    def on_shard_changed(self, shard: int, entry: Shard, boot: int, now_ms: float) -> Offer | None:
         """Note a shard's new entry, which names no former start. Return what to offer its primary."""
         if shard not in self._values:
             return None
@@ -70,18 +70,18 @@ class Remnants:
             self._waiting.setdefault(shard, now_ms)
         return None
 
-    def completed(self, part: FillPart) -> FillPart:
+    def resolve_digests(self, part: BackfillPart) -> BackfillPart:
         """A chunk with values in place of digests. Raises one of `wire.UNPARSABLE`."""
         if list not in set(map(type, part.values)):
             return part
         known = self._values[part.shard]
         return part._replace(values=[known[value[0]] if type(value) is list else value for value in part.values])
 
-    def tend(self, now_ms: float, room_bytes: float) -> None:
+    def tick(self, now_ms: float, room_bytes: float) -> None:
         """Drop what has waited for too long, or has no room."""
         for shard, since_ms in list(self._waiting.items()):
             room_bytes -= self._bytes[shard]
-            if room_bytes < 0 or now_ms - since_ms >= KEPT_MS:
+            if room_bytes < 0 or now_ms - since_ms >= RETENTION_MS:
                 self._drop(shard)
 
     def _drop(self, shard: int) -> None:

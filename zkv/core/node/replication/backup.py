@@ -12,26 +12,26 @@ from collections.abc import Sequence
 
 from zkv.core.node.replication.streams import InStream
 from zkv.core.node.serving.watch_history import Event
-from zkv.core.node.state import Local
+from zkv.core.node.state import NodeState
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address
 from zkv.core.protocol.messages import (
     Ack,
     ActivePart,
     AdoptPart,
-    AnswersPart,
+    BackfillPart,
     DropPart,
     Fence,
     Fenced,
-    FillPart,
     HistoryPart,
+    NoOpResultsPart,
     Refusal,
     SessionsPart,
     Tail,
     TailPull,
     Tails,
     WritesPart,
-    plain_ack,
+    pack_plain_ack,
     read_parts,
 )
 from zkv.core.protocol.wire import Malformed
@@ -40,9 +40,9 @@ from zkv.core.protocol.wire import Malformed
 class Backup:
     """The backup's role of one node."""
 
-    def __init__(self, local: Local) -> None:
-        self.local = local
-        self._owed: dict[int, Address] = {}
+    def __init__(self, state: NodeState) -> None:
+        self.state = state
+        self._acks_due: dict[int, Address] = {}
         """sender -> route of an acknowledgement that is due at the end of this turn."""
         self.distrusted: set[int] = set()
         """Primaries that have sent an impossible commit position. They get no answers, so that the manager separates
@@ -50,62 +50,62 @@ class Backup:
 
     # --- streams ---------------------------------------------------------------------------------------------------
 
-    def batch(self, route: Address, header: wire.Header, frame: bytes) -> None:
+    def on_batch(self, route: Address, header: wire.Header, frame: bytes) -> None:
         """Handle a batch of a primary's stream."""
-        local = self.local
+        state = self.state
         if len(frame) < wire.HEADER.size + wire.STREAM.size:
             raise Malformed("a batch without its stream header")
         seq, committed = wire.STREAM.unpack_from(frame, wire.HEADER.size)
-        stream = local.incoming.get(header.sender)
+        stream = state.incoming.get(header.sender)
         if stream is None:
-            stream = local.incoming[header.sender] = InStream()
-        self._owed[header.sender] = route
+            stream = state.incoming[header.sender] = InStream()
+        self._acks_due[header.sender] = route
         if not self._in_order(stream, seq):
-            local.fired["batches out of order"] += 1
+            state.counters["batches out of order"] += 1
             return
         try:
-            self._take(stream, header, seq, frame)
+            self._apply_batch(stream, header, seq, frame)
         except wire.UNPARSABLE:
             stream.received = seq - 1  # so the batch is not acknowledged
             raise
         self.release(header, committed)
 
-    def follow(self, route: Address, sender: int, seq: int, committed: int, part: WritesPart) -> None:
+    def apply_single_write(self, route: Address, sender: int, seq: int, committed: int, part: WritesPart) -> None:
         """Handle the next batch of a stream, made under the present map: a single write that is not refused."""
-        local = self.local
-        self._owed[sender] = route
-        local.apply(part)
-        local.tails.keep(sender, seq, [part])
-        local.tails.release(sender, committed)
+        state = self.state
+        self._acks_due[sender] = route
+        state.apply(part)
+        state.tails.keep(sender, seq, [part])
+        state.tails.release(sender, committed)
 
-    def _take(self, stream: InStream, header: wire.Header, seq: int, frame: bytes) -> None:
+    def _apply_batch(self, stream: InStream, header: wire.Header, seq: int, frame: bytes) -> None:
         """Apply the parts of a stream's next batch."""
-        local = self.local
+        state = self.state
         self.forget_refusals(stream, header.map_version)
         kept: list[WritesPart] = []
         for part in read_parts(frame):
             if type(part) is WritesPart:
-                if (writes := self._writes(stream, header, seq, part)) is not None:
+                if (writes := self._apply_writes(stream, header, seq, part)) is not None:
                     kept.append(writes)
                 continue
-            local.must_tend = True
+            state.tick_due = True
             match part:
                 case AdoptPart():
                     self._adopt(stream, header, seq, part)
                 case ActivePart():
-                    self._activated(header.sender, part)
+                    self._apply_activation(header.sender, part)
                 case DropPart():
-                    self._drop(header, part)
-                case FillPart():
-                    self._fill(stream, header.sender, seq, part)
+                    self._drop_tombstones(header, part)
+                case BackfillPart():
+                    self._apply_chunk(stream, header.sender, seq, part)
                 case HistoryPart():
-                    self._inherit(stream, header.sender, seq, part)
+                    self._apply_history(stream, header.sender, seq, part)
                 case SessionsPart():
-                    self._take_sessions(stream, header.sender, seq, part)
-                case AnswersPart():
-                    self._take_answers(stream, part)
+                    self._apply_sessions(stream, header.sender, seq, part)
+                case NoOpResultsPart():
+                    self._apply_results(stream, part)
         if kept:
-            local.tails.keep(header.sender, seq, kept)
+            state.tails.keep(header.sender, seq, kept)
 
     def _in_order(self, stream: InStream, seq: int) -> bool:
         """Refuse gaps and duplicates (SAFETY 7)."""
@@ -114,7 +114,7 @@ class Backup:
     def forget_refusals(self, stream: InStream, map_version: int) -> None:
         """Drop refusals that the sender knows: it has made a batch under map `map_version` (SAFETY 6)."""
         if stream.refused:
-            shards = self.local.map.shards
+            shards = self.state.map.shards
             stream.refused = {
                 shard: refusal for shard, refusal in stream.refused.items() if shards[shard].changed > map_version
             }
@@ -122,134 +122,134 @@ class Backup:
     def release(self, header: wire.Header, committed: int) -> None:
         """Take the sender's commit point, unless the sender has a newer map: under that it may have lost shards, whose
         uncommitted entries must be stranded here first."""
-        if header.map_version <= self.local.map.version:
-            self.local.tails.release(header.sender, committed)
+        if header.map_version <= self.state.map.version:
+            self.state.tails.release(header.sender, committed)
 
-    def _writes(self, stream: InStream, header: wire.Header, seq: int, part: WritesPart) -> WritesPart | None:
+    def _apply_writes(self, stream: InStream, header: wire.Header, seq: int, part: WritesPart) -> WritesPart | None:
         """Apply the outcomes that are not refused. Return them, or None."""
-        local = self.local
-        if header.map_version != local.map.version:
-            accepted = self._unfenced(stream, header.sender, seq, part.shards, part.versions)
+        state = self.state
+        if header.map_version != state.map.version:
+            accepted = self._filter_by_epoch(stream, header.sender, seq, part.shards, part.versions)
             if not accepted:
                 return None
             if len(accepted) < len(part.shards):
                 part = part.pick(accepted)
-        local.apply(part)
+        state.apply(part)
         return part
 
-    def _take_answers(self, stream: InStream, part: AnswersPart) -> None:
+    def _apply_results(self, stream: InStream, part: NoOpResultsPart) -> None:
         """Remember answers for retries, except on shards whose entries were refused."""
         kept = [place for place, shard in enumerate(part.shards) if shard not in stream.refused]
         if kept:
-            self.local.tell(part.pick(kept))
+            self.state.record_results(part.pick(kept))
 
-    def _unfenced(
+    def _filter_by_epoch(
         self, stream: InStream, sender: int, seq: int, shards: Sequence[int], versions: Sequence[int]
     ) -> list[int]:
         """Return the positions of entries whose epoch is the present one, and refuse the others (SAFETY 3, 6)."""
         accepted = []
         for position, (shard, version) in enumerate(zip(shards, versions, strict=True)):
-            if self._current(sender, shard, wire.epoch_of(version)):
+            if self._is_current_primary(sender, shard, wire.epoch_of(version)):
                 accepted.append(position)
             else:
                 self._refuse(stream, shard, seq)
         return accepted
 
-    def _current(self, sender: int, shard: int, epoch: int) -> bool:
+    def _is_current_primary(self, sender: int, shard: int, epoch: int) -> bool:
         """Whether `sender` is the primary of `shard` under this very epoch, and this node is a member or learner."""
-        entry, boot = self.local.map.shards[shard], self.local.boot
+        entry, boot = self.state.map.shards[shard], self.state.boot
         return entry.epoch == epoch and entry.primary == sender and (boot in entry.replicas or boot in entry.learners)
 
     def _refuse(self, stream: InStream, shard: int, seq: int) -> None:
-        self.local.fired["fenced entries"] += 1
-        stream.refuse(shard, seq, self.local.map.shards[shard].epoch)
+        self.state.counters["fenced entries"] += 1
+        stream.refuse(shard, seq, self.state.map.shards[shard].epoch)
 
     def _adopt(self, stream: InStream, header: wire.Header, seq: int, part: AdoptPart) -> None:
         """Take entries that a takeover found missing here, with their original versions (SAFETY 16)."""
-        for shard, epoch, rows in part.lacking:
-            if self._current(header.sender, shard, epoch):
-                self.local.adopt(shard, rows)
+        for shard, epoch, rows in part.missing:
+            if self._is_current_primary(header.sender, shard, epoch):
+                self.state.adopt(shard, rows)
             else:
                 self._refuse(stream, shard, seq)
 
-    def _activated(self, sender: int, part: ActivePart) -> None:
+    def _apply_activation(self, sender: int, part: ActivePart) -> None:
         """Note the commit positions of shards whose takeover is over (SAFETY 17).
 
         For a learner this begins the subscription: its copy is empty, and later batches continue the history from here.
         """
-        store, shard_map = self.local.store, self.local.map
+        store, shard_map = self.state.store, self.state.map
         for shard, epoch, position in zip(*part, strict=True):
-            if self._current(sender, shard, epoch):
-                if self.local.boot in shard_map.shards[shard].learners:
-                    self.local.reach(shard, position)
-                    self.local.history.begin(shard, max(position, self.local.life_begins(shard)))
+            if self._is_current_primary(sender, shard, epoch):
+                if self.state.boot in shard_map.shards[shard].learners:
+                    self.state.advance_position(shard, position)
+                    self.state.history.begin(shard, max(position, self.state.incarnation_floor(shard)))
                 if store.positions[shard] < position:
                     # No correct primary sends this. To accept it would lose entries, and to stop here would lose all
                     # data.
                     self.distrusted.add(sender)
                     raise Malformed(f"shard {shard} is said to be committed beyond what is held here")
                 store.committed[shard] = max(store.committed[shard], position)
-        self.local.prune_tails()
+        self.state.prune_tails()
 
-    def _drop(self, header: wire.Header, part: DropPart) -> None:
+    def _drop_tombstones(self, header: wire.Header, part: DropPart) -> None:
         """Drop tombstones that every member has passed. Under another map they are kept, which is always right.
 
         (If a shard has learners, its primary drops only tombstones of expired and evicted entries, SAFETY 20.)
         """
-        if header.map_version == self.local.map.version:
+        if header.map_version == self.state.map.version:
             for shard, version, key in zip(*part, strict=True):
-                self.local.store.drop_tombstone(shard, key, version)
+                self.state.store.drop_tombstone(shard, key, version)
 
     # --- being filled ----------------------------------------------------------------------------------------------
 
-    def _fill(self, stream: InStream, sender: int, seq: int, part: FillPart) -> None:
+    def _apply_chunk(self, stream: InStream, sender: int, seq: int, part: BackfillPart) -> None:
         """Take a chunk of a shard that is filled here (SAFETY 21)."""
-        shard, local = part.shard, self.local
-        if self._current(sender, shard, part.epoch):
-            whole = local.remnants.completed(part)
-            local.fired["chunks made of remnants"] += whole is not part
-            local.fill(whole)
+        shard, state = part.shard, self.state
+        if self._is_current_primary(sender, shard, part.epoch):
+            whole = state.reusable.resolve_digests(part)
+            state.counters["chunks made of remnants"] += whole is not part
+            state.apply_chunk(whole)
             if not part.keys:
-                local.sealed(stream)
-            local.fired["chunks taken"] += 1
+                state.seal_backfill(stream)
+            state.counters["chunks taken"] += 1
         else:
             self._refuse(stream, shard, seq)
 
-    def _inherit(self, stream: InStream, sender: int, seq: int, part: HistoryPart) -> None:
+    def _apply_history(self, stream: InStream, sender: int, seq: int, part: HistoryPart) -> None:
         """Take the history of shards from before their fill began here."""
         shards, epochs, floors, of, *columns = part
         events: dict[int, list[Event]] = defaultdict(list)
         for shard, *event in zip(of, *columns, strict=True):
             events[shard].append(Event(*event))
         for shard, epoch, floor in zip(shards, epochs, floors, strict=True):
-            if not self._current(sender, shard, epoch):
+            if not self._is_current_primary(sender, shard, epoch):
                 self._refuse(stream, shard, seq)
-            elif self.local.boot in self.local.map.shards[shard].learners:
-                self.local.history.inherit(shard, max(floor, self.local.life_begins(shard)), events[shard])
+            elif self.state.boot in self.state.map.shards[shard].learners:
+                self.state.history.inherit(shard, max(floor, self.state.incarnation_floor(shard)), events[shard])
 
-    def _take_sessions(self, stream: InStream, sender: int, seq: int, part: SessionsPart) -> None:
+    def _apply_sessions(self, stream: InStream, sender: int, seq: int, part: SessionsPart) -> None:
         """Take the primary's client sessions, as far as they concern shards that are filled here (SAFETY 23)."""
         ours = set()
         for shard, epoch in zip(part.shards, part.epochs, strict=True):
-            if self._current(sender, shard, epoch):
+            if self._is_current_primary(sender, shard, epoch):
                 ours.add(shard)
             else:
                 self._refuse(stream, shard, seq)
         if ours:
-            self.local.inherit(part, ours)
+            self.state.import_sessions(part, ours)
 
-    def acknowledge(self) -> None:
+    def send_acks(self) -> None:
         """End of the turn: send one cumulative acknowledgement for each stream, with all its refusals."""
-        local = self.local
-        for sender, route in self._owed.items():
-            stream = local.incoming.get(sender)
+        state = self.state
+        for sender, route in self._acks_due.items():
+            stream = state.incoming.get(sender)
             if stream is None:
                 continue
             if stream.gap or stream.refused:
-                local.send(route, Ack(stream.received, stream.gap, self.refusals(stream)))
+                state.send(route, Ack(stream.received, stream.gap, self.refusals(stream)))
             else:
-                local.send_packed(route, wire.ACK, plain_ack(stream.received))
-        self._owed.clear()
+                state.send_packed(route, wire.ACK, pack_plain_ack(stream.received))
+        self._acks_due.clear()
 
     def refusals(self, stream: InStream) -> list[Refusal]:
         """Return all refusals. *Every* acknowledgement repeats them until the sender shows that it knows (SAFETY 6)."""
@@ -257,19 +257,23 @@ class Backup:
 
     # --- a successor's questions -----------------------------------------------------------------------------------
 
-    def tails(self, route: Address, header: wire.Header, asked: TailPull) -> None:
+    def on_tail_pull(self, route: Address, header: wire.Header, request: TailPull) -> None:
         """Send positions and tails to the primary of a new epoch. This node knows that epoch, so it refuses older
         ones."""
-        local = self.local
-        mine = [shard for shard, epoch in zip(*asked, strict=True) if self._current(header.sender, shard, epoch)]
-        tails = local.tails_of(mine)
-        entries, positions = local.map.shards, local.store.positions
+        state = self.state
+        mine = [
+            shard
+            for shard, epoch in zip(*request, strict=True)
+            if self._is_current_primary(header.sender, shard, epoch)
+        ]
+        tails = state.tails_of(mine)
+        entries, positions = state.map.shards, state.store.positions
         if mine:
-            local.send(route, Tails([Tail(one, entries[one].epoch, positions[one], tails[one]) for one in mine]))
+            state.send(route, Tails([Tail(one, entries[one].epoch, positions[one], tails[one]) for one in mine]))
 
-    def fence(self, route: Address, asked: Fence) -> None:
+    def on_fence(self, route: Address, request: Fence) -> None:
         """Tell a new primary which of its epochs this node knows, so that it need not wait for leases to run out."""
-        entries = self.local.map.shards
-        known = [(shard, epoch) for shard, epoch in zip(*asked, strict=True) if entries[shard].epoch >= epoch]
+        entries = self.state.map.shards
+        known = [(shard, epoch) for shard, epoch in zip(*request, strict=True) if entries[shard].epoch >= epoch]
         if known:
-            self.local.send(route, Fenced(*zip(*known, strict=True)))
+            self.state.send(route, Fenced(*zip(*known, strict=True)))

@@ -22,9 +22,9 @@ class Group:
         "backups",
         "changed",
         "committed",
-        "early",
+        "committed_seqs",
+        "early_acked",
         "learners",
-        "mark",
         "members",
         "parts",
         "pending",
@@ -48,14 +48,14 @@ class Group:
         of them ever leaves again (SAFETY 5, 11, 22)."""
         self.required: tuple[int, ...] | None = tuple(range(len(backups))) if learners else None
         """Places of `members` in `receivers`; None: all."""
-        self.mark: tuple[int, ...] = (0,) * len(self.receivers)
+        self.committed_seqs: tuple[int, ...] = (0,) * len(self.receivers)
         """For each receiver, the sequence number of the newest committed batch in its stream."""
         self.source = source
         """This group's name in `Tails`: a negative number."""
         self.shards: set[int] = set()
         self.committed = 0
         """Counter up to which everything this primary made for the group is committed."""
-        self.early = 0
+        self.early_acked = 0
         """Counter of the newest write that was acknowledged early (SAFETY 27)."""
         self.pending: deque[tuple[int, tuple[int, ...]]] = deque()
         """(last counter, sequence number in each receiver's stream) of batches not yet committed."""

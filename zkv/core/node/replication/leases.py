@@ -20,30 +20,30 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-ASKED_LIMIT: Final = 64
+MAX_PENDING_REQUESTS: Final = 64
 """Remembered requests to one peer. Beyond this every second one is forgotten, and its answer ignored. The oldest is
 kept, so that some answers count however late they arrive."""
-LATER_LIMIT: Final = 8
+MAX_FUTURE_GRANTS: Final = 8
 """Grants kept for each peer whose map is newer than this node's."""
 
 
 class PeerLease:
     """What one peer has granted to this node."""
 
-    __slots__ = ("asked", "asked_ms", "expiry_ms", "heard_ms", "later", "owing_ms", "version")
+    __slots__ = ("confirmed_ms", "expiry_ms", "future_grants", "pending", "requested_ms", "version", "waiting_since_ms")
 
     def __init__(self) -> None:
-        self.asked: dict[int, float] = {}
+        self.pending: dict[int, float] = {}
         """Request token -> when it was sent."""
-        self.asked_ms = float("-inf")
-        self.heard_ms = float("-inf")
+        self.requested_ms = float("-inf")
+        self.confirmed_ms = float("-inf")
         """When the newest request was sent that was answered."""
-        self.owing_ms = float("inf")
+        self.waiting_since_ms = float("inf")
         """When the oldest request after that was sent."""
         self.expiry_ms = float("-inf")
         self.version = -1
         """Map version of the grantor in the grant that counts now."""
-        self.later: list[tuple[int, float]] = []
+        self.future_grants: list[tuple[int, float]] = []
         """(map version, expiry) of grants under newer maps than this node's: they count once it has these."""
 
 
@@ -57,37 +57,37 @@ class Leases:
         self._peers: dict[int, PeerLease] = {}
         self._token = 0
 
-    def ask(self, peer: int, now_ms: float) -> int:
+    def record_request(self, peer: int, now_ms: float) -> int:
         """Note that a request is sent to `peer` now, and return its token."""
         lease = self._peers.setdefault(peer, PeerLease())
         self._token += 1
-        lease.asked[self._token] = lease.asked_ms = now_ms
-        lease.owing_ms = min(lease.owing_ms, now_ms)
-        if len(lease.asked) > ASKED_LIMIT:
-            for token in list(lease.asked)[1::2]:
-                del lease.asked[token]
+        lease.pending[self._token] = lease.requested_ms = now_ms
+        lease.waiting_since_ms = min(lease.waiting_since_ms, now_ms)
+        if len(lease.pending) > MAX_PENDING_REQUESTS:
+            for token in list(lease.pending)[1::2]:
+                del lease.pending[token]
         return self._token
 
-    def asked_ms(self, peer: int) -> float:
+    def requested_ms(self, peer: int) -> float:
         """When `peer` was last asked (-inf: never)."""
         lease = self._peers.get(peer)
-        return lease.asked_ms if lease else float("-inf")
+        return lease.requested_ms if lease else float("-inf")
 
-    def ask_soon(self, changed: int) -> None:
+    def renew_soon(self, changed: int) -> None:
         """Have peers asked at once whose grant does not know map version `changed`, because a takeover needs it."""
         for lease in self._peers.values():
             if lease.version < changed:
-                lease.asked_ms = float("-inf")
+                lease.requested_ms = float("-inf")
 
-    def heard_ms(self, peer: int) -> float:
+    def confirmed_ms(self, peer: int) -> float:
         """When the newest request was sent that `peer` has answered (-inf: none)."""
         lease = self._peers.get(peer)
-        return lease.heard_ms if lease else float("-inf")
+        return lease.confirmed_ms if lease else float("-inf")
 
-    def owing_ms(self, peer: int) -> float:
+    def waiting_since_ms(self, peer: int) -> float:
         """Since when `peer` owes an answer (inf: it owes none)."""
         lease = self._peers.get(peer)
-        return lease.owing_ms if lease else float("inf")
+        return lease.waiting_since_ms if lease else float("inf")
 
     def drop_lapsed(self, now_ms: float) -> int:
         """Forget expired grants, as if there had never been any. Return their number. They will be requested again."""
@@ -96,35 +96,37 @@ class Leases:
             lease.version = -1
         return len(lapsed)
 
-    def granted(self, peer: int, token: int, grantor_version: int, own_version: int) -> bool:
+    def record_grant(self, peer: int, token: int, grantor_version: int, own_version: int) -> bool:
         """Take a grant. Return False if it answers no known request."""
         lease = self._peers.get(peer)
-        sent_ms = lease.asked.pop(token, None) if lease else None
+        sent_ms = lease.pending.pop(token, None) if lease else None
         if lease is None or sent_ms is None:
             return False
-        lease.heard_ms = max(lease.heard_ms, sent_ms)
-        lease.owing_ms = min((ms for ms in lease.asked.values() if ms > lease.heard_ms), default=float("inf"))
+        lease.confirmed_ms = max(lease.confirmed_ms, sent_ms)
+        lease.waiting_since_ms = min(
+            (ms for ms in lease.pending.values() if ms > lease.confirmed_ms), default=float("inf")
+        )
         # A grant that does not count yet must not replace one that does.
-        lease.later.append((grantor_version, sent_ms + self.lease_ms))
-        self._count(lease, own_version)
-        del lease.later[:-LATER_LIMIT]
+        lease.future_grants.append((grantor_version, sent_ms + self.lease_ms))
+        self._apply_grants(lease, own_version)
+        del lease.future_grants[:-MAX_FUTURE_GRANTS]
         return True
 
-    def caught_up(self, own_version: int) -> None:
+    def on_map_installed(self, own_version: int) -> None:
         """This node has map `own_version` now: count grants under maps up to it."""
         for lease in self._peers.values():
-            self._count(lease, own_version)
+            self._apply_grants(lease, own_version)
 
-    def _count(self, lease: PeerLease, own_version: int) -> None:
+    def _apply_grants(self, lease: PeerLease, own_version: int) -> None:
         waiting = []
-        for version, expiry_ms in lease.later:
-            if not self.counts(version, own_version):
+        for version, expiry_ms in lease.future_grants:
+            if not self.is_usable(version, own_version):
                 waiting.append((version, expiry_ms))
             elif (expiry_ms, version) > (lease.expiry_ms, lease.version):
                 lease.version, lease.expiry_ms = version, expiry_ms
-        lease.later = waiting
+        lease.future_grants = waiting
 
-    def counts(self, grantor_version: int, own_version: int) -> bool:
+    def is_usable(self, grantor_version: int, own_version: int) -> bool:
         """The holder's map must be at least as new as the grantor's (SAFETY 12)."""
         return grantor_version <= own_version
 
@@ -148,7 +150,7 @@ class Leases:
             self._peers.pop(peer, None)
 
 
-class Given:
+class LeaseGrants:
     """The grantor's side: the grants given, and how long this node must wait as a new primary (SAFETY 15)."""
 
     __slots__ = ("_grants", "_since", "_wait_from")
@@ -161,7 +163,7 @@ class Given:
         self._wait_from: dict[int, float] = {}
         """shard -> when a former primary last got a grant here before this node learned of its successor."""
 
-    def grant(self, peer: int, now_ms: float) -> None:
+    def record_grant(self, peer: int, now_ms: float) -> None:
         """Note that a grant is given to `peer` now."""
         self._grants[peer] = now_ms
 
@@ -169,15 +171,15 @@ class Given:
         """When `peer` was last given a grant (-inf: never)."""
         return self._grants.get(peer, float("-inf"))
 
-    def joined(self, shard: int, now_ms: float) -> None:
+    def on_joined(self, shard: int, now_ms: float) -> None:
         """Note that this node is now in sync for `shard`."""
         self._since[shard] = now_ms
 
-    def primary_changed(self, shard: int, former: int) -> None:
+    def on_primary_changed(self, shard: int, former: int) -> None:
         """Note that `former` is no longer the primary: later grants to it do not count for this shard."""
         self._wait_from[shard] = max(self._wait_from.get(shard, float("-inf")), self.granted_ms(former))
 
-    def left(self, shard: int) -> None:
+    def on_left(self, shard: int) -> None:
         """Forget a shard whose set this node has left."""
         self._since.pop(shard, None)
         self._wait_from.pop(shard, None)

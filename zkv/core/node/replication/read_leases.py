@@ -19,108 +19,108 @@ from typing import Any, Final
 
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.serving.replies import Reply
-from zkv.core.node.state import Local
-from zkv.core.node.storage.entries import ABSENT, expires_ms_of, place_of, version_of
+from zkv.core.node.state import NodeState
+from zkv.core.node.storage.entries import ABSENT, expires_ms_of, location_of, version_of
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address
 from zkv.core.protocol.messages import ReadGrant, ReadLease, ReadRecall, ReadReturn
 
-WANTED_MS: Final = 2000.0
+RENEW_AFTER_READ_MS: Final = 2000.0
 """How long after the last read at this backup its leases are renewed."""
 TOKENS_LIMIT: Final = 64
-EARLY_MS: Final = 1000.0
+EARLY_ACK_PAUSE_MS: Final = 1000.0
 """After a write with early acknowledgement, a primary gives no read leases for this long: the next one would have to
 wait until they are returned."""
-NEAR_MS: Final = 100
+EXPIRY_MARGIN_MS: Final = 100
 """A backup shows no entry that expires this soon: its cluster time may be a little behind the primary's."""
 
 
 class ReadLeases:
     """Both sides of the read leases of one node: those it holds as a backup, and those it gave as a primary."""
 
-    def __init__(self, local: Local, primary: Primary) -> None:
-        self.local = local
+    def __init__(self, state: NodeState, primary: Primary) -> None:
+        self.state = state
         self.primary = primary
-        self._wanted_until_ms = float("-inf")
+        self._renew_until_ms = float("-inf")
         self._token = 0
-        self._asked: dict[int, float] = {}
+        self._pending: dict[int, float] = {}
         """Request token -> when it was sent."""
-        self._asked_ms: dict[int, float] = {}
+        self._requested_ms: dict[int, float] = {}
         """primary -> when it was asked last."""
         self._held: dict[int, tuple[int, float]] = {}
         """shard -> (epoch, until when) of leases held here."""
-        self._given: dict[int, float] = {}
+        self._granted_until_ms: dict[int, float] = {}
         """member -> until when, drift included, it may hold a read lease from this node."""
         self._tokens: dict[int, int] = {}
         """member -> token of the newest read lease from this node."""
-        self.early_ms = float("-inf")
+        self.early_ack_ms = float("-inf")
         """When a client last asked for an early acknowledgement."""
 
     # --- as a backup -----------------------------------------------------------------------------------------------
 
-    def tend(self, owners: Collection[int]) -> float:
+    def tick(self, primaries: Collection[int]) -> float:
         """While clients read here, ask the primaries of shards backed up here for leases. Return when this must run
         next."""
-        local = self.local
-        if local.now_ms >= self._wanted_until_ms:
+        state = self.state
+        if state.now_ms >= self._renew_until_ms:
             return float("inf")
-        interval_ms = local.settings.lease_ms / 5
-        for owner in owners:
-            if local.now_ms - self._asked_ms.get(owner, float("-inf")) >= interval_ms:
+        interval_ms = state.settings.lease_ms / 5
+        for primary in primaries:
+            if state.now_ms - self._requested_ms.get(primary, float("-inf")) >= interval_ms:
                 self._token += 1
-                self._asked[self._token] = self._asked_ms[owner] = local.now_ms
-                local.send(owner, ReadLease(self._token))
-        while len(self._asked) > TOKENS_LIMIT:
-            del self._asked[next(iter(self._asked))]
-        return min((self._asked_ms[owner] + interval_ms for owner in owners), default=float("inf"))
+                self._pending[self._token] = self._requested_ms[primary] = state.now_ms
+                state.send(primary, ReadLease(self._token))
+        while len(self._pending) > TOKENS_LIMIT:
+            del self._pending[next(iter(self._pending))]
+        return min((self._requested_ms[primary] + interval_ms for primary in primaries), default=float("inf"))
 
-    def granted(self, leases: ReadGrant) -> None:
+    def on_grant(self, leases: ReadGrant) -> None:
         """Take leases from a primary. They last from the moment the request was sent."""
-        sent_ms = self._asked.pop(leases.token, None)
+        sent_ms = self._pending.pop(leases.token, None)
         if sent_ms is not None:
-            until_ms = sent_ms + leases.lasting_ms
+            until_ms = sent_ms + leases.duration_ms
             epochs = zip(leases.shards, leases.epochs, strict=True)
             self._held.update((shard, (epoch, until_ms)) for shard, epoch in epochs)
 
-    def recalled(self, route: Address, token: int) -> None:
+    def on_recall(self, route: Address, token: int) -> None:
         """Return a primary's leases, up to the one that answers request `token`, which may still be under way."""
         self._held.clear()  # also those of other primaries: the next request renews them
-        self._asked = {asked: sent_ms for asked, sent_ms in self._asked.items() if asked > token}
-        self.local.send(route, ReadReturn(token))
+        self._pending = {asked: sent_ms for asked, sent_ms in self._pending.items() if asked > token}
+        self.state.send(route, ReadReturn(token))
 
     def may_read(self, shard: int) -> bool:
         """Whether a read lease covers `shard` now; a newer epoch ends it."""
         epoch, until_ms = self._held.get(shard, (0, float("-inf")))
-        entry = self.local.map.shards[shard]
-        return self.local.now_ms < until_ms and entry.epoch == epoch and self.local.boot in entry.replicas
+        entry = self.state.map.shards[shard]
+        return self.state.now_ms < until_ms and entry.epoch == epoch and self.state.boot in entry.replicas
 
     def read(self, reply: Reply, keys: Sequence[Any], *, stale: bool = False) -> None:
         """Answer a GET_ANY with what is known to be committed. For the rest, send the client to the primary.
 
         `stale`: a GET_STALE, which needs no lease. It may show a committed value that was replaced elsewhere.
         """
-        local, store = self.local, self.local.store
+        state, store = self.state, self.state.store
         if not stale:
-            self._wanted_until_ms = local.now_ms + WANTED_MS
+            self._renew_until_ms = state.now_ms + RENEW_AFTER_READ_MS
         reply.versions, reply.values, reply.entries = [0] * len(keys), None, [ABSENT] * len(keys)
         first: dict[int, int] = {}
         # Only the primary expires entries (SAFETY 28). Without cluster time any entry may be about to expire.
-        near_ms = local.cluster_ms + NEAR_MS if local.cluster_ms else float("inf")
+        near_ms = state.cluster_ms + EXPIRY_MARGIN_MS if state.cluster_ms else float("inf")
         for position, (shard, key) in enumerate(zip(reply.shards, keys, strict=True)):
             entry = store.tables[shard].get(key, ABSENT)
             version, expires_ms = version_of(entry), expires_ms_of(entry)
-            may_read = self.holds(shard) if stale else self.may_read(shard)
-            is_shown = may_read and place_of(entry) is None and not 0 < expires_ms <= near_ms
+            may_read = self.is_in_sync(shard) if stale else self.may_read(shard)
+            is_shown = may_read and location_of(entry) is None and not 0 < expires_ms <= near_ms
             if is_shown and self.is_committed(shard, version, first):
                 reply.versions[position], reply.entries[position] = version, entry
-                local.fired["stale reads" if stale else "replica reads"] += 1
+                state.counters["stale reads" if stale else "replica reads"] += 1
             else:
                 reply.set_status(position, wire.MOVED)
-        local.answer(reply)
+        state.send_reply(reply)
 
-    def holds(self, shard: int) -> bool:
+    def is_in_sync(self, shard: int) -> bool:
         """Whether this node's copy of `shard` is in sync, by the map that it knows."""
-        return self.local.boot in self.local.map.shards[shard].replicas
+        return self.state.boot in self.state.map.shards[shard].replicas
 
     def is_committed(self, shard: int, version: int, first: dict[int, int]) -> bool:
         """Whether this replica knows `version` to be committed under the present epoch (SAFETY 14).
@@ -130,18 +130,18 @@ class ReadLeases:
         each primary's lowest counter not released. The primary itself knows its group's commit point. That says nothing
         of a shard that a member has refused under a newer epoch: the group went on without it (SAFETY 6).
         """
-        if version <= self.local.store.committed[shard]:
+        if version <= self.state.store.committed[shard]:
             return True
-        entry = self.local.map.shards[shard]
+        entry = self.state.map.shards[shard]
         if wire.epoch_of(version) != entry.epoch:
             return False
-        if entry.primary == self.local.boot:
+        if entry.primary == self.state.boot:
             group = self.primary.group_of[shard]
             if group is None or shard not in self.primary.active:
                 return False
             return version <= self.primary.bases[shard] + group.committed
         if entry.primary not in first:
-            first[entry.primary] = self.local.tails.lowest_counter(entry.primary)
+            first[entry.primary] = self.state.tails.lowest_counter(entry.primary)
         return version & wire.COUNTER_MASK < first[entry.primary]
 
     # --- as a primary ----------------------------------------------------------------------------------------------
@@ -149,51 +149,51 @@ class ReadLeases:
     def grant(self, route: Address, sender: int, token: int) -> None:
         """Give a backup read leases for what is served here, for no longer than this node's own leases. It gets none
         while it may lack writes that were acknowledged early."""
-        local = self.local
-        if local.now_ms < self.early_ms + EARLY_MS:
+        state = self.state
+        if state.now_ms < self.early_ack_ms + EARLY_ACK_PAUSE_MS:
             return
         groups = [
             group
             for group in self.primary.groups
-            if sender in group.backups and local.now_ms < group.until_ms and group.early <= group.committed
+            if sender in group.backups and state.now_ms < group.until_ms and group.early_acked <= group.committed
         ]
         shards = sorted(shard for group in groups for shard in group.shards if shard in self.primary.active)
         if not shards:
             return
-        lasting_ms = min(group.until_ms for group in groups) - local.now_ms
-        until_ms = local.now_ms + lasting_ms * (1 + local.settings.drift_margin)
-        self._given[sender] = max(until_ms, self._given.get(sender, float("-inf")))
+        lasting_ms = min(group.until_ms for group in groups) - state.now_ms
+        until_ms = state.now_ms + lasting_ms * (1 + state.settings.drift_margin)
+        self._granted_until_ms[sender] = max(until_ms, self._granted_until_ms.get(sender, float("-inf")))
         self._tokens[sender] = max(token, self._tokens.get(sender, 0))  # an older request may arrive again
-        epochs = [local.map.shards[shard].epoch for shard in shards]
-        local.send(route, ReadGrant(token, lasting_ms, shards, epochs))
+        epochs = [state.map.shards[shard].epoch for shard in shards]
+        state.send(route, ReadGrant(token, lasting_ms, shards, epochs))
 
-    def is_read_elsewhere(self, shards: Iterable[int]) -> bool:
+    def has_backup_readers(self, shards: Iterable[int]) -> bool:
         """Whether a backup may be reading some of `shards`, so that no write of them may be acknowledged early."""
-        return bool(self._given) and self.given_until_ms(self._backups(shards)) > self.local.now_ms
+        return bool(self._granted_until_ms) and self.granted_until_ms(self._backups(shards)) > self.state.now_ms
 
     def recall(self, shards: Iterable[int]) -> None:
         """Recall the read leases that prevent an early acknowledgement."""
-        local = self.local
+        state = self.state
         for peer in sorted(self._backups(shards)):
-            if self._given.get(peer, float("-inf")) > local.now_ms:
-                local.send(peer, ReadRecall(self._tokens[peer]))
+            if self._granted_until_ms.get(peer, float("-inf")) > state.now_ms:
+                state.send(peer, ReadRecall(self._tokens[peer]))
 
-    def returned(self, sender: int, token: int) -> None:
+    def on_return(self, sender: int, token: int) -> None:
         """Note that a backup has given up its read leases, up to the one with `token`."""
-        if self._tokens.get(sender) == token and self._given.pop(sender, None) is not None:
-            self.local.fired["read leases returned"] += 1
+        if self._tokens.get(sender) == token and self._granted_until_ms.pop(sender, None) is not None:
+            self.state.counters["read leases returned"] += 1
 
     def _backups(self, shards: Iterable[int]) -> set[int]:
         groups = {self.primary.group_of[shard] for shard in shards}
         return {peer for group in groups if group is not None for peer in group.backups}
 
-    def given_until_ms(self, members: Iterable[int]) -> float:
+    def granted_until_ms(self, members: Iterable[int]) -> float:
         """Until when any of `members` may hold a read lease from this node (-inf: none can)."""
-        return max((self._given.get(boot, float("-inf")) for boot in members), default=float("-inf"))
+        return max((self._granted_until_ms.get(boot, float("-inf")) for boot in members), default=float("-inf"))
 
     def forget(self, members: Iterable[int]) -> None:
         """Drop what is known of members that left the map."""
         for boot in members:
-            self._given.pop(boot, None)
+            self._granted_until_ms.pop(boot, None)
             self._tokens.pop(boot, None)
-            self._asked_ms.pop(boot, None)
+            self._requested_ms.pop(boot, None)

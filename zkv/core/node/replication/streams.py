@@ -14,7 +14,7 @@ from collections import deque
 from itertools import islice
 from typing import Final
 
-from zkv.core.node.replication.flow_control import Window
+from zkv.core.node.replication.flow_control import SendWindow
 from zkv.core.transport.rtt import RoundTrip
 
 WINDOW_BATCHES: Final = 4096
@@ -38,7 +38,6 @@ class OutStream:
         "bytes",
         "committed",
         "interval_ms",
-        "kept",
         "last_seq",
         "progress_ms",
         "resend_upto",
@@ -46,6 +45,7 @@ class OutStream:
         "resent_seq",
         "round_trip",
         "sent_seq",
+        "synced_seq",
         "unacked",
         "uncommitted",
         "waiting",
@@ -55,11 +55,11 @@ class OutStream:
     def __init__(self) -> None:
         self.last_seq = 0
         self.acked = 0
-        self.kept = 0
+        self.synced_seq = 0
         """The last end of a fill that the peer has on its disk."""
         self.unacked: deque[tuple[int, bytes]] = deque()
         self.bytes = 0
-        self.window = Window()
+        self.window = SendWindow()
         self.waiting: deque[bytes] = deque()
         """The newest of `unacked`, not sent yet: the window is full, or what was lost goes first."""
         self.sent_seq = 0
@@ -85,7 +85,7 @@ class OutStream:
         return len(self.unacked) >= WINDOW_BATCHES or self.bytes >= WINDOW_BYTES
 
     @property
-    def _repeats(self) -> bool:
+    def _is_retransmitting(self) -> bool:
         """Whether lost batches are being sent again. The peer can take none behind them: if new ones left nevertheless,
         they would be lost as well, and where they leave faster than lost ones are repeated, that never ends."""
         return self.acked < self.resend_upto
@@ -93,7 +93,7 @@ class OutStream:
     @property
     def is_held(self) -> bool:
         """Whether batches wait, or are being sent again: an acknowledgement lets some of them leave."""
-        return bool(self.waiting) or self._repeats
+        return bool(self.waiting) or self._is_retransmitting
 
     def push(self, frame: bytes, now_ms: float) -> bool:
         """Keep the frame of batch `last_seq`, a number taken with `next_seq`. Return whether to send it now; if not,
@@ -108,17 +108,17 @@ class OutStream:
             self.waiting.append(frame)
             return False
         self.sent_seq = self.last_seq
-        self.window.sent(self.last_seq, size, now_ms)
+        self.window.record_sent(self.last_seq, size, now_ms)
         return True
 
-    def released(self, now_ms: float) -> list[bytes]:
+    def take_sendable(self, now_ms: float) -> list[bytes]:
         """Return waiting batches for which there is room now."""
         frames: list[bytes] = []
         waiting = self.waiting
-        while waiting and not self._repeats and self.window.has_room(len(waiting[0])):
+        while waiting and not self._is_retransmitting and self.window.has_room(len(waiting[0])):
             frames.append(waiting.popleft())
             self.sent_seq += 1
-            self.window.sent(self.sent_seq, len(frames[-1]), now_ms)
+            self.window.record_sent(self.sent_seq, len(frames[-1]), now_ms)
         return frames
 
     def next_seq(self) -> int:
@@ -131,7 +131,7 @@ class OutStream:
         if received <= self.acked or received > self.sent_seq:
             return False
         self.acked = received
-        self.window.acknowledged(received, now_ms)
+        self.window.record_ack(received, now_ms)
         unacked = self.unacked
         while unacked and unacked[0][0] <= received:
             self.bytes -= len(unacked.popleft()[1])
@@ -156,22 +156,22 @@ class OutStream:
         """When the oldest batches are sent again, if no acknowledgement comes before."""
         return self.progress_ms + self.round_trip.bound_ms + self.interval_ms
 
-    def overdue(self, now_ms: float) -> list[bytes]:
+    def resend_overdue(self, now_ms: float) -> list[bytes]:
         """The batches to send again now, if the peer has been silent for too long."""
         if not self.unacked or now_ms < self.overdue_ms:
             return []
         self.interval_ms = min(2 * self.interval_ms, RESEND_MAX_MS)
         return self._resend_from_start(now_ms)
 
-    def fill_gap(self, now_ms: float) -> list[bytes]:
+    def resend_for_gap(self, now_ms: float) -> list[bytes]:
         """Return the batches to send again because the peer met a gap: at once, but not for each batch behind it."""
         if not self.unacked or now_ms - self.resent_ms < max(GAP_MS, self.round_trip.bound_ms):
             return []
         return self._resend_from_start(now_ms)
 
-    def catch_up(self, now_ms: float) -> list[bytes]:
+    def continue_resend(self, now_ms: float) -> list[bytes]:
         """Return the next batches of a re-send, once the peer has the ones before: a whole window may be lost."""
-        if not self.unacked or not self._repeats or self.acked < self.resent_seq:
+        if not self.unacked or not self._is_retransmitting or self.acked < self.resent_seq:
             return []
         return self._resend(now_ms)
 

@@ -23,17 +23,17 @@ from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Any, Final
 
-from zkv.core.epochs import COUNTER_WORN
+from zkv.core.epochs import COUNTER_RENEW_AT
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.replication.read_leases import ReadLeases
-from zkv.core.node.state import Local
+from zkv.core.node.state import NodeState
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import (
     Active,
     ActivePart,
     AdoptPart,
     Fence,
-    Lacking,
+    MissingRows,
     Renew,
     Row,
     Tail,
@@ -43,7 +43,7 @@ from zkv.core.protocol.messages import (
 from zkv.core.protocol.wire import COUNTER_BITS, Malformed
 from zkv.core.shardmap import DEAD, Shard
 
-ASK_MS: Final = 50.0
+RETRY_MS: Final = 50.0
 """Interval at which unanswered questions are repeated, plus a round trip."""
 REPORT_LIMIT: Final = 8192
 """Maximum activations in one report, so that it is never cut."""
@@ -76,8 +76,8 @@ class Takeover:
 class Takeovers:
     """All takeovers of one node."""
 
-    def __init__(self, local: Local, primary: Primary, read_leases: ReadLeases) -> None:
-        self.local = local
+    def __init__(self, state: NodeState, primary: Primary, read_leases: ReadLeases) -> None:
+        self.state = state
         self.primary = primary
         self.read_leases = read_leases
         self.running: dict[int, Takeover] = {}
@@ -85,11 +85,11 @@ class Takeovers:
         """shard -> epoch under which it was last active here."""
         self.unreported: dict[int, int] = {}
         """shard -> epoch of activations that the manager has not acknowledged."""
-        self._ask_ms = float("-inf")
+        self._retry_ms = float("-inf")
         """When questions are asked again."""
         self._reported_ms = float("-inf")
         self._renewed_ms = float("-inf")
-        self._resend: dict[int, list[Lacking]] = defaultdict(list)
+        self._resend: dict[int, list[MissingRows]] = defaultdict(list)
         """member -> the entries that it lacks, sent in this turn."""
         self._notices: dict[int, int] = {}
         """shard -> position, activated in this turn."""
@@ -98,33 +98,33 @@ class Takeovers:
 
     def begin(self, shard: int, entry: Shard, *, stays: bool) -> None:
         """Take over `shard`, whose epoch is new. `stays`: this node was active under the epoch just before."""
-        local = self.local
+        state = self.state
         self.abandon(shard)
-        others = [boot for boot in entry.replicas if boot != local.boot]
+        others = [boot for boot in entry.replicas if boot != state.boot]
         wait = self.may_hold_lease(entry)
-        until_ms = self.read_leases.given_until_ms(wait)
+        until_ms = self.read_leases.granted_until_ms(wait)
         if not stays:
             until_ms = max(until_ms, self.wait_until_ms(shard))
-        elif until_ms <= local.now_ms:
+        elif until_ms <= state.now_ms:
             wait = set()  # only its read leases to dropped members count, and they have ended
         self.running[shard] = Takeover(shard, entry, others, wait, until_ms)
-        self._ask_ms = float("-inf")
+        self._retry_ms = float("-inf")
         if not stays and entry.epoch > 1:
-            local.fired["takeovers"] += 1
+            state.counters["takeovers"] += 1
 
     def may_hold_lease(self, entry: Shard) -> set[int]:
         """Members of the wait list that are not proven dead (SAFETY 15)."""
-        members = self.local.map.members
+        members = self.state.map.members
         return {
             boot
-            for boot in entry.wait
-            if boot != self.local.boot and not (boot in members and members[boot].state == DEAD)
+            for boot in entry.wait_list
+            if boot != self.state.boot and not (boot in members and members[boot].state == DEAD)
         }
 
     def wait_until_ms(self, shard: int) -> float:
         """When no lease that needed this node's grant can be valid any more."""
-        settings = self.local.settings
-        return self.local.given.wait_from_ms(shard) + settings.lease_ms * (1 + settings.drift_margin)
+        settings = self.state.settings
+        return self.state.grants.wait_from_ms(shard) + settings.lease_ms * (1 + settings.drift_margin)
 
     def abandon(self, shard: int) -> None:
         """End a takeover: the epoch changed again, or the shard has another primary."""
@@ -132,56 +132,56 @@ class Takeovers:
         self.unreported.pop(shard, None)
         self._notices.pop(shard, None)
 
-    def proofs_changed(self) -> None:
+    def skip_dead_members(self) -> None:
         """Stop waiting for members that the new map proves dead."""
         for takeover in self.running.values():
-            takeover.wait &= self.may_hold_lease(self.local.map.shards[takeover.shard])
+            takeover.wait &= self.may_hold_lease(self.state.map.shards[takeover.shard])
 
-    def tend(self) -> float:
+    def tick(self) -> float:
         """Do what is due. Return when this must run next."""
-        self.ask()
+        self.send_requests()
         self.advance()
         self.announce()
-        self.renew()
+        self.request_new_epochs()
         due_ms = float("inf")
         if self.running:
-            self.local.must_tend = True  # an acknowledgement may complete a takeover
+            self.state.tick_due = True  # an acknowledgement may complete a takeover
             waits_ms = (one.wait_until_ms for one in self.running.values() if one.wait)
-            due_ms = min((self._ask_ms, *(ms for ms in waits_ms if ms > self.local.now_ms)))
+            due_ms = min((self._retry_ms, *(ms for ms in waits_ms if ms > self.state.now_ms)))
         if self.unreported:
             due_ms = min(due_ms, self._reported_ms + REPORT_MS)
         return due_ms
 
     # --- questions and answers -------------------------------------------------------------------------------------
 
-    def ask(self) -> None:
+    def send_requests(self) -> None:
         """Ask for tails and for acknowledgements of the new epoch, again and again until they come."""
-        local = self.local
-        if not self.running or local.now_ms < self._ask_ms:
+        state = self.state
+        if not self.running or state.now_ms < self._retry_ms:
             return
-        way_ms = 0.0
-        for question, field in ((TailPull, "lacking"), (Fence, "wait")):
-            questions: dict[int, list[Takeover]] = defaultdict(list)
+        rtt_ms = 0.0
+        for message_type, field in ((TailPull, "lacking"), (Fence, "wait")):
+            by_peer: dict[int, list[Takeover]] = defaultdict(list)
             for takeover in self.running.values():
                 for peer in getattr(takeover, field):
-                    questions[peer].append(takeover)
-            for peer, takeovers in questions.items():
-                if peer in local.map.members:
-                    way_ms = max(way_ms, local.stream_to(peer).round_trip.bound_ms)
+                    by_peer[peer].append(takeover)
+            for peer, takeovers in by_peer.items():
+                if peer in state.map.members:
+                    rtt_ms = max(rtt_ms, state.stream_to(peer).round_trip.bound_ms)
                     # Ask for a grant as well: it counts if the peer knows the change already.
-                    local.leases.ask_soon(local.map.version)
+                    state.leases.renew_soon(state.map.version)
                     columns = [takeover.shard for takeover in takeovers], [takeover.epoch for takeover in takeovers]
-                    local.send(peer, question(*columns))
-        self._ask_ms = local.now_ms + ASK_MS + way_ms
+                    state.send(peer, message_type(*columns))
+        self._retry_ms = state.now_ms + RETRY_MS + rtt_ms
 
-    def fenced(self, sender: int, shards: Iterable[int], epochs: Iterable[int]) -> None:
+    def on_fenced(self, sender: int, shards: Iterable[int], epochs: Iterable[int]) -> None:
         """Stop waiting for a member that acknowledged these epochs: it no longer serves under older ones."""
         for shard, epoch in zip(shards, epochs, strict=True):
             takeover = self.running.get(shard)
             if takeover is not None and takeover.epoch == epoch:
                 takeover.wait.discard(sender)
 
-    def tail(self, sender: int, tail: Tail) -> None:
+    def on_tail(self, sender: int, tail: Tail) -> None:
         """Take a member's position and tail. Raises Malformed if no tail leads from one position to the other.
 
         Questions are repeated, so an answer may come after the activation and name entries made since. It is ignored.
@@ -190,11 +190,11 @@ class Takeovers:
         if takeover is None or takeover.epoch != tail.epoch or sender not in takeover.lacking:
             return
         _check_tail(tail)
-        own = self.local.store.positions[tail.shard]
+        own = self.state.store.positions[tail.shard]
         if not tail.rows and tail.position > own:
             raise Malformed("a tail does not reach its position")
         if tail.position < own and not any(
-            row.version == own for row in self.local.tails_of((tail.shard,))[tail.shard]
+            row.version == own for row in self.state.tails_of((tail.shard,))[tail.shard]
         ):
             raise Malformed("a member in sync says that it lacks what is committed")
         takeover.lacking.discard(sender)
@@ -212,81 +212,83 @@ class Takeovers:
                 self.reconcile(takeover)
         self._send_lacking()
         ready = [
-            takeover.shard for takeover in self.running.values() if self._waited(takeover) and self._acked(takeover)
+            takeover.shard
+            for takeover in self.running.values()
+            if self._is_wait_over(takeover) and self._is_acked(takeover)
         ]
         if ready:
             self._activate(ready)
 
     def reconcile(self, takeover: Takeover) -> None:
         """Adopt the longest tail, and work out what each member lacks (SAFETY 16)."""
-        local, shard = self.local, takeover.shard
-        own = local.store.positions[shard]
+        state, shard = self.state, takeover.shard
+        own = state.store.positions[shard]
         longest = max(takeover.positions, key=takeover.positions.__getitem__, default=None)
         if longest is not None and takeover.positions[longest] > own:
             self.adopt(shard, takeover.rows[longest])
-            local.fired["tails adopted"] += 1
-        best = local.store.positions[shard]
+            state.counters["tails adopted"] += 1
+        best = state.store.positions[shard]
         assert longest is None or best >= takeover.positions[longest], (
-            f"the tail of shard {shard} from {local.map.name_of(longest)} ends before its own position"
+            f"the tail of shard {shard} from {state.map.name_of(longest)} ends before its own position"
         )
         takeover.resent = {}
         behind = {peer: position for peer, position in takeover.positions.items() if position < best}
         if behind:
-            local.fired["reconciles with a tail"] += 1
-            rows = local.tails_of((shard,))[shard]
+            state.counters["reconciles with a tail"] += 1
+            rows = state.tails_of((shard,))[shard]
             for peer, position in behind.items():
                 missing = [row for row in rows if row.version > position]
                 assert missing and missing[-1].version == best, f"the tail of shard {shard} does not reach its position"
-                self._resend[peer].append(Lacking(shard, takeover.epoch, missing))
+                self._resend[peer].append(MissingRows(shard, takeover.epoch, missing))
                 takeover.resent[peer] = 0
         takeover.rows.clear()
 
     def adopt(self, shard: int, rows: Sequence[Row]) -> None:
         """Apply entries that another member has and this node lacks."""
-        self.local.adopt(shard, rows)
+        self.state.adopt(shard, rows)
 
     def _send_lacking(self) -> None:
         """Send each member what it lacks, as one batch of its stream."""
         for peer, lacking in self._resend.items():
-            seq = self.local.send_batch(peer, packed_parts([AdoptPart(lacking)]), commits=False)
+            seq = self.state.send_batch(peer, packed_parts([AdoptPart(lacking)]), commits=False)
             for shard, _, _ in lacking:
                 resent = self.running[shard].resent
                 assert resent is not None
                 resent[peer] = seq
         self._resend.clear()
 
-    def _acked(self, takeover: Takeover) -> bool:
+    def _is_acked(self, takeover: Takeover) -> bool:
         """Whether all members hold everything under the new epoch."""
         if takeover.resent is None:
             return False
-        outgoing = self.local.outgoing
+        outgoing = self.state.outgoing
         return all(outgoing[peer].acked >= seq for peer, seq in takeover.resent.items())
 
-    def _waited(self, takeover: Takeover) -> bool:
+    def _is_wait_over(self, takeover: Takeover) -> bool:
         """Whether no member of an earlier set can hold a lease any more."""
-        return not takeover.wait or self.local.now_ms >= takeover.wait_until_ms
+        return not takeover.wait or self.state.now_ms >= takeover.wait_until_ms
 
     def _activate(self, shards: list[int]) -> None:
-        local, primary = self.local, self.primary
+        state, primary = self.state, self.primary
         for shard in shards:
             takeover = self.running.pop(shard)
-            position = local.store.positions[shard]
-            local.store.committed[shard] = position
-            primary.activate(shard, primary.reign[shard])
-            local.store.expiry.unpark(shard)
+            position = state.store.positions[shard]
+            state.store.committed[shard] = position
+            primary.activate(shard, primary.term_start[shard])
+            state.store.expiry.unpark(shard)
             self.activated[shard] = takeover.epoch
             self.unreported[shard] = takeover.epoch
             self._notices[shard] = position
         self._reported_ms = float("-inf")
         # All members have answered under the new epoch, so their next grants count.
-        local.leases.ask_soon(max(local.map.shards[shard].changed for shard in shards))
-        local.prune_tails()
+        state.leases.renew_soon(max(state.map.shards[shard].changed for shard in shards))
+        state.prune_tails()
         primary.refresh_leases()
         primary.unblock(set(shards))
 
     def announce(self) -> None:
         """Tell members the commit positions, in their streams, and the manager the activations; once a turn."""
-        local = self.local
+        state = self.state
         if self._notices:
             grouped: dict[Any, list[int]] = defaultdict(list)
             for shard in self._notices:
@@ -297,24 +299,24 @@ class Takeovers:
                 epochs, positions = ([column[shard] for shard in shards] for column in (self.activated, self._notices))
                 self.primary.notify(group, ActivePart(shards, epochs, positions))
             self._notices.clear()
-        if self.unreported and local.now_ms - self._reported_ms >= REPORT_MS:
-            self._reported_ms = local.now_ms
+        if self.unreported and state.now_ms - self._reported_ms >= REPORT_MS:
+            self._reported_ms = state.now_ms
             shards = list(islice(self.unreported, REPORT_LIMIT))
-            local.send(MANAGER, Active(shards, [self.unreported[shard] for shard in shards]))
+            state.send(MANAGER, Active(shards, [self.unreported[shard] for shard in shards]))
 
-    def reported(self, shards: Iterable[int], epochs: Iterable[int]) -> None:
+    def on_report_acked(self, shards: Iterable[int], epochs: Iterable[int]) -> None:
         """Forget reports that the manager acknowledged."""
         for shard, epoch in zip(shards, epochs, strict=True):
             if self.unreported.get(shard) == epoch:
                 del self.unreported[shard]
                 self._reported_ms = float("-inf")  # there may be more than fit into one report
 
-    def renew(self) -> None:
+    def request_new_epochs(self) -> None:
         """Ask for new epochs before the version counter is used up. Under new epochs it begins anew."""
-        local = self.local
-        if self.primary.counter >= COUNTER_WORN and local.now_ms - self._renewed_ms >= RENEW_MS:
-            self._renewed_ms = local.now_ms
-            local.send(MANAGER, Renew(self.primary.counter))
+        state = self.state
+        if self.primary.counter >= COUNTER_RENEW_AT and state.now_ms - self._renewed_ms >= RENEW_MS:
+            self._renewed_ms = state.now_ms
+            state.send(MANAGER, Renew(self.primary.counter))
 
     def report_again(self) -> None:
         """Repeat all reports to a manager that has started anew."""

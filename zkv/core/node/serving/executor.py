@@ -16,185 +16,195 @@ from typing import Any, Final
 
 from zkv.core import operations
 from zkv.core.limits import NEW_SESSIONS
-from zkv.core.node.latency_stats import TICKET_BYTES
+from zkv.core.node.latency_stats import REQUEST_ID_BYTES
 from zkv.core.node.replication.groups import Group
 from zkv.core.node.replication.primary import REPLIES_LIMIT, Primary
 from zkv.core.node.replication.read_leases import ReadLeases
-from zkv.core.node.serving.deferred import Parked, Parking
-from zkv.core.node.serving.fair_queue import Waiting
-from zkv.core.node.serving.multi_shard_scan import Survey, Surveys, asked_of
-from zkv.core.node.serving.replies import ANSWER_BYTES, Reply
-from zkv.core.node.serving.scan import Budget, Walks
-from zkv.core.node.serving.sessions import Record, Session, status_of_unknown
-from zkv.core.node.serving.validation import TTL_LIMIT_MS, Request, check_request, too_large
-from zkv.core.node.serving.watch import Watching
-from zkv.core.node.state import Local
+from zkv.core.node.serving.deferred import DeferredRequest, DeferredRequests
+from zkv.core.node.serving.fair_queue import QueuedFrame
+from zkv.core.node.serving.multi_shard_scan import MultiScanReply, MultiScans, parse_shard_lists
+from zkv.core.node.serving.replies import MAX_REPLY_BYTES, Reply
+from zkv.core.node.serving.scan import Budget, Scans
+from zkv.core.node.serving.sessions import BatchRecord, Session, admission_status
+from zkv.core.node.serving.validation import TTL_LIMIT_MS, Request, check_request, find_too_large
+from zkv.core.node.serving.watch import Watches
+from zkv.core.node.state import NodeState
 from zkv.core.node.storage.entries import (
     ABSENT,
-    AWAY,
+    SPILLED,
     TUPLE_BYTES,
     Entry,
     StoredEntry,
     is_tombstone,
-    opened,
-    place_of,
+    location_of,
+    unpack_entry,
     versions_of,
 )
-from zkv.core.node.storage.expiration import Expiring
-from zkv.core.node.storage.memory_limit import Memory
+from zkv.core.node.storage.expiration import Expiration
+from zkv.core.node.storage.memory_limit import MemoryLimit
 from zkv.core.node.storage.sizes import ENTRY_BYTES, EXPIRY_BYTES, NUMBER_BYTES, size_of, size_of_all
-from zkv.core.operations import Asked, Outcome
+from zkv.core.operations import Arguments, Outcome
 from zkv.core.protocol import messages, wire
 from zkv.core.protocol.access import ONLY_READS
 from zkv.core.protocol.addresses import Address, ReaderRoute
-from zkv.core.protocol.messages import AnswersPart, Page, Told, WritesPart, read
+from zkv.core.protocol.messages import NoOpResult, NoOpResultsPart, Page, WritesPart, read
 from zkv.core.protocol.wire import Malformed
-from zkv.core.transport.token_bucket import Rations
+from zkv.core.transport.token_bucket import TokenBuckets
 
 _NEWEST: Final = 2**64
 """Above all versions."""
 GETS_AND_PUTS: Final = frozenset((operations.GET, operations.PUT))
-TURN_BYTES: Final = 4 * 1024 * 1024
+FLUSH_BYTES: Final = 4 * 1024 * 1024
 """After this many bytes of requests, batches are sent before the turn ends: none may be too long for the queues."""
-MOST_BYTES: Final = ENTRY_BYTES + TUPLE_BYTES + NUMBER_BYTES + EXPIRY_BYTES
+MAX_ENTRY_OVERHEAD: Final = ENTRY_BYTES + TUPLE_BYTES + NUMBER_BYTES + EXPIRY_BYTES
 """Maximum memory of an entry, besides its key and its value."""
-SESSION_MS: Final = 1000
+SESSION_RETRY_MS: Final = 1000
 """When a client may ask again for which there is no session."""
 OVERTAKEN_BYTES: Final = 256 * 1024
 """Up to this size, values that a request has read and then overwritten are remembered for its retries."""
 
 
-class Requests:
-    """Handles client requests at a primary. Replies go to `Primary.hold`."""
+class Executor:
+    """Handles client requests at a primary. Replies go to `Primary.reply_after_commit`."""
 
     def __init__(
         self,
-        local: Local,
+        state: NodeState,
         primary: Primary,
         read_leases: ReadLeases,
-        expiring: Expiring,
-        memory: Memory,
-        watching: Watching,
-        wanted: Callable[[], None],
+        expiration: Expiration,
+        memory: MemoryLimit,
+        watches: Watches,
+        on_activity: Callable[[], None],
     ) -> None:
         """`wanted` is called for each new request that needs the node awake."""
-        self._wanted = wanted
-        self.local = local
+        self._on_activity = on_activity
+        self.state = state
         self.primary = primary
         self.read_leases = read_leases
-        self.expiring = expiring
+        self.expiration = expiration
         self.memory = memory
-        self.watching = watching
-        self.walks = Walks(local)
-        self._taken_bytes = 0
-        self._newcomers = Rations(NEW_SESSIONS, SESSION_MS)
-        self.parking = Parking(local, primary, self._take_up)
-        self.surveys = Surveys(self.walks, primary, expiring, self.parking)
-        self._default_ack = wire.ACK_LEVELS[local.settings.ack]
+        self.watches = watches
+        self.scans = Scans(state)
+        self._unflushed_bytes = 0
+        self._session_limiter = TokenBuckets(NEW_SESSIONS, SESSION_RETRY_MS)
+        self.deferred = DeferredRequests(state, primary, self._execute_deferred)
+        self.multi_scans = MultiScans(self.scans, primary, expiration, self.deferred)
+        self._default_ack = wire.ACK_LEVELS[state.settings.ack]
 
-    def _take_up(self, one: Parked) -> None:
+    def _execute_deferred(self, one: DeferredRequest) -> None:
         """Execute a request that has waited."""
         try:
             self.handle(one.source, one.header, one.frame, may_wait=False)
         except wire.UNPARSABLE:
-            self.local.fired["malformed frames"] += 1  # the client's error, only found later
+            self.state.counters["malformed frames"] += 1  # the client's error, only found later
 
     def handle(
         self, source: Address, header: wire.Header, frame: bytes, *, may_wait: bool = True, busy_ms: int = 0
     ) -> None:
         """Handle one REQUEST: execute it, refuse it, or let it wait if it `may_wait`. `busy_ms`: how long there
         will be no room for it. Raises `Malformed`."""
-        asked = read(messages.Request, frame)
-        local = self.local
-        number, attempt, batch, watermark, deadline_ms, op = asked[:6]
-        shards, keys, values, ack, operands = asked.shards, asked.keys, asked.values, asked.ack, asked.operands
-        expiries = None if asked.ttls is None else self._expiries(asked.ttls)
-        request = Request(
-            header.sender, header.map_version, batch, watermark, op, asked.indices, keys, values, operands, expiries
+        message = read(messages.Request, frame)
+        state = self.state
+        number, attempt, batch, watermark, deadline_ms, op = message[:6]
+        shards, keys, values, ack, operands = (
+            message.shards,
+            message.keys,
+            message.values,
+            message.ack,
+            message.operands,
         )
-        check_request(local.settings, request, shards)
-        if ack == wire.PATIENT and op != operations.WATCH:
+        expiries = None if message.ttls is None else self._expiries(message.ttls)
+        request = Request(
+            header.sender, header.map_version, batch, watermark, op, message.indices, keys, values, operands, expiries
+        )
+        check_request(state.settings, request, shards)
+        if ack == wire.WATCH_IDLE_POLL and op != operations.WATCH:
             raise Malformed("only a watch can be patient: ack is 0, 1 or 2")
-        is_patient = ack == wire.PATIENT and attempt == 1 and self._has_events(request, shards)
-        if may_wait and not is_patient:
-            self._wanted()
+        is_idle_poll = ack == wire.WATCH_IDLE_POLL and attempt == 1 and self._has_events(request, shards)
+        if may_wait and not is_idle_poll:
+            self._on_activity()
         if type(source) is ReaderRoute and request.writes:
-            local.rejections.counts["read-only"] += 1  # an honest mistake, which does not cost the connection
-            local.send(source, messages.Refused(number, wire.FORBIDDEN, ONLY_READS))
+            state.rejections.counts["read-only"] += 1  # an honest mistake, which does not cost the connection
+            state.send(source, messages.Refused(number, wire.FORBIDDEN, ONLY_READS))
             return
-        refused = too_large(local.settings, request, len(frame))
+        refused = find_too_large(state.settings, request, len(frame))
         if refused:
             # So that nothing is evicted for them.
             values = [b"" if at in refused else value for at, value in enumerate(values or ())]
             request = request._replace(values=values, too_large=refused)
         reply = Reply(source, number, attempt, shards, deadline_ms, writes=request.writes)
-        reply.timed = op, keys[0] if keys else "", local.now_ms, frame[:TICKET_BYTES]
-        if local.now_ms > deadline_ms:
-            local.fired["late requests"] += 1
-            was_answered = reply.writes and self._was_answered(header.sender, batch, attempt)
-            self._refuse(reply, wire.MAYBE if was_answered else wire.LATE)
+        reply.timing = op, keys[0] if keys else "", state.now_ms, frame[:REQUEST_ID_BYTES]
+        if state.now_ms > deadline_ms:
+            state.counters["late requests"] += 1
+            is_duplicate = reply.writes and self._is_duplicate(header.sender, batch, attempt)
+            self._refuse(reply, wire.MAYBE if is_duplicate else wire.LATE)
             return
-        if deadline_ms - local.now_ms > 2 * local.settings.timeout_limit_ms:
-            local.fired["deadlines too far away"] += 1
-            reply.deadline_ms = local.now_ms + local.settings.session_ttl_ms  # so long the refusal is remembered
-            self._turn_away(reply, request, wire.FAR)
+        if deadline_ms - state.now_ms > 2 * state.settings.timeout_limit_ms:
+            state.counters["deadlines too far away"] += 1
+            reply.deadline_ms = state.now_ms + state.settings.session_ttl_ms  # so long the refusal is remembered
+            self._refuse_attempt(reply, request, wire.FAR)
             return
         if busy_ms:
             reply.busy_ms = busy_ms
-            self._turn_away(reply, request, wire.BUSY)
+            self._refuse_attempt(reply, request, wire.BUSY)
             return
-        if local.store.away_bytes and self._waits_for_values(source, header, frame, request, shards):
+        if state.store.spilled_bytes and self._waits_for_values(source, header, frame, request, shards):
             return
         if op in operations.REPLICA_READS:
             if op == operations.GET_STALE or not self.primary.active.issuperset(shards):
-                local.must_tend = True
+                state.tick_due = True
                 self.read_leases.read(reply, keys, stale=op == operations.GET_STALE)
-                local.operations += len(keys)
+                state.operations += len(keys)
                 return
             request = request._replace(op=operations.GET)
         if op == operations.SURVEY:
             assert values is not None and operands is not None
-            survey = Survey(source, number, attempt, asked_of(operands, values, local.settings.shards), deadline_ms)
-            if not may_wait or not self.surveys.waits(survey, header, frame):
-                self.surveys.answer(survey, request)
+            multi_scan = MultiScanReply(
+                source, number, attempt, parse_shard_lists(operands, values, state.settings.shards), deadline_ms
+            )
+            if not may_wait or not self.multi_scans.try_defer(multi_scan, header, frame):
+                self.multi_scans.execute(multi_scan, request)
             return
-        unserved = not self.primary.active.issuperset(shards) or local.now_ms >= self.primary.covered_until_ms
-        if unserved and may_wait and not is_patient and self.parking.park(shards, source, header, frame):
+        unserved = not self.primary.active.issuperset(shards) or state.now_ms >= self.primary.covered_until_ms
+        if unserved and may_wait and not is_idle_poll and self.deferred.defer(shards, source, header, frame):
             return
         if op == operations.SCAN:
-            if may_wait and self.parking.pace(shards, source, header, frame):
+            if may_wait and self.deferred.throttle_scan(shards, source, header, frame):
                 return
-            self.parking.scanned()
+            self.deferred.record_scan()
         if reply.writes and (ack or self._default_ack) == wire.ACK_PRIMARY:
-            self.read_leases.early_ms = local.now_ms
-            elsewhere = self.read_leases.is_read_elsewhere
-            if not elsewhere(shards):
-                request = request._replace(early=True)
-            elif may_wait and self.parking.park(shards, source, header, frame, elsewhere):
+            self.read_leases.early_ack_ms = state.now_ms
+            has_readers = self.read_leases.has_backup_readers
+            if not has_readers(shards):
+                request = request._replace(early_ack=True)
+            elif may_wait and self.deferred.defer(shards, source, header, frame, has_readers):
                 self.read_leases.recall(shards)
                 return
-        if op == operations.WATCH and (is_patient or self._is_served(reply, request)):
+        if op == operations.WATCH and (is_idle_poll or self._is_served(reply, request)):
             assert operands is not None
-            local.must_tend = True
-            self.watching.ask(reply, keys, operands, ack if is_patient or ack == wire.AT_ONCE else wire.ACK_DEFAULT)
+            state.tick_due = True
+            self.watches.handle(
+                reply, keys, operands, ack if is_idle_poll or ack == wire.WATCH_NO_WAIT else wire.ACK_DEFAULT
+            )
             return
-        if op == operations.WATCH and ack == wire.AT_ONCE:
+        if op == operations.WATCH and ack == wire.WATCH_NO_WAIT:
             self._refuse(reply, wire.NOT_READY)  # tokens without events would say that there are none
             return
         self._execute(reply, request)
-        local.operations += len(keys)
+        state.operations += len(keys)
         if op != operations.SCAN:
-            self.parking.served(header.sender)
-        self._taken_bytes += len(frame)
-        if self._taken_bytes > TURN_BYTES:
-            self._taken_bytes = 0
+            self.deferred.record_request(header.sender)
+        self._unflushed_bytes += len(frame)
+        if self._unflushed_bytes > FLUSH_BYTES:
+            self._unflushed_bytes = 0
             self.primary.flush()
 
     def _waits_for_values(
         self, source: Address, header: wire.Header, frame: bytes, request: Request, shards: Sequence[int]
     ) -> bool:
         """Let a request wait if it needs values that are not in memory."""
-        needed = operations.OF_VALUES
+        needed = operations.NEEDS_VALUE
         if isinstance(request.op, int):
             if request.op not in needed:
                 return False
@@ -202,96 +212,96 @@ class Requests:
         else:
             rows = zip(request.op, shards, request.keys, strict=True)
             names = ((shard, key) for op, shard, key in rows if op in needed)
-        return self.local.overflow.wait(names, Waiting(source, header, frame))
+        return self.state.overflow.wait(names, QueuedFrame(source, header, frame))
 
-    def _turn_away(self, reply: Reply, request: Request, status: int) -> None:
+    def _refuse_attempt(self, reply: Reply, request: Request, status: int) -> None:
         """Refuse a request for a reason that may pass. This is definite, unless a copy was handled before (SAFETY 25).
         A copy that still waits somewhere will not be executed."""
         if reply.writes:
-            session, unknown = self._admit(request, reply)
-            if unknown == wire.MAYBE:
+            session, admission = self._admit(request, reply)
+            if admission == wire.MAYBE:
                 status = wire.MAYBE
-            elif session is not None and unknown == wire.OK:
+            elif session is not None and admission == wire.OK:
                 session.record(request.batch).attempt = reply.attempt
         self._refuse(reply, status)
 
     def _refuse_undurable(self, reply: Reply, request: Request) -> None:
         """Refuse a write that could not be put on the disk. If an earlier attempt was executed, its outcome is open."""
-        session = self.local.sessions.find(request.client)
+        session = self.state.sessions.find(request.client)
         record = session.records.get(request.batch) if session is not None else None
         if record is not None and record.of_shards(set(reply.shards)) is not None:
-            self._turn_away(reply, request, wire.MAYBE)
+            self._refuse_attempt(reply, request, wire.MAYBE)
         else:
-            reply.values = [self._figures(wire.NO_ROOM)] * len(reply.shards)
-            self._turn_away(reply, request, wire.NO_ROOM)
+            reply.values = [self._limit_details(wire.NO_ROOM)] * len(reply.shards)
+            self._refuse_attempt(reply, request, wire.NO_ROOM)
 
     def _refuse(self, reply: Reply, status: int) -> None:
         """Refuse all operations of a request with one status."""
         count = len(reply.shards)
         reply.versions, reply.statuses = [0] * count, bytearray((status,)) * count
-        self.local.answer(reply)
+        self.state.send_reply(reply)
 
     def _expiries(self, ttls: Sequence[int]) -> list[int] | None:
         """Convert times to live to points in cluster time. Raises Malformed."""
         if max(ttls, default=0) > TTL_LIMIT_MS:
             raise Malformed(f"a time to live is at most {TTL_LIMIT_MS} ms")
-        cluster_ms = self.local.cluster_ms
+        cluster_ms = self.state.cluster_ms
         return [cluster_ms + ttl if ttl else 0 for ttl in ttls] if any(ttls) else None
 
     def _has_events(self, watch: Request, shards: Sequence[int]) -> bool:
         """Whether this node has the events that a watch goes on with. (To begin one takes leases.)"""
-        is_ours = self.primary.active.issuperset(shards) and watch.routed_by == self.local.map.version
+        is_ours = self.primary.active.issuperset(shards) and watch.routed_by == self.state.map.version
         return is_ours and wire.NOW not in (watch.operands or ())
 
     def _is_served(self, reply: Reply, request: Request) -> bool:
         """Whether all shards of a request are served here now, and its route is new enough."""
-        return self.primary.covers(reply.shards) and request.routed_by >= self.primary.youngest_reign
+        return self.primary.covers(reply.shards) and request.routed_by >= self.primary.newest_term_start
 
     def _lacks_clock(self, request: Request) -> bool:
         """Whether a request needs cluster time before this node knows it, just after its start. If there are entries
         with an expiry, every request does: they may have expired."""
-        if self.local.cluster_ms:
+        if self.state.cluster_ms:
             return False
         op = request.op
         asks = request.expiries is not None or op == operations.TTL or (isinstance(op, bytes) and operations.TTL in op)
-        return asks or self.local.store.expiry.count > 0
+        return asks or self.state.store.expiry.count > 0
 
     def _execute(self, reply: Reply, request: Request) -> None:
         """Execute a checked request, or refuse it, operation by operation if necessary. Send or hold its reply."""
-        local, op = self.local, request.op
+        state, op = self.state, request.op
         shards = reply.shards
-        if reply.writes and local.refuses_writes and self._is_served(reply, request):
+        if reply.writes and state.refuses_writes and self._is_served(reply, request):
             self._refuse_undurable(reply, request)
             return
         session: Session | None = None
-        unknown = wire.OK
+        admission = wire.OK
         if reply.writes:
-            session, unknown = self._admit(request, reply)
+            session, admission = self._admit(request, reply)
         record = session.records.get(request.batch) if session is not None else None
         whole = (
-            local.now_ms < self.primary.covered_until_ms
-            and request.routed_by >= self.primary.youngest_reign
+            state.now_ms < self.primary.covered_until_ms
+            and request.routed_by >= self.primary.newest_term_start
             and self.primary.active.issuperset(shards)
             and record is None
-            and unknown == wire.OK
+            and admission == wire.OK
             and len(self.primary.waiting) < REPLIES_LIMIT
-            and not (reply.writes and (self.primary.is_thin(shards) or self.primary.is_full))
+            and not (reply.writes and (self.primary.is_under_replicated(shards) or self.primary.is_full))
             and not self._lacks_clock(request)
             and not request.too_large
         )
         if whole:
             chosen: Sequence[int] = range(len(shards))
         else:
-            chosen = self._choose(reply, request, record, unknown)
+            chosen = self._select_executable(reply, request, record, admission)
             whole = len(chosen) == len(shards)
         waits: dict[Group, int] = {}
-        if self.expiring.behind and op not in operations.OF_SHARDS:
-            self.expiring.meet(shards, request.keys)
-        roomy = True
+        if self.expiration.is_behind and op not in operations.SHARD_READS:
+            self.expiration.expire_on_access(shards, request.keys)
+        has_room = True
         if self.memory.limited:
-            self.memory.note(shards, request.keys)
-            roomy = not chosen or self._has_room(request)
-        if whole and op == operations.PUT and roomy:
+            self.memory.record_access(shards, request.keys)
+            has_room = not chosen or self._ensure_room(request)
+        if whole and op == operations.PUT and has_room:
             assert request.values is not None
             versions = reply.versions = self.primary.next_versions(shards)
             reply.values = None
@@ -299,35 +309,35 @@ class Requests:
                 waits, request, request.indices, shards, versions, request.keys, request.values, None, request.expiries
             )
         elif whole and op == operations.GET:
-            self._show(reply, request)
-            if local.store.away_bytes:
-                _leave_away(reply)
-        elif whole and op == operations.DELETE and self._deletes(waits, reply, request):
+            self._read_entries(reply, request)
+            if state.store.spilled_bytes:
+                _omit_spilled(reply)
+        elif whole and op == operations.DELETE and self._try_bulk_delete(waits, reply, request):
             pass
-        elif whole and roomy and _is_unordered(request):
-            self._gets_and_puts(waits, reply, request)
+        elif whole and has_room and _is_unordered(request):
+            self._execute_gets_and_puts(waits, reply, request)
         elif op == operations.SCAN:
-            self._scan(waits, reply, request, chosen)
+            self._execute_scans(waits, reply, request, chosen)
         elif op == operations.WATCH:
             self._begin_watches(waits, reply, request, chosen)
         else:
-            local.must_tend = True
-            self._each(waits, reply, request, chosen)
-        if session is not None and unknown == wire.OK:
+            state.tick_due = True
+            self._execute_each(waits, reply, request, chosen)
+        if session is not None and admission == wire.OK:
             session.record(request.batch).attempt = reply.attempt
-        if request.early:
-            local.fired["early acknowledgements"] += 1
+        if request.early_ack:
+            state.counters["early acknowledgements"] += 1
             for group, counter in waits.items():
-                group.early = counter
+                group.early_acked = counter
             waits = {}
-            self._depend(waits, reply.shards, reply.seen.items())
+            self._depend_on_versions(waits, reply.shards, reply.seen.items())
         elif (
-            self.primary.unsettled
-            and op not in operations.OF_SHARDS
+            self.primary.has_uncommitted
+            and op not in operations.SHARD_READS
             and not (op in (operations.PUT, operations.DELETE) and whole and reply.statuses is None)
         ):
-            self._depend(waits, reply.shards, enumerate(reply.versions))
-        self.primary.hold(reply, waits)
+            self._depend_on_versions(waits, reply.shards, enumerate(reply.versions))
+        self.primary.reply_after_commit(reply, waits)
 
     def _admit(self, request: Request, reply: Reply) -> tuple[Session | None, int]:
         """Return the client's session, and why an operation that it does not know is refused, or OK (SAFETY 24).
@@ -335,55 +345,57 @@ class Requests:
         Nothing of a duplicate is executed: the first copy's refusals were definite. The duplicate's own refusals are
         not: the first copy may have been executed, and wait for its commit (SAFETY 25).
         """
-        sessions, client, batch, now_ms = self.local.sessions, request.client, request.batch, self.local.now_ms
+        sessions, client, batch, now_ms = self.state.sessions, request.client, request.batch, self.state.now_ms
         session = None
-        if sessions.find(client) or (sessions.has_room(client) and self._newcomers.take(reply.route, now_ms)):
+        if sessions.find(client) or (sessions.has_room(client) and self._session_limiter.take(reply.route, now_ms)):
             session = sessions.open(client, request.watermark, now_ms)
-        if self._was_answered(client, batch, reply.attempt):
-            self.local.fired["duplicate requests"] += 1
+        if self._is_duplicate(client, batch, reply.attempt):
+            self.state.counters["duplicate requests"] += 1
             return session, wire.MAYBE
-        status = wire.BUSY if session is None else status_of_unknown(session, batch)
+        status = wire.BUSY if session is None else admission_status(session, batch)
         if status == wire.BUSY:
-            reply.busy_ms = SESSION_MS if session is None else reply.busy_ms
-            status = sessions.turn_away(client, batch, reply.attempt, reply.deadline_ms)
+            reply.busy_ms = SESSION_RETRY_MS if session is None else reply.busy_ms
+            status = sessions.record_refusal(client, batch, reply.attempt, reply.deadline_ms)
         return session, status
 
-    def _was_answered(self, client: int, batch: int, attempt: int) -> bool:
+    def _is_duplicate(self, client: int, batch: int, attempt: int) -> bool:
         """Whether this try of a batch, or a later one, was handled before."""
-        session = self.local.sessions.find(client)
+        session = self.state.sessions.find(client)
         record = session.records.get(batch) if session is not None else None
-        refused = self.local.sessions.turned_away.get((client, batch))
+        refused = self.state.sessions.refused_attempts.get((client, batch))
         return (record is not None and attempt <= record.attempt) or (refused is not None and attempt <= refused[0])
 
-    def _choose(self, reply: Reply, request: Request, record: Record | None, unknown: int) -> list[int]:
+    def _select_executable(
+        self, reply: Reply, request: Request, record: BatchRecord | None, admission: int
+    ) -> list[int]:
         """Return the positions that may be executed. The others get their status, or the result of an earlier try."""
         count = len(reply.shards)
         reply.versions, reply.values = [0] * count, [None] * count
-        full = {peer for peer, stream in self.local.outgoing.items() if stream.full}
-        overtaken = self._overtaken(request, record, count)
+        full = {peer for peer, stream in self.state.outgoing.items() if stream.full}
+        overtaken = self._find_overtaken(request, record, count)
         clockless = self._lacks_clock(request)
-        if unknown == wire.MAYBE and isinstance(request.op, bytes):
+        if admission == wire.MAYBE and isinstance(request.op, bytes):
             record = None  # a duplicate gets no results: with a part of them, the rest would lose its order
         reached: dict[Any, int] = {}
         """Key -> version that earlier operations of the same request have reached."""
         chosen = []
         for position, shard in enumerate(reply.shards):
             if position in request.too_large:  # this answer does not depend on any state
-                reply.values[position] = self._figures(wire.TOO_LARGE)
+                reply.values[position] = self._limit_details(wire.TOO_LARGE)
                 reply.set_status(position, wire.TOO_LARGE)
                 continue
-            status = self._refusal(shard, request.routed_by, full, writes=reply.writes)
+            status = self._shard_status(shard, request.routed_by, full, writes=reply.writes)
             status = status or (wire.NOT_READY if clockless else wire.OK)
             if status == wire.OK and record is not None:
                 # A condition that failed before one of these operations was executed is evaluated again.
                 after = reached.get(request.keys[position], 0)
-                if self._answer_again(reply, request, record, position, after):
+                if self._replay_result(reply, request, record, position, after):
                     reached[request.keys[position]] = max(after, reply.versions[position])
                     continue
             if status == wire.OK and position in overtaken:
-                self.local.fired["overtaken operations"] += 1
+                self.state.counters["overtaken operations"] += 1
                 status = wire.OVERTAKEN
-            status = unknown if unknown == wire.MAYBE else status or unknown
+            status = admission if admission == wire.MAYBE else status or admission
             if status == wire.OK:
                 chosen.append(position)
                 if isinstance(request.op, bytes):
@@ -392,37 +404,39 @@ class Requests:
                 reply.set_status(position, status)
         return chosen
 
-    def _answer_again(self, reply: Reply, request: Request, record: Record, position: int, after: int) -> bool:
+    def _replay_result(self, reply: Reply, request: Request, record: BatchRecord, position: int, after: int) -> bool:
         """Give the answer of an earlier try, and return whether it is known (SAFETY 24). The answer of an operation
         that changed nothing counts only if it saw version `after` of its key, or a later one."""
-        index = request.place(position)
+        index = request.index_at(position)
         if (found := record.find(index)) is not None:
-            self.local.fired["retries found"] += 1
+            self.state.counters["retries found"] += 1
             reply.versions[position], result = found
             assert reply.values is not None
             reply.values[position] = result
             reply.seen[position] = reply.versions[position]
-            if record.forgetful and request.op_at(position) in operations.RETURNING:
+            if record.results_dropped and request.op_at(position) in operations.RETURNING:
                 reply.set_status(position, wire.OVERTAKEN)
             return True
-        told = record.told.get(index)
-        if told is None or told.version < after:
+        stored_result = record.noop_results.get(index)
+        if stored_result is None or stored_result.version < after:
             return False
         assert reply.values is not None
-        reply.versions[position] = reply.seen[position] = told.version
-        reply.values[position] = self._figures(told.status) if told.status else told.result
-        if told.status:
-            reply.set_status(position, told.status)
+        reply.versions[position] = reply.seen[position] = stored_result.version
+        reply.values[position] = (
+            self._limit_details(stored_result.status) if stored_result.status else stored_result.result
+        )
+        if stored_result.status:
+            reply.set_status(position, stored_result.status)
         return True
 
-    def _figures(self, status: int) -> list[int] | None:
+    def _limit_details(self, status: int) -> list[int] | None:
         """The figures that an answer gives for an exceeded limit."""
         if status == wire.NO_ROOM:
-            return self.memory.figures
-        settings = self.local.settings
+            return self.memory.limit_details
+        settings = self.state.settings
         return [settings.key_limit_bytes, settings.value_limit_bytes] if status == wire.TOO_LARGE else None
 
-    def _overtaken(self, request: Request, record: Record | None, count: int) -> set[int]:
+    def _find_overtaken(self, request: Request, record: BatchRecord | None, count: int) -> set[int]:
         """Return positions that an earlier try has passed: it has executed a later operation on the same key.
 
         That try executed these operations too, and in their order: they were reads, or conditions that failed. If
@@ -433,52 +447,52 @@ class Requests:
             return overtaken
         done_keys = set()
         for position in reversed(range(count)):
-            if record.find(request.place(position)) is not None:
+            if record.find(request.index_at(position)) is not None:
                 done_keys.add(request.keys[position])
             elif request.keys[position] in done_keys:
                 overtaken.add(position)
         return overtaken
 
-    def _refusal(self, shard: int, routed_by: int, full: set[int], *, writes: bool) -> int:
+    def _shard_status(self, shard: int, routed_by: int, full: set[int], *, writes: bool) -> int:
         """Why this node does not execute an operation on `shard` now, or OK. This is the same for all operations of a
         request on the shard, so that they keep their order."""
-        local = self.local
-        entries = local.map.shards
-        if shard >= len(entries) or entries[shard].primary != local.boot:
+        state = self.state
+        entries = state.map.shards
+        if shard >= len(entries) or entries[shard].primary != state.boot:
             return wire.MOVED
         group = self.primary.group_of[shard]
         if shard not in self.primary.active or group is None or not self.primary.is_covered(shard, group):
             return wire.NOT_READY
-        if routed_by < self.primary.reign.get(shard, 0):
-            local.fired["old routes refused"] += 1
+        if routed_by < self.primary.term_start.get(shard, 0):
+            state.counters["old routes refused"] += 1
             return wire.OLD_ROUTE
-        if writes and self.primary.is_used_up:
+        if writes and self.primary.is_out_of_versions:
             return wire.NOT_READY
-        if writes and self.primary.is_thin((shard,)):
+        if writes and self.primary.is_under_replicated((shard,)):
             return wire.THIN
         if len(self.primary.waiting) >= REPLIES_LIMIT or (writes and not full.isdisjoint(group.receivers)):
             return wire.BUSY
         return wire.OK
 
-    def _show(self, reply: Reply, request: Request) -> list[StoredEntry]:
+    def _read_entries(self, reply: Reply, request: Request) -> list[StoredEntry]:
         """Put the entries stored under the keys into the reply, and return them."""
-        tables = map(self.local.store.tables.__getitem__, reply.shards)
+        tables = map(self.state.store.tables.__getitem__, reply.shards)
         reply.entries = [table.get(key, ABSENT) for table, key in zip(tables, request.keys, strict=True)]
         reply.versions, reply.values = versions_of(reply.entries), None
         return reply.entries
 
-    def _gets_and_puts(self, waits: dict[Group, int], reply: Reply, request: Request) -> None:
+    def _execute_gets_and_puts(self, waits: dict[Group, int], reply: Reply, request: Request) -> None:
         """Execute gets and puts of different keys, from a pipeline, as columns: first all gets, then all puts."""
-        local, ops, shards, keys, values = self.local, request.op, reply.shards, request.keys, request.values
+        state, ops, shards, keys, values = self.state, request.op, reply.shards, request.keys, request.values
         assert isinstance(ops, bytes)
-        entries = self._show(reply, request)
-        if request.early:
+        entries = self._read_entries(reply, request)
+        if request.early_ack:
             reply.seen = {at: reply.versions[at] for at, op in enumerate(ops) if op == operations.GET}
         puts = [at for at, op in enumerate(ops) if op == operations.PUT]
-        if local.store.away_bytes:
+        if state.store.spilled_bytes:
             for at in puts:
                 entries[at] = ABSENT
-            _leave_away(reply)
+            _omit_spilled(reply)
         if not puts:
             return
         assert values is not None
@@ -498,24 +512,24 @@ class Requests:
             None if expiries is None else [expiries[at] for at in puts],
         )
 
-    def _deletes(self, waits: dict[Group, int], reply: Reply, request: Request) -> bool:
+    def _try_bulk_delete(self, waits: dict[Group, int], reply: Reply, request: Request) -> bool:
         """Delete different keys that all exist, as columns. Otherwise do nothing, and return False."""
         shards, keys = reply.shards, request.keys
-        tables = map(self.local.store.tables.__getitem__, shards)
+        tables = map(self.state.store.tables.__getitem__, shards)
         entries = [table.get(key, ABSENT) for table, key in zip(tables, keys, strict=True)]
         if any(map(is_tombstone, entries)) or len(set(keys)) < len(keys):
             return False
-        if request.early:
+        if request.early_ack:
             reply.seen = dict(enumerate(versions_of(entries)))
         reply.versions = self.primary.next_versions(shards)
         nothing = [None] * len(keys)
         self._replicate(waits, request, request.indices, shards, reply.versions, keys, nothing, None, None)
         return True
 
-    def _each(self, waits: dict[Group, int], reply: Reply, request: Request, chosen: Iterable[int]) -> None:
+    def _execute_each(self, waits: dict[Group, int], reply: Reply, request: Request, chosen: Iterable[int]) -> None:
         """Execute the chosen positions, one after the other: each sees what those before it did."""
-        local = self.local
-        count, limit_bytes, cluster_ms = len(reply.shards), local.settings.value_limit_bytes, local.cluster_ms
+        state = self.state
+        count, limit_bytes, cluster_ms = len(reply.shards), state.settings.value_limit_bytes, state.cluster_ms
         if not reply.versions:
             reply.versions = [0] * count
         if reply.values is None:
@@ -529,7 +543,7 @@ class Requests:
         busy: set[int] = set()
         """Shards on which an operation was refused as BUSY. Later ones on them are refused, too, to keep the order."""
         failed: list[tuple[int, int]] = []
-        idle: dict[Any, list[int]] = defaultdict(list)
+        unchanged: dict[Any, list[int]] = defaultdict(list)
         """Key -> operations on it that changed nothing, since the last one that changed it."""
         overtaken: list[int] = []
         for position in chosen:
@@ -538,19 +552,19 @@ class Requests:
             if shard in busy:
                 reply.set_status(position, wire.BUSY)
                 continue
-            entry = self._entry(shard, key, fresh)
+            entry = self._current_entry(shard, key, fresh)
             version = entry[0]
-            if op in operations.OF_VALUES:
+            if op in operations.NEEDS_VALUE:
                 # Too many requests wait for the disk; or a few bytes have each cost a copy of a long value.
-                if entry[1] is AWAY or handled > ANSWER_BYTES:
+                if entry[1] is SPILLED or handled > MAX_REPLY_BYTES:
                     reply.set_status(position, wire.BUSY)
                     busy.add(shard)
                     continue
                 handled += size_of(entry[1])
             until_ms = expiries[position] if expiries else 0
-            asked = Asked(given[position] if given else None, operand, until_ms, limit_bytes, cluster_ms)
-            outcome = operations.EVALUATIONS[op](*entry, asked)
-            if op not in operations.BLIND:
+            arguments = Arguments(given[position] if given else None, operand, until_ms, limit_bytes, cluster_ms)
+            outcome = operations.EVALUATIONS[op](*entry, arguments)
+            if op not in operations.BLIND_WRITES:
                 reply.seen[position] = version
             if outcome.changes and self.memory.limited:
                 growth = self.memory.growth(key, entry, outcome)
@@ -562,71 +576,73 @@ class Requests:
                 done.append(position)
                 versions.append(version)
                 outcomes.append(outcome)
-                overtaken += idle.pop(key, ())
-            elif outcome.status in wire.ANSWERS:
-                idle[key].append(position)
+                overtaken += unchanged.pop(key, ())
+            elif outcome.status in wire.FINAL_STATUSES:
+                unchanged[key].append(position)
             reply.versions[position] = version
-            reply.values[position] = self._figures(outcome.status) if outcome.status else outcome.result
+            reply.values[position] = self._limit_details(outcome.status) if outcome.status else outcome.result
             if outcome.status:
                 reply.set_status(position, outcome.status)
                 if outcome.status in wire.FAILED:
                     failed.append((position, outcome.status))
                 else:
                     busy.add(shard)
-        self._taken_bytes += handled
+        self._unflushed_bytes += handled
         if failed:
             self._remember_failures(reply, request, failed)
         if done:
             columns = [reply.shards[at] for at in done], versions, [request.keys[at] for at in done]
             whole = request.indices is None and len(done) == count
-            places = None if whole else [request.place(at) for at in done]
+            places = None if whole else [request.index_at(at) for at in done]
             self._replicate(waits, request, places, *columns, *_columns_of(outcomes))
         if overtaken:
             self._remember_overtaken(reply, request, overtaken)
         if not any(value is not None for value in reply.values):
             reply.values = None
 
-    def _scan(self, waits: dict[Group, int], reply: Reply, request: Request, chosen: Iterable[int]) -> None:
+    def _execute_scans(self, waits: dict[Group, int], reply: Reply, request: Request, chosen: Iterable[int]) -> None:
         """Execute the chosen SCANs."""
-        budget, alone = Budget(), not self.parking.disturbs(request.client)
-        prefixes, walks, cursors = request.keys, request.values or (), request.operands or ()
+        budget, exclusive = Budget(), not self.deferred.has_other_clients(request.client)
+        prefixes, scan_ids, cursors = request.keys, request.values or (), request.operands or ()
         reply.versions, reply.values = reply.versions or [0] * len(prefixes), reply.values or [None] * len(prefixes)
         for at in chosen:
-            if not self.expiring.catch_up():  # an expired entry may be neither shown nor hidden before its delete
+            if not self.expiration.catch_up():  # an expired entry may be neither shown nor hidden before its delete
                 reply.values[at] = Page([], next=cursors[at])
                 continue
             shard = reply.shards[at]
-            found = self.walks.scan(request.client, shard, prefixes[at], cursors[at], walks[at], budget, alone=alone)
+            found = self.scans.scan(
+                request.client, shard, prefixes[at], cursors[at], scan_ids[at], budget, exclusive=exclusive
+            )
             reply.versions[at], reply.values[at] = found
-            self.primary.depend_on_all(waits, shard)
+            self.primary.depend_on_shard(waits, shard)
 
     def _begin_watches(self, waits: dict[Group, int], reply: Reply, request: Request, chosen: Iterable[int]) -> None:
         """Answer WATCHes of which some are not served here: only with their tokens, without events."""
         reply.versions = reply.versions or [0] * len(reply.shards)
         for at in chosen:
-            reply.versions[at] = self.watching.begin(waits, reply.shards[at], (request.operands or ())[at])
+            reply.versions[at] = self.watches.begin(waits, reply.shards[at], (request.operands or ())[at])
         reply.values = None
 
-    def _entry(self, shard: int, key: Any, fresh: dict[Any, Entry]) -> Entry:
+    def _current_entry(self, shard: int, key: Any, fresh: dict[Any, Entry]) -> Entry:
         """The entry that an operation sees. `fresh`: entries written earlier in the same request."""
-        return fresh.get(key) or opened(self.local.store.tables[shard].get(key, ABSENT))
+        return fresh.get(key) or unpack_entry(self.state.store.tables[shard].get(key, ABSENT))
 
-    def _has_room(self, request: Request) -> bool:
+    def _ensure_room(self, request: Request) -> bool:
         """Whether a request certainly fits into limited memory, if necessary after evictions."""
         keys, values = request.keys, request.values
         if not request.writes or (values is None and request.expiries is None):
             return True
-        self.memory.evicts = False
+        self.memory.is_evicting = False
         values, expiries = values or [None] * len(keys), request.expiries or [0] * len(keys)
-        if self.memory.fits(size_of_all(values) + size_of_all(keys) + MOST_BYTES * len(keys)):
+        if self.memory.fits(size_of_all(values) + size_of_all(keys) + MAX_ENTRY_OVERHEAD * len(keys)):
             return True
-        return self.memory.make(list(map(self.memory.size_of_new, keys, values, expiries)), keys)
+        return self.memory.make_room(list(map(self.memory.size_of_new, keys, values, expiries)), keys)
 
     def _no_room(self, growth: int) -> Outcome:
         """The outcome of a write that would exceed the memory limit."""
-        if self.memory.evicts and growth <= self.memory.most_bytes:
+        if self.memory.is_evicting and growth <= self.memory.max_bytes:
             return Outcome(wire.BUSY)  # few entries are evicted at once: the next try finds more room
-        self.local.refused += 1
+        self.state.refused += 1
         return Outcome(wire.NO_ROOM)
 
     def _replicate(
@@ -644,19 +660,19 @@ class Requests:
         """Apply outcomes here, and replicate them."""
         client, batch, watermark = request.client, request.batch, request.watermark
         part = WritesPart(client, batch, watermark, indices, shards, versions, keys, values, results, expiries)
-        self.local.apply(part)
+        self.state.apply(part)
         self.primary.replicate(waits, part)
 
     def _remember_failures(self, reply: Reply, request: Request, failed: Iterable[tuple[int, int]]) -> None:
         """Remember which conditions failed, so that no later try executes these operations (SAFETY 24)."""
-        local = self.local
-        local.sessions.remember(request.client, request.batch, request.watermark, (), (), (), local.now_ms)
-        session = local.sessions.find(request.client)
+        state = self.state
+        state.sessions.remember(request.client, request.batch, request.watermark, (), (), (), state.now_ms)
+        session = state.sessions.find(request.client)
         record = session.records.get(request.batch) if session else None
         if record is not None:
             for position, status in failed:
-                index = request.place(position)
-                record.told[index] = Told(index, status, reply.versions[position], reply.shards[position])
+                index = request.index_at(position)
+                record.noop_results[index] = NoOpResult(index, status, reply.versions[position], reply.shards[position])
 
     def _remember_overtaken(self, reply: Reply, request: Request, overtaken: Sequence[int]) -> None:
         """Have all members remember the answers of these operations, each followed by one that changed its key. If the
@@ -665,17 +681,17 @@ class Requests:
         results = [None if statuses[at] else values[at] for at in overtaken]
         if size_of_all(results) > OVERTAKEN_BYTES:
             return
-        part = AnswersPart(
+        part = NoOpResultsPart(
             request.client,
             request.batch,
             request.watermark,
-            [request.place(at) for at in overtaken],
+            [request.index_at(at) for at in overtaken],
             [reply.shards[at] for at in overtaken],
             bytes(statuses[at] for at in overtaken),
             [reply.versions[at] for at in overtaken],
             results,
         )
-        self.local.tell(part)
+        self.state.record_results(part)
         by_group: dict[Group | None, list[int]] = defaultdict(list)
         for place, shard in enumerate(part.shards):
             by_group[self.primary.group_of[shard]].append(place)
@@ -683,7 +699,9 @@ class Requests:
             if group is not None:
                 self.primary.notify(group, part.pick(places))
 
-    def _depend(self, waits: dict[Group, int], shards: Sequence[int], shown: Iterable[tuple[int, int]]) -> None:
+    def _depend_on_versions(
+        self, waits: dict[Group, int], shards: Sequence[int], shown: Iterable[tuple[int, int]]
+    ) -> None:
         """Have the reply wait for the commit of the shown versions, given by position. Each takes one comparison."""
         bases, group_of = self.primary.bases, self.primary.group_of
         for position, version in shown:
@@ -697,10 +715,10 @@ class Requests:
                         waits[group] = counter
 
 
-def _leave_away(reply: Reply) -> None:
+def _omit_spilled(reply: Reply) -> None:
     """Leave out values that are not in memory. The client has to ask for them again."""
     for place, entry in enumerate(reply.entries or ()):
-        if place_of(entry) is not None:
+        if location_of(entry) is not None:
             reply.set_status(place, wire.BUSY)
 
 

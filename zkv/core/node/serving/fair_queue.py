@@ -21,7 +21,7 @@ from zkv.core.limits import WAITING_FRAMES
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address
 
-TURN_MS: Final = 5.0
+STEP_MS: Final = 5.0
 """A turn that has taken this long begins no more work. The end of the turn costs about a thirtieth of it."""
 SENDER_BYTES: Final = 64 * 1024 * 1024
 """Maximum bytes queued for one sender; a single frame may be longer. A peer's stream may have as much in flight."""
@@ -31,7 +31,7 @@ FRAME_BYTES: Final = 400
 """What a queued frame takes besides its own bytes."""
 
 
-class Waiting(NamedTuple):
+class QueuedFrame(NamedTuple):
     """A queued frame."""
 
     source: Address
@@ -45,7 +45,7 @@ class _Lane:
     __slots__ = ("last_ms", "queues", "used_ms")
 
     def __init__(self) -> None:
-        self.queues: dict[Address, deque[Waiting]] = {}
+        self.queues: dict[Address, deque[QueuedFrame]] = {}
         """Sender -> its queue. The sender whose turn is next comes first."""
         self.last_ms = 0.0
         """What its last frame took."""
@@ -53,10 +53,10 @@ class _Lane:
         """Time spent on this lane. `keep` raises it after the lane was idle."""
 
 
-class Backlog:
+class FairQueue:
     """All queued work of one node."""
 
-    __slots__ = ("_batches", "_busy", "_bytes", "_clock", "_ends_ms", "_large", "_sizes", "_small", "is_held")
+    __slots__ = ("_batches", "_busy", "_bytes", "_clock", "_ends_ms", "_large", "_sizes", "_small", "is_throttled")
 
     def __init__(self) -> None:
         self._batches, self._small, self._large = _Lane(), _Lane(), _Lane()
@@ -67,22 +67,22 @@ class Backlog:
         """Sender -> queued bytes."""
         self._clock: Callable[[], float] = float
         self._ends_ms = 0.0
-        self.is_held = False
+        self.is_throttled = False
         """Whether batches and large requests have to wait: the host sets it while it cannot write down more."""
 
     def __bool__(self) -> bool:
         return bool(self._busy)
 
-    def begin_turn(self, now_ms: float, clock: Callable[[], float]) -> None:
+    def begin_step(self, now_ms: float, clock: Callable[[], float]) -> None:
         """Begin a turn. `clock` returns the present time."""
-        self._clock, self._ends_ms = clock, now_ms + TURN_MS
+        self._clock, self._ends_ms = clock, now_ms + STEP_MS
 
     @property
     def has_time(self) -> bool:
         """Whether more work may be begun in this turn."""
-        return self._clock() < self._ends_ms and not self.is_held
+        return self._clock() < self._ends_ms and not self.is_throttled
 
-    def keep(self, source: Address, header: wire.Header, frame: bytes) -> bool:
+    def push(self, source: Address, header: wire.Header, frame: bytes) -> bool:
         """Queue a frame. Return False if there is no room for it."""
         is_batch = header.kind == wire.BATCH
         sender, size = header.sender if is_batch else source, len(frame) + FRAME_BYTES
@@ -103,22 +103,22 @@ class Backlog:
         queue = lane.queues.get(sender)
         if queue is None:
             queue = lane.queues[sender] = deque()
-        queue.append(Waiting(source, header, frame))
+        queue.append(QueuedFrame(source, header, frame))
         return True
 
-    def lasting_ms(self, source: Address) -> int:
+    def estimate_wait_ms(self, source: Address) -> int:
         """About how long it takes until half of the requests are done that wait for this connection."""
         lanes = self._small, self._large
         return 1 + int(sum(len(lane.queues.get(source, ())) * len(lane.queues) * lane.last_ms for lane in lanes) / 2)
 
-    def due(self) -> Iterator[Waiting]:
+    def drain(self) -> Iterator[QueuedFrame]:
         """Yield the work of this turn: at least one frame, since arriving frames may have used up the turn."""
         before_ms = self._clock()
         while self._busy:
-            lane = self._small if self.is_held else min(self._busy, key=_used_ms)
+            lane = self._small if self.is_throttled else min(self._busy, key=_used_ms)
             if not lane.queues:
                 return
-            yield self._take(lane)
+            yield self._pop(lane)
             now_ms = self._clock()
             lane.last_ms = now_ms - before_ms
             lane.used_ms += lane.last_ms
@@ -126,7 +126,7 @@ class Backlog:
             if now_ms >= self._ends_ms:
                 return
 
-    def _take(self, lane: _Lane) -> Waiting:
+    def _pop(self, lane: _Lane) -> QueuedFrame:
         sender = next(iter(lane.queues))
         queue = lane.queues.pop(sender)
         one = queue.popleft()

@@ -10,13 +10,20 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final
 
-from zkv.core.node.storage.entries import ABSENT, StoredEntry, halves, packed_values, size_of_all_stored, size_of_stored
+from zkv.core.node.storage.entries import (
+    ABSENT,
+    StoredEntry,
+    packed_values,
+    size_of_all_stored,
+    size_of_stored,
+    split_entry,
+)
 from zkv.core.protocol import messages, wire
 from zkv.core.protocol.messages import packed
 
-ANSWER_BYTES: Final = 8 * 1024 * 1024
+MAX_REPLY_BYTES: Final = 8 * 1024 * 1024
 """Maximum bytes of an answer to gets, unless a single value is larger: a longer one would delay leases."""
-TURN_ANSWERS_BYTES: Final = 4 * ANSWER_BYTES
+MAX_STEP_REPLY_BYTES: Final = 4 * MAX_REPLY_BYTES
 """The same for all answers of a turn: thousands may wait for the commit of one large value."""
 BUSY_MS: Final = 2
 """When to try again after BUSY, where nothing better is known: most queues move with the next acknowledgement."""
@@ -38,7 +45,7 @@ class Reply:
         "seen",
         "shards",
         "statuses",
-        "timed",
+        "timing",
         "values",
         "versions",
         "writes",
@@ -47,7 +54,7 @@ class Reply:
     def __init__(
         self, route: Any, request: int, attempt: int, shards: Sequence[int], deadline_ms: float, *, writes: bool
     ) -> None:
-        self.timed: tuple[int | bytes, Any, float, bytes] | None = None
+        self.timing: tuple[int | bytes, Any, float, bytes] | None = None
         """For `timings`: its operation, first key, when it was executed, and its ticket."""
         self.route = route
         self.deadline_ms = deadline_ms
@@ -96,15 +103,15 @@ class Reply:
             if self.entries is not None:
                 self.entries[position] = ABSENT
 
-    def cut(self) -> None:
-        """Leave out values beyond `ANSWER_BYTES`, but never the first. The client has to ask for them again."""
-        if self.entries is None or size_of_all_stored(self.entries) <= ANSWER_BYTES:
+    def truncate(self) -> None:
+        """Leave out values beyond `MAX_REPLY_BYTES`, but never the first. The client has to ask for them again."""
+        if self.entries is None or size_of_all_stored(self.entries) <= MAX_REPLY_BYTES:
             return
         size = 0
         for place, entry in enumerate(self.entries):
             if entry is not ABSENT:
                 before, size = size, size + size_of_stored(entry)
-                if before and size > ANSWER_BYTES:
+                if before and size > MAX_REPLY_BYTES:
                     self.set_status(place, wire.BUSY)
 
     def withhold(self) -> None:
@@ -118,18 +125,20 @@ class Reply:
         # The session's record and the tails share this list, and must keep what it says.
         self.versions = list(self.versions)
         for position, shard in enumerate(self.shards):
-            if shard in shards and (self.statuses is None or self.statuses[position] in wire.ANSWERS):
+            if shard in shards and (self.statuses is None or self.statuses[position] in wire.FINAL_STATUSES):
                 self.set_status(position, wire.MAYBE)
         self.blocked -= shards
 
-    def answered(self) -> list[int]:
+    def result_shards(self) -> list[int]:
         """The shards of operations that have a result. Their leases are checked before the reply is sent."""
         if self.statuses is None:
             return list(self.shards)
-        return [shard for shard, status in zip(self.shards, self.statuses, strict=True) if status in wire.ANSWERS]
+        return [
+            shard for shard, status in zip(self.shards, self.statuses, strict=True) if status in wire.FINAL_STATUSES
+        ]
 
 
-def showing(request: int, attempt: int, entry: bytes, now_ms: float) -> bytes:
+def single_get_body(request: int, attempt: int, entry: bytes, now_ms: float) -> bytes:
     """The body of a REPLY that shows a single packed entry: what `Reply.body` makes of it, in a third of the time."""
-    version, value = halves(entry)
+    version, value = split_entry(entry)
     return wire.pack((request, attempt, int(now_ms), None, version, None))[:-1] + _ARRAY_OF_ONE + value

@@ -23,8 +23,8 @@ from typing import Any, Final
 import xxhash
 
 from zkv.core.namespaces import hidden_from
-from zkv.core.node.state import Local
-from zkv.core.node.storage.entries import StoredEntry, columns_of, is_there
+from zkv.core.node.state import NodeState
+from zkv.core.node.storage.entries import StoredEntry, columns_of, is_live
 from zkv.core.node.storage.sizes import size_of_all
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Page
@@ -35,11 +35,11 @@ PAGE_BYTES: Final = 256 * 1024
 REPLY_BYTES: Final = 1024 * 1024
 SORTED_AT_ONCE: Final = 2048
 """Maximum keys sorted or shown in one turn of the node, and for one page: about a millisecond of work."""
-BUSY_PART: Final = 8
+BUSY_DIVISOR: Final = 8
 """While other clients have requests, it is divided by this."""
-WALKS_LIMIT: Final = 256
+MAX_SCANS: Final = 256
 """Maximum walks kept. A client that wants to begin another has to wait."""
-PATIENCE_MS: Final = 1000.0
+EVICTABLE_AFTER_MS: Final = 1000.0
 """After this time without use, a walk may be dropped for another one."""
 IDLE_MS: Final = 10_000.0
 """After this time it is dropped anyway."""
@@ -51,7 +51,7 @@ CHUNK_KEYS: Final = 64
 Key = str | bytes
 Ranked = tuple[int, Key, StoredEntry | None]
 """Hash, key, and in a frozen walk the entry."""
-_place: Final = itemgetter(0)
+_row_hash: Final = itemgetter(0)
 
 
 class Budget:
@@ -63,17 +63,17 @@ class Budget:
         self.bytes = REPLY_BYTES
 
 
-class Walk:
+class ShardScan:
     """One client's walk through one shard."""
 
     __slots__ = (
         "_counted",
         "_cursor",
-        "_left",
         "_overflow",
         "_part_bits",
         "_parts",
         "_sorted",
+        "_unsorted",
         "epoch",
         "mode",
         "position",
@@ -81,17 +81,17 @@ class Walk:
         "used_ms",
     )
 
-    def __init__(self, local: Local, shard: int, prefix: Key, mode: int, cursor: int) -> None:
-        table = local.store.tables[shard]
+    def __init__(self, state: NodeState, shard: int, prefix: Key, mode: int, cursor: int) -> None:
+        table = state.store.tables[shard]
         self.mode = mode
         self.prefix = prefix
-        self.epoch = local.map.shards[shard].epoch
-        self.position = local.store.positions[shard]
-        self.used_ms = local.now_ms
+        self.epoch = state.map.shards[shard].epoch
+        self.position = state.store.positions[shard]
+        self.used_ms = state.now_ms
         self._cursor = cursor
-        self._overflow = local.overflow
+        self._overflow = state.overflow
         frozen = mode == wire.SCAN_FROZEN
-        self._left: Iterator[Any] | None = iter(list(table.items()) if frozen else list(table))
+        self._unsorted: Iterator[Any] | None = iter(list(table.items()) if frozen else list(table))
         """Keys (or items) that are not sorted yet; None: all are sorted."""
         self._part_bits = PART_BITS if len(table) > SORTED_AT_ONCE else WHOLE_BITS
         """A hash's part is `hash >> _part_bits`. A small table is one part."""
@@ -99,25 +99,25 @@ class Walk:
         self._sorted: set[int] = set()
         self._counted = 0
 
-    def sort(self, table: dict[Key, StoredEntry], cluster_ms: int, most: int) -> int:
+    def sort(self, table: dict[Key, StoredEntry], cluster_ms: int, max_keys: int) -> int:
         """Sort `most` further keys. Return how many were examined."""
-        if self._left is None:
+        if self._unsorted is None:
             return 0
         prefix: Any = self.prefix
         kind, hidden = type(prefix), hidden_from(prefix)
-        chunk = list(islice(self._left, most))
+        chunk = list(islice(self._unsorted, max_keys))
         rows: list[Ranked]
         if self.mode == wire.SCAN_FROZEN:
             rows = [
                 (_hash_of(key), key, entry)
                 for key, entry in chunk  # an empty prefix selects str and bytes keys of all namespaces
-                if is_there(entry, cluster_ms)
+                if is_live(entry, cluster_ms)
                 and (not prefix or (type(key) is kind and key.startswith(prefix) and not key.startswith(hidden)))
             ]
         else:
             keys = [key for key in chunk if type(key) is kind and key.startswith(prefix) and not key.startswith(hidden)]
             if self.mode == wire.SCAN_COUNT:
-                self._counted += sum(is_there(table.get(key), cluster_ms) for key in keys)
+                self._counted += sum(is_live(table.get(key), cluster_ms) for key in keys)
                 keys = []
             rows = [(_hash_of(key), key, None) for key in keys]
         parts, cursor = self._parts, self._cursor
@@ -127,8 +127,8 @@ class Walk:
             for row in rows:
                 if row[0] >= cursor:
                     parts[row[0] >> self._part_bits].append(row)
-        if len(chunk) < most:
-            self._left = None
+        if len(chunk) < max_keys:
+            self._unsorted = None
         return len(chunk)
 
     @property
@@ -139,51 +139,56 @@ class Walk:
     @property
     def is_sorted(self) -> bool:
         """Whether `page` may be called."""
-        return self._left is None
+        return self._unsorted is None
 
     def page(
-        self, table: dict[Key, StoredEntry], cursor: int, cluster_ms: int, most_bytes: int, most: int = SORTED_AT_ONCE
+        self,
+        table: dict[Key, StoredEntry],
+        cursor: int,
+        cluster_ms: int,
+        max_bytes: int,
+        max_keys: int = SORTED_AT_ONCE,
     ) -> tuple[list[Key], list[StoredEntry], int | None, int]:
         """Return the keys of a page from `cursor` on, their entries, the cursor of the next one, and how many keys were
         examined."""
         keys: list[Key] = []
         entries: list[StoredEntry] = []
-        size = looked = 0
-        for rows, first in self._from(cursor):
+        size = examined = 0
+        for rows, first in self._parts_from(cursor):
             at_once = CHUNK_KEYS
             while first < len(rows):
-                room = min(at_once, PAGE_KEYS - len(keys), most - looked)
-                if room <= 0 or size >= most_bytes:
-                    return keys, entries, rows[first][0], looked
-                end = _behind_ties(rows, first + room)
+                room = min(at_once, PAGE_KEYS - len(keys), max_keys - examined)
+                if room <= 0 or size >= max_bytes:
+                    return keys, entries, rows[first][0], examined
+                end = _skip_ties(rows, first + room)
                 found = [
                     (key, entry)
                     for _, key, frozen in rows[first:end]
-                    if (entry := frozen or table.get(key)) is not None and (frozen or is_there(entry, cluster_ms))
+                    if (entry := frozen or table.get(key)) is not None and (frozen or is_live(entry, cluster_ms))
                 ]
                 grown = size_of_all([key for key, _ in found])
                 if self.mode != wire.SCAN_KEYS:
                     grown += self._overflow.size_of_all([entry for _, entry in found])
-                if room > 1 and size + grown > most_bytes:
+                if room > 1 and size + grown > max_bytes:
                     at_once = 1  # large values: take them one by one
                     continue
                 keys += [key for key, _ in found]
                 entries += [entry for _, entry in found]
-                looked += end - first
+                examined += end - first
                 size += grown
                 first = end
-        return keys, entries, None, looked
+        return keys, entries, None, examined
 
-    def _from(self, cursor: int) -> Iterator[tuple[list[Ranked], int]]:
+    def _parts_from(self, cursor: int) -> Iterator[tuple[list[Ranked], int]]:
         """Yield (sorted part, place of the first hash at or beyond `cursor`), in order."""
         for number in sorted(self._parts):
             if number < cursor >> self._part_bits:
                 continue
             part = self._parts[number]
             if number not in self._sorted:
-                part.sort(key=_place)
+                part.sort(key=_row_hash)
                 self._sorted.add(number)
-            yield part, bisect_left(part, cursor, key=_place)
+            yield part, bisect_left(part, cursor, key=_row_hash)
 
 
 def page_of(keys: list[Key], entries: Sequence[StoredEntry] | None, cursor: int | None = None) -> Page:
@@ -194,100 +199,100 @@ def page_of(keys: list[Key], entries: Sequence[StoredEntry] | None, cursor: int 
     return Page(keys, wire.pack_u64(versions), values, wire.pack_u64(expiries), cursor)
 
 
-def _most(*, alone: bool) -> int:
+def _key_budget(*, exclusive: bool) -> int:
     """Maximum keys examined in one turn: at least one, or no walk would ever end."""
-    return SORTED_AT_ONCE if alone else -(-SORTED_AT_ONCE // BUSY_PART)
+    return SORTED_AT_ONCE if exclusive else -(-SORTED_AT_ONCE // BUSY_DIVISOR)
 
 
 def _hash_of(key: Key) -> int:
     return xxhash.xxh3_64_intdigest(key.encode() if isinstance(key, str) else key)
 
 
-def _behind_ties(rows: list[Ranked], end: int) -> int:
+def _skip_ties(rows: list[Ranked], end: int) -> int:
     """The first place from `end` on whose hash differs from the one before: a cursor cannot separate equal hashes."""
     while end < len(rows) and rows[end][0] == rows[end - 1][0]:
         end += 1
     return min(end, len(rows))
 
 
-class Walks:
+class Scans:
     """All walks of one node."""
 
-    def __init__(self, local: Local) -> None:
-        self.local = local
-        self._walks: dict[tuple[int, int, int], Walk] = {}
+    def __init__(self, state: NodeState) -> None:
+        self.state = state
+        self._scans: dict[tuple[int, int, int], ShardScan] = {}
         """(client, walk of the client, shard) -> walk, least recently used first."""
-        self._turn_ms = float("-inf")
-        self.looked = 0
+        self._step_ms = float("-inf")
+        self.examined = 0
         """Keys examined in this turn."""
 
-    def room(self, *, alone: bool) -> int:
+    def remaining_keys(self, *, exclusive: bool) -> int:
         """How many keys may still be examined in this turn. `alone`: no other client has requests."""
-        if self.local.now_ms != self._turn_ms:
-            self._turn_ms, self.looked = self.local.now_ms, 0
-            self.forget_idle()
-        return _most(alone=alone) - self.looked
+        if self.state.now_ms != self._step_ms:
+            self._step_ms, self.examined = self.state.now_ms, 0
+            self.drop_idle()
+        return _key_budget(exclusive=exclusive) - self.examined
 
     def scan(
-        self, client: int, shard: int, prefix: Key, cursor: int, what: int, budget: Budget, *, alone: bool = True
+        self, client: int, shard: int, prefix: Key, cursor: int, scan_id: int, budget: Budget, *, exclusive: bool = True
     ) -> tuple[int, Page]:
         """Execute one SCAN. Return (position of what is shown, result). `alone`: no other client has requests."""
-        local = self.local
-        left = self.room(alone=alone)
-        later = Page([], next=cursor)
-        name = client, what, shard
-        walk = self._walks.pop(name, None)
-        if walk is not None and (walk.epoch != local.map.shards[shard].epoch or walk.prefix != prefix):
-            walk = None
+        state = self.state
+        left = self.remaining_keys(exclusive=exclusive)
+        retry_page = Page([], next=cursor)
+        name = client, scan_id, shard
+        scan = self._scans.pop(name, None)
+        if scan is not None and (scan.epoch != state.map.shards[shard].epoch or scan.prefix != prefix):
+            scan = None
         if budget.bytes <= 0 or left <= 0:
-            if walk is None:
-                return 0, later
-            walk.used_ms = local.now_ms
-            self._walks[name] = walk
-            return walk.position, later
-        table, cluster_ms = local.store.tables[shard], local.cluster_ms
-        if walk is None:
-            if len(self._walks) >= WALKS_LIMIT and not self._make_room():
-                return 0, later
-            walk = Walk(local, shard, prefix, what & ((1 << wire.SCAN_MODE_BITS) - 1), cursor)
-        walk.used_ms = local.now_ms
-        self.looked += walk.sort(table, cluster_ms, left)
-        position = walk.position if walk.mode == wire.SCAN_FROZEN else local.store.positions[shard]
-        if not walk.is_sorted:
-            self._walks[name] = walk
-            return position, later
-        if walk.mode == wire.SCAN_COUNT:
-            return position, walk.count
-        page = walk.page(table, cursor, cluster_ms, min(PAGE_BYTES, budget.bytes), _most(alone=alone))
-        keys, entries, after, looked = page
-        self.looked += looked
+            if scan is None:
+                return 0, retry_page
+            scan.used_ms = state.now_ms
+            self._scans[name] = scan
+            return scan.position, retry_page
+        table, cluster_ms = state.store.tables[shard], state.cluster_ms
+        if scan is None:
+            if len(self._scans) >= MAX_SCANS and not self._make_room():
+                return 0, retry_page
+            scan = ShardScan(state, shard, prefix, scan_id & ((1 << wire.SCAN_MODE_BITS) - 1), cursor)
+        scan.used_ms = state.now_ms
+        self.examined += scan.sort(table, cluster_ms, left)
+        position = scan.position if scan.mode == wire.SCAN_FROZEN else state.store.positions[shard]
+        if not scan.is_sorted:
+            self._scans[name] = scan
+            return position, retry_page
+        if scan.mode == wire.SCAN_COUNT:
+            return position, scan.count
+        page = scan.page(table, cursor, cluster_ms, min(PAGE_BYTES, budget.bytes), _key_budget(exclusive=exclusive))
+        keys, entries, after, examined = page
+        self.examined += examined
         values: Sequence[StoredEntry] | None = None
-        if walk.mode != wire.SCAN_KEYS:
-            if local.overflow.is_gone(entries):  # a frozen walk took too long: the client begins another
-                return 0, later
-            values = local.overflow.whole(entries)
+        if scan.mode != wire.SCAN_KEYS:
+            if state.overflow.is_gone(entries):  # a frozen walk took too long: the client begins another
+                return 0, retry_page
+            values = state.overflow.load_values(entries)
             if values is None:
-                self._walks[name] = walk
-                return position, later
+                self._scans[name] = scan
+                return position, retry_page
         result = page_of(keys, values, after)
         budget.bytes -= size_of_all(result.keys or ()) + size_of_all(result.values or ())
         if result.next is not None:
-            self._walks[name] = walk
+            self._scans[name] = scan
         return position, result
 
     def _make_room(self) -> bool:
         """Drop the least recently used walk, unless its client continues it: if active walks were dropped for others,
         none might ever end."""
-        name, walk = next(iter(self._walks.items()))
-        if walk.used_ms > self.local.now_ms - PATIENCE_MS:
+        name, scan = next(iter(self._scans.items()))
+        if scan.used_ms > self.state.now_ms - EVICTABLE_AFTER_MS:
             return False
-        del self._walks[name]
+        del self._scans[name]
         return True
 
-    def forget_idle(self) -> None:
+    def drop_idle(self) -> None:
         """Drop walks unused for `IDLE_MS`. Also called when no client scans any more."""
-        horizon_ms = self.local.now_ms - IDLE_MS
-        for name, walk in list(self._walks.items()):
-            if walk.used_ms > horizon_ms:
+        horizon_ms = self.state.now_ms - IDLE_MS
+        for name, scan in list(self._scans.items()):
+            if scan.used_ms > horizon_ms:
                 break
-            del self._walks[name]
+            del self._scans[name]

@@ -2,7 +2,7 @@
 
 A write is named by (client id, batch, index). For each batch that a client may still retry, every replica remembers
 which versions its operations got, and what else they returned: one table entry for a batch, with the very lists that
-were replicated, so that this costs nothing per operation. `Requests` looks up each retry here, and answers one that is
+were replicated, so that this costs nothing per operation. `Executor` looks up each retry here, and answers one that is
 found with its first result. Batches below a client's watermark are forgotten; a silent client's session is forgotten
 after `ttl_ms`, which is longer than any request may live.
 
@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 
 from zkv.core.node.storage.sizes import size_of
 from zkv.core.protocol import wire
-from zkv.core.protocol.messages import AnswersPart, Told
+from zkv.core.protocol.messages import NoOpResult, NoOpResultsPart
 
 RECORDS_LIMIT: Final = 4096
 """Batches that one client may have outstanding."""
@@ -28,11 +28,11 @@ OPERATIONS_LIMIT: Final = 2**20
 """Operations in these batches: some 40 MB."""
 SESSIONS_LIMIT: Final = 100_000
 """Clients remembered. A further one is turned away until an older one has been silent for long enough."""
-TURNED_AWAY_LIMIT: Final = 16_384
+MAX_REFUSED_ATTEMPTS: Final = 16_384
 RESULTS_BYTES: Final = 64 * 1024 * 1024
 """Memory of results besides versions (counters, former values). Beyond it the oldest are dropped: their writes are
 known to be done, but not what they returned."""
-BULKY_SPARE: Final = 1024
+RESULTS_QUEUE_SLACK: Final = 1024
 SILENT_MS: Final = 5000.0
 """After this silence a client's records are packed."""
 
@@ -66,25 +66,25 @@ class SessionPart(NamedTuple):
         return cls(indices, shards, versions, None if set(results) == {None} else results)
 
 
-class Record:
+class BatchRecord:
     """What became of the operations of one batch, as far as this replica saw them."""
 
-    __slots__ = ("_found", "attempt", "count", "forgetful", "parts", "told")
+    __slots__ = ("_by_index", "attempt", "count", "noop_results", "parts", "results_dropped")
 
     def __init__(self) -> None:
         self.parts: list[SessionPart] = []
         """Every replicated part of the batch."""
         self.count = 0
         """Operations that were remembered; some may be forgotten by now."""
-        self.told: dict[int, Told] = {}
+        self.noop_results: dict[int, NoOpResult] = {}
         """Index -> answer of an operation that changed nothing: of a failed condition, which only the primary that
-        evaluated it knows, or of one that was followed by a write of the same key (`AnswersPart`)."""
-        self.forgetful = False
+        evaluated it knows, or of one that was followed by a write of the same key (`NoOpResultsPart`)."""
+        self.results_dropped = False
         """Whether results were dropped to save memory."""
         self.attempt = 0
         """Newest try of the batch that this node answered as a primary. A duplicate of a try must not execute what the
         try was refused (SAFETY 25)."""
-        self._found: dict[int, tuple[int, Any]] | None = None
+        self._by_index: dict[int, tuple[int, Any]] | None = None
 
     def __len__(self) -> int:
         """Operations that are remembered."""
@@ -94,12 +94,12 @@ class Record:
         """Remember a part. Repeated parts (re-sent tails) are harmless."""
         self.parts.append(part)
         self.count += len(part.versions)
-        self._found = None
+        self._by_index = None
 
     def pack(self) -> None:
         """Save memory."""
         self.parts = [part.packed() for part in self.parts]
-        self._found = None
+        self._by_index = None
 
     def of_shards(self, shards: Container[int]) -> SessionPart | None:
         """What is remembered of operations on these shards, as one part."""
@@ -108,8 +108,8 @@ class Record:
 
     def forget(self, shards: AbstractSet[int]) -> None:
         """Forget what is remembered of operations on these shards."""
-        if self.told:
-            self.told = {index: told for index, told in self.told.items() if told.shard not in shards}
+        if self.noop_results:
+            self.noop_results = {index: noop for index, noop in self.noop_results.items() if noop.shard not in shards}
         if all(shards.isdisjoint(part.shards) for part in self.parts):
             return
         kept = []
@@ -119,25 +119,27 @@ class Record:
             elif rows := [row for row in part.rows() if row[1] not in shards]:
                 kept.append(SessionPart.of_rows(rows))
         self.parts = kept
-        self._found = None
+        self._by_index = None
 
     def find(self, index: int) -> tuple[int, Any] | None:
         """The version that operation `index` got and what else it returned, or None if it was not seen."""
-        if self._found is None:
-            self._found = {place: (version, result) for part in self.parts for place, _, version, result in part.rows()}
-        return self._found.get(index)
+        if self._by_index is None:
+            self._by_index = {
+                place: (version, result) for part in self.parts for place, _, version, result in part.rows()
+            }
+        return self._by_index.get(index)
 
     def results_bytes(self) -> int:
         """Memory of the results, versions aside."""
         of_writes = sum(sum(map(size_of, part.results)) for part in self.parts if part.results is not None)
-        return of_writes + sum(size_of(told.result) for told in self.told.values())
+        return of_writes + sum(size_of(noop.result) for noop in self.noop_results.values())
 
-    def give_up_results(self) -> None:
+    def drop_results(self) -> None:
         """Drop results, but remember which writes were done."""
         self.parts = [part._replace(results=None) for part in self.parts]
-        self.told = {index: told for index, told in self.told.items() if told.result is None}
-        self.forgetful = True
-        self._found = None
+        self.noop_results = {index: noop for index, noop in self.noop_results.items() if noop.result is None}
+        self.results_dropped = True
+        self._by_index = None
 
 
 class Session:
@@ -148,7 +150,7 @@ class Session:
     def __init__(self) -> None:
         self.watermark = 0
         """The client's lowest outstanding batch: below it nothing is executed."""
-        self.records: dict[int, Record] = {}
+        self.records: dict[int, BatchRecord] = {}
         self.count = 0
         """Operations in `records`."""
         self.seen_ms = 0.0
@@ -161,11 +163,11 @@ class Session:
         for record in self.records.values():
             record.pack()
 
-    def record(self, batch: int) -> Record:
+    def record(self, batch: int) -> BatchRecord:
         """The record of `batch`, made if need be."""
         record = self.records.get(batch)
         if record is None:
-            record = self.records[batch] = Record()
+            record = self.records[batch] = BatchRecord()
         return record
 
     def advance(self, watermark: int) -> None:
@@ -183,19 +185,19 @@ class Session:
 class Sessions:
     """All sessions of one node. Ordered by last use, so that expiry looks only at what expires."""
 
-    __slots__ = ("_bulky", "_bulky_bytes", "_bulky_most", "_table", "ttl_ms", "turned_away")
+    __slots__ = ("_prune_at", "_results_bytes", "_table", "_with_results", "refused_attempts", "ttl_ms")
 
     def __init__(self, ttl_ms: float) -> None:
         self.ttl_ms = ttl_ms
         self._table: dict[int, Session] = {}
-        self.turned_away: dict[tuple[int, int], tuple[int, float]] = {}
+        self.refused_attempts: dict[tuple[int, int], tuple[int, float]] = {}
         """(client, batch) -> (its newest try, until when) of writes that were refused without a record: a duplicate of
         such a try must not find room (SAFETY 25)."""
-        self._bulky: deque[tuple[int, int]] = deque()
+        self._with_results: deque[tuple[int, int]] = deque()
         """(client, batch) of records with results, oldest first; some may be forgotten by now."""
-        self._bulky_bytes = 0
+        self._results_bytes = 0
         """Upper bound of the memory of their results."""
-        self._bulky_most = BULKY_SPARE
+        self._prune_at = RESULTS_QUEUE_SLACK
         """Length of `_bulky` beyond which forgotten records are removed from it."""
 
     def __len__(self) -> int:
@@ -216,12 +218,12 @@ class Sessions:
         """Whether `client` has a session or may get one. If one were dropped early, a retry could be executed twice."""
         return len(self._table) < SESSIONS_LIMIT or client in self._table
 
-    def turn_away(self, client: int, batch: int, attempt: int, deadline_ms: float) -> int:
+    def record_refusal(self, client: int, batch: int, attempt: int, deadline_ms: float) -> int:
         """Note a try for which there is no room. Return its status: if it cannot be noted a duplicate may be done."""
-        known = self.turned_away.get((client, batch))
-        if known is None and len(self.turned_away) >= TURNED_AWAY_LIMIT:
+        known = self.refused_attempts.get((client, batch))
+        if known is None and len(self.refused_attempts) >= MAX_REFUSED_ATTEMPTS:
             return wire.MAYBE
-        self.turned_away[client, batch] = attempt, max(deadline_ms, known[1] if known else 0)
+        self.refused_attempts[client, batch] = attempt, max(deadline_ms, known[1] if known else 0)
         return wire.BUSY
 
     def find(self, client: int) -> Session | None:
@@ -248,47 +250,47 @@ class Sessions:
         if results is not None:
             self._count_results(client, batch, results)
 
-    def told(self, part: AnswersPart, now_ms: float) -> None:
+    def record_results(self, part: NoOpResultsPart, now_ms: float) -> None:
         """Remember the answers of operations that changed nothing, on any replica."""
         session = self.open(part.client, part.watermark, now_ms)
         if part.batch >= session.watermark:
-            rows = map(Told, part.indices, part.statuses, part.versions, part.shards, part.results)
-            session.record(part.batch).told.update((told.index, told) for told in rows)
+            rows = map(NoOpResult, part.indices, part.statuses, part.versions, part.shards, part.results)
+            session.record(part.batch).noop_results.update((noop.index, noop) for noop in rows)
             self._count_results(part.client, part.batch, part.results)
 
-    def told_of(self, client: int, batch: int, shard: int) -> list[Told]:
+    def noop_results_of(self, client: int, batch: int, shard: int) -> list[NoOpResult]:
         """The remembered answers of a batch's operations on one shard that changed nothing."""
         session = self._table.get(client)
         record = None if session is None else session.records.get(batch)
-        return [] if record is None else [told for told in record.told.values() if told.shard == shard]
+        return [] if record is None else [noop for noop in record.noop_results.values() if noop.shard == shard]
 
     def _count_results(self, client: int, batch: int, results: Iterable[Any]) -> None:
         """Count newly remembered results, and drop older ones if all take too much."""
-        self._bulky.append((client, batch))
-        self._bulky_bytes += sum(map(size_of, results))
-        if self._bulky_bytes > RESULTS_BYTES or len(self._bulky) > self._bulky_most:
+        self._with_results.append((client, batch))
+        self._results_bytes += sum(map(size_of, results))
+        if self._results_bytes > RESULTS_BYTES or len(self._with_results) > self._prune_at:
             self._make_room()
 
     def _make_room(self) -> None:
         """Measure all results again. Beyond the limit, drop the oldest down to half of it."""
         kept = [
             (name, record)
-            for name in dict.fromkeys(self._bulky)
+            for name in dict.fromkeys(self._with_results)
             if (session := self._table.get(name[0])) is not None
             and (record := session.records.get(name[1])) is not None
         ]
         sizes = [record.results_bytes() for _, record in kept]
-        self._bulky_bytes = sum(sizes)
-        self._bulky = deque(name for name, _ in kept)
-        self._bulky_most = 2 * len(kept) + BULKY_SPARE
-        if self._bulky_bytes <= RESULTS_BYTES:
+        self._results_bytes = sum(sizes)
+        self._with_results = deque(name for name, _ in kept)
+        self._prune_at = 2 * len(kept) + RESULTS_QUEUE_SLACK
+        if self._results_bytes <= RESULTS_BYTES:
             return
         for (_, record), size in zip(kept, sizes, strict=True):
-            if self._bulky_bytes <= RESULTS_BYTES // 2:
+            if self._results_bytes <= RESULTS_BYTES // 2:
                 break
-            record.give_up_results()
-            self._bulky_bytes -= size
-            self._bulky.popleft()
+            record.drop_results()
+            self._results_bytes -= size
+            self._with_results.popleft()
 
     def clients(self) -> list[int]:
         """All clients with a session."""
@@ -297,8 +299,8 @@ class Sessions:
     def clear(self) -> None:
         """Forget everything."""
         self._table.clear()
-        self._bulky.clear()
-        self._bulky_bytes = 0
+        self._with_results.clear()
+        self._results_bytes = 0
 
     def forget(self, shards: AbstractSet[int]) -> None:
         """Forget the results of operations on these shards, whose copy here is cleared (SAFETY 20).
@@ -312,7 +314,7 @@ class Sessions:
 
     def expire(self, now_ms: float) -> None:
         """Forget clients that have been silent for `ttl_ms`, and pack the records of those that are silent."""
-        self.turned_away = {name: one for name, one in self.turned_away.items() if one[1] >= now_ms}
+        self.refused_attempts = {name: one for name, one in self.refused_attempts.items() if one[1] >= now_ms}
         for client, session in list(self._table.items()):
             silent_ms = now_ms - session.seen_ms
             if silent_ms < min(SILENT_MS, self.ttl_ms):
@@ -323,7 +325,7 @@ class Sessions:
                 session.pack()
 
 
-def status_of_unknown(session: Session, batch: int) -> int:
+def admission_status(session: Session, batch: int) -> int:
     """Why an operation of `batch` that was not found is refused, or OK if it may be executed."""
     if batch < session.watermark:
         return wire.EXPIRED

@@ -13,7 +13,7 @@ from msgpack import ExtType
 from zkv.core import operations
 from zkv.core.node.serving.watch_history import SYSTEM
 from zkv.core.protocol.wire import Malformed
-from zkv.core.settings import KEY_BYTES_MOST, ClusterSettings
+from zkv.core.settings import MAX_KEY_BYTES, ClusterSettings
 from zkv.core.shardmap import shard_of
 
 OPS_LIMIT: Final = 16_384
@@ -42,7 +42,7 @@ class Request(NamedTuple):
     """Versions for conditions, cursors, tokens, or survey modes."""
     expiries: list[int] | None = None
     """When each written entry expires, in cluster time, 0: never; None: none of them does."""
-    early: bool = False
+    early_ack: bool = False
     """Whether the reply leaves before the request's own writes are committed (SAFETY 27)."""
     too_large: frozenset[int] = NONE
     """Positions of operations that exceed the cluster's limits and are not executed."""
@@ -52,7 +52,7 @@ class Request(NamedTuple):
         """Whether some operation may change something."""
         return self.op in operations.WRITES if isinstance(self.op, int) else not operations.WRITES.isdisjoint(self.op)
 
-    def place(self, position: int) -> int:
+    def index_at(self, position: int) -> int:
         """Place of an operation in its batch."""
         return position if self.indices is None else self.indices[position]
 
@@ -76,13 +76,13 @@ def check_request(settings: ClusterSettings, request: Request, shards: Sequence[
         raise Malformed(f"at most {PAGES_LIMIT} pages are made for one request")
     if op == operations.WATCH and len(set(shards)) != count:
         raise Malformed("a watch asks for each shard once")
-    if op in operations.OF_SHARDS and operands is None:
+    if op in operations.SHARD_READS and operands is None:
         raise Malformed("a scan has cursors, a watch versions to begin with, and a survey says what it is to bring")
     if op == operations.SCAN and not all(type(value) is int and 0 <= value < 2**63 for value in values or (None,)):
         raise Malformed("a scan names its walk by a number")
     # The first key shows whether the client hashes as nodes do. To check all would cost more than executing them.
-    strays = op not in operations.OF_SHARDS and shard_of(keys[0], settings.shards) != shards[0]
-    if max(shards) >= settings.shards or strays:
+    wrong_shard = op not in operations.SHARD_READS and shard_of(keys[0], settings.shards) != shards[0]
+    if max(shards) >= settings.shards or wrong_shard:
         raise Malformed("the first key does not belong to the shard named for it")
     if not kinds.isdisjoint(operations.TAKES_VALUE):
         types = set(map(type, values or ()))
@@ -94,7 +94,7 @@ def check_request(settings: ClusterSettings, request: Request, shards: Sequence[
             raise Malformed("an operation lacks its value")
 
 
-def too_large(settings: ClusterSettings, request: Request, frame_bytes: int) -> frozenset[int]:
+def find_too_large(settings: ClusterSettings, request: Request, frame_bytes: int) -> frozenset[int]:
     """Return the positions of writes whose key or value exceeds this cluster's limits. Only these are refused, not the
     rest of the request.
 
@@ -110,12 +110,12 @@ def too_large(settings: ClusterSettings, request: Request, frame_bytes: int) -> 
     longest = _longest(keys, key_limit)
     if longest <= key_limit and (values is None or frame_bytes <= value_limit):
         return NONE
-    if longest > KEY_BYTES_MOST:
-        raise Malformed(f"a key is longer than {KEY_BYTES_MOST} bytes")
+    if longest > MAX_KEY_BYTES:
+        raise Malformed(f"a key is longer than {MAX_KEY_BYTES} bytes")
     return frozenset(
         at
         for at, value in enumerate(values or ())
-        if request.op_at(at) in operations.TAKES_VALUE - operations.OF_SHARDS
+        if request.op_at(at) in operations.TAKES_VALUE - operations.SHARD_READS
         and (_size(keys[at]) > key_limit or _size(value) > value_limit)
     )
 

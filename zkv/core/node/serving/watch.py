@@ -20,10 +20,10 @@ from zkv.core.namespaces import hidden_from
 from zkv.core.node.replication.primary import Primary
 from zkv.core.node.serving.replies import Reply
 from zkv.core.node.serving.watch_history import Event
-from zkv.core.node.state import Local
+from zkv.core.node.state import NodeState
 from zkv.core.node.storage.sizes import size_of
 from zkv.core.protocol import wire
-from zkv.core.protocol.messages import News
+from zkv.core.protocol.messages import WatchEvents
 
 WAIT_MS: Final = 300.0
 """How long a request waits for an event: less than the time after which a client tries again."""
@@ -35,7 +35,7 @@ REPLY_BYTES: Final = 1024 * 1024
 REPLY_EVENTS: Final = 4096
 IDLE_MS: Final = 5000.0
 """Shards that no client has asked for in this time are not tracked any more."""
-TIDY_MS: Final = 500.0
+UNTRACK_INTERVAL_MS: Final = 500.0
 """Interval between checks for them."""
 
 Key = str | bytes
@@ -55,36 +55,42 @@ class Poll:
         """shard -> position in the request."""
 
 
-class Watching:
+class Watches:
     """All watches of one node."""
 
-    def __init__(self, local: Local, primary: Primary) -> None:
-        self.local = local
+    def __init__(self, state: NodeState, primary: Primary) -> None:
+        self.state = state
         self.primary = primary
         self._polls: dict[Poll, None] = {}
-        self._tidied_ms = float("-inf")
+        self._untracked_ms = float("-inf")
 
     @property
     def waiting(self) -> int:
         """Requests that wait for an event."""
         return len(self._polls)
 
-    def ask(self, reply: Reply, prefixes: Sequence[Key], tokens: Sequence[int], ack: int) -> None:
+    def handle(self, reply: Reply, prefixes: Sequence[Key], tokens: Sequence[int], ack: int) -> None:
         """A WATCH on shards that are all served here: answer it, or let it wait."""
-        local, history = self.local, self.local.history
+        state, history = self.state, self.state.history
         reply.versions, reply.values = list(tokens), [None] * len(tokens)
         if wire.NOW in tokens:
             waits: dict[Any, int] = {}
             for place, (shard, token) in enumerate(zip(reply.shards, tokens, strict=True)):
                 reply.versions[place] = self.begin(waits, shard, token)
-            self.primary.hold(reply, waits)
+            self.primary.reply_after_commit(reply, waits)
             return
-        wait_ms = {wire.AT_ONCE: 0.0, wire.PATIENT: wire.PATIENT_MS}.get(ack, WAIT_MS)
-        until_ms = min(local.now_ms + wait_ms, reply.deadline_ms - MARGIN_MS)
+        wait_ms = {wire.WATCH_NO_WAIT: 0.0, wire.WATCH_IDLE_POLL: wire.IDLE_POLL_MS}.get(ack, WAIT_MS)
+        until_ms = min(state.now_ms + wait_ms, reply.deadline_ms - MARGIN_MS)
         poll = Poll(reply, prefixes, tokens, until_ms)
-        history.track(dict(zip(reply.shards, tokens, strict=True)), local.now_ms + (ack == wire.PATIENT) * wait_ms)
-        if self._tell(poll, self._that_moved(poll)) or len(self._polls) >= POLLS_LIMIT or until_ms <= local.now_ms:
-            self._answer(poll)
+        history.track(
+            dict(zip(reply.shards, tokens, strict=True)), state.now_ms + (ack == wire.WATCH_IDLE_POLL) * wait_ms
+        )
+        if (
+            self._collect_events(poll, self._changed_shards(poll))
+            or len(self._polls) >= POLLS_LIMIT
+            or until_ms <= state.now_ms
+        ):
+            self._send_reply(poll)
         else:
             self._polls[poll] = None
 
@@ -93,64 +99,64 @@ class Watching:
         it (`waits`)."""
         if token != wire.NOW:
             return token
-        self.primary.depend_on_all(waits, shard)
-        return max(self.local.store.positions[shard], self.local.history.floor(shard))
+        self.primary.depend_on_shard(waits, shard)
+        return max(self.state.store.positions[shard], self.state.history.floor(shard))
 
-    def hurry(self) -> None:
+    def on_map_changed(self) -> None:
         """The map has changed: patient requests may be waiting at the wrong node."""
         for poll in self._polls:
-            poll.until_ms = min(poll.until_ms, self.local.now_ms + WAIT_MS)
+            poll.until_ms = min(poll.until_ms, self.state.now_ms + WAIT_MS)
 
-    def tend(self) -> float:
+    def tick(self) -> float:
         """Answer requests that have events or have waited long enough. Return when the next of the others is due."""
-        local, history = self.local, self.local.history
+        state, history = self.state, self.state.history
         touched, history.touched = history.touched, set()
-        left, self.primary.left = self.primary.left, set()
+        left, self.primary.deactivated = self.primary.deactivated, set()
         for poll in list(self._polls):
-            told = self._tell(poll, touched & poll.places.keys()) if touched else False
-            if told or local.now_ms >= poll.until_ms or not left.isdisjoint(poll.places):
+            has_events = self._collect_events(poll, touched & poll.places.keys()) if touched else False
+            if has_events or state.now_ms >= poll.until_ms or not left.isdisjoint(poll.places):
                 del self._polls[poll]
-                self._answer(poll)
+                self._send_reply(poll)
         for shard in touched:
             track = history.tracks.get(shard)
             if track is not None and track.events and track.events[-1].version > self.committed(shard):
                 history.touched.add(shard)
-        if history.tracks and local.now_ms >= self._tidied_ms + TIDY_MS:
-            self._tidied_ms = local.now_ms
-            history.untrack(local.now_ms - IDLE_MS)
-        local.must_tend |= bool(self._polls or history.tracks)  # a commit brings events
+        if history.tracks and state.now_ms >= self._untracked_ms + UNTRACK_INTERVAL_MS:
+            self._untracked_ms = state.now_ms
+            history.untrack(state.now_ms - IDLE_MS)
+        state.tick_due |= bool(self._polls or history.tracks)  # a commit brings events
         return min((poll.until_ms for poll in self._polls), default=float("inf"))
 
     def committed(self, shard: int) -> int:
         """The version up to which we know the shard to be committed."""
         group = self.primary.group_of[shard]
-        known = self.local.store.committed[shard]
+        known = self.state.store.committed[shard]
         if group is None or shard not in self.primary.active:
             return known
         return max(known, self.primary.bases[shard] + group.committed)
 
-    def _that_moved(self, poll: Poll) -> list[int]:
+    def _changed_shards(self, poll: Poll) -> list[int]:
         """Shards that may have new events. The others, mostly all, cost no more than this check."""
-        positions, tracks, tokens = self.local.store.positions, self.local.history.tracks, poll.tokens
+        positions, tracks, tokens = self.state.store.positions, self.state.history.tracks, poll.tokens
         return [
             shard
             for shard, place in poll.places.items()
             if positions[shard] > tokens[place] or shard not in tracks or tracks[shard].floor > tokens[place]
         ]
 
-    def _tell(self, poll: Poll, shards: Iterable[int]) -> bool:
+    def _collect_events(self, poll: Poll, shards: Iterable[int]) -> bool:
         """Put new events of these shards into the answer. Return whether there are any."""
-        told = False
+        has_events = False
         room = REPLY_BYTES
         for shard in shards:
-            if room > 0 and (size := self._tell_one(poll, shard, poll.places[shard])):
-                told = True
+            if room > 0 and (size := self._collect_shard_events(poll, shard, poll.places[shard])):
+                has_events = True
                 room -= size
-        return told
+        return has_events
 
-    def _tell_one(self, poll: Poll, shard: int, place: int) -> int:
+    def _collect_shard_events(self, poll: Poll, shard: int, place: int) -> int:
         """Add the new events for one operation. Return their size; 0: there are none."""
-        reply, track = poll.reply, self.local.history.tracks.get(shard)
+        reply, track = poll.reply, self.state.history.tracks.get(shard)
         token = poll.tokens[place]
         if track is None or token < track.floor:
             reply.set_status(place, wire.GONE)
@@ -159,7 +165,7 @@ class Watching:
         kind, hidden = type(prefix), hidden_from(prefix)
         found: list[Event] = []
         size = 0
-        told_all = True
+        is_complete = True
         for event in track.after(token):
             if event.version > committed:
                 break
@@ -168,19 +174,21 @@ class Watching:
                 found.append(event)
                 size += 1 + size_of(event.key) + size_of(event.value)
                 if size >= REPLY_BYTES or len(found) >= REPLY_EVENTS:
-                    told_all = False
+                    is_complete = False
                     break
-        poll.tokens[place] = reply.versions[place] = max(token, committed) if told_all else token
+        poll.tokens[place] = reply.versions[place] = max(token, committed) if is_complete else token
         if found:
             assert reply.values is not None
             versions, kinds, keys, values, expiries = zip(*found, strict=True)
-            reply.values[place] = News(wire.pack_u64(versions), bytes(kinds), keys, values, wire.pack_u64(expiries))
+            reply.values[place] = WatchEvents(
+                wire.pack_u64(versions), bytes(kinds), keys, values, wire.pack_u64(expiries)
+            )
         return size
 
-    def _answer(self, poll: Poll) -> None:
+    def _send_reply(self, poll: Poll) -> None:
         """Send the answer. For a shard that is no longer served here, it contains only what was committed here."""
-        local, reply, primary = self.local, poll.reply, self.primary
-        moved = set(self._that_moved(poll))
+        state, reply, primary = self.state, poll.reply, self.primary
+        moved = set(self._changed_shards(poll))
         values, versions, bases = reply.values or [], reply.versions, primary.bases
         for shard, place in poll.places.items():
             if values[place] is not None:
@@ -188,11 +196,11 @@ class Watching:
             if shard not in primary.active:
                 reply.set_status(place, wire.NOT_READY)
             elif shard in moved:
-                self._tell_one(poll, shard, place)
+                self._collect_shard_events(poll, shard, place)
             elif (group := primary.group_of[shard]) is not None:
                 # There is no event between token and commit point, so quiet shards move along as well: a copy that is
                 # made later does not know older events.
                 versions[place] = max(versions[place], bases[shard] + group.committed)
         if not any(values):
             reply.values = None
-        local.answer(reply)
+        state.send_reply(reply)

@@ -23,7 +23,7 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WritesPart
 
 SEGMENTS: Final = 8
-FORGOTTEN_AT_ONCE: Final = 2048
+FREED_AT_ONCE: Final = 2048
 """Rows of dropped segments that are freed with each new part. Freeing all at once would take milliseconds."""
 ROW_BYTES: Final = 200
 """Approximate memory of a row besides its value: key, version, places in columns."""
@@ -98,7 +98,7 @@ class History:
         self._limit_bytes = limit_bytes
         self._segment_bytes = max(1, limit_bytes // SEGMENTS)
         self._segments: deque[_Segment] = deque()
-        self._gone: list[WritesPart] = []
+        self._to_free: list[WritesPart] = []
         """Parts of dropped segments that are not freed yet."""
         self._count = 0
         """Parts added so far."""
@@ -109,18 +109,18 @@ class History:
         self._inherited_bytes = 0
         self.tracks: dict[int, Track] = {}
         self.touched: set[int] = set()
-        """Tracked shards with events that `Watching` has not seen yet."""
+        """Tracked shards with events that `Watches` has not seen yet."""
 
-    def before(self, positions: dict[int, int]) -> None:
+    def prepare_append(self, positions: dict[int, int]) -> None:
         """A part is about to be applied: if the last segment is full, begin another with the present positions."""
         if not self._segments or self._segments[-1].bytes >= self._segment_bytes:
             self._segments.append(_Segment(self._count, dict(positions)))
             if len(self._segments) > SEGMENTS:
-                self._gone += self._segments.popleft().parts
+                self._to_free += self._segments.popleft().parts
                 self._trim()
-        left = FORGOTTEN_AT_ONCE
-        while self._gone and left > 0:
-            left -= len(self._gone.pop().shards)
+        left = FREED_AT_ONCE
+        while self._to_free and left > 0:
+            left -= len(self._to_free.pop().shards)
 
     def add(self, part: WritesPart, value_bytes: int) -> None:
         """Add an applied part."""
@@ -134,7 +134,7 @@ class History:
     def begin(self, shard: int, version: int) -> None:
         """Begin the history of `shard` at `version`, because its copy was cleared or begins anew."""
         self._begun[shard] = self._count, version
-        self._disinherit(shard)
+        self._drop_inherited(shard)
         track = self.tracks.pop(shard, None)
         if track is not None:
             self.touched.add(shard)  # watches on this shard must check it
@@ -160,7 +160,7 @@ class History:
             return  # it adds nothing, or this copy's beginning was dropped already
         inherited = self._inherited.get(shard)
         if inherited is None or inherited.upto < floor:  # the sender has dropped the events in between
-            self._disinherit(shard)
+            self._drop_inherited(shard)
             inherited = self._inherited[shard] = _Inheritance(floor)
         for event in events:
             if inherited.upto < event.version <= version:
@@ -181,12 +181,12 @@ class History:
         inherited.bytes -= size
         self._inherited_bytes -= size
 
-    def _disinherit(self, shard: int) -> None:
+    def _drop_inherited(self, shard: int) -> None:
         inherited = self._inherited.pop(shard, None)
         if inherited is not None:
             self._inherited_bytes -= inherited.bytes
 
-    def past(self, shards: Collection[int]) -> Iterator[tuple[list[tuple[int, Event]], int]]:
+    def export(self, shards: Collection[int]) -> Iterator[tuple[list[tuple[int, Event]], int]]:
         """Yield the present history of `shards` for a learner, oldest first, each time with the number of rows
         examined. Events dropped meanwhile are included."""
         inherited = [(shard, self._inherited[shard].events) for shard in shards if shard in self._inherited]
@@ -249,7 +249,7 @@ class History:
     def _trim(self) -> None:
         """The oldest segment was dropped: drop its events from the tracks as well, and inherited history before it."""
         for shard in [shard for shard in self._inherited if not self._reaches_back_to(self._begun[shard][0])]:
-            self._disinherit(shard)
+            self._drop_inherited(shard)
         for shard, track in self.tracks.items():
             track.floor = max(track.floor, self.floor(shard))
             del track.events[: bisect_right(track.events, track.floor, key=_version_of)]

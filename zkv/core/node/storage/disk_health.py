@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from zkv.core.node.manager_link import Contact
-from zkv.core.node.state import Local
+from zkv.core.node.manager_link import ManagerLink
+from zkv.core.node.state import NodeState
 from zkv.core.node.storage.entries import columns_of
 from zkv.core.node.storage.wal_records import AT_ONCE, AT_ONCE_BYTES, Entries
 from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address
@@ -19,63 +19,65 @@ from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address
 FULL: Final = "full"
 FAILED: Final = "failed"
 REWRITING: Final = "rewriting"
-"""Values of `Local.disk_trouble`."""
+"""Values of `NodeState.disk_trouble`."""
 
 
-class Disk:
+class DiskHealth:
     """The state of one node's WAL, as its host has reported it."""
 
     def __init__(self) -> None:
         self.is_behind = False
         """Whether notes were dropped, and no rewrite has made up for them yet."""
         self._is_disqualified = False
-        self._has_lost_turn = False
+        self._has_unsafe_acks = False
         """Whether this turn may have acknowledged writes before the failure was known."""
 
-    def report(self, local: Local, contact: Contact, trouble: str, *, is_marked: bool, is_strict: bool) -> None:
+    def report(
+        self, state: NodeState, manager_link: ManagerLink, trouble: str, *, is_marked: bool, is_strict: bool
+    ) -> None:
         """Take the host's report. `is_strict`: an acknowledgement promises that the write is on the disk."""
         is_durable = trouble not in (FAILED, REWRITING)
-        self._has_lost_turn = is_strict and not is_durable and not local.refuses_writes
-        if trouble == FAILED != local.disk_trouble:
-            local.overflow.forget_places()
-        local.disk_trouble, local.refuses_writes = trouble, is_strict and not is_durable
+        self._has_unsafe_acks = is_strict and not is_durable and not state.refuses_writes
+        if trouble == FAILED != state.disk_trouble:
+            state.overflow.forget_locations()
+        state.disk_trouble, state.refuses_writes = trouble, is_strict and not is_durable
         self.is_behind &= not is_durable
-        member, declared = local.map.members.get(local.boot), bool(contact.about.disk)
+        member, declared = state.map.members.get(state.boot), bool(manager_link.join_template.disk)
         # The declaration changes only after the map has confirmed the previous one. Otherwise a JOIN that is still in
         # flight could undo what the map shows.
         if member is not None and member.disk == declared != is_durable:
             declared = is_durable
-            contact.about = contact.about._replace(disk=declared or None)
-            local.must_tend = True
+            manager_link.join_template = manager_link.join_template._replace(disk=declared or None)
+            state.tick_due = True
         if member is not None and member.disk != declared:
-            contact.introduce()
+            manager_link.request_rejoin()
         self._is_disqualified = is_marked or (member is not None and not member.disk and not declared)
 
     def sendable(self, out: list[tuple[Address, bytes]]) -> list[tuple[Address, bytes]]:
         """Return the frames of a turn that may be sent. The protocol treats the others as lost in the network."""
-        if self.is_behind and (self._has_lost_turn or not self._is_disqualified):
+        if self.is_behind and (self._has_unsafe_acks or not self._is_disqualified):
             return [frame for frame in out if frame[0] in (MANAGER, PUBLISH)]
         return out
 
 
-def rewrite(local: Local) -> Iterator[None]:
+def rewrite(state: NodeState) -> Iterator[None]:
     """Add every entry to the notes, as it is at that moment. Yields after a bounded amount of work; the caller must
     write the notes before the node's next step."""
-    for shard in range(len(local.store.tables)):
-        keys, done = list(local.store.tables[shard]), 0
+    for shard in range(len(state.store.tables)):
+        keys, done = list(state.store.tables[shard]), 0
         while done < len(keys):
-            table, chosen, size, end = local.store.tables[shard], {}, 0, done
+            table, chosen, size, end = state.store.tables[shard], {}, 0, done
             while end < min(len(keys), done + AT_ONCE) and size < AT_ONCE_BYTES:
                 if (entry := table.get(keys[end])) is not None:
                     chosen[keys[end]] = entry
-                    size += local.overflow.size_of_all([entry])
+                    size += state.overflow.size_of_all([entry])
                 end += 1
-            entries = local.overflow.whole(list(chosen.values()))
+            entries = state.overflow.load_values(list(chosen.values()))
             if entries is not None:  # else some values are being read from the old segments
                 done = end
             if entries:
-                assert local.notes is not None
+                assert state.wal_records is not None
                 versions, values, expiries = columns_of(entries)
                 until = expiries if any(expiries) else None
-                local.notes.append(Entries([shard] * len(chosen), versions, list(chosen), values, until))
+                state.wal_records.append(Entries([shard] * len(chosen), versions, list(chosen), values, until))
             yield

@@ -25,9 +25,9 @@ from msgpack import ExtType
 from zkv.core.node.storage.sizes import BYTES_HEAD, NUMBER_BYTES, size_of
 from zkv.core.protocol import wire
 
-PACKED_MOST: Final = 256
+MAX_PACKED_BYTES: Final = 256
 """Bytes of the longest value that is packed, as MessagePack."""
-COPIED_MOST: Final = 64 * 1024
+MAX_COPIED_BYTES: Final = 64 * 1024
 """Length of the longest value that defragmentation moves. A longer one shares few of its pages with free memory."""
 
 Entry = tuple[int, Any, int]
@@ -40,12 +40,12 @@ _VALUE: Final = _HEAD.size
 _NIL: Final = 0xC0
 _NEVER: Final = bytes(8)
 
-_AWAY: Final = 0xC1
+_SPILLED: Final = 0xC1
 """In place of a value: it is in the log, at the `Place` that follows. (MessagePack never uses this byte.)"""
-_PLACE: Final = Struct("<IIII")
-AWAY: Final = object()
+_LOCATION: Final = Struct("<IIII")
+SPILLED: Final = object()
 """What `opened` says of a value that is not in memory."""
-AWAY_BYTES: Final = BYTES_HEAD + _VALUE + 1 + _PLACE.size
+SPILLED_ENTRY_BYTES: Final = BYTES_HEAD + _VALUE + 1 + _LOCATION.size
 
 ABSENT: Final[StoredEntry] = _HEAD.pack(0, 0) + bytes((_NIL,))
 """The entry of a key that was never written."""
@@ -58,7 +58,7 @@ _numbers_part: Final = itemgetter(slice(_VALUE))
 _value_part: Final = itemgetter(slice(_VALUE, None))
 
 
-class Place(NamedTuple):
+class WalLocation(NamedTuple):
     """Where a value is in the log."""
 
     segment: int
@@ -68,67 +68,67 @@ class Place(NamedTuple):
     """The lower half of its xxh3."""
 
 
-def stored(version: int, value: Any, expires_ms: int) -> StoredEntry:
+def pack_entry(version: int, value: Any, expires_ms: int) -> StoredEntry:
     """Pack an entry for the store."""
     if is_large(value):
         return version, value, expires_ms
     packed = wire.pack(value)
-    return _HEAD.pack(version, expires_ms) + packed if len(packed) <= PACKED_MOST else (version, value, expires_ms)
+    return _HEAD.pack(version, expires_ms) + packed if len(packed) <= MAX_PACKED_BYTES else (version, value, expires_ms)
 
 
-def stored_all(versions: Sequence[int], values: Sequence[Any], expiries: Iterable[int] | None) -> list[StoredEntry]:
+def pack_entries(versions: Sequence[int], values: Sequence[Any], expiries: Iterable[int] | None) -> list[StoredEntry]:
     """Pack columns of entries. `expiries`: None if nothing expires. Loops in C if all values are small."""
     until = repeat(0) if expiries is None else expiries
     if values and not is_large(values[0]):
-        packed = list(map(wire.packing(), values))
-        if max(map(len, packed)) <= PACKED_MOST:
+        packed = list(map(wire.reusable_packer(), values))
+        if max(map(len, packed)) <= MAX_PACKED_BYTES:
             return list(map(add, map(_HEAD.pack, versions, until), packed))
-    return list(map(stored, versions, values, until))
+    return list(map(pack_entry, versions, values, until))
 
 
-def copied(item: Any) -> Any:
+def reallocate(item: Any) -> Any:
     """Return an equal key, value or stored entry in newly allocated memory. Very long values are not copied."""
     kind = type(item)
     if kind is bytes:
-        return b"".join((item, b"")) if len(item) <= COPIED_MOST else item
+        return b"".join((item, b"")) if len(item) <= MAX_COPIED_BYTES else item
     if kind is str:
-        return "".join((item, "")) if len(item) <= COPIED_MOST else item
+        return "".join((item, "")) if len(item) <= MAX_COPIED_BYTES else item
     if kind is tuple:
-        return item[0] + 0, copied(item[1]), item[2] + 0  # an addition allocates a new int
-    return ExtType(item.code, copied(item.data)) if kind is ExtType else item
+        return item[0] + 0, reallocate(item[1]), item[2] + 0  # an addition allocates a new int
+    return ExtType(item.code, reallocate(item.data)) if kind is ExtType else item
 
 
 def is_large(value: Any) -> bool:
     """Whether a value is certainly too long to be packed, so that this need not be tried."""
     if isinstance(value, ExtType):
         value = value.data
-    return isinstance(value, bytes | str) and len(value) >= PACKED_MOST
+    return isinstance(value, bytes | str) and len(value) >= MAX_PACKED_BYTES
 
 
-def opened(entry: StoredEntry) -> Entry:
+def unpack_entry(entry: StoredEntry) -> Entry:
     """Version, value and expiry of an entry."""
     if isinstance(entry, tuple):
         return entry
     version, expires_ms = _HEAD.unpack_from(entry)
-    return version, AWAY if entry[_VALUE] == _AWAY else wire.unpack(entry[_VALUE:]), expires_ms
+    return version, SPILLED if entry[_VALUE] == _SPILLED else wire.unpack(entry[_VALUE:]), expires_ms
 
 
-def away(version: int, expires_ms: int, place: Place) -> bytes:
+def spilled_entry(version: int, expires_ms: int, location: WalLocation) -> bytes:
     """The entry of a value that is not in memory."""
-    return _HEAD.pack(version, expires_ms) + bytes((_AWAY,)) + _PLACE.pack(*place)
+    return _HEAD.pack(version, expires_ms) + bytes((_SPILLED,)) + _LOCATION.pack(*location)
 
 
-def place_of(entry: StoredEntry) -> Place | None:
+def location_of(entry: StoredEntry) -> WalLocation | None:
     """Where the value of an entry is; None: in memory."""
-    if isinstance(entry, tuple) or entry[_VALUE] != _AWAY:
+    if isinstance(entry, tuple) or entry[_VALUE] != _SPILLED:
         return None
-    return Place(*_PLACE.unpack_from(entry, _VALUE + 1))
+    return WalLocation(*_LOCATION.unpack_from(entry, _VALUE + 1))
 
 
-def away_bytes(entry: StoredEntry) -> int:
+def spilled_length(entry: StoredEntry) -> int:
     """The length of a value that is not in memory; 0 if it is."""
-    place = place_of(entry)
-    return 0 if place is None else place.length
+    location = location_of(entry)
+    return 0 if location is None else location.length
 
 
 def columns_of(entries: Sequence[StoredEntry]) -> tuple[Sequence[int], Sequence[Any], Sequence[int]]:
@@ -136,7 +136,7 @@ def columns_of(entries: Sequence[StoredEntry]) -> tuple[Sequence[int], Sequence[
     try:
         numbers = wire.unpack_u64(b"".join(map(_numbers_part, entries)))
     except TypeError:  # some entry is a tuple
-        rows = list(map(opened, entries))
+        rows = list(map(unpack_entry, entries))
         return [row[0] for row in rows], [row[1] for row in rows], [row[2] for row in rows]
     return numbers[::2], wire.unpack(packed_values(entries)), numbers[1::2]
 
@@ -158,7 +158,7 @@ def packed_values(entries: Sequence[StoredEntry]) -> bytes:
         return wire.pack_array(pieces, len(pieces))
 
 
-def halves(entry: bytes) -> tuple[bytes, bytes]:
+def split_entry(entry: bytes) -> tuple[bytes, bytes]:
     """The version of a packed entry, as a column of one number, and its value as MessagePack."""
     return entry[:8], entry[_VALUE:]
 
@@ -181,7 +181,7 @@ def is_tombstone(entry: StoredEntry) -> bool:
     return entry[1] is None if isinstance(entry, tuple) else entry[_VALUE] == _NIL
 
 
-def is_there(entry: StoredEntry | None, cluster_ms: int) -> bool:
+def is_live(entry: StoredEntry | None, cluster_ms: int) -> bool:
     """Whether a key exists. An expired entry counts as deleted, because the primary will delete it in a moment."""
     return entry is not None and not is_tombstone(entry) and not 0 < expires_ms_of(entry) <= cluster_ms
 

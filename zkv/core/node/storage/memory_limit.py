@@ -24,148 +24,158 @@ from math import inf
 from typing import Any, Final
 
 from zkv.core.node.replication.primary import Primary
-from zkv.core.node.state import Local
+from zkv.core.node.state import NodeState
 from zkv.core.node.storage.entries import (
     ABSENT,
-    AWAY,
-    AWAY_BYTES,
+    SPILLED,
+    SPILLED_ENTRY_BYTES,
     Entry,
     is_large,
     is_tombstone,
+    pack_entry,
     size_of_stored,
-    stored,
 )
 from zkv.core.node.storage.key_filter import KeyFilter
-from zkv.core.node.storage.overflow import leaving_bytes
+from zkv.core.node.storage.overflow import spillable_bytes_in
 from zkv.core.node.storage.sizes import ENTRY_BYTES, EXPIRY_BYTES, size_of
 from zkv.core.node.storage.timing_wheel import Key
-from zkv.core.node.storage.tombstones import SPENT_MS
+from zkv.core.node.storage.tombstones import REMOVED_MS
 from zkv.core.operations import Outcome
 from zkv.core.protocol import wire
 
-ROOM_PART: Final = 0.9
+WRITE_THRESHOLD: Final = 0.9
 """Part of the limit that a primary's own writes may use up."""
-AHEAD_PART: Final = 0.88
+EVICT_AHEAD_THRESHOLD: Final = 0.88
 """Beyond this part of the limit, room is made in advance."""
-NOTED_PART: Final = 0.7
+TRACK_ACCESS_THRESHOLD: Final = 0.7
 """Beyond this part of the limit, the keys that operations name are noted. Below it no eviction is near."""
 EVICTED_AT_ONCE: Final = 4096
 """Maximum entries evicted for one request. For each, up to `LOOKS` entries are examined."""
-LOOKS: Final = 8
-NAMES_AT_LEAST: Final = 1024
-LEAVING_MS: Final = 2 * SPENT_MS
+CANDIDATES_PER_VICTIM: Final = 8
+MIN_GENERATION_KEYS: Final = 1024
+TOMBSTONE_LIFETIME_MS: Final = 2 * REMOVED_MS
 """After this time the tombstones of evicted entries should be gone."""
 
 
-class Memory:
+class MemoryLimit:
     """The memory of one node."""
 
-    def __init__(self, local: Local, primary: Primary) -> None:
-        self.local = local
+    def __init__(self, state: NodeState, primary: Primary) -> None:
+        self.state = state
         self.primary = primary
-        self.policy = local.settings.eviction
+        self.policy = state.settings.eviction
         self._recent = KeyFilter()
         self._former = KeyFilter()
-        self.evicts = False
+        self.is_evicting = False
         """Whether the last `make` evicted entries, or tombstones of evictions will soon go: more room will come."""
-        self._leaving: deque[tuple[float, int]] = deque()
+        self._tombstone_bytes: deque[tuple[float, int]] = deque()
         """(when, bytes) of tombstones that evictions left."""
         self._hand: Iterator[tuple[int, Key]] = iter(())
 
     @property
     def limited(self) -> bool:
         """Whether writes may find no room."""
-        return self.local.limit_bytes > 0 or self.local.disk_full
+        return self.state.limit_bytes > 0 or self.state.disk_full
 
     @property
-    def figures(self) -> list[int]:
+    def limit_details(self) -> list[int]:
         """[bytes used, limit]; nothing if it is the disk that is full."""
-        return [] if self.local.disk_full else [self.local.used_bytes, self.local.limit_bytes]
+        return [] if self.state.disk_full else [self.state.used_bytes, self.state.limit_bytes]
 
     @property
-    def most_bytes(self) -> float:
+    def max_bytes(self) -> float:
         """Bytes of all entries beyond which writes are refused, or cause evictions."""
-        return ROOM_PART * self.local.limit_bytes
+        return WRITE_THRESHOLD * self.state.limit_bytes
 
     def fits(self, more_bytes: int) -> bool:
         """Whether a write may take `more_bytes` more."""
         if not self.limited or more_bytes <= 0:
             return True
-        return not self.local.disk_full and self._beyond(self.most_bytes - more_bytes) <= 0
+        return not self.state.disk_full and self._bytes_over(self.max_bytes - more_bytes) <= 0
 
-    def _beyond(self, most_bytes: float) -> float:
+    def _bytes_over(self, max_bytes: float) -> float:
         """By how much the entries exceed this, without values that may leave memory, now or in a moment."""
-        local, overflow = self.local, self.local.overflow
-        excess = local.used_bytes - most_bytes
-        if excess <= 0 or not overflow.most_bytes:
+        state, overflow = self.state, self.state.overflow
+        excess = state.used_bytes - max_bytes
+        if excess <= 0 or not overflow.max_bytes:
             return excess
-        if overflow.lacks_places:
+        if overflow.lacks_locations:
             return 0
-        excess -= overflow.loose_bytes + overflow.own_bytes
-        return excess if excess <= 0 else excess - leaving_bytes(local.notes or ())
+        excess -= overflow.spillable_bytes + overflow.overhead_bytes
+        return excess if excess <= 0 else excess - spillable_bytes_in(state.wal_records or ())
 
     def size_of_new(self, key: Key, value: Any, expires_ms: int) -> int:
         """Memory that an entry would take for good."""
-        leaves = value is AWAY or (self.local.overflow.most_bytes and is_large(value))
-        size = ENTRY_BYTES + size_of(key) + (AWAY_BYTES if leaves else size_of_stored(stored(0, value, expires_ms)))
+        leaves = value is SPILLED or (self.state.overflow.max_bytes and is_large(value))
+        size = (
+            ENTRY_BYTES
+            + size_of(key)
+            + (SPILLED_ENTRY_BYTES if leaves else size_of_stored(pack_entry(0, value, expires_ms)))
+        )
         return size + EXPIRY_BYTES if expires_ms else size
 
     def growth(self, key: Key, entry: Entry, outcome: Outcome) -> int:
         """How much more room a new entry needs than the old one."""
         size = self.size_of_new(key, outcome.value, outcome.expires_ms)
-        if entry[0] and not self.local.disk_full:  # on the disk the old one stays for a while
+        if entry[0] and not self.state.disk_full:  # on the disk the old one stays for a while
             return size - self.size_of_new(key, *entry[1:])
         return 0 if outcome.value is None else size
 
-    def note(self, shards: Iterable[int], keys: Sequence[Key]) -> None:
+    def record_access(self, shards: Iterable[int], keys: Sequence[Key]) -> None:
         """Note keys that operations name."""
-        local = self.local
-        if local.overflow.most_bytes:
-            local.overflow.used(zip(shards, keys, strict=False))
-        if self.policy == "lru" and local.used_bytes > NOTED_PART * local.limit_bytes > 0:
-            entries = local.store.count()
+        state = self.state
+        if state.overflow.max_bytes:
+            state.overflow.record_access(zip(shards, keys, strict=False))
+        if self.policy == "lru" and state.used_bytes > TRACK_ACCESS_THRESHOLD * state.limit_bytes > 0:
+            entries = state.store.count()
             self._recent.update(keys, entries)
-            if len(self._recent) > max(NAMES_AT_LEAST, 2 * entries) or self._recent.is_full:
-                self._turn_over()  # more than there are entries: some named keys are gone
+            if len(self._recent) > max(MIN_GENERATION_KEYS, 2 * entries) or self._recent.is_full:
+                self._rotate_filters()  # more than there are entries: some named keys are gone
 
-    def make(self, sizes: Sequence[int], keys: Collection[Key]) -> bool:
+    def make_room(self, sizes: Sequence[int], keys: Collection[Key]) -> bool:
         """Make room for writes of `sizes` bytes to `keys` by evicting other entries. Return whether all writes fit."""
-        self.evicts = False
-        need, most_bytes = sum(sizes), self.most_bytes
-        if self.fits(need) or self.policy == "none" or self.local.disk_full:
+        self.is_evicting = False
+        need, max_bytes = sum(sizes), self.max_bytes
+        if self.fits(need) or self.policy == "none" or self.state.disk_full:
             return self.fits(need)
-        possible = [size for size in sizes if size <= most_bytes]
+        possible = [size for size in sizes if size <= max_bytes]
         if possible:
             # One request must not evict everything. Its remaining writes are tried again.
-            need = min(sum(possible), max(*possible, int(most_bytes / 4)))
-            excess = self._excess(need, most_bytes)
-            self.evicts = excess <= 0 or self._evict(excess, EVICTED_AT_ONCE, set(keys), all_named=True) > 0
+            need = min(sum(possible), max(*possible, int(max_bytes / 4)))
+            excess = self._excess(need, max_bytes)
+            self.is_evicting = excess <= 0 or self._evict(excess, EVICTED_AT_ONCE, set(keys), include_recent=True) > 0
         return self.fits(sum(sizes))
 
-    def _excess(self, more_bytes: int, most_bytes: float) -> float:
+    def _excess(self, more_bytes: int, max_bytes: float) -> float:
         """Bytes still to be evicted, besides tombstones that will soon go."""
-        leaving = self._leaving
-        while leaving and leaving[0][0] <= self.local.now_ms - LEAVING_MS:
+        leaving = self._tombstone_bytes
+        while leaving and leaving[0][0] <= self.state.now_ms - TOMBSTONE_LIFETIME_MS:
             leaving.popleft()
-        return self._beyond(most_bytes - more_bytes) - sum(size for _, size in leaving)
+        return self._bytes_over(max_bytes - more_bytes) - sum(size for _, size in leaving)
 
-    def tend(self) -> float:
+    def tick(self) -> float:
         """Evict entries in advance. Return when this must run next."""
-        local = self.local
-        if not local.limit_bytes or self.policy == "none":
+        state = self.state
+        if not state.limit_bytes or self.policy == "none":
             return inf
-        local.must_tend = True  # any write may need room
-        excess = self._excess(0, AHEAD_PART * local.limit_bytes)
-        return local.now_ms if excess > 0 and self._evict(excess, EVICTED_AT_ONCE // 8) else inf
+        state.tick_due = True  # any write may need room
+        excess = self._excess(0, EVICT_AHEAD_THRESHOLD * state.limit_bytes)
+        return state.now_ms if excess > 0 and self._evict(excess, EVICTED_AT_ONCE // 8) else inf
 
-    def _evict(self, excess_bytes: float, most: int, spared: Container[Key] = (), *, all_named: bool = False) -> int:
+    def _evict(
+        self, excess_bytes: float, limit: int, spared: Container[Key] = (), *, include_recent: bool = False
+    ) -> int:
         """Evict entries until `excess_bytes` are free, at most `most`, and none of `spared`. Return their number.
         `all_named`: if there are no others, also keys that were named lately."""
-        local, tables = self.local, self.local.store.tables
+        state, tables = self.state, self.state.store.tables
         victims: dict[tuple[int, Key], None] = {}
         freed = tombstones = 0
         open_shards = self._open_shards()
-        candidates = self._cold(most * LOOKS, all_named) if self.policy == "lru" else self._soon(most * LOOKS)
+        candidates = (
+            self._lru_candidates(limit * CANDIDATES_PER_VICTIM, include_recent)
+            if self.policy == "lru"
+            else self._ttl_candidates(limit * CANDIDATES_PER_VICTIM)
+        )
         for shard, key in candidates:
             entry = tables[shard].get(key)
             if entry is None or is_tombstone(entry) or shard not in open_shards or key in spared:
@@ -173,59 +183,59 @@ class Memory:
             if (shard, key) in victims:
                 continue
             victims[shard, key] = None
-            freed += local.store.size_of_entry(key, entry)
-            tombstones += local.store.size_of_entry(key, ABSENT)
-            if freed >= excess_bytes or len(victims) >= most:
+            freed += state.store.size_of_entry(key, entry)
+            tombstones += state.store.size_of_entry(key, ABSENT)
+            if freed >= excess_bytes or len(victims) >= limit:
                 break
         if victims:
             self.primary.remove(list(victims), wire.EVICT_EVENT)
-            self._leaving.append((local.now_ms, tombstones))
-            local.evicted += len(victims)
-            local.fired["entries evicted"] += len(victims)
+            self._tombstone_bytes.append((state.now_ms, tombstones))
+            state.evicted += len(victims)
+            state.counters["entries evicted"] += len(victims)
         return len(victims)
 
     def _open_shards(self) -> set[int]:
         """This primary's shards whose backups' streams are not full."""
-        outgoing = self.local.outgoing
+        outgoing = self.state.outgoing
         full = {peer for peer, stream in outgoing.items() if stream.full}
         if not full:
             return self.primary.active
         groups = [group for group in self.primary.groups if full.isdisjoint(group.receivers)]
         return {shard for group in groups for shard in group.shards} & self.primary.active
 
-    def _soon(self, most: int) -> Iterator[tuple[int, Key]]:
+    def _ttl_candidates(self, limit: int) -> Iterator[tuple[int, Key]]:
         """This primary's entries with an expiry, soonest first."""
         active = self.primary.active
-        ours = ((shard, key) for shard, key in self.local.store.expiry.soonest() if shard in active)
-        return islice(ours, most)
+        ours = ((shard, key) for shard, key in self.state.store.expiry.soonest() if shard in active)
+        return islice(ours, limit)
 
-    def _cold(self, most: int, all_named: bool) -> Iterator[tuple[int, Key]]:
+    def _lru_candidates(self, limit: int, include_recent: bool) -> Iterator[tuple[int, Key]]:
         """This primary's entries that no operation has named for a round, in the hand's order. With `all_named`, the
         others follow."""
-        named: list[tuple[int, Key]] = []
-        for _ in range(most):
+        accessed: list[tuple[int, Key]] = []
+        for _ in range(limit):
             under_hand = next(self._hand, None)
             if under_hand is None:  # the round is over
-                self._turn_over()
-                self._hand = self._round()
+                self._rotate_filters()
+                self._hand = self._sweep()
                 under_hand = next(self._hand, None)
                 if under_hand is None:
                     return
             if under_hand[1] not in self._recent and under_hand[1] not in self._former:
                 yield under_hand
-            elif all_named:
-                named.append(under_hand)
+            elif include_recent:
+                accessed.append(under_hand)
         recent = self._recent
-        yield from (name for name in named if name[1] not in recent)
-        yield from (name for name in named if name[1] in recent)
+        yield from (name for name in accessed if name[1] not in recent)
+        yield from (name for name in accessed if name[1] in recent)
 
-    def _turn_over(self) -> None:
+    def _rotate_filters(self) -> None:
         """Begin a new generation of named keys."""
         self._former, self._recent = self._recent, KeyFilter()
 
-    def _round(self) -> Iterator[tuple[int, Key]]:
+    def _sweep(self) -> Iterator[tuple[int, Key]]:
         """All entries of the shards that this node serves."""
-        tables, active = self.local.store.tables, self.primary.active
+        tables, active = self.state.store.tables, self.primary.active
         for shard in sorted(active):
             for key in list(tables[shard]):
                 if shard not in active:

@@ -19,21 +19,21 @@ from zkv.core.node.storage.entries import (
     ABSENT,
     Entry,
     StoredEntry,
-    away_bytes,
-    copied,
     expires_ms_of,
-    opened,
+    pack_entries,
+    pack_entry,
+    reallocate,
     size_of_all_stored,
     size_of_stored,
-    stored,
-    stored_all,
+    spilled_length,
+    unpack_entry,
     version_of,
 )
 from zkv.core.node.storage.sizes import ENTRY_BYTES, EXPIRY_BYTES, size_of, size_of_all
-from zkv.core.node.storage.timing_wheel import Expiry
+from zkv.core.node.storage.timing_wheel import TimingWheel
 from zkv.core.protocol.messages import Row
 
-MEMORY_MORE_BYTES: Final = {str: 151, bytes: 134}
+MEMORY_OVERHEAD_BYTES: Final = {str: 151, bytes: 134}
 """By how much an entry takes more in memory than in a file, by the type of its key."""
 MOVED_BYTES: Final = 64 * 1024
 """Approximate size of the entries that one step of `defragment` moves."""
@@ -43,16 +43,16 @@ MOVED_KEYS: Final = 256
 class Store:
     """All shards of one node. A shard without data is an empty dict: 64 bytes."""
 
-    __slots__ = ("away_bytes", "bytes", "committed", "expiry", "positions", "tables")
+    __slots__ = ("bytes", "committed", "expiry", "positions", "spilled_bytes", "tables")
 
     def __init__(self, shards: int) -> None:
         self.tables: list[dict[str | bytes, StoredEntry]] = [{} for _ in range(shards)]
         self.positions: dict[int, int] = dict.fromkeys(range(shards), 0)
         self.committed: dict[int, int] = dict.fromkeys(range(shards), 0)
         self.bytes = 0
-        self.away_bytes = 0
+        self.spilled_bytes = 0
         """Length of the values that are not in memory (`overflow`)."""
-        self.expiry = Expiry(self._expiry_of)
+        self.expiry = TimingWheel(self._expiry_of)
 
     def _expiry_of(self, shard: int, key: str | bytes) -> int:
         return expires_ms_of(self.tables[shard].get(key, ABSENT))
@@ -86,7 +86,7 @@ class Store:
         tables = map(self.tables.__getitem__, shards)
         fresh: list[Any] = []
         former: list[StoredEntry] = []
-        entries = stored_all(versions, values, expiries)
+        entries = pack_entries(versions, values, expiries)
         if expiries is None and not self.expiry.count:
             for table, key, entry in zip(tables, keys, entries, strict=True):
                 known = table.get(key)
@@ -108,14 +108,14 @@ class Store:
                 if expires_ms:
                     self.expiry.add(shard, key, expires_ms)
                     self.bytes += EXPIRY_BYTES
-        if self.away_bytes:
-            self.away_bytes -= sum(map(away_bytes, former))
+        if self.spilled_bytes:
+            self.spilled_bytes -= sum(map(spilled_length, former))
         size = size_of_all_stored(entries)
         self.bytes += size - size_of_all_stored(former) + size_of_all(fresh) + ENTRY_BYTES * len(fresh)
         return size
 
     def _apply_one(self, shard: int, key: Any, version: int, value: Any, expires_ms: int) -> int:
-        entry, table = stored(version, value, expires_ms), self.tables[shard]
+        entry, table = pack_entry(version, value, expires_ms), self.tables[shard]
         known, table[key] = table.get(key), entry
         self.positions[shard] = version
         size = size_of_stored(entry)
@@ -123,8 +123,8 @@ class Store:
             self.bytes += size + size_of(key) + ENTRY_BYTES
         else:
             self.bytes += size - size_of_stored(known)
-            if self.away_bytes:
-                self.away_bytes -= away_bytes(known)
+            if self.spilled_bytes:
+                self.spilled_bytes -= spilled_length(known)
             if self.expiry.count:
                 self._forget_expiry(shard, key, expires_ms_of(known))
         if expires_ms:
@@ -154,8 +154,8 @@ class Store:
         if entry is None:
             return
         self.bytes += sign * self.size_of_entry(key, entry)
-        if self.away_bytes:
-            self.away_bytes += sign * away_bytes(entry)
+        if self.spilled_bytes:
+            self.spilled_bytes += sign * spilled_length(entry)
         if expires_ms := expires_ms_of(entry):
             (self.expiry.add if sign > 0 else self.expiry.remove)(shard, key, expires_ms)
 
@@ -164,14 +164,14 @@ class Store:
         table = self.tables[shard]
         known, table[key] = table[key], entry
         self.bytes += size_of_stored(entry) - size_of_stored(known)
-        self.away_bytes += away_bytes(entry) - away_bytes(known)
+        self.spilled_bytes += spilled_length(entry) - spilled_length(known)
 
     def adopt(self, shard: int, rows: Iterable[Row]) -> list[Row]:
         """Apply rows of a re-sent tail above this shard's position; returns those that were new (SAFETY 16)."""
         fresh = []
         for row in rows:
             if row.version > self.positions[shard]:
-                self._set(shard, row.key, stored(row.version, row.value, row.expires_ms))
+                self._set(shard, row.key, pack_entry(row.version, row.value, row.expires_ms))
                 self.positions[shard] = row.version
                 fresh.append(row)
         return fresh
@@ -179,17 +179,17 @@ class Store:
     def drop_tombstone(self, shard: int, key: str | bytes, version: int) -> None:
         """Forget a tombstone, unless the key has been written since."""
         table = self.tables[shard]
-        grave = stored(version, None, 0)
-        if table.get(key) == grave:
+        tombstone = pack_entry(version, None, 0)
+        if table.get(key) == tombstone:
             del table[key]
-            self.bytes -= self.size_of_entry(key, grave)
+            self.bytes -= self.size_of_entry(key, tombstone)
 
-    def fill(
+    def apply_chunk(
         self, shard: int, keys: Sequence[Any], versions: Sequence[int], values: Sequence[Any], expiries: Sequence[int]
     ) -> list[int]:
         """Take a chunk of a copy that is being made, but keep newer entries (SAFETY 21). Return the places taken."""
         table = self.tables[shard]
-        entries = stored_all(versions, values, expiries)
+        entries = pack_entries(versions, values, expiries)
         taken = []
         for place, (key, version, entry) in enumerate(zip(keys, versions, entries, strict=True)):
             if version_of(table.get(key, ABSENT)) < version:
@@ -201,8 +201,8 @@ class Store:
         """Clear a shard that this node no longer holds, or will be filled with."""
         table = self.tables[shard]
         self.bytes -= ENTRY_BYTES * len(table) + size_of_all(list(table)) + size_of_all_stored(list(table.values()))
-        if self.away_bytes:
-            self.away_bytes -= sum(map(away_bytes, table.values()))
+        if self.spilled_bytes:
+            self.spilled_bytes -= sum(map(spilled_length, table.values()))
         if self.expiry.count:
             for key, entry in table.items():
                 self._forget_expiry(shard, key, expires_ms_of(entry))
@@ -239,8 +239,8 @@ class Store:
             if entry is None:
                 continue
             originals.append((key, entry))
-            key = copied(key)
-            table[key] = copied(entry)
+            key = reallocate(key)
+            table[key] = reallocate(entry)
             if self.expiry.count and (expires_ms := expires_ms_of(entry)):
                 self.expiry.remove(shard, key, expires_ms)  # the timing wheel refers to the key as well
                 self.expiry.add(shard, key, expires_ms)
@@ -249,14 +249,14 @@ class Store:
                 break
         return size
 
-    def opened(self, shard: int) -> dict[str | bytes, Entry]:
+    def unpacked(self, shard: int) -> dict[str | bytes, Entry]:
         """All entries of a shard as (version, value, expiry)."""
-        return {key: opened(entry) for key, entry in self.tables[shard].items()}
+        return {key: unpack_entry(entry) for key, entry in self.tables[shard].items()}
 
-    def written_bytes(self) -> int:
+    def estimate_wal_bytes(self) -> int:
         """About what the entries take when they are written down."""
-        more = sum(len(table) * MEMORY_MORE_BYTES[type(next(reversed(table)))] for table in self.tables if table)
-        return max(0, self.bytes - more - (EXPIRY_BYTES - 8) * self.expiry.count) + self.away_bytes
+        more = sum(len(table) * MEMORY_OVERHEAD_BYTES[type(next(reversed(table)))] for table in self.tables if table)
+        return max(0, self.bytes - more - (EXPIRY_BYTES - 8) * self.expiry.count) + self.spilled_bytes
 
     def count(self) -> int:
         """Entries held, tombstones included."""

@@ -27,7 +27,7 @@ MOVED_AHEAD: Final = 64
 Key = str | bytes
 
 
-class Expiry:
+class TimingWheel:
     """The entries with an expiry: key -> shard, ordered by their expiry."""
 
     __slots__ = ("_expiry_of", "_heaps", "_now_ms", "_parked", "_slots", "count")
@@ -81,7 +81,7 @@ class Expiry:
                     slots[number] = dict(slots[number].items())
                     yield
 
-    def take(self, now_ms: int, most: int, *, exactly: bool = False) -> list[tuple[int, Key]]:
+    def take(self, now_ms: int, limit: int, *, exactly: bool = False) -> list[tuple[int, Key]]:
         """Take at most `most` expired entries out of the wheel, oldest slots first, and return their (shard, key). The
         caller has to delete or `park` them. `exactly`: also search the present slot, whose entries have to be checked
         one by one."""
@@ -91,9 +91,9 @@ class Expiry:
         found: list[tuple[int, Key]] = []
         slots, heap, bits = self._slots[0], self._heaps[0], BITS[0]
         over = now_ms + 1 >> bits
-        while heap and heap[0] < over and len(found) < most:
+        while heap and heap[0] < over and len(found) < limit:
             slot = slots[heap[0]]
-            while slot and len(found) < most:
+            while slot and len(found) < limit:
                 key, shard = slot.popitem()
                 found.append((shard, key))
             if not slot:
@@ -101,7 +101,7 @@ class Expiry:
         if exactly and heap and heap[0] == over:
             slot = slots[over]
             due = [row for row in slots[over].items() if self._expiry_of(row[1], row[0]) <= now_ms]
-            for key, shard in due[: most - len(found)]:
+            for key, shard in due[: limit - len(found)]:
                 del slot[key]
                 found.append((shard, key))
         return found
@@ -110,7 +110,7 @@ class Expiry:
         """Whether there may be expired entries that `take` has not returned."""
         return any(heap and heap[0] << bits <= now_ms for heap, bits in zip(self._heaps, BITS, strict=True))
 
-    def is_over(self, now_ms: int) -> bool:
+    def has_elapsed_slots(self, now_ms: int) -> bool:
         """Whether there are slots that are over, or should have moved down."""
         low, *high = zip(self._heaps, BITS, strict=True)
         return bool(low[0] and low[0][0] + 1 << low[1] <= now_ms + 1) or any(
@@ -123,12 +123,12 @@ class Expiry:
         moved = 0
         while heap and (begins_in_ms := (heap[0] << bits) - self._now_ms) < 1 << bits:
             slot = slots[heap[0]]
-            most = MOVED_AT_ONCE
+            limit = MOVED_AT_ONCE
             if begins_in_ms > 0:
-                most = min(most, max(MOVED_AHEAD, len(slot) * passed_ms // begins_in_ms))
-            if moved >= most:
+                limit = min(limit, max(MOVED_AHEAD, len(slot) * passed_ms // begins_in_ms))
+            if moved >= limit:
                 return
-            rows = [slot.popitem() for _ in range(min(len(slot), most - moved))]
+            rows = [slot.popitem() for _ in range(min(len(slot), limit - moved))]
             moved += len(rows)
             for key, shard in rows:
                 expires_ms = expiry_of(shard, key)

@@ -22,17 +22,17 @@ if TYPE_CHECKING:
     from zkv.core.node.replication.groups import Group
     from zkv.core.node.replication.primary import Primary
 
-SPENT_MS: Final = 100.0
+REMOVED_MS: Final = 100.0
 """How long a primary keeps tombstones of expired and evicted entries: after that they are committed."""
-SPENT_ELSEWHERE_MS: Final = 1000.0
+REMOVED_AT_BACKUP_MS: Final = 1000.0
 """The same at a backup, before it checks whether the primary has dropped them."""
 DROP_MS: Final = 50.0
 """Interval between drops: the other members are told of each, and better of many at once."""
-DROPPED: Final = 512
+DROPPED_AT_ONCE: Final = 512
 """Tombstones checked at once, at least: half a millisecond of work, ..."""
 DROPPED_PER_MS: Final = 20.0
 """... and for each millisecond since the last time. If clients delete more, their tombstones stay longer."""
-PRESSED_PART: Final = 0.8
+PRESSURE_THRESHOLD: Final = 0.8
 """Beyond this part of the memory limit no tombstone is kept for `tombstone_ms`."""
 
 
@@ -57,36 +57,36 @@ class Tombstones:
         self._keep_ms = keep_ms
         self._deleted: deque[TombstoneBatch] = deque()
         """Tombstones of clients' deletes."""
-        self._spent: deque[TombstoneBatch] = deque()
-        self._spent_elsewhere: deque[TombstoneBatch] = deque()
+        self._removed: deque[TombstoneBatch] = deque()
+        self._removed_at_backup: deque[TombstoneBatch] = deque()
         """Tombstones of expired and evicted entries, as a primary and as a backup."""
         self._dropped_ms = float("-inf")
 
-    def deleted(self, now_ms: float, shards: Sequence[int], versions: Sequence[int], keys: Sequence[Any]) -> None:
+    def add_deleted(self, now_ms: float, shards: Sequence[int], versions: Sequence[int], keys: Sequence[Any]) -> None:
         """Note clients' deletes."""
-        for first in range(0, len(keys), DROPPED):
-            last = first + DROPPED
+        for first in range(0, len(keys), DROPPED_AT_ONCE):
+            last = first + DROPPED_AT_ONCE
             self._deleted.append(TombstoneBatch.of(now_ms, shards[first:last], versions[first:last], keys[first:last]))
 
-    def removed(self, now_ms: float, part: WritesPart, *, here: bool) -> None:
+    def add_removed(self, now_ms: float, part: WritesPart, *, here: bool) -> None:
         """Note expired or evicted entries. `here`: this node, their primary, has removed them."""
-        buried = TombstoneBatch.of(now_ms, part.shards, part.versions, part.keys)
-        (self._spent if here else self._spent_elsewhere).append(buried)
+        batch = TombstoneBatch.of(now_ms, part.shards, part.versions, part.keys)
+        (self._removed if here else self._removed_at_backup).append(batch)
 
     def drop(self, primary: Primary, *, now: bool = False) -> None:
         """Drop old enough tombstones, here and at the other members. `now`: at once, as a batch is sent anyway."""
-        local = primary.local
-        pressed = 0 < PRESSED_PART * local.limit_bytes < local.store.bytes
-        passed_ms = local.now_ms - self._dropped_ms
-        if passed_ms < DROP_MS and not now and not pressed:
+        state = primary.state
+        under_pressure = 0 < PRESSURE_THRESHOLD * state.limit_bytes < state.store.bytes
+        passed_ms = state.now_ms - self._dropped_ms
+        if passed_ms < DROP_MS and not now and not under_pressure:
             return
-        self._dropped_ms = local.now_ms
-        most = max(DROPPED, int(DROPPED_PER_MS * min(passed_ms, 2 * DROP_MS)))
+        self._dropped_ms = state.now_ms
+        limit = max(DROPPED_AT_ONCE, int(DROPPED_PER_MS * min(passed_ms, 2 * DROP_MS)))
         dropped: dict[Group, list[tuple[int, int, Any]]] = defaultdict(list)
-        self._drop_from(self._spent, SPENT_MS, 4 * most, primary, dropped)
-        self._drop_from(self._spent_elsewhere, SPENT_ELSEWHERE_MS, 4 * most, primary, dropped)
-        keep_ms, most = (SPENT_MS, 4 * most) if pressed else (self._keep_ms, most)
-        self._drop_from(self._deleted, keep_ms, most, primary, dropped)
+        self._drop_from(self._removed, REMOVED_MS, 4 * limit, primary, dropped)
+        self._drop_from(self._removed_at_backup, REMOVED_AT_BACKUP_MS, 4 * limit, primary, dropped)
+        keep_ms, limit = (REMOVED_MS, 4 * limit) if under_pressure else (self._keep_ms, limit)
+        self._drop_from(self._deleted, keep_ms, limit, primary, dropped)
         for group, rows in dropped.items():
             primary.notify(group, DropPart(*zip(*rows, strict=True)))
 
@@ -94,16 +94,16 @@ class Tombstones:
         self,
         queue: deque[TombstoneBatch],
         keep_ms: float,
-        most: int,
+        limit: int,
         primary: Primary,
         dropped: dict[Group, list[tuple[int, int, Any]]],
     ) -> None:
         """Drop about `most` tombstones of `queue` that are older than `keep_ms`. If one is not committed, or another
         node has to drop it, it is checked again after the same time."""
-        local, store = primary.local, primary.local.store
-        while queue and queue[0].at_ms <= local.now_ms - keep_ms and most > 0:
+        state, store = primary.state, primary.state.store
+        while queue and queue[0].at_ms <= state.now_ms - keep_ms and limit > 0:
             columns = wire.unpack(queue.popleft().columns)
-            most -= len(columns[0])
+            limit -= len(columns[0])
             kept = []
             for row in zip(*columns, strict=True):
                 shard, version, key = row
@@ -119,4 +119,4 @@ class Tombstones:
                     store.drop_tombstone(shard, key, version)
                     dropped[group].append(row)
             if kept:
-                queue.append(TombstoneBatch.of(local.now_ms, *zip(*kept, strict=True)))
+                queue.append(TombstoneBatch.of(state.now_ms, *zip(*kept, strict=True)))

@@ -1,7 +1,7 @@
 """What a node writes down in each turn, so that its next start has the data (SAFETY 34).
 
 The notes of a turn are the very parts by which it changed its data, and a few records of its own. The host appends them
-to a log before any frame of that turn leaves. `Memoir` reads them back at the next start, and rewrites what is still of
+to a log before any frame of that turn leaves. `RecoveredShards` reads them back at the next start, and rewrites what is still of
 use when the log has grown too long.
 """
 
@@ -13,12 +13,12 @@ from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from zkv.core.protocol import wire
-from zkv.core.protocol.codegen import Items, Number, Numbers, U16s, U64s, form_of
-from zkv.core.protocol.messages import FORMS, PARTS, AdoptPart, FillPart, Part, WritesPart
+from zkv.core.protocol.codegen import Items, Number, Numbers, U16s, U64s, as_array
+from zkv.core.protocol.messages import CODECS, PARTS, AdoptPart, BackfillPart, Part, WritesPart
 from zkv.core.protocol.wire import Malformed
 
 
-class Began(NamedTuple):
+class NodeStarted(NamedTuple):
     """A start of the node, or its entry into a cluster."""
 
     boot: Number
@@ -28,32 +28,32 @@ class Began(NamedTuple):
     """Earlier starts whose data it has."""
 
 
-class Known(NamedTuple):
+class MapInstalled(NamedTuple):
     """The node works by this map now."""
 
     map: Any
 
 
-class Changed(NamedTuple):
+class MapChanged(NamedTuple):
     """The node works by its last map with this delta now."""
 
     delta: Any
 
 
-class Forgot(NamedTuple):
+class ShardsCleared(NamedTuple):
     """The copies of these shards were cleared."""
 
     shards: U64s
 
 
-class Spoiled(NamedTuple):
+class CopiesDiscarded(NamedTuple):
     """Of these shards nothing is left that these earlier starts had: a part of it was lost."""
 
     shards: U64s
     starts: U64s
 
 
-class Reached(NamedTuple):
+class Positions(NamedTuple):
     """The positions of shards. Writes move them further."""
 
     shards: U64s
@@ -70,67 +70,76 @@ class Entries(NamedTuple):
     expiries: U64s | None
 
 
-Written = tuple[int, Any, int, Any]
+EntryRow = tuple[int, Any, int, Any]
 """Shard, key, version and value."""
 AT_ONCE: Final = 512
 AT_ONCE_BYTES: Final = 256 * 1024
 """Entries that are handled together."""
-Note = Part | Began | Known | Forgot | Reached | Spoiled | Entries | Changed
-NOTES: Final = (*PARTS, Began, Known, Forgot, Reached, Spoiled, Entries, Changed)
+WalRecord = Part | NodeStarted | MapInstalled | ShardsCleared | Positions | CopiesDiscarded | Entries | MapChanged
+RECORD_TYPES: Final = (
+    *PARTS,
+    NodeStarted,
+    MapInstalled,
+    ShardsCleared,
+    Positions,
+    CopiesDiscarded,
+    Entries,
+    MapChanged,
+)
 """By number, which comes first in each. The first are those of `PARTS`."""
-_NUMBER_OF: Final = {kind: number for number, kind in enumerate(NOTES)}
-FORMS.makers.update(dict.fromkeys(NOTES[len(PARTS) :], form_of))
+_NUMBER_OF: Final = {kind: number for number, kind in enumerate(RECORD_TYPES)}
+CODECS.factories.update(dict.fromkeys(RECORD_TYPES[len(PARTS) :], as_array))
 
 
-def packed_notes(notes: Iterable[Note]) -> bytes:
+def pack_records(records: Iterable[WalRecord]) -> bytes:
     """The notes of a turn, as they are kept."""
-    return wire.pack([[_NUMBER_OF[type(note)], *FORMS[type(note)].fields_of(note)] for note in notes])
+    return wire.pack([[_NUMBER_OF[type(record)], *CODECS[type(record)].encode(record)] for record in records])
 
 
-def read_notes(body: bytes) -> Sequence[Note]:
-    """The inverse of `packed_notes`. Raises one of `wire.UNPARSABLE`."""
-    return list(map(_note_of, wire.unpack(body)))
+def unpack_records(body: bytes) -> Sequence[WalRecord]:
+    """The inverse of `pack_records`. Raises one of `wire.UNPARSABLE`."""
+    return list(map(_unpack_record, wire.unpack(body)))
 
 
-def _note_of(packed: list[Any]) -> Note:
+def _unpack_record(packed: list[Any]) -> WalRecord:
     number, *fields = packed
-    if type(number) is not int or not 0 <= number < len(NOTES):
+    if type(number) is not int or not 0 <= number < len(RECORD_TYPES):
         raise Malformed(f"there is no note {number}")
-    note: Note = FORMS[NOTES[number]].record_of(fields)
-    return note
+    record: WalRecord = CODECS[RECORD_TYPES[number]].decode(fields)
+    return record
 
 
-def read_joined(bodies: Sequence[bytes]) -> list[Note]:
+def unpack_merged(bodies: Sequence[bytes]) -> list[WalRecord]:
     """The notes of many turns, where it does not matter any more who wrote what: writes that follow each other become
     one `Entries`. So a single write costs hardly more than one of a batch. Raises one of `wire.UNPARSABLE`."""
-    notes: list[Note] = []
+    records: list[WalRecord] = []
     for number, same in groupby(chain.from_iterable(map(wire.unpack, bodies)), itemgetter(0)):
         if number != _NUMBER_OF[WritesPart]:
-            notes += map(_note_of, same)
+            records += map(_unpack_record, same)
             continue
         *_, shards, versions, keys, values, _, expiries = zip(*same, strict=True)
         until = (one or bytes(len(other)) for one, other in zip(expiries, versions, strict=True))
         columns = b"".join(shards), b"".join(versions), list(chain(*keys)), list(chain(*values))
-        notes.append(_note_of([_NUMBER_OF[Entries], *columns, b"".join(until) if any(expiries) else None]))
-    return notes
+        records.append(_unpack_record([_NUMBER_OF[Entries], *columns, b"".join(until) if any(expiries) else None]))
+    return records
 
 
-def written_in(note: Note) -> Iterable[Written]:
+def entry_rows(record: WalRecord) -> Iterable[EntryRow]:
     """The entries in a note."""
-    if isinstance(note, WritesPart | Entries):
-        return zip(note.shards, note.keys, note.versions, note.values, strict=True)
-    if isinstance(note, FillPart):
-        return zip(repeat(note.shard), note.keys, note.versions, note.values)
-    if isinstance(note, AdoptPart):
-        return ((shard, row.key, row.version, row.value) for shard, _, rows in note.lacking for row in rows)
+    if isinstance(record, WritesPart | Entries):
+        return zip(record.shards, record.keys, record.versions, record.values, strict=True)
+    if isinstance(record, BackfillPart):
+        return zip(repeat(record.shard), record.keys, record.versions, record.values)
+    if isinstance(record, AdoptPart):
+        return ((shard, row.key, row.version, row.value) for shard, _, rows in record.missing for row in rows)
     return ()
 
 
-def entries_in(bodies: Sequence[bytes]) -> Iterator[list[Written]]:
+def entries_in(bodies: Sequence[bytes]) -> Iterator[list[EntryRow]]:
     """The entries in the notes of some turns, a millisecond's work at a time. At first there are none: reading the
     notes is a step of its own."""
     yield []
-    rows = list(chain.from_iterable(map(written_in, read_joined(bodies))))
+    rows = list(chain.from_iterable(map(entry_rows, unpack_merged(bodies))))
     yield []
     step = max(1, min(AT_ONCE, len(rows) * AT_ONCE_BYTES // (1 + sum(map(len, bodies)))))
     for first in range(0, len(rows), step):

@@ -13,16 +13,16 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from zkv.core.manager.state.election import Answer, Read, Swap
+from zkv.core.manager.state.election import Read, StoreReply, Swap
 from zkv.core.manager.state.pages import Pages
 from zkv.errors import SettingError, ZkvError
 
 
-class Unanswered(ZkvError):
+class StoreUnavailable(ZkvError):
     """The register has not answered. A swap may have been done all the same, or may yet be (SAFETY 40)."""
 
 
-class Register(Protocol):
+class StateStore(Protocol):
     """Linearizable. Calls take some seconds at most, and raise Unanswered."""
 
     def read(self, *, whole: bool = True) -> tuple[int, Pages]:
@@ -35,7 +35,7 @@ class Register(Protocol):
         """Let go of it."""
 
 
-def shared_register(url: str) -> Register:
+def open_shared_store(url: str) -> StateStore:
     """One for several managers. Raises SettingError."""
     scheme, _, rest = url.partition(":")
     if scheme in ("etcd", "etcds"):
@@ -43,17 +43,17 @@ def shared_register(url: str) -> Register:
 
         return Etcd(url)
     if scheme == "launcher":
-        from zkv.runtime.manager.stores.via_launcher import Relay
+        from zkv.runtime.manager.stores.via_launcher import LauncherStore
 
-        return Relay(rest)
+        return LauncherStore(rest)
     raise SettingError(f"state is {url!r}, it must be sqlite:DIRECTORY or etcd://HOST:PORT,HOST:PORT/NAME")
 
 
-def carry_out(register: Register, request: Read | Swap) -> Answer:
+def execute_request(store: StateStore, request: Read | Swap) -> StoreReply:
     """Do what an election asks for."""
     try:
         if isinstance(request, Read):
-            return Answer(*register.read(whole=request.whole))
-        return Answer(register.swap(*request))
-    except Unanswered as error:
-        return Answer(trouble=str(error))
+            return StoreReply(*store.read(whole=request.whole))
+        return StoreReply(store.swap(*request))
+    except StoreUnavailable as error:
+        return StoreReply(trouble=str(error))

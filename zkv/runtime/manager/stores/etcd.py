@@ -12,8 +12,8 @@ from zkv.core.manager.state.election import HEAD
 from zkv.core.manager.state.pages import Identity, Pages, identity_of
 from zkv.core.settings import split_endpoint
 from zkv.errors import SettingError
-from zkv.runtime.manager.stores import Unanswered
-from zkv.runtime.manager.stores.etcd_client import Denied, EtcdClient, RequestTooLarge
+from zkv.runtime.manager.stores import StoreUnavailable
+from zkv.runtime.manager.stores.etcd_client import EtcdClient, PermissionDenied, RequestTooLarge
 from zkv.runtime.manager.stores.etcd_owner import Ownership, key_of
 
 logger = logging.getLogger("zkv.manager")
@@ -70,7 +70,7 @@ class Etcd:
                 f"--max-request-bytes (or --max-txn-ops), or use fewer --shards. {error}"
             ) from error
         if revision is None:
-            self._ownership.forget()
+            self._ownership.invalidate()
             return None
         self._check_size(pages)
         if self._swaps % HISTORY_SWAPS == 0:
@@ -84,15 +84,15 @@ class Etcd:
     def _write(self, version: int, pages: Pages) -> int | None:
         head = {self._prefix + HEAD: version}
         values = {self._prefix + name: page for name, page in pages.items()}
-        revisions, claim = self._ownership.terms(self._cluster)
+        revisions, claim = self._ownership.swap_conditions(self._cluster)
         try:
             return self._client.put_if(head | revisions, values | claim)
-        except Denied:
+        except PermissionDenied:
             if revisions != dict.fromkeys(claim, 0) or not claim:
                 raise
         # The cluster has no owner, and the user may be allowed to read the owner key but not to create it.
         revision = self._client.put_if(head | revisions, values)
-        self._ownership.give_up()
+        self._ownership.disable()
         return revision
 
     def _check_size(self, pages: Pages) -> None:
@@ -106,6 +106,6 @@ class Etcd:
     def _check_history(self, revision: int) -> None:
         old, self._old_revision = self._old_revision, revision
         if old:
-            with suppress(Unanswered):
+            with suppress(StoreUnavailable):
                 self._client.get(self._prefix + HEAD, revision=old)
                 logger.warning("etcd keeps all its history, and fills up: give it --auto-compaction-retention 1h")

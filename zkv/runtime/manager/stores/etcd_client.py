@@ -13,12 +13,12 @@ from typing import Final
 
 from zkv.core.settings import join_endpoint
 from zkv.runtime.clock import now_s
-from zkv.runtime.manager.stores import Unanswered
-from zkv.runtime.manager.stores.etcd_gateway import Gateway, Message, NoGateway, Refusal, tls_context
+from zkv.runtime.manager.stores import StoreUnavailable
+from zkv.runtime.manager.stores.etcd_gateway import EtcdError, Gateway, Message, NoGateway, tls_context
 from zkv.runtime.manager.stores.etcd_grpc import Grpc
 
-TRY_S: Final = 0.4
-TRY_MOST_S: Final = 3.2
+TIMEOUT_S: Final = 0.4
+TIMEOUT_MAX_S: Final = 3.2
 """How long a member may take. That grows with each time-out, and shrinks again while answers are quick."""
 _EQUAL: Final = 0
 _MOD_REVISION: Final = 2
@@ -29,15 +29,15 @@ _LOGIN_NEEDED: Final = ("invalid auth token", "user name is empty", "revision of
 _TOO_LARGE: Final = ("request is too large", "larger than max", "too many operations")
 
 
-class Denied(Unanswered):
+class PermissionDenied(StoreUnavailable):
     """The user has no permission for a key of the request. Nothing was written."""
 
 
-class RequestTooLarge(Unanswered):
+class RequestTooLarge(StoreUnavailable):
     """The request exceeds a limit of etcd. Nothing was written."""
 
 
-class NeedsGrpc(Unanswered):
+class NeedsGrpc(StoreUnavailable):
     """Only gRPC can reach the member, and grpcio is not installed."""
 
 
@@ -50,7 +50,7 @@ class EtcdClient:
         self._transport: Gateway | Grpc | None = None
         self._token: str | None = None
         """None: log in before the next request."""
-        self._try_s = TRY_S
+        self._timeout_s = TIMEOUT_S
         self.failures = 0
         """Number of calls that have failed."""
 
@@ -69,8 +69,8 @@ class EtcdClient:
             for key, revision in revisions.items()
         ]
         puts = [{"request_put": {"key": _base64(key.encode()), "value": _base64(values[key])}} for key in values]
-        answer = self.call("kv/txn", {"compare": compare, "success": puts})
-        return int(answer["header"]["revision"]) if answer.get("succeeded") else None
+        response = self.call("kv/txn", {"compare": compare, "success": puts})
+        return int(response["header"]["revision"]) if response.get("succeeded") else None
 
     def call(self, path: str, request: Message) -> Message:
         """Ask one member. After a failure the next call goes to the next member. Raises Unanswered."""
@@ -79,21 +79,21 @@ class EtcdClient:
             try:
                 if self._transport is None:
                     self._transport = Gateway(host, port, self._tls)
-                    self._transport.probe(self._try_s)
-                answer = self._call_as_user(self._transport, path, request)
+                    self._transport.probe(self._timeout_s)
+                response = self._call_as_user(self._transport, path, request)
             except NoGateway:
                 self.close()
                 self._transport = Grpc(host, port, tls=self._tls is not None)
-                answer = self._call_as_user(self._transport, path, request)
-        except (OSError, Refusal, ImportError) as error:
+                response = self._call_as_user(self._transport, path, request)
+        except (OSError, EtcdError, ImportError) as error:
             self.close()
             self.failures += 1
             self._members.rotate(-1)
             if isinstance(error, TimeoutError):
-                self._try_s = min(TRY_MOST_S, 1.5 * self._try_s)
-            raise _explained(error, f"etcd at {join_endpoint(host, port).removeprefix('tcp://')}") from error
-        self._try_s = min(TRY_MOST_S, max(TRY_S, 0.9 * self._try_s, 2 * (now_s() - began_s)))
-        return answer
+                self._timeout_s = min(TIMEOUT_MAX_S, 1.5 * self._timeout_s)
+            raise _translate_error(error, f"etcd at {join_endpoint(host, port).removeprefix('tcp://')}") from error
+        self._timeout_s = min(TIMEOUT_MAX_S, max(TIMEOUT_S, 0.9 * self._timeout_s, 2 * (now_s() - began_s)))
+        return response
 
     def close(self) -> None:
         """Close the connection. A later call opens another one."""
@@ -104,13 +104,13 @@ class EtcdClient:
     def _call_as_user(self, transport: Gateway | Grpc, path: str, request: Message) -> Message:
         if self._token is not None:
             try:
-                return transport.call(path, request, self._token, self._try_s)
-            except Refusal as refusal:
+                return transport.call(path, request, self._token, self._timeout_s)
+            except EtcdError as refusal:
                 # The token has expired, or authentication was enabled after the connection was opened.
                 if not any(text in str(refusal) for text in _LOGIN_NEEDED):
                     raise
         self._token = self._log_in(transport)
-        return transport.call(path, request, self._token, self._try_s)
+        return transport.call(path, request, self._token, self._timeout_s)
 
     def _log_in(self, transport: Gateway | Grpc) -> str:
         """Return a token, or "" if no user is set or etcd has authentication disabled."""
@@ -120,8 +120,8 @@ class EtcdClient:
         credentials = {"name": name, "password": os.environ.get("ETCDCTL_PASSWORD") or password}
         try:
             # etcd checks the password with bcrypt, which is slow by design.
-            return str(transport.call("auth/authenticate", credentials, "", TRY_MOST_S).get("token", ""))
-        except Refusal as refusal:
+            return str(transport.call("auth/authenticate", credentials, "", TIMEOUT_MAX_S).get("token", ""))
+        except EtcdError as refusal:
             if "authentication is not enabled" in str(refusal):
                 return ""
             raise
@@ -131,13 +131,13 @@ def _base64(data: bytes) -> str:
     return b64encode(data).decode()
 
 
-def _explained(error: Exception, member: str) -> Unanswered:
+def _translate_error(error: Exception, member: str) -> StoreUnavailable:
     if isinstance(error, ImportError):
         return NeedsGrpc(f"{member}: {error.__context__}; for gRPC, pip install 'zkv[etcd]'")
     reason = str(getattr(error, "strerror", None) or error)
     if any(text in reason for text in _TOO_LARGE):
         return RequestTooLarge(f"{member}: {reason}")
-    if isinstance(error, Refusal) and "permission denied" in reason:
-        return Denied(f"{member}: {reason}; grant the user readwrite on the prefix /zkv/")
+    if isinstance(error, EtcdError) and "permission denied" in reason:
+        return PermissionDenied(f"{member}: {reason}; grant the user readwrite on the prefix /zkv/")
     hint = "; see ETCDCTL_USER" if "user name" in reason or "authentication failed" in reason else ""
-    return Unanswered(f"{member}: {reason}{hint}")
+    return StoreUnavailable(f"{member}: {reason}{hint}")

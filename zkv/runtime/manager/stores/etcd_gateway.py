@@ -19,7 +19,7 @@ Message = dict[str, Any]
 """A request or response in the gateway's form: bytes are base64, and a number may be a string."""
 
 
-class Refusal(Exception):
+class EtcdError(Exception):
     """The member answered with an error."""
 
 
@@ -53,7 +53,7 @@ class Gateway:
 
     def probe(self, timeout_s: float) -> None:
         """Raise NoGateway if there is none. A large first request would only have its connection reset."""
-        with suppress(Refusal):
+        with suppress(EtcdError):
             self.call("kv/range", {"key": "AA==", "serializable": True}, "", timeout_s)
 
     def call(self, path: str, request: Message, token: str, timeout_s: float) -> Message:
@@ -70,14 +70,14 @@ class Gateway:
         except (HTTPException, UnicodeError) as error:
             raise OSError(str(error)) from error
         with suppress(ValueError, TypeError, LookupError):
-            answer: Message = json.loads(text)
-            if response.status == HTTPStatus.OK and "header" in answer:
-                return answer
-            reason = str(answer["message"])
+            body: Message = json.loads(text)
+            if response.status == HTTPStatus.OK and "header" in body:
+                return body
+            reason = str(body["message"])
             if response.status == HTTPStatus.SERVICE_UNAVAILABLE and not reason.startswith("etcdserver:"):
                 # The gateway is itself a client of etcd, and presents the server's certificate, which may not allow it.
                 raise NoGateway(f"its JSON gateway cannot connect to it ({reason[:80]})")
-            raise Refusal(reason)
+            raise EtcdError(reason)
         if response.status == HTTPStatus.NOT_FOUND:
             raise NoGateway("this is not a client port, or its JSON gateway is off (enable-grpc-gateway: true)")
         if "CommonName" in text:

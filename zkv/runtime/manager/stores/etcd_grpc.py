@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from zkv.core.settings import join_endpoint
-from zkv.runtime.manager.stores.etcd_gateway import Message, Refusal
+from zkv.runtime.manager.stores.etcd_gateway import EtcdError, Message
 
 Schema = dict[str, tuple[int, Any]]
 """Field name -> (number, type). A type is int, str, bytes, a schema, or a list of one schema for a repeated field."""
@@ -66,7 +66,7 @@ class Grpc:
         except self._grpc.RpcError as error:
             if error.code() == self._grpc.StatusCode.DEADLINE_EXCEEDED:
                 raise TimeoutError("timed out") from error
-            raise Refusal(error.details() or error.code().name) from error
+            raise EtcdError(error.details() or error.code().name) from error
         try:
             return decode(response, response_schema)
         except (ValueError, TypeError, IndexError) as error:

@@ -18,8 +18,8 @@ from zkv.core.manager.state.leadership import TAKEOVER_FACTOR
 from zkv.core.manager.state.pages import Identity, identity_of
 from zkv.errors import SettingError
 from zkv.runtime.clock import now_s
-from zkv.runtime.manager.stores import Unanswered
-from zkv.runtime.manager.stores.etcd_client import Denied, EtcdClient
+from zkv.runtime.manager.stores import StoreUnavailable
+from zkv.runtime.manager.stores.etcd_client import EtcdClient, PermissionDenied
 
 logger = logging.getLogger("zkv.manager")
 
@@ -31,7 +31,7 @@ class NameConflict(SettingError):
     """Managers with another NAME run this cluster."""
 
 
-class _Watch(NamedTuple):
+class _Observation(NamedTuple):
     """An observation of the owner's head."""
 
     key: str
@@ -53,11 +53,11 @@ class Ownership:
         self._client, self._name = client, name
         self._confirmed: dict[str, int] = {}
         """The owner key and its revision, if it had our name when it was last read."""
-        self._watch: _Watch | None = None
-        self._looked_s = 0.0
+        self._observation: _Observation | None = None
+        self._observed_s = 0.0
         self._is_denied = False
 
-    def terms(self, cluster: Identity | None) -> tuple[dict[str, int], dict[str, bytes]]:
+    def swap_conditions(self, cluster: Identity | None) -> tuple[dict[str, int], dict[str, bytes]]:
         """Return the revisions that a swap must compare, and the values that it must write, besides its own.
 
         Raises NameConflict, or Unanswered while it is not known whether the owner has a manager.
@@ -72,20 +72,20 @@ class Ownership:
             revisions = {key: int(rows[0]["mod_revision"]) if rows else 0}
             owner = b64decode(rows[0].get("value", "")).decode(errors="replace") if rows else ""
             if owner == self._name:
-                self._confirmed, self._watch = revisions, None
+                self._confirmed, self._observation = revisions, None
                 return revisions, {}
-        except Denied:
-            self.give_up()
+        except PermissionDenied:
+            self.disable()
             return {}, {}
         if owner and not self._holds_another(owner, cluster):
             revisions |= self._abandoned_head(owner, cluster)
         return revisions, {key: self._name.encode()}
 
-    def forget(self) -> None:
+    def invalidate(self) -> None:
         """Read the owner key again before the next swap, because a comparison has failed."""
         self._confirmed = {}
 
-    def give_up(self) -> None:
+    def disable(self) -> None:
         """Go on without the owner key. A user whose role covers only its own NAME must still be able to work."""
         self._is_denied = True
         logger.warning("cannot detect managers with another NAME: grant the etcd user readwrite on the prefix /zkv/")
@@ -103,17 +103,20 @@ class Ownership:
         if not rows:
             return {key: 0}
         wait_s = MARGIN_S + 2 * TAKEOVER_FACTOR * cluster.dead_ms / 1000
-        seen, watch = _Watch(key, int(rows[0]["mod_revision"]), self._client.failures, now_s()), self._watch
-        is_recent, self._looked_s = began_s - self._looked_s < wait_s, began_s
-        if watch is not None and is_recent and watch.key == key and watch.revision != seen.revision:
+        seen, earlier = (
+            _Observation(key, int(rows[0]["mod_revision"]), self._client.failures, now_s()),
+            self._observation,
+        )
+        is_recent, self._observed_s = began_s - self._observed_s < wait_s, began_s
+        if earlier is not None and is_recent and earlier.key == key and earlier.revision != seen.revision:
             raise NameConflict(
                 f"cluster {cluster.id:016x} is run by managers with the NAME {owner!r} in this etcd, but this manager "
                 f"has {self._name!r}: start it with their --state. To change the NAME, stop all of them first"
             )
-        if watch is None or watch != seen._replace(since_s=watch.since_s):
-            self._watch = watch = seen
-        if began_s - watch.since_s < wait_s:
-            raise Unanswered(
+        if earlier is None or earlier != seen._replace(since_s=earlier.since_s):
+            self._observation = earlier = seen
+        if began_s - earlier.since_s < wait_s:
+            raise StoreUnavailable(
                 f"the cluster belongs to the NAME {owner!r}: waiting {wait_s:g} s to see if that is in use"
             )
         return {key: seen.revision}

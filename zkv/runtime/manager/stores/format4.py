@@ -13,9 +13,9 @@ import json
 import sqlite3
 from typing import Final
 
-from zkv.core.manager.effects import Event, Persist, Stored
-from zkv.core.manager.event_log import KEPT
-from zkv.core.manager.state.pages import Book, Damaged
+from zkv.core.manager.effects import Event, Persist, StoredState
+from zkv.core.manager.event_log import EVENTS_KEPT
+from zkv.core.manager.state.pages import DamagedState, StatePages
 from zkv.core.protocol.wire import UNPARSABLE, unpack_u64
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Member, Shard, ShardMap
@@ -34,19 +34,19 @@ def migrate(db: sqlite3.Connection) -> None:
     """
     meta = dict(db.execute("SELECT key, value FROM meta"))
     try:
-        pages = Book({}).write([Persist(None, _stored(db, meta)), *_events(db)]) if "cluster" in meta else {}
+        pages = StatePages({}).write([Persist(None, _stored(db, meta)), *_events(db)]) if "cluster" in meta else {}
         if "ports" in meta:
             pages["ports"] = b"%d %d" % tuple(map(int, meta["ports"].split()))
     except UsageError:
         raise
     except _UNPARSABLE as error:
-        raise Damaged(f"its tables of format {FORMAT} do not parse ({error!r})") from error
+        raise DamagedState(f"its tables of format {FORMAT} do not parse ({error!r})") from error
     db.executemany("REPLACE INTO pages VALUES (?, 1, ?)", pages.items())
     for table in TABLES:
         db.execute(f"DROP TABLE {table}")
 
 
-def _stored(db: sqlite3.Connection, meta: dict[str, str]) -> Stored:
+def _stored(db: sqlite3.Connection, meta: dict[str, str]) -> StoredState:
     cluster, version = int(meta["cluster"], 16), int(meta["version"])
     settings = ClusterSettings.from_wire(json.loads(meta["settings"]))
     rows = db.execute("SELECT boot, name, endpoint, zone, weight, state, draining FROM members")
@@ -55,13 +55,13 @@ def _stored(db: sqlite3.Connection, meta: dict[str, str]) -> Stored:
     filled: dict[int, frozenset[int]] = {}
     for shard, learner in db.execute("SELECT shard, learner FROM filled"):
         filled[shard] = filled.get(shard, frozenset()) | {learner}
-    return Stored(
+    return StoredState(
         cluster,
         settings,
         ShardMap(cluster, version, members, shards),
         layout=meta.get("layout", ""),
         resets=int(meta.get("resets", 0)),
-        filled=filled,
+        backfilled=filled,
         factors=json.loads(meta.get("factors", "{}")),
     )
 
@@ -77,4 +77,7 @@ def _shards(db: sqlite3.Connection, expected: int) -> tuple[Shard, ...]:
 
 def _events(db: sqlite3.Connection) -> list[Event]:
     rows = db.execute("SELECT kind, text, data, number, time_ms FROM events ORDER BY number").fetchall()
-    return [Event(kind, text, json.loads(data), number, time_ms) for kind, text, data, number, time_ms in rows[-KEPT:]]
+    return [
+        Event(kind, text, json.loads(data), number, time_ms)
+        for kind, text, data, number, time_ms in rows[-EVENTS_KEPT:]
+    ]

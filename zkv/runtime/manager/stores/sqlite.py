@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Final
 
 from zkv.core.manager.state.election import HEAD
-from zkv.core.manager.state.pages import FORMAT, Book, Damaged, Pages
+from zkv.core.manager.state.pages import FORMAT, DamagedState, Pages, StatePages
 from zkv.errors import SettingError, UsageError
 from zkv.runtime.files.lock import LocksUnsupported, check_record_locks
-from zkv.runtime.manager.stores import Unanswered, format4
+from zkv.runtime.manager.stores import StoreUnavailable, format4
 
 logger = logging.getLogger("zkv.manager")
 
@@ -63,8 +63,8 @@ class Sqlite:
                     "or choose another directory with --state-dir"
                 ) from error
             raise UsageError(f"the state in {self._path} cannot be used: {error}") from error
-        except (sqlite3.Error, Damaged) as error:
-            raise Damaged(f"{self._path} is not the state of a zkv manager: {error}") from error
+        except (sqlite3.Error, DamagedState) as error:
+            raise DamagedState(f"{self._path} is not the state of a zkv manager: {error}") from error
 
     def _open(self) -> None:
         """Take the lock, which is kept until the end, migrate an older format, and read everything."""
@@ -81,7 +81,7 @@ class Sqlite:
                 format4.migrate(self._db)
             self._version: int = self._db.execute("SELECT max(version) FROM pages").fetchone()[0] or 0
             self._pages = dict(self._db.execute("SELECT name, body FROM pages"))
-            Book(self._pages)
+            StatePages(self._pages)
             self._db.execute("COMMIT")
         except BaseException:
             self.close()
@@ -111,7 +111,7 @@ class Sqlite:
         """The same, but a damaged file is set aside for people to examine."""
         try:
             return cls(directory)
-        except Damaged as error:
+        except DamagedState as error:
             path = Path(directory or "", FILE_NAME)
             aside = next(name for number in count(1) if not (name := Path(f"{path}.damaged{number}")).exists())
             for suffix in ("", "-wal", "-shm"):
@@ -133,7 +133,7 @@ class Sqlite:
                 self._db.execute("BEGIN IMMEDIATE")
                 self._db.executemany("REPLACE INTO pages VALUES (?, ?, ?)", rows)
         except sqlite3.Error as error:
-            raise Unanswered(f"the manager cannot write its state to {self._path}: {error}") from error
+            raise StoreUnavailable(f"the manager cannot write its state to {self._path}: {error}") from error
         self._pages |= pages
         self._version += 1
         return self._version

@@ -11,15 +11,15 @@ from typing import Any, Final
 
 import msgpack
 
-from zkv.core.manager.state.election import Answer
+from zkv.core.manager.state.election import StoreReply
 from zkv.core.manager.state.pages import Pages
 from zkv.runtime.client.discovery import address_of
-from zkv.runtime.manager.stores import Unanswered
+from zkv.runtime.manager.stores import StoreUnavailable
 
-TRY_S: Final = 2.0
+TIMEOUT_S: Final = 2.0
 
 
-class Relay:
+class LauncherStore:
     """At the socket `path`."""
 
     def __init__(self, path: str) -> None:
@@ -35,17 +35,17 @@ class Relay:
     def close(self) -> None:
         pass
 
-    def _call(self, request: dict[str, Any]) -> Answer:
+    def _call(self, request: dict[str, Any]) -> StoreReply:
         try:
-            with socket.socket(socket.AF_UNIX) as keeper, address_of(self._path) as address:
-                keeper.settimeout(TRY_S)
-                keeper.connect(address)
-                keeper.sendall(msgpack.packb(request))
-                keeper.shutdown(socket.SHUT_WR)
-                with keeper.makefile("rb") as stream:
-                    answer = Answer(*msgpack.unpackb(stream.read()))
+            with socket.socket(socket.AF_UNIX) as agent, address_of(self._path) as address:
+                agent.settimeout(TIMEOUT_S)
+                agent.connect(address)
+                agent.sendall(msgpack.packb(request))
+                agent.shutdown(socket.SHUT_WR)
+                with agent.makefile("rb") as stream:
+                    answer = StoreReply(*msgpack.unpackb(stream.read()))
         except (OSError, ValueError) as error:
-            raise Unanswered("the launcher, which keeps the state, is away: start it as before") from error
+            raise StoreUnavailable("the launcher, which keeps the state, is away: start it as before") from error
         if answer.trouble:
-            raise Unanswered(answer.trouble)
+            raise StoreUnavailable(answer.trouble)
         return answer

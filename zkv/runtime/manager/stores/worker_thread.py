@@ -5,29 +5,29 @@ from __future__ import annotations
 import socket
 from concurrent.futures import Future, ThreadPoolExecutor
 
-from zkv.core.manager.state.election import Answer, Read, Swap
-from zkv.runtime.manager.stores import Register, carry_out
+from zkv.core.manager.state.election import Read, StoreReply, Swap
+from zkv.runtime.manager.stores import StateStore, execute_request
 
 
-class Errands:
+class StoreWorker:
     """One request at a time. `fd` is readable when `take` has its answer."""
 
-    def __init__(self, register: Register) -> None:
-        self._register = register
+    def __init__(self, store: StateStore) -> None:
+        self._store = store
         self._thread = ThreadPoolExecutor(1, "register")
-        self._bell, self._ringer = socket.socketpair()
-        self.fd = self._bell.fileno()
-        self._asked: Future[Answer] = Future()
+        self._wakeup_reader, self._wakeup_writer = socket.socketpair()
+        self.fd = self._wakeup_reader.fileno()
+        self._future: Future[StoreReply] = Future()
 
-    def ask(self, request: Read | Swap) -> None:
-        self._asked = self._thread.submit(carry_out, self._register, request)
-        self._asked.add_done_callback(lambda _: self._ringer.send(b"\0"))
+    def submit(self, request: Read | Swap) -> None:
+        self._future = self._thread.submit(execute_request, self._store, request)
+        self._future.add_done_callback(lambda _: self._wakeup_writer.send(b"\0"))
 
-    def take(self) -> Answer:
-        self._bell.recv(1)
-        return self._asked.result()
+    def take_result(self) -> StoreReply:
+        self._wakeup_reader.recv(1)
+        return self._future.result()
 
     def close(self) -> None:
         self._thread.shutdown()
-        for one in (self._register, self._bell, self._ringer):
+        for one in (self._store, self._wakeup_reader, self._wakeup_writer):
             one.close()

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from zkv.core.manager.admin.capacity import memory
+from zkv.core.manager.admin.capacity import memory_status
 from zkv.core.protocol.messages import Load
 from zkv.core.shardmap import DOWN, UP, Member, Shard, ShardMap
 
@@ -19,7 +19,7 @@ def told(held: list[tuple[int, int]], replicas: int, **first: Any) -> dict[str, 
     boots = range(1, len(held) + 1)
     shards = tuple(Shard(1, 1, tuple((*boots, *boots)[n % len(held) :][:count])) for n in range(12))
     load = {n: Load(bytes=size, limit_bytes=limit) for n, (size, limit) in enumerate(held, start=1)}
-    return memory(ShardMap(9, 1, {one.boot: one for one in members}, shards), members, load, replicas)
+    return memory_status(ShardMap(9, 1, {one.boot: one for one in members}, shards), members, load, replicas)
 
 
 def test_who_is_over() -> None:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.core.manager.harness import World
+from tests.unit.core.manager.harness import ManagerHarness
 from tests.unit.core.manager.shards.test_memory_pressure import MIB, Weighed
-from zkv.core.manager.admin.capacity import DRAIN_FILL, Shortage, shortage
+from zkv.core.manager.admin.capacity import DRAIN_MAX_USAGE, Shortage, find_shortage
 from zkv.core.protocol.messages import Load
 
 
@@ -41,7 +41,7 @@ def test_several_drains_are_accepted_only_while_all_fit(pause_ms):
         world.run(pause_ms)
     assert accepted == [True, True, False, False, False]
     world.settle()
-    assert max(world.copies().values()) <= DRAIN_FILL * 50
+    assert max(world.copies().values()) <= DRAIN_MAX_USAGE * 50
 
 
 def test_cancelled_drain_frees_its_room():
@@ -70,8 +70,8 @@ def test_drain_is_refused_if_one_small_node_would_overflow():
     ],
 )
 def test_shortage_counts_only_data_that_must_stay_in_memory(settings, fields, disk, needed):
-    world = World("ABCD", shards=12, **settings)
+    world = ManagerHarness("ABCD", shards=12, **settings)
     shard_map = world.manager.map
     remaining = [member._replace(disk=disk) for member in shard_map.members.values() if member.name != "D"]
     load = dict.fromkeys(shard_map.members, Load(10, 900, limit_bytes=900, **fields))
-    assert shortage(shard_map, remaining, load, world.settings) == Shortage("A", needed, 900)
+    assert find_shortage(shard_map, remaining, load, world.settings) == Shortage("A", needed, 900)

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from zkv.core.manager.membership.failure_detector import Detector
+from zkv.core.manager.membership.failure_detector import FailureDetector
 from zkv.core.settings import ClusterSettings
 
 SETTINGS = ClusterSettings(nodes=5, heartbeat_ms=100, suspect_ms=400, dead_ms=800)
@@ -16,7 +16,7 @@ class Timeline:
 
     def __init__(self, nodes: int = 5) -> None:
         self.now_ms = 0.0
-        self.detector = Detector(SETTINGS, 0.0)
+        self.detector = FailureDetector(SETTINGS, 0.0)
         self.up = list(range(1, nodes + 1))
         self.accused: set[int] = set()
         for boot in self.up:
@@ -33,10 +33,10 @@ class Timeline:
         self.now_ms += gap_ms
         self.detector.tick(self.now_ms)
         for boot in speaking:
-            self.detector.heard(boot)
+            self.detector.record_frame(boot)
 
     def judge(self) -> list[int]:
-        return self.detector.judge(self.up, self.accused.__contains__)
+        return self.detector.find_down(self.up, self.accused.__contains__)
 
 
 def test_silence_is_first_suspicious_then_deadly() -> None:
@@ -71,7 +71,7 @@ def test_a_listener_that_is_always_late_counts_a_heartbeat_each_time() -> None:
 def test_mass_silence_is_believed_after_a_bound() -> None:
     line = Timeline()
     assert line.run(3950, [4, 5]) == []
-    assert line.detector.doubting
+    assert line.detector.in_mass_silence
     assert line.run(50, [4, 5]) == [1, 2, 3]
 
 
@@ -98,9 +98,9 @@ def test_those_who_have_yet_to_speak_do_not_vouch_for_the_managers_network() -> 
     line = Timeline(3)
     for boot in (2, 3):
         line.detector.watch(boot, allowance_ms=1500)
-    line.detector.heard(1)
+    line.detector.record_frame(1)
     assert line.run(2000) == []
-    assert line.detector.doubting
+    assert line.detector.in_mass_silence
 
 
 def test_half_is_not_most_and_one_is_not_many() -> None:
@@ -117,19 +117,19 @@ def test_an_allowance_ends_with_the_first_heartbeat() -> None:
 
     line = Timeline(2)
     line.detector.watch(1, allowance_ms=1500)
-    line.detector.heard(1, heartbeat=False)
+    line.detector.record_frame(1, heartbeat=False)
     assert line.run(1000, [2]) == []
-    line.detector.heard(1)
+    line.detector.record_frame(1)
     assert line.run(800, [2]) == [1]
 
 
 def test_being_new_is_not_speaking() -> None:
     line = Timeline(1)
     assert line.detector.is_fresh(1)
-    assert not line.detector.is_speaking(1)
-    line.detector.heard(1, heartbeat=False)
-    assert line.detector.is_speaking(1)
+    assert not line.detector.is_responsive(1)
+    line.detector.record_frame(1, heartbeat=False)
+    assert line.detector.is_responsive(1)
     line.detector.forget(1)
-    assert not line.detector.is_speaking(1)
-    line.detector.heard(1)
+    assert not line.detector.is_responsive(1)
+    line.detector.record_frame(1)
     assert not line.detector.is_fresh(1), "not under watch any more"

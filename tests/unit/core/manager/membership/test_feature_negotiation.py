@@ -6,14 +6,14 @@ from dataclasses import replace
 import pytest
 
 from tests.unit.core.client.harness import CLUSTER as CLIENTS_CLUSTER
-from tests.unit.core.client.harness import S, Talk, failure_of
-from tests.unit.core.manager.harness import CLUSTER, World, boot_of
+from tests.unit.core.client.harness import ClientHarness, S, failure_of
+from tests.unit.core.manager.harness import CLUSTER, ManagerHarness, boot_of
 from zkv import Unsupported, UsageError, __version__
 from zkv.client.translate import error_of
 from zkv.core import features, operations
 from zkv.core.client.calls import UNREACHABLE, Call
 from zkv.core.manager.effects import Persist, Send
-from zkv.core.manager.state.pages import Book
+from zkv.core.manager.state.pages import StatePages
 from zkv.core.node.node import Node
 from zkv.core.protocol import wire
 from zkv.core.protocol.access import PROTOCOLS_COUNTED, Rejections
@@ -25,19 +25,19 @@ ALL = sorted(features.SUPPORTED)
 
 def join_upgraded(world, name):
     world.names[boot_of(name)] = name
-    world.speaking.add(name)
+    world.heartbeating.add(name)
     body = {"name": name[0], "endpoint": f"tcp://{name}:1".replace("'", "2"), "version": __version__, "features": ALL}
-    return world.ask(wire.JOIN, name, body, cluster=0)
+    return world.request(wire.JOIN, name, body, cluster=0)
 
 
 def upgrade(world, name):
-    world.proof(name)
+    world.report_dead(name)
     join_upgraded(world, f"{name}'")
     world.run(200)
 
 
 def upgraded_world():
-    world = World(join=False, working=True)
+    world = ManagerHarness(join=False, working=True)
     for name in "ABC":
         join_upgraded(world, name)
     world.run(200)
@@ -45,7 +45,7 @@ def upgraded_world():
 
 
 def enabled_by_welcome(world):
-    (settings, *_) = dict(world.ask(wire.HELLO, "F", None, cluster=0))[wire.WELCOME]
+    (settings, *_) = dict(world.request(wire.HELLO, "F", None, cluster=0))[wire.WELCOME]
     return features.enabled_in(settings)
 
 
@@ -54,7 +54,7 @@ def versions(world):
 
 
 def test_new_cluster_enables_all_features_with_its_first_map():
-    world = World(join=False)
+    world = ManagerHarness(join=False)
     for name in "ABC":
         join_upgraded(world, name)
     while not world.manager.map.version:
@@ -64,7 +64,7 @@ def test_new_cluster_enables_all_features_with_its_first_map():
 
 
 def test_features_stay_disabled_until_the_last_node_is_upgraded():
-    world = World(working=True)
+    world = ManagerHarness(working=True)
     upgrade(world, "A")
     upgrade(world, "B")
     assert not enabled_by_welcome(world)
@@ -73,16 +73,16 @@ def test_features_stay_disabled_until_the_last_node_is_upgraded():
     assert "0.1.0 on C" in status_text(world.manager.status())
     upgrade(world, "C")
     assert world.disk.features == enabled_by_welcome(world) == features.SUPPORTED
-    assert [event.data["features"] for event in world.told("features")] == [ALL]
+    assert [event.data["features"] for event in world.events_of("features")] == [ALL]
 
 
 @pytest.mark.parametrize("is_dead", [False, True])
 def test_absent_old_node_blocks_features_and_may_return(is_dead):
-    world = World(working=True)
+    world = ManagerHarness(working=True)
     upgrade(world, "A")
-    world.speaking.discard("C")
+    world.heartbeating.discard("C")
     if is_dead:
-        world.proof("C")
+        world.report_dead("C")
     upgrade(world, "B")
     world.run(3000)
     assert not enabled_by_welcome(world)
@@ -99,27 +99,27 @@ def test_old_node_is_refused_after_features_are_enabled_and_the_manager_has_rest
 
 
 def test_restarted_manager_learns_versions_from_hello():
-    world = World(working=True)
+    world = ManagerHarness(working=True)
     upgrade(world, "A")
     world.start_manager(2)
     assert set(versions(world).values()) == {None}
-    world.ask(wire.HELLO, "A'", ["9.1", [*ALL, "of-the-future"], "", "a later field"])
-    world.ask(wire.HELLO, "B", 1234.5)
+    world.request(wire.HELLO, "A'", ["9.1", [*ALL, "of-the-future"], "", "a later field"])
+    world.request(wire.HELLO, "B", 1234.5)
     assert versions(world) == {"A": "9.1", "B": "0.1.0", "C": None}
 
 
 def test_state_keeps_the_old_format_until_a_feature_is_enabled():
     stored = upgraded_world().disk
     for enabled, expected in ((frozenset(), 7), (features.SUPPORTED, 8)):
-        pages = Book({}).write([Persist(None, replace(stored, features=enabled))])
+        pages = StatePages({}).write([Persist(None, replace(stored, features=enabled))])
         assert wire.unpack(zlib.decompress(pages["cluster"]))["format"] == expected
-        assert Book(pages).stored.features == enabled
+        assert StatePages(pages).stored.features == enabled
 
 
 def test_state_with_an_unknown_feature_is_refused_by_name():
     stored = replace(upgraded_world().disk, features=frozenset({"of-the-future"}))
     with pytest.raises(UsageError, match="of-the-future"):
-        Book(Book({}).write([Persist(None, stored)]))
+        StatePages(StatePages({}).write([Persist(None, stored)]))
 
 
 @pytest.mark.parametrize(("trouble", "durability"), [("full", "process"), ("failed", "none"), ("rewriting", "none")])
@@ -129,11 +129,11 @@ def test_disk_trouble_degrades_the_status_until_it_ends(trouble, durability):
     world.run(200)
     for reported, health, kept in ((trouble, "degraded", durability), ("", "healthy", "process")):
         for _ in range(2):
-            world.ask(wire.HELLO, "A", [__version__, ALL, reported])
+            world.request(wire.HELLO, "A", [__version__, ALL, reported])
         status = world.manager.status()
         node = status["nodes"][0]
         assert (status["health"], node["disk_trouble"], node["durability"]) == (health, reported, kept)
-    assert [event.data["trouble"] for event in world.told("disk")] == [trouble, ""]
+    assert [event.data["trouble"] for event in world.events_of("disk")] == [trouble, ""]
 
 
 # --- other protocols --------------------------------------------------------------------------------------------------
@@ -144,7 +144,7 @@ def frame_of_protocol(protocol, kind=wire.HELLO):
 
 
 def answers_of_manager(frame):
-    world = World()
+    world = ManagerHarness()
     return [
         effect.frame for effect in world.manager.step([(b"route", frame)], world.now_ms) if isinstance(effect, Send)
     ]
@@ -164,7 +164,7 @@ def test_peer_of_another_protocol_is_refused_in_its_own_protocol(answers, protoc
 
 
 def test_other_protocol_appears_in_status_and_once_in_the_events():
-    world = World()
+    world = ManagerHarness()
     for _ in range(3):
         world.manager.step([(b"route", frame_of_protocol(3))], world.now_ms)
     status = world.manager.status()
@@ -181,7 +181,7 @@ def test_counts_of_other_protocols_are_bounded():
 
 
 def test_client_fails_at_once_when_its_protocol_is_refused():
-    talk = Talk(welcome=False)
+    talk = ClientHarness(welcome=False)
     call = talk.put(S)
     talk.step(MANAGER, wire.encode(wire.REFUSED, 0, 0, 77, 0, [0, wire.UNSUPPORTED, "protocol 9 is not supported"]))
     assert isinstance(error_of(failure_of(call), "tcp://m:1"), Unsupported)
@@ -194,7 +194,7 @@ def test_client_fails_at_once_when_its_protocol_is_refused():
 def talk(monkeypatch):
     """A client for which `append` needs a feature."""
     monkeypatch.setitem(operations.FEATURE_OF, operations.APPEND, "appending")
-    return Talk()
+    return ClientHarness()
 
 
 def welcome(talk, *enabled):
@@ -236,5 +236,5 @@ def test_fast_path_does_not_bypass_the_gate(talk):
     talk.put(S)
     talk.reply(talk.request(), [1])
     talk.step()
-    assert talk.core.ask(Call(operations.APPEND, [S], ["x"], 0.0, 5000.0), talk.now_ms) is None
-    assert talk.core.ask(Call(operations.PUT, [S], ["x"], 0.0, 5000.0), talk.now_ms) is not None
+    assert talk.core.send_fast(Call(operations.APPEND, [S], ["x"], 0.0, 5000.0), talk.now_ms) is None
+    assert talk.core.send_fast(Call(operations.PUT, [S], ["x"], 0.0, 5000.0), talk.now_ms) is not None

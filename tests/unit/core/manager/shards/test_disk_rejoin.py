@@ -7,15 +7,15 @@ from typing import Any
 
 import pytest
 
-from tests.unit.core.manager.harness import World, boot_of
+from tests.unit.core.manager.harness import ManagerHarness, boot_of
 from zkv.core.manager.shards import disk_rejoin
 from zkv.core.protocol import wire
 from zkv.core.shardmap import DEAD, UP
 
 
-def stopped(names: str = "ABC", **settings: Any) -> World:
+def stopped(names: str = "ABC", **settings: Any) -> ManagerHarness:
     """A cluster whose processes have all ended, and whose manager has just been started again."""
-    world = World("", join=False, nodes=len(names), **settings)
+    world = ManagerHarness("", join=False, nodes=len(names), **settings)
     for name in names:
         came_back(world, name, formers=())
     world.run(100)
@@ -25,26 +25,26 @@ def stopped(names: str = "ABC", **settings: Any) -> World:
     return world
 
 
-def restart(world: World) -> None:
-    world.speaking.clear()
+def restart(world: ManagerHarness) -> None:
+    world.heartbeating.clear()
     world.start_manager(world.manager.boot + 1)
-    world.story()
+    world.transcript()
 
 
 def came_back(
-    world: World, name: str, formers: Sequence[str], positions: Sequence[int] = (7, 7)
+    world: ManagerHarness, name: str, formers: Sequence[str], positions: Sequence[int] = (7, 7)
 ) -> list[tuple[int, Any]]:
     """A node joins that keeps its data; with that of `formers`."""
     world.names[boot_of(name)] = name
-    world.speaking.add(name)
+    world.heartbeating.add(name)
     body: dict[str, Any] = {"name": name[0], "endpoint": f"tcp://{name}:1", "bound": True, "stack": 1, "disk": True}
     if formers:
         body |= {"formers": [boot_of(one) for one in formers]}
         body |= {"shards": wire.pack_u64(range(len(positions))), "positions": wire.pack_u64(positions)}
-    return world.ask(wire.JOIN, name, body, cluster=0)
+    return world.request(wire.JOIN, name, body, cluster=0)
 
 
-def sets(world: World) -> list[str]:
+def sets(world: ManagerHarness) -> list[str]:
     """The members of each shard, in no order."""
     return ["".join(sorted(world.names[boot] for boot in shard.replicas)) for shard in world.manager.map.shards]
 
@@ -72,10 +72,10 @@ def test_a_node_that_still_reads_its_data_is_waited_for() -> None:
     world = stopped()
     for name in "AB":
         came_back(world, f"{name}'", [name], (7, 6))
-    world.ask(wire.DEAD, "A'", [boot_of("C")], cluster=0)
+    world.request(wire.DEAD, "A'", [boot_of("C")], cluster=0)
     about = {"name": "C", "endpoint": "tcp://C:2"}
     for step in range(40):
-        assert world.ask(wire.JOIN, "C'", about | {"reading": step / 40}, cluster=0) == []
+        assert world.request(wire.JOIN, "C'", about | {"reading": step / 40}, cluster=0) == []
         world.run(500)
     assert sets(world) == ["ABC", "ABC"]
     assert world.manager.status()["reading"] == {"C": 39 / 40}
@@ -89,9 +89,9 @@ def test_a_node_that_stops_reading_is_not_waited_for() -> None:
     world = stopped()
     for name in "AB":
         came_back(world, f"{name}'", [name])
-    world.ask(wire.DEAD, "A'", [boot_of("C")], cluster=0)
-    world.ask(wire.JOIN, "C'", {"name": "C", "endpoint": "tcp://C:2", "reading": 0.5}, cluster=0)
-    world.run(disk_rejoin.TERM_MS + disk_rejoin.SILENT_MS + 1000)
+    world.request(wire.DEAD, "A'", [boot_of("C")], cluster=0)
+    world.request(wire.JOIN, "C'", {"name": "C", "endpoint": "tcp://C:2", "reading": 0.5}, cluster=0)
+    world.run(disk_rejoin.REJOIN_WAIT_MS + disk_rejoin.READING_TIMEOUT_MS + 1000)
     assert sets(world) == ["A'B'", "A'B'"]
 
 
@@ -99,21 +99,21 @@ def test_the_first_to_come_back_wait_for_the_others() -> None:
     world = stopped()
     for name in "AB":
         came_back(world, f"{name}'", [name])
-    world.ask(wire.DEAD, "A'", [boot_of("C")], cluster=0)  # and C does not come back
+    world.request(wire.DEAD, "A'", [boot_of("C")], cluster=0)  # and C does not come back
     waited_ms = 0.0
     while sets(world) != ["A'B'", "A'B'"]:
         world.run(100)
         waited_ms += 100
         assert waited_ms < 30_000
-    assert disk_rejoin.TERM_MS <= waited_ms <= disk_rejoin.TERM_MS + 1000
+    assert disk_rejoin.REJOIN_WAIT_MS <= waited_ms <= disk_rejoin.REJOIN_WAIT_MS + 1000
 
 
 def test_who_was_dropped_before_the_stop_does_not_come_back_with_old_data() -> None:
-    world = World("", join=False, nodes=3)
+    world = ManagerHarness("", join=False, nodes=3)
     for name in "ABC":
         came_back(world, name, formers=())
     world.run(100)
-    world.speaking.discard("C")
+    world.heartbeating.discard("C")
     world.run(3000)
     assert sets(world) == ["AB", "AB"]
     for name in "AB":
@@ -129,7 +129,7 @@ def test_who_was_dropped_before_the_stop_does_not_come_back_with_old_data() -> N
 
 def test_a_start_that_still_speaks_has_no_successor() -> None:
     """A whole machine was copied, and the copy was started beside it."""
-    world = World("", join=False, nodes=3)
+    world = ManagerHarness("", join=False, nodes=3)
     for name in "ABC":
         came_back(world, name, formers=())
     world.run(100)
@@ -141,15 +141,15 @@ def test_a_start_that_still_speaks_has_no_successor() -> None:
 
 def test_who_has_the_only_data_of_a_shard_does_not_leave() -> None:
     """It is drained while the others are awaited."""
-    world = World("", join=False, nodes=3)
+    world = ManagerHarness("", join=False, nodes=3)
     for name in "ABC":
         came_back(world, name, formers=())
     world.run(100)
     for name in "ABC":
         world.active(name)
     came_back(world, "D", formers=())
-    world.ask(wire.DEAD, "D", [boot_of(name) for name in "ABC"], cluster=0)
-    world.speaking -= set("ABC")
+    world.request(wire.DEAD, "D", [boot_of(name) for name in "ABC"], cluster=0)
+    world.heartbeating -= set("ABC")
     world.run(500)
     came_back(world, "A'", ["A"])
     world.run(100)
@@ -162,10 +162,10 @@ def test_lost_shards_wait_for_disks_instead_of_being_reset() -> None:
     world = stopped(on_loss="reset", loss_grace_s=0.0)
     came_back(world, "D", formers=())
     for name in "ABC":
-        world.ask(wire.DEAD, "D", [boot_of(name)], cluster=0)
+        world.request(wire.DEAD, "D", [boot_of(name)], cluster=0)
     world.run(10_000)
     assert sets(world) == ["ABC", "ABC"]
-    assert not world.told("reset")
+    assert not world.events_of("reset")
     came_back(world, "B'", ["B"])
     world.run(10_000)
     assert all("B'" in members for members in sets(world))
@@ -175,10 +175,10 @@ def test_lost_shards_wait_for_disks_instead_of_being_reset() -> None:
 def test_nobody_vouches_for_a_lone_disk_if_the_state_was_lost(back: str, is_doubted: bool) -> None:
     world = stopped("AB", replicas=2)
     world.manager.recovery.adopted = True
-    world.proof("B")
+    world.report_dead("B")
     for name in back:
         came_back(world, f"{name}'", [name])
-    world.run(2 * disk_rejoin.TERM_MS)
+    world.run(2 * disk_rejoin.REJOIN_WAIT_MS)
     assert all("A'" in one for one in sets(world))
     assert ("the data of B" in world.manager.status().get("doubt", "")) == is_doubted
 
@@ -186,19 +186,19 @@ def test_nobody_vouches_for_a_lone_disk_if_the_state_was_lost(back: str, is_doub
 @pytest.mark.parametrize(("dead", "goes_on"), [("C", True), ("BC", False)])
 def test_a_disk_is_not_awaited_if_most_nodes_have_outlived_the_manager(dead: str, goes_on: bool) -> None:
     world = stopped()
-    world.speaking.update(set("ABC") - set(dead))
+    world.heartbeating.update(set("ABC") - set(dead))
     for name in dead:
-        world.proof(name)
+        world.report_dead(name)
     world.run(300)
-    assert world.manager.recovery.over == goes_on
+    assert world.manager.recovery.is_done == goes_on
 
 
-def came_back_incomplete(world: World, name: str, position: int) -> None:
+def came_back_incomplete(world: ManagerHarness, name: str, position: int) -> None:
     world.names[boot_of(f"{name}'")] = f"{name}'"
-    world.speaking.add(f"{name}'")
+    world.heartbeating.add(f"{name}'")
     about = {"name": name, "endpoint": f"tcp://{name}':1", "disk": True, "formers": [boot_of(name)]}
     offer = {"shards": wire.pack_u64([0, 1, 0, 1]), "positions": wire.pack_u64([position, position, 0, 0])}
-    world.ask(wire.JOIN, f"{name}'", about | offer, cluster=0)
+    world.request(wire.JOIN, f"{name}'", about | offer, cluster=0)
 
 
 def test_incomplete_copy_loses_to_a_complete_one_that_is_behind() -> None:

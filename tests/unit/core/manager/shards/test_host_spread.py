@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.unit.core.manager.harness import World, boot_of
-from zkv.core.manager.shards.scheduler import _part
-from zkv.core.placement.initial import Candidate, form, shares
+from tests.unit.core.manager.harness import ManagerHarness, boot_of
+from zkv.core.manager.shards.scheduler import _separate_pairs
+from zkv.core.placement.initial import Candidate, initial_placement, shares
 from zkv.core.placement.rearrange import rearrange
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Load
@@ -53,8 +53,10 @@ def check(nodes: list[Candidate], replicas: int, sets: Sets, off: int = 1) -> No
 @settings(max_examples=300)
 def test_formation(cluster: tuple[list[Candidate], int], shards: int, width: int) -> None:
     nodes, replicas = cluster
-    check(nodes, replicas, form(nodes, shards, replicas, 0))
-    check(nodes, replicas, form(nodes, shards, replicas, width), off=len(nodes) // replicas)  # each layer rounds
+    check(nodes, replicas, initial_placement(nodes, shards, replicas, 0))
+    check(
+        nodes, replicas, initial_placement(nodes, shards, replicas, width), off=len(nodes) // replicas
+    )  # each layer rounds
 
 
 @given(clusters(), ANYWHERE)
@@ -70,14 +72,16 @@ def test_from_anywhere(cluster: tuple[list[Candidate], int], current: Sets) -> N
 def test_one_host_for_all_or_for_each_changes_nothing(cluster: tuple[list[Candidate], int], current: Sets) -> None:
     nodes, replicas = cluster
     named = [[node._replace(host=host.format(node.boot)) for node in nodes] for host in ("", "one", "own{}")]
-    none, one, own = ((form(some, 64, replicas, 8), rearrange(some, current, replicas, 4)) for some in named)
+    none, one, own = (
+        (initial_placement(some, 64, replicas, 8), rearrange(some, current, replicas, 4)) for some in named
+    )
     assert none == one == own
 
 
 def test_who_stands_in_for_one_of_a_pair_is_on_a_free_host() -> None:
     members = [Member(boot, f"n{boot}", "", "", 1.0, UP, host=host) for boot, host in enumerate("xyxz", 1)]
     target: Sets = [(1, 2)]
-    _part(target, ShardMap(1, 1, {}, (Shard(1, 1, (1, 2)),)), members, {(1, 2)})
+    _separate_pairs(target, ShardMap(1, 1, {}, (Shard(1, 1, (1, 2)),)), members, {(1, 2)})
     assert target == [(1, 4)]
 
 
@@ -97,25 +101,25 @@ def test_what_slurm_says(address: str, name: str, zone: str) -> None:
     assert (host_of(environment), zone_of(environment)) == (name or socket.gethostname(), zone)
 
 
-def join(world: World, name: str, host: str) -> None:
+def join(world: ManagerHarness, name: str, host: str) -> None:
     world.names[boot_of(name)] = name
-    world.speaking.add(name)
+    world.heartbeating.add(name)
     world.load[name] = Load(keys=60)
-    world.ask(wire.JOIN, name, {"name": name, "endpoint": f"tcp://{name}:1", "host": host}, cluster=0)
+    world.request(wire.JOIN, name, {"name": name, "endpoint": f"tcp://{name}:1", "host": host}, cluster=0)
     world.run(500)
 
 
 def test_a_second_host_takes_a_copy_of_everything() -> None:
-    world = World("AB", join=False, working=True, replicas=2, shards=6)
+    world = ManagerHarness("AB", join=False, working=True, replicas=2, shards=6)
     join(world, "A", "x")
     join(world, "B", "x")
     assert "host" not in status_text(world.manager.status())
-    world.filling = False
+    world.backfilling = False
     join(world, "C", "y")
     assert remarks(world.manager.status())[-3].startswith("1 of 2 hosts must NOT fail: at worst (x) 6 shards")
-    world.filling = True
+    world.backfilling = True
     world.load |= {"A": Load(keys=30), "B": Load(keys=30)}
-    world.rest()
+    world.run_until_stable()
     status = world.manager.status()
     assert [node["host"] for node in status["nodes"]] == ["x", "x", "y"]
     assert remarks(status)[:1] == [

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from tests.unit.core.manager.harness import World, boot_of
+from tests.unit.core.manager.harness import ManagerHarness, boot_of
 from zkv.core.protocol.messages import Load
 
 MIB = 2**20
 
 
-class Weighed(World):
+class Weighed(ManagerHarness):
     """A world in which copies take memory."""
 
     def __init__(self, names: str, limits: dict[str, int], *, copy: int = MIB, **settings: Any) -> None:
@@ -27,7 +27,7 @@ class Weighed(World):
     def run(self, duration_ms: float) -> None:
         for _ in range(int(duration_ms / 100)):
             held = self.copies()
-            for name in self.speaking:
+            for name in self.heartbeating:
                 limit = self.limits.get(name, 0)
                 self.load[name] = Load(1, held[name] * self.copy, limit_bytes=limit, refused=self.refused[name])
             super().run(100)
@@ -58,13 +58,13 @@ def test_a_node_over_its_limit_gives_shards_to_those_that_have_room() -> None:
     world.copy = MIB * 5 // 4
     world.run(2000)
     assert world.over() == ["A"]
-    assert world.told("memory")[0].text == f"A is over its memory limit: {50 * MIB} of {40 * MIB} bytes"
+    assert world.events_of("memory")[0].text == f"A is over its memory limit: {50 * MIB} of {40 * MIB} bytes"
     world.settle()
     assert world.over() == []
     assert world.copies() == {"A": 28, "B": 44, "C": 44, "D": 44}, "28 * 1.25 MiB is below 90 % of the limit"
     assert world.manager.status()["health"] == "healthy"
     assert all(len(shard.replicas) == 2 for shard in world.manager.map.shards)
-    assert [event.data["over"] for event in world.told("memory")] == [True, False]
+    assert [event.data["over"] for event in world.events_of("memory")] == [True, False]
     assert world.admin("plan")["balanced"], "a rebalance does not undo it"
     assert world.manager.status()["nodes"][0]["placed_weight"] < 0.75
     assert world.manager.status()["balance"] == {"primaries": 0.0, "copies": 0.0}
@@ -135,7 +135,7 @@ def test_a_node_that_refuses_writes_is_short_of_memory_too() -> None:
         world.run(1000)
     world.settle()
     assert world.copies()["A"] == 36
-    assert not world.told("memory")
+    assert not world.events_of("memory")
 
 
 def test_a_fluctuation_moves_nothing() -> None:
@@ -185,7 +185,7 @@ def test_the_map_comes_to_rest_whatever_happens_meanwhile(shards: int, replicas:
     world = Weighed("ABCD", limits, shards=shards, replicas=replicas, on_loss="reset", loss_grace_s=0.5)
     world.settle()
     for happen in (
-        lambda: world.proof("B"),
+        lambda: world.report_dead("B"),
         lambda: world.join("1", weight=2.0),
         lambda: world.join("B'", endpoint="tcp://B:9", node="B"),
         lambda: world.admin("drain", name="C"),

@@ -7,9 +7,9 @@ from typing import NamedTuple
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zkv.core.manager.shards.moves import Guests, next_step
+from zkv.core.manager.shards.moves import SpecialMembers, next_step
 from zkv.core.manager.shards.reconfigure import (
-    Plan,
+    Reconfiguration,
     is_proven_lost,
     next_entry,
     reconfigure,
@@ -53,7 +53,7 @@ def worlds(draw: st.DrawFn) -> World:
     return World(ShardMap(1, 7, members, tuple(shards)), fresh, pairs, active, filled)
 
 
-def plan(world: World) -> tuple[World, Plan]:
+def plan(world: World) -> tuple[World, Reconfiguration]:
     """The world after one reconfiguration: what changed is neither active nor filled any more."""
     map, fresh, pairs, active, filled = world
     made = reconfigure(map, map.members, fresh, pairs, active, map.version + 1, filled)
@@ -76,7 +76,7 @@ def test_sets_change_by_one_epoch_to_members_that_were_in_sync(world: World) -> 
         if number in made.shards:
             before = old.shards[number]
             assert (shard.epoch, shard.changed) == (before.epoch + 1, new.version)
-            assert (shard.born, shard.withheld) == (before.born, before.withheld)
+            assert (shard.created_epoch, shard.withheld) == (before.created_epoch, before.withheld)
             assert all(old.members[boot].state == UP for boot in (*shard.replicas, *shard.learners))
             assert set(shard.replicas) <= in_sync(world, number)
 
@@ -100,9 +100,9 @@ def test_who_may_hold_a_lease_is_waited_for(world: World) -> None:
     _, made = plan(world)
     for number, shard in made.shards.items():
         before = old.shards[number]
-        suspects = set(before.replicas) | (set(before.wait) if world.active[number] != before.epoch else set())
+        suspects = set(before.replicas) | (set(before.wait_list) if world.active[number] != before.epoch else set())
         alive = {boot for boot in suspects if old.members[boot].state != DEAD}
-        assert set(shard.wait) == alive - set(shard.replicas)
+        assert set(shard.wait_list) == alive - set(shard.replicas)
 
 
 @given(worlds())
@@ -145,7 +145,7 @@ def test_the_reluctant_lead_only_where_nobody_else_can(world: World) -> None:
 @given(worlds())
 def test_a_primary_whose_versions_are_used_up_gets_new_epochs_for_all_it_leads(world: World) -> None:
     map, fresh, pairs, active, filled = world
-    made = reconfigure(map, map.members, fresh, pairs, active, map.version + 1, filled, worn={1, 2})
+    made = reconfigure(map, map.members, fresh, pairs, active, map.version + 1, filled, exhausted={1, 2})
     usual = plan(world)[1].shards
     for number, before in enumerate(map.shards):
         after = made.shards.get(number)
@@ -169,7 +169,7 @@ def test_a_primary_whose_versions_are_used_up_gets_new_epochs_for_all_it_leads(w
 def test_steps_towards_a_target_keep_the_rules_and_the_copies(
     world: World, targets: list[list[int]], wanted: int, staying: set[int], leaving: set[int]
 ) -> None:
-    guests = Guests(frozenset(staying), frozenset(leaving))
+    guests = SpecialMembers(frozenset(staying), frozenset(leaving))
     for number, shard in enumerate(world.map.shards):
         target = tuple(boot for boot in targets[number] if boot not in staying | leaving)
         filled = world.filled[number]
@@ -190,7 +190,7 @@ def test_steps_lead_to_the_target_and_end_there(world: World, target: list[int])
     for shard in world.map.shards:
         for _ in range(6):
             filled = frozenset(shard.learners)
-            step = next_step(shard, tuple(target), len(target), filled, Guests())
+            step = next_step(shard, tuple(target), len(target), filled, SpecialMembers())
             if step is None:
                 break
             shard = next_entry(shard, 8, world.map.members, shard.epoch, step.replicas, step.learners)
@@ -207,22 +207,22 @@ def test_only_what_nobody_can_bring_back_is_created_anew(world: World) -> None:
         if dead:
             new = reset_entry(shard, 8, map.members, (6, 5))
             assert subset_violation(shard, new) is None
-            assert new.born == new.epoch == shard.epoch + 1
-            assert new.wait == wait_list(shard, (6, 5), map.members, activated=False)
-            assert set(new.wait).isdisjoint(shard.replicas)
+            assert new.created_epoch == new.epoch == shard.epoch + 1
+            assert new.wait_list == wait_list(shard, (6, 5), map.members, activated=False)
+            assert set(new.wait_list).isdisjoint(shard.replicas)
 
 
 def test_steps_that_break_the_rules_are_named() -> None:
     old = Shard(4, 1, (1, 2), (3,))
     assert subset_violation(old, Shard(5, 2, (1, 2, 3))) is None
-    assert subset_violation(old, Shard(5, 2, (4,), born=5)) is None
+    assert subset_violation(old, Shard(5, 2, (4,), created_epoch=5)) is None
     for wrong, reason in (
         (Shard(5, 2, (1, 4)), "not in sync"),
         (Shard(3, 2, (1, 2)), "went back"),
         (Shard(4, 2, (1, 2)), "without a new epoch"),
         (Shard(5, 2, (1, 2), (2,)), "learn what it holds"),
         (Shard(5, 2, (1, 2), (3,), withheld=True), "withheld"),
-        (Shard(5, 2, (4,), born=4), "born at 4"),
-        (Shard(5, 2, (1,), (3,), born=5), "born at 5"),
+        (Shard(5, 2, (4,), created_epoch=4), "born at 4"),
+        (Shard(5, 2, (1,), (3,), created_epoch=5), "born at 5"),
     ):
         assert reason in (subset_violation(old, wrong) or "")

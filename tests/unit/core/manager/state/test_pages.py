@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from zkv.core.manager.effects import Event, Persist, Stored
-from zkv.core.manager.event_log import KEPT
+from zkv.core.manager.effects import Event, Persist, StoredState
+from zkv.core.manager.event_log import EVENTS_KEPT
 from zkv.core.manager.state import pages
-from zkv.core.manager.state.pages import Book
+from zkv.core.manager.state.pages import StatePages
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, UP, Delta, Member, Shard, ShardMap
 from zkv.errors import SettingError, UsageError, ZkvError
@@ -21,23 +21,23 @@ from zkv.runtime.manager.stores.sqlite import FILE_NAME, Sqlite
 
 SETTINGS = ClusterSettings(nodes=2, replicas=2, shards=2, lease_ms=500)
 A, B, C = (Member(2**62 + n, name, f"tcp://h:{n}", "", 1.5, UP) for n, name in enumerate("ABC"))
-CREATE = Persist(None, Stored(2**63 - 5, SETTINGS, ShardMap.empty(2**63 - 5)))
+CREATE = Persist(None, StoredState(2**63 - 5, SETTINGS, ShardMap.empty(2**63 - 5)))
 FORM = Persist(Delta(2**63 - 5, 0, 1, {n: Shard(1, 1, (A.boot, B.boot)) for n in range(2)}, (A, B, C)))
 CHANGE = Persist(
     Delta(2**63 - 5, 1, 2, {1: Shard(2, 2, (B.boot,), (A.boot,), (A.boot,))}, (A._replace(state=DEAD),), (C.boot,))
 )
 
 
-def write(register: Sqlite, *effects: Persist | Event) -> Stored | None:
+def write(register: Sqlite, *effects: Persist | Event) -> StoredState | None:
     version, found = register.read()
-    book = Book(found)
+    book = StatePages(found)
     assert register.swap(version, book.write(effects)) == version + 1
     return book.stored
 
 
-def stored_in(directory: Path) -> Stored | None:
+def stored_in(directory: Path) -> StoredState | None:
     with closing(Sqlite(directory)) as register:
-        return Book(register.read()[1]).stored
+        return StatePages(register.read()[1]).stored
 
 
 def test_what_is_written_comes_back(tmp_path: Path) -> None:
@@ -49,7 +49,7 @@ def test_what_is_written_comes_back(tmp_path: Path) -> None:
         assert register.swap(2, {"cluster": b"of an old version"}) is None
     assert stored_in(directory) == kept
     assert kept is not None
-    assert kept.map.shards[1].wait == (A.boot,)
+    assert kept.map.shards[1].wait_list == (A.boot,)
     assert C.boot not in kept.map.members
 
 
@@ -66,7 +66,7 @@ def test_what_is_written_comes_back(tmp_path: Path) -> None:
     ],
 )
 def test_nothing_goes_back(wrong: Persist) -> None:
-    book = Book({})
+    book = StatePages({})
     book.write((CREATE, FORM, CHANGE))
     kept = book.stored
     with pytest.raises(ZkvError, match="does not take this change"):
@@ -75,14 +75,14 @@ def test_nothing_goes_back(wrong: Persist) -> None:
 
 
 def test_the_largest_state_fits_one_transaction_and_a_change_writes_little_of_it() -> None:
-    book, cluster = Book({}), 2**63 - 5
-    create = Persist(None, Stored(cluster, replace(SETTINGS, shards=65536), ShardMap.empty(cluster)))
+    book, cluster = StatePages({}), 2**63 - 5
+    create = Persist(None, StoredState(cluster, replace(SETTINGS, shards=65536), ShardMap.empty(cluster)))
     form = Persist(Delta(cluster, 0, 1, dict.fromkeys(range(65536), Shard(1, 1, (A.boot, B.boot))), (A, B, C)))
-    written = book.write([create, form, *(Event("join", "", {}, number) for number in range(1, 2 * KEPT))])
+    written = book.write([create, form, *(Event("join", "", {}, number) for number in range(1, 2 * EVENTS_KEPT))])
     assert len(written) < 128
     changed = book.write([Persist(Delta(cluster, 1, 2, {5000: Shard(2, 2, (B.boot,))}))])
     assert changed.keys() == {"cluster", "shards/4"}
-    found = Book(written | changed).stored
+    found = StatePages(written | changed).stored
     assert found is not None
     assert replace(found, events=()) == book.stored
 
@@ -91,23 +91,23 @@ def test_placement_resets_and_events_come_back(tmp_path: Path) -> None:
     with closing(Sqlite(tmp_path)) as register:
         write(register, CREATE, Event("manager", "starts", {"boot": "a"}, 1, 7))
         write(register, FORM._replace(layout="{}"))
-        write(register, Persist(Delta(2**63 - 5, 1, 2, {1: Shard(2, 2, (C.boot,), born=2)})))
+        write(register, Persist(Delta(2**63 - 5, 1, 2, {1: Shard(2, 2, (C.boot,), created_epoch=2)})))
         write(register, Persist(None, layout="[]", factors={"A": 0.75, "B": 1.25}))
-        write(register, Persist(None, filled={0: frozenset((C.boot,))}))
-        for numbers in (range(2, KEPT + 305), range(KEPT + 305, KEPT + 310)):
+        write(register, Persist(None, backfilled={0: frozenset((C.boot,))}))
+        for numbers in (range(2, EVENTS_KEPT + 305), range(EVENTS_KEPT + 305, EVENTS_KEPT + 310)):
             write(register, *(Event("join", f"node {number}", {}, number) for number in numbers))
     kept = stored_in(tmp_path)
     assert kept is not None
-    assert (kept.layout, kept.resets, kept.map.shards[1].born) == ("[]", 1, 2)
+    assert (kept.layout, kept.resets, kept.map.shards[1].created_epoch) == ("[]", 1, 2)
     assert kept.factors == {"A": 0.75, "B": 1.25}
-    assert [event.number for event in kept.events] == [*range(310, KEPT + 310)]
-    assert kept.filled == {0: {C.boot}}
-    assert kept.events[-1] == Event("join", f"node {KEPT + 309}", {}, KEPT + 309)
+    assert [event.number for event in kept.events] == [*range(310, EVENTS_KEPT + 310)]
+    assert kept.backfilled == {0: {C.boot}}
+    assert kept.events[-1] == Event("join", f"node {EVENTS_KEPT + 309}", {}, EVENTS_KEPT + 309)
 
 
 def test_nothing_comes_before_the_cluster() -> None:
     with pytest.raises(ZkvError, match="no cluster yet"):
-        Book({}).write([FORM])
+        StatePages({}).write([FORM])
 
 
 def test_one_manager_at_a_time(tmp_path: Path) -> None:

@@ -46,72 +46,72 @@ def test_acknowledgements_never_go_back_nor_ahead_of_what_was_sent() -> None:
 def test_silence_makes_it_send_again_ever_more_patiently() -> None:
     stream = OutStream()
     push(stream)
-    assert stream.overdue(RESEND_MS - 1) == []
+    assert stream.resend_overdue(RESEND_MS - 1) == []
     now_ms, waits = 0.0, []
     for _ in range(6):
         now_ms += stream.interval_ms
         waits.append(stream.interval_ms)
-        assert stream.overdue(now_ms) == [b"frame"]
+        assert stream.resend_overdue(now_ms) == [b"frame"]
     assert waits == [RESEND_MS, 2 * RESEND_MS, 4 * RESEND_MS, *[RESEND_MAX_MS] * 3]
     stream.acknowledge(1, now_ms)
     assert stream.interval_ms == RESEND_MS
-    assert stream.overdue(now_ms + 10 * RESEND_MAX_MS) == []
+    assert stream.resend_overdue(now_ms + 10 * RESEND_MAX_MS) == []
 
 
 def test_a_gap_is_filled_at_once_but_not_for_every_batch_behind_it() -> None:
     stream = OutStream()
     push(stream)
-    assert stream.fill_gap(100.0) == [b"frame"]
-    assert stream.fill_gap(100.0 + GAP_MS - 1) == []
-    assert stream.fill_gap(100.0 + GAP_MS) == [b"frame"]
+    assert stream.resend_for_gap(100.0) == [b"frame"]
+    assert stream.resend_for_gap(100.0 + GAP_MS - 1) == []
+    assert stream.resend_for_gap(100.0 + GAP_MS) == [b"frame"]
 
 
 def test_what_is_on_its_way_is_not_sent_again_however_far_the_peer_is() -> None:
     stream = OutStream()
-    stream.round_trip.heard(500.0)
+    stream.round_trip.record(500.0)
     push(stream)
-    assert stream.overdue(500.0 + RESEND_MS - 1) == []
-    assert stream.overdue(stream.overdue_ms) == [b"frame"]
+    assert stream.resend_overdue(500.0 + RESEND_MS - 1) == []
+    assert stream.resend_overdue(stream.overdue_ms) == [b"frame"]
     now_ms = stream.overdue_ms
-    assert stream.fill_gap(now_ms) == [b"frame"], "no batch was sent again for so long"
-    assert stream.fill_gap(now_ms + 499) == [], "the peer cannot have it yet"
-    assert stream.fill_gap(now_ms + stream.round_trip.bound_ms) == [b"frame"]
+    assert stream.resend_for_gap(now_ms) == [b"frame"], "no batch was sent again for so long"
+    assert stream.resend_for_gap(now_ms + 499) == [], "the peer cannot have it yet"
+    assert stream.resend_for_gap(now_ms + stream.round_trip.bound_ms) == [b"frame"]
 
 
 def test_one_resend_is_bounded_and_starts_at_the_oldest() -> None:
     stream = OutStream()
     for number in range(RESEND_BATCHES + 10):
         push(stream, frame=b"%d" % number)
-    assert stream.fill_gap(0.0) == [b"%d" % number for number in range(RESEND_BATCHES)]
+    assert stream.resend_for_gap(0.0) == [b"%d" % number for number in range(RESEND_BATCHES)]
 
 
 def test_a_lost_window_is_sent_again_as_fast_as_it_is_acknowledged() -> None:
     stream = OutStream()
     for number in range(2 * RESEND_BATCHES + 10):
         push(stream, frame=b"%d" % number)
-    stream.fill_gap(0.0)
+    stream.resend_for_gap(0.0)
     stream.acknowledge(RESEND_BATCHES - 1, 1.0)
-    assert stream.catch_up(1.0) == [], "the peer has yet to take what was sent"
+    assert stream.continue_resend(1.0) == [], "the peer has yet to take what was sent"
     stream.acknowledge(RESEND_BATCHES, 2.0)
-    assert stream.catch_up(2.0) == [b"%d" % number for number in range(RESEND_BATCHES, 2 * RESEND_BATCHES)]
+    assert stream.continue_resend(2.0) == [b"%d" % number for number in range(RESEND_BATCHES, 2 * RESEND_BATCHES)]
     stream.acknowledge(2 * RESEND_BATCHES, 3.0)
-    assert len(stream.catch_up(3.0)) == 10
+    assert len(stream.continue_resend(3.0)) == 10
     stream.acknowledge(2 * RESEND_BATCHES + 10, 4.0)
     push(stream)
-    assert stream.catch_up(5.0) == [], "a batch that was never lost is not sent twice"
+    assert stream.continue_resend(5.0) == [], "a batch that was never lost is not sent twice"
 
 
 def test_new_batches_wait_until_the_lost_ones_have_come() -> None:
     stream = OutStream()
     push(stream, frame=b"lost")
     push(stream, frame=b"behind")
-    assert stream.fill_gap(0.0) == [b"lost", b"behind"]
+    assert stream.resend_for_gap(0.0) == [b"lost", b"behind"]
     stream.next_seq()
     assert not stream.push(b"new", 1.0), "the peer could not take it"
     stream.acknowledge(1, 2.0)
-    assert stream.released(2.0) == []
+    assert stream.take_sendable(2.0) == []
     stream.acknowledge(2, 3.0)
-    assert stream.released(3.0) == [b"new"]
+    assert stream.take_sendable(3.0) == [b"new"]
     stream.next_seq()
     assert stream.push(b"next", 3.0)
 
@@ -190,13 +190,13 @@ def test_whatever_is_lost_or_doubled_everything_arrives_once_and_in_order(events
                     arrive()
             case "ack":
                 if out.acknowledge(receiver.received, now_ms):
-                    resend(out.catch_up(now_ms))
-                    resend(out.released(now_ms))
+                    resend(out.continue_resend(now_ms))
+                    resend(out.take_sendable(now_ms))
                 if receiver.gap:
-                    resend(out.fill_gap(now_ms))
+                    resend(out.resend_for_gap(now_ms))
             case "wait":
                 now_ms += RESEND_MAX_MS
-                resend(out.overdue(now_ms))
+                resend(out.resend_overdue(now_ms))
         assert applied == [b"%d" % seq for seq in range(1, len(applied) + 1)]
         assert out.acked <= receiver.received <= out.last_seq
     assert len(applied) == out.last_seq

@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zkv.core.node.serving import scan as walks
-from zkv.core.node.serving.scan import Budget, Walks
-from zkv.core.node.state import Local
+from zkv.core.node.serving.scan import Budget, Scans
+from zkv.core.node.state import NodeState
 from zkv.core.protocol import wire
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Shard, ShardMap
@@ -25,12 +25,12 @@ class Node:
 
     def __init__(self, shards: int = 1) -> None:
         settings = ClusterSettings(nodes=1, replicas=1, shards=shards)
-        self.local = Local("a", 1, settings, ShardMap(7, 1, {}, (Shard(1, 1, (1,)),) * shards))
-        self.walks = Walks(self.local)
+        self.local = NodeState("a", 1, settings, ShardMap(7, 1, {}, (Shard(1, 1, (1,)),) * shards))
+        self.walks = Scans(self.local)
         self.version = 0
         self.pass_time(1000.0)
-        self.local.clock.asked(self.local.now_ms)
-        self.local.clock.learn(NOW_MS, self.local.now_ms)
+        self.local.clock.record_request(self.local.now_ms)
+        self.local.clock.record_reply(NOW_MS, self.local.now_ms)
 
     @property
     def cluster_ms(self) -> int:
@@ -47,7 +47,7 @@ class Node:
         self.put(key, None)
 
     def drop_tombstones(self) -> None:
-        for key, entry in self.local.store.opened(0).items():
+        for key, entry in self.local.store.unpacked(0).items():
             self.local.store.drop_tombstone(0, key, entry[0])
 
     def scan(
@@ -110,7 +110,7 @@ def test_what_lives_throughout_is_seen_once(seed: int, mode: int) -> None:
         if rng.random() < 0.2:
             node.drop_tombstones()
         if rng.random() < 0.1 and next(failovers, None) is not None:  # the walk begins anew from its cursor
-            node.walks = Walks(node.local)
+            node.walks = Scans(node.local)
 
     seen = node.all("", mode, between)
     assert len(seen) == len(set(seen)), "more than once"
@@ -173,7 +173,7 @@ def test_a_frozen_walk_shows_one_moment(seed: int) -> None:
     for number in range(30):
         node.put(f"k{number}", number, NOW_MS + 10**6 if number % 2 else 0)
     node.scan("", mode=wire.SCAN_FROZEN)  # here it freezes
-    table = node.local.store.opened(0)
+    table = node.local.store.unpacked(0)
     position = node.version
     rows: list[Any] = []
     cursor: Any = 0
@@ -293,28 +293,28 @@ def test_what_was_deleted_since_is_passed_over_a_little_at_a_time(monkeypatch: p
 
 def test_few_walks_are_kept_and_none_for_long(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(walks, "PAGE_KEYS", 1)
-    monkeypatch.setattr(walks, "WALKS_LIMIT", 3)
+    monkeypatch.setattr(walks, "MAX_SCANS", 3)
     node = Node()
     for number in range(50):
         node.put(f"k{number}")
     later: list[Any] = [[], None, None, None, 0, None]
     assert [node.scan("", walk=walk)[1] == later for walk in range(5)] == [False, False, False, True, True]
-    node.pass_time(walks.PATIENCE_MS)
+    node.pass_time(walks.EVICTABLE_AFTER_MS)
     assert node.scan("", walk=9)[1] != later
-    assert [what >> wire.SCAN_MODE_BITS for _, what, _ in node.walks._walks] == [1, 2, 9]
+    assert [what >> wire.SCAN_MODE_BITS for _, what, _ in node.walks._scans] == [1, 2, 9]
     node.pass_time(walks.IDLE_MS / 2)
     node.scan("", walk=9)
     node.pass_time(walks.IDLE_MS / 2 + 1)
     node.scan("", walk=20)
-    assert [what >> wire.SCAN_MODE_BITS for _, what, _ in node.walks._walks] == [9, 20]
+    assert [what >> wire.SCAN_MODE_BITS for _, what, _ in node.walks._scans] == [9, 20]
     assert len(node.all("")) == 50
-    assert all(what >> wire.SCAN_MODE_BITS != 1 for _, what, _ in node.walks._walks), "over, and forgotten"
+    assert all(what >> wire.SCAN_MODE_BITS != 1 for _, what, _ in node.walks._scans), "over, and forgotten"
 
 
 def test_more_clients_than_walks_come_to_an_end_nevertheless(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(walks, "PAGE_KEYS", 3)
     monkeypatch.setattr(walks, "SORTED_AT_ONCE", 20)
-    monkeypatch.setattr(walks, "WALKS_LIMIT", 2)
+    monkeypatch.setattr(walks, "MAX_SCANS", 2)
     node = Node()
     for number in range(60):
         node.put(f"k{number}")
@@ -342,7 +342,7 @@ def test_a_walk_that_gives_way_comes_to_its_end(monkeypatch: pytest.MonkeyPatch,
     for _ in range(200):
         node.pass_time()
         what = 1 << wire.SCAN_MODE_BITS | wire.SCAN_KEYS
-        _, (keys, *_, cursor, _) = node.walks.scan(5, 0, "", cursor or 0, what, Budget(), alone=False)
+        _, (keys, *_, cursor, _) = node.walks.scan(5, 0, "", cursor or 0, what, Budget(), exclusive=False)
         seen += keys or ()
         if cursor is None:
             break

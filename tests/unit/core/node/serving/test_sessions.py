@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zkv.core.node.serving import sessions as module
-from zkv.core.node.serving.sessions import RECORDS_LIMIT, SILENT_MS, Session, SessionPart, Sessions, status_of_unknown
+from zkv.core.node.serving.sessions import RECORDS_LIMIT, SILENT_MS, Session, SessionPart, Sessions, admission_status
 from zkv.core.protocol import wire
 
 
@@ -44,8 +44,8 @@ def test_the_watermark_forgets_and_refuses_what_is_below_it() -> None:
         sessions.remember(1, batch, 0, None, [0], [batch], 0.0)
     session = sessions.open(1, 3, 0.0)
     assert list(session.records) == [3]
-    assert status_of_unknown(session, 2) == wire.EXPIRED
-    assert status_of_unknown(session, 3) == wire.OK
+    assert admission_status(session, 2) == wire.EXPIRED
+    assert admission_status(session, 3) == wire.OK
     sessions.remember(1, 2, 3, None, [0], [9], 0.0)
     assert found(sessions, 1, 2, 0) is None
 
@@ -64,8 +64,8 @@ def test_one_client_may_have_so_many_batches_open() -> None:
     for batch in range(RECORDS_LIMIT):
         sessions.remember(1, batch, 0, None, [0], [1], 0.0)
     session = sessions.open(1, 0, 0.0)
-    assert status_of_unknown(session, RECORDS_LIMIT) == wire.BUSY
-    assert status_of_unknown(session, RECORDS_LIMIT - 1) == wire.OK, "it is one of those it has"
+    assert admission_status(session, RECORDS_LIMIT) == wire.BUSY
+    assert admission_status(session, RECORDS_LIMIT - 1) == wire.OK, "it is one of those it has"
 
 
 def test_a_client_has_so_many_operations_outstanding(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -74,11 +74,11 @@ def test_a_client_has_so_many_operations_outstanding(monkeypatch: pytest.MonkeyP
     sessions = Sessions(1000)
     for batch in range(5):
         session = sessions.open(7, 0, 0.0)
-        assert status_of_unknown(session, batch) == wire.OK
+        assert admission_status(session, batch) == wire.OK
         sessions.remember(7, batch, 0, None, [0, 0], [batch, batch], 0.0)
-    assert status_of_unknown(session, 5) == wire.BUSY
+    assert admission_status(session, 5) == wire.BUSY
     sessions.open(7, 3, 0.0)
-    assert status_of_unknown(session, 5) == wire.OK
+    assert admission_status(session, 5) == wire.OK
     assert session.count == 4
 
 
@@ -153,9 +153,9 @@ def test_results_have_a_bound_and_the_oldest_are_given_up(monkeypatch: pytest.Mo
         sessions.remember(1, batch, 0, None, [0], [batch], 0.0, ["x" * 100])
     session = sessions.find(1)
     assert session is not None
-    forgetful = [batch for batch, record in session.records.items() if record.forgetful]
+    forgetful = [batch for batch, record in session.records.items() if record.results_dropped]
     assert forgetful == list(range(1, len(forgetful) + 1)), "oldest first"
-    kept = [record.find(0) for record in session.records.values() if not record.forgetful]
+    kept = [record.find(0) for record in session.records.values() if not record.results_dropped]
     assert 5 <= len(kept) <= 10
     assert all(found == (batch, "x" * 100) for batch, found in zip(range(30 - len(kept), 30), kept, strict=True))
     assert all(session.records[batch].find(0) == (batch, None) for batch in forgetful), "what was done stays known"
@@ -168,8 +168,8 @@ def test_results_that_are_forgotten_make_room(monkeypatch: pytest.MonkeyPatch) -
         sessions.remember(1, batch, batch, None, [0], [batch], 0.0, ["x" * 100])
     session = sessions.find(1)
     assert session is not None
-    assert not any(record.forgetful for record in session.records.values())
-    assert len(sessions._bulky) < 30
+    assert not any(record.results_dropped for record in session.records.values())
+    assert len(sessions._with_results) < 30
 
 
 def test_lone_results_leave_nothing_behind() -> None:
@@ -177,4 +177,4 @@ def test_lone_results_leave_nothing_behind() -> None:
     sessions = Sessions(1000)
     for batch in range(1, 20_000):
         sessions.remember(1, batch, batch, None, [0], [batch], 0.0, [batch])
-    assert len(sessions._bulky) <= 2 * module.BULKY_SPARE
+    assert len(sessions._with_results) <= 2 * module.RESULTS_QUEUE_SLACK

@@ -35,7 +35,7 @@ class Modelled:
         part = WritesPart(
             client, batch, 0, None, shards, versions, keys, values, None, expiries if any(expiries) else None
         )
-        self.history.before(self.positions)
+        self.history.prepare_append(self.positions)
         self.positions.update(zip(shards, versions, strict=True))
         self.history.add(part, sum(len(value or "") for value in values))
         self.parts.append(part)
@@ -174,7 +174,7 @@ def test_shards_that_nobody_asks_for_are_tracked_no_more() -> None:
 def told(world: Modelled, learner: History, shards: list[int], piece: int) -> None:
     """The past of `world` arrives at a learner whose copies begin at the present positions."""
     floors = {shard: world.history.floor(shard) for shard in shards}
-    rows = [row for some, _ in world.history.past(shards) for row in some]
+    rows = [row for some, _ in world.history.export(shards) for row in some]
     for start in range(0, len(rows) + 1, piece):
         for shard in shards:
             learner.inherit(shard, floors[shard], [event for at, event in rows[start : start + piece] if at == shard])
@@ -209,7 +209,7 @@ def test_what_a_learner_inherits_has_no_gap(seed: int, limit_bytes: int) -> None
         for _ in range(rng.randrange(30)):  # new writes, which the learner gets like a backup
             write_something(world, rng)
             part = world.parts[-1]
-            learner.before(positions)
+            learner.prepare_append(positions)
             positions.update(zip(part.shards, part.versions, strict=True))
             learner.add(part, 0)
         check_learner(world, learner, rng)
@@ -246,7 +246,7 @@ def test_a_past_that_is_told_again_is_known_once() -> None:
         learner.inherit(0, 5, events[:2])
         learner.inherit(0, 5, events[2:])
     assert learner.floor(0) == 5
-    assert [event for rows, _ in learner.past([0]) for _, event in rows] == events
+    assert [event for rows, _ in learner.export([0]) for _, event in rows] == events
 
 
 def test_a_past_that_is_told_again_from_later_on_leaves_no_gap() -> None:
@@ -256,4 +256,4 @@ def test_a_past_that_is_told_again_from_later_on_leaves_no_gap() -> None:
     learner.inherit(0, 5, [Event(10, wire.PUT_EVENT, "k", "v", 0)])
     learner.inherit(0, 30, [Event(40, wire.PUT_EVENT, "k", "v", 0)])
     assert learner.floor(0) == 30
-    assert [event.version for rows, _ in learner.past([0]) for _, event in rows] == [40]
+    assert [event.version for rows, _ in learner.export([0]) for _, event in rows] == [40]

@@ -85,7 +85,7 @@ def test_tombstone_queue_after_deletes_takes_few_bytes_per_key():
     tombstones, numbers = Tombstones(60_000), range(2**40, 2**40 + 20_000)
     tracemalloc.start()
     try:
-        tombstones.deleted(0.0, [0] * len(numbers), list(numbers), [f"key{number}" for number in numbers])
+        tombstones.add_deleted(0.0, [0] * len(numbers), list(numbers), [f"key{number}" for number in numbers])
         assert tracemalloc.get_traced_memory()[0] < 40 * len(numbers)
     finally:
         tracemalloc.stop()

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgpack import ExtType
 
-from zkv.core.node.storage.entries import TUPLE_BYTES, size_of_stored, stored
+from zkv.core.node.storage.entries import TUPLE_BYTES, pack_entry, size_of_stored
 from zkv.core.node.storage.sizes import EXT_HEAD, NUMBER_BYTES, size_of, size_of_all
 
 NEWER = 0 if sys.version_info < (3, 12) else 16
@@ -61,7 +61,7 @@ def test_what_takes_nothing() -> None:
 def test_the_smallest_entry_is_not_free() -> None:
     assert sys.getsizeof((1, None, 0)) + sys.getsizeof(2**50) <= TUPLE_BYTES + NEWER
     for value in (None, b"", "", 7):
-        entry = stored(2**50, value, 0)
+        entry = pack_entry(2**50, value, 0)
         assert size_of_stored(entry) == sys.getsizeof(entry)
     assert size_of(ExtType(1, b"")) == EXT_HEAD
     assert sys.getsizeof(ExtType(1, b"")) + sys.getsizeof(b"") <= EXT_HEAD + NEWER

@@ -10,7 +10,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from zkv.core.node.storage import timing_wheel
-from zkv.core.node.storage.timing_wheel import Expiry, Key
+from zkv.core.node.storage.timing_wheel import Key, TimingWheel
 
 NOW_MS = 1_700_000_000_000
 MOST = 10**9
@@ -24,7 +24,7 @@ class Modelled:
         self.until: dict[tuple[int, Key], int] = {}
         """(shard, key) -> expiry."""
         self.parked: set[tuple[int, Key]] = set()
-        self.wheel = Expiry(lambda shard, key: self.until.get((shard, key), 0))
+        self.wheel = TimingWheel(lambda shard, key: self.until.get((shard, key), 0))
         self.now_ms = 0
 
     def add(self, shard: int, key: Key, expires_ms: int) -> None:
@@ -52,7 +52,7 @@ class Modelled:
         if len(found) < len(due):
             assert self.wheel.is_behind(now_ms), "something was left, and nobody is told"
             late = max(now_ms - self.until[name] for name in due - set(found))
-            assert self.wheel.is_over(now_ms) or len(found) == most or (not exactly and late < SLOT_MS)
+            assert self.wheel.has_elapsed_slots(now_ms) or len(found) == most or (not exactly and late < SLOT_MS)
         assert self.wheel.count == len(self.until)
         return found
 
@@ -64,7 +64,7 @@ class Modelled:
             for name in found:
                 self.remove(*name)
             gone += found
-            if not self.wheel.is_over(now_ms) and len(found) < most:
+            if not self.wheel.has_elapsed_slots(now_ms) and len(found) < most:
                 return gone
         raise AssertionError("it never comes to an end")
 
@@ -73,7 +73,7 @@ class Modelled:
             for shard, key in self.take(now_ms, exactly=True):
                 self.wheel.park(shard, key)
                 self.parked.add((shard, key))
-            if not self.wheel.is_over(now_ms):
+            if not self.wheel.has_elapsed_slots(now_ms):
                 return
 
     def unpark(self, shard: int) -> None:
@@ -176,7 +176,7 @@ def test_one_turn_does_a_bounded_amount_of_work_whatever_has_piled_up(monkeypatc
         looked.append(key)
         return until[str(key)]
 
-    wheel = Expiry(expiry_of)
+    wheel = TimingWheel(expiry_of)
     wheel.take(NOW_MS, 10)
     for key, expires_ms in until.items():
         wheel.add(0, key, expires_ms)
@@ -185,7 +185,7 @@ def test_one_turn_does_a_bounded_amount_of_work_whatever_has_piled_up(monkeypatc
         looked.clear()
         taken += len(wheel.take(NOW_MS + 10**6, 50))
         assert len(looked) <= 100 * timing_wheel.LEVELS
-        if not wheel.is_over(NOW_MS + 10**6):
+        if not wheel.has_elapsed_slots(NOW_MS + 10**6):
             break
     assert taken == 20_000
 
@@ -193,7 +193,7 @@ def test_one_turn_does_a_bounded_amount_of_work_whatever_has_piled_up(monkeypatc
 def test_what_is_missing_is_not_moved() -> None:
     """If a client names a wrong shard for a key, the key is in two shards, which the wheel does not tell apart."""
     until: dict[tuple[int, Key], int] = {}
-    wheel = Expiry(lambda shard, key: until.get((shard, key), 0))
+    wheel = TimingWheel(lambda shard, key: until.get((shard, key), 0))
     wheel.take(NOW_MS, MOST)
     for shard, span in ((0, 5000), (1, 5001)):
         until[shard, "k"] = NOW_MS + span
@@ -209,7 +209,7 @@ def test_what_is_missing_is_not_moved() -> None:
 
 
 def test_an_empty_wheel_sleeps() -> None:
-    wheel = Expiry(lambda shard, key: 0)
+    wheel = TimingWheel(lambda shard, key: 0)
     assert wheel.next_ms() == float("inf")
     wheel.add(0, "k", NOW_MS + 100)
     assert wheel.next_ms() <= NOW_MS + 100
