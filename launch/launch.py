@@ -1,4 +1,4 @@
-"""`python launch/launch.py …` is `zkv-launch …`, for a checkout that need not be installed."""
+"""Run `zkv-launch` from a checkout, without installing zkv: `python launch/launch.py …`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 try:
     from zkv.cli.launch import main
 except ModuleNotFoundError as error:
-    sys.exit(f"launch.py: {error.name} is not installed: `make demo` makes an environment with all that zkv needs")
+    sys.exit(
+        f"launch.py: {error.name} is not installed: run `make demo` to create an environment with zkv's dependencies"
+    )
 
 if __name__ == "__main__":
     main(prog_name="launch.py")

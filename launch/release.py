@@ -1,8 +1,8 @@
-"""Build what is published, and try it as a stranger would: installed into empty environments, away from the sources.
+"""Build the release artifacts and test them in empty virtual environments, away from the sources.
 
-`make release` builds the last commit into `dist/`. It prints what was found to work, with the seconds each took, and
-ends at the first thing that does not. PYTHONS="3.12 3.14" tries these versions of Python; without it, all that the
-metadata names and this machine has. docs/RELEASING.md says what comes before and after.
+`make release` builds the last commit into `dist/`. It prints each check that passes with its duration, and stops at the
+first failure. PYTHONS="3.12 3.14" selects the Python versions to test; the default is every version that the package
+metadata lists and this machine has. docs/RELEASING.md describes the steps before and after.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ NOT_SHIPPED: Final = (".ci/", ".gitignore")
 SKIPPED_EXTRAS: Final = ("torch",)
 """Extras that would download gigabytes."""
 TIMEOUT_S: Final = 900.0
-"""Timeout of one command. Only what hangs takes that long."""
+"""Timeout of one command. Only a command that hangs reaches it."""
 
 LOCAL_CLUSTER: Final = """
 zkv-launch start --nodes 3 --rep 2 --port 0 --detach
@@ -85,24 +85,24 @@ for package in map(plain, sys.argv[1:]):
 
 
 class ReleaseError(Exception):
-    """Something that a release needs does not work. The message has the command and what it printed."""
+    """A release check failed. If a command failed, the message includes the command and its output."""
 
 
 class Progress:
-    """Prints what was found to work, and how long it took."""
+    """Prints each completed step with its duration."""
 
     def __init__(self) -> None:
         self._since = time.monotonic()
 
     def report(self, what: str) -> None:
-        """Something took from the last finding until now."""
+        """Print a step with the time since the previous one."""
         now = time.monotonic()
         print(f"{now - self._since:7.1f} s  {what}", flush=True)
         self._since = now
 
 
 class Environment:
-    """A new virtual environment, in whose directory commands run and see nothing of the sources."""
+    """A new virtual environment. Its commands run in its own directory, so they cannot import the sources."""
 
     def __init__(self, directory: Path, python: str, *packages: str) -> None:
         self.directory = directory
@@ -110,7 +110,7 @@ class Environment:
         self.run("python", "-m", "pip", "install", "-qq", "--disable-pip-version-check", *packages)
 
     def run(self, *command: str, cwd: Path | None = None, stdin: str = "", **variables: str) -> str:
-        """Run a command of this environment; returns what it prints."""
+        """Run a command in this environment and return its output."""
         inherited = {
             name: text for name, text in os.environ.items() if not name.startswith(("ZKV", "PYTHON", "VIRTUAL"))
         }
@@ -118,18 +118,18 @@ class Environment:
         return run(list(command), cwd or self.directory, stdin, inherited | variables)
 
     def script(self, commands: str) -> str:
-        """Run lines of bash, all of which have to succeed."""
+        """Run a bash script that stops at the first failing command, and return its output."""
         cluster = str(self.directory / "cluster")
         try:
             return self.run("bash", "-euxo", "pipefail", "-c", commands, ZKV_RUN_DIR=cluster)
         finally:
-            # A detached cluster outlives a script that did not come to its end.
+            # A script that failed may have left a detached cluster running.
             with suppress(ReleaseError):
                 self.run("zkv-launch", "stop", "--yes", ZKV_RUN_DIR=cluster)
 
 
 def run(command: list[str], cwd: Path = ROOT, stdin: str = "", environment: dict[str, str] | None = None) -> str:
-    """Run a command; returns what it prints. Raises Broken if it fails."""
+    """Run a command and return its output. Raises ReleaseError if it fails."""
     try:
         done = subprocess.run(
             command,
@@ -144,21 +144,21 @@ def run(command: list[str], cwd: Path = ROOT, stdin: str = "", environment: dict
     except (OSError, subprocess.TimeoutExpired) as error:
         raise ReleaseError(str(error)) from None
     if done.returncode != 0:
-        raise ReleaseError(f"{done.stdout}{done.stderr}\n`{shlex.join(command)}` ended with status {done.returncode}")
+        raise ReleaseError(f"{done.stdout}{done.stderr}\n`{shlex.join(command)}` exited with status {done.returncode}")
     return done.stdout
 
 
 def build(work: Path, progress: Progress) -> tuple[Path, Path]:
-    """Build the last commit into dist/, and check what was built. Returns the wheel, and the unpacked sdist."""
+    """Build the last commit into dist/ and check the artifacts. Return the wheel and the unpacked sdist."""
     tools = Environment(work / "tools", sys.executable, "build", "twine", "readme-renderer[md]")
     progress.report("build and twine are installed")
 
     sources = work / "sources"
     sources.mkdir()
-    # Permissions go into the wheel: those of a usual checkout.
+    # The wheel records file permissions, so use those of a normal checkout.
     run(["git", "-c", "tar.umask=022", "archive", "--output", str(work / "sources.tar"), "HEAD"])
     run(["tar", "-xf", str(work / "sources.tar"), "-C", str(sources)])
-    # Times of files go into the wheel; with this one, whoever builds this commit gets the same bytes.
+    # The wheel records file times. Using the commit time makes the build reproducible.
     epoch = run(["git", "log", "-1", "--format=%ct"]).strip()
     shutil.rmtree(DIST, ignore_errors=True)
     tools.run("python", "-m", "build", "--outdir", str(DIST), cwd=sources, SOURCE_DATE_EPOCH=epoch)
@@ -180,7 +180,7 @@ def build(work: Path, progress: Progress) -> tuple[Path, Path]:
     tools.run("twine", "check", "--strict", str(wheel), str(sdist))
     page = tools.run("python", "-c", RENDER, stdin=str(metadata_of(wheel).get_payload()))
     if broken := re.findall(r'(?:href|src)="(?!https?:|#)([^"]*)"', page):
-        raise ReleaseError(f"these links of the description lead nowhere on PyPI: {', '.join(broken)}")
+        raise ReleaseError(f"these relative links in the description would be broken on PyPI: {', '.join(broken)}")
     progress.report(
         "the metadata is complete, and the description renders without relative links (twine check --strict)"
     )
@@ -188,26 +188,26 @@ def build(work: Path, progress: Progress) -> tuple[Path, Path]:
 
 
 def metadata_of(wheel: Path) -> Message:
-    """What the wheel says about itself."""
+    """Return the wheel's METADATA file, parsed."""
     with ZipFile(wheel) as archive:
         (name,) = (name for name in archive.namelist() if name.endswith(".dist-info/METADATA"))
         return email.message_from_string(archive.read(name).decode())
 
 
 def find_python(version: str) -> str | None:
-    """The command of this version of Python, if this machine has it."""
+    """Return the command for a Python version, or None if this machine does not have it."""
     if version == f"{sys.version_info.major}.{sys.version_info.minor}":
         return sys.executable
     command = f"python{version}"
     try:
-        run([command, "--version"])  # pyenv has commands also for versions that are not switched on
+        run([command, "--version"])  # pyenv also has shims for versions that are not active
     except ReleaseError:
         return None
     return command
 
 
 def check_wheel(wheel: Path, python: str, directory: Path, progress: Progress) -> None:
-    """The wheel, and what it cannot do without."""
+    """Install the wheel with only its required dependencies, and run each command."""
     venv = Environment(directory, python, str(wheel))
     packages = venv.run("python", "-m", "pip", "list", "--format=freeze", "--disable-pip-version-check").splitlines()
     progress.report(f"installs into an empty environment, which then has {len(packages)} packages")
@@ -218,18 +218,18 @@ def check_wheel(wheel: Path, python: str, directory: Path, progress: Progress) -
     for command in commands:
         venv.run(command, "--help")
         if version not in venv.run(command, "--version"):
-            raise ReleaseError(f"`{command} --version` does not say {version}")
+            raise ReleaseError(f"`{command} --version` does not print {version}")
     progress.report(f"{', '.join(commands)}: --help, --version")
 
     venv.script(LOCAL_CLUSTER)
-    progress.report("zkv-launch, zkv-client, zkv-admin, zkv-bench: three nodes lose one, and no key")
+    progress.report("zkv-launch, zkv-client, zkv-admin, zkv-bench: no key is lost when one of three nodes is killed")
     venv.script(MANUAL_CLUSTER)
-    progress.report("zkv-manager, zkv-node: two nodes started by hand are a cluster")
+    progress.report("zkv-manager, zkv-node: two nodes started manually form a cluster")
     progress.report(f"python -m zkv.demo: {venv.run('python', '-m', 'zkv.demo').splitlines()[-1]}")
 
 
 def check_extra(wheel: Path, extra: str, python: str, directory: Path, progress: Progress) -> Environment:
-    """The wheel with one extra; returns the environment that has it."""
+    """Install the wheel with one extra, import the extra's packages, and return the environment."""
     wanted = [line for line in metadata_of(wheel).get_all("Requires-Dist", []) if f'extra == "{extra}"' in line]
     names = [re.split(r"[^\w.-]", line)[0] for line in wanted]
     venv = Environment(directory, python, f"{wheel}[{extra}]")
@@ -239,26 +239,27 @@ def check_extra(wheel: Path, extra: str, python: str, directory: Path, progress:
 
 
 def check_dev_tools(venv: Environment, sdist: Path, progress: Progress) -> None:
-    """What needs the tools of the extra `dev`: the pytest plugin, and the unit tests as the sdist has them."""
+    """Run the checks that need the `dev` extra: the pytest plugin, and the unit tests in the sdist."""
     venv.script(PYTEST_PLUGIN)
-    progress.report("the pytest plugin gives a test its cluster")
+    progress.report("the pytest plugin starts a cluster for a test")
     printed = venv.run("pytest", "-q", "--numprocesses", "auto", "--dist", "loadfile", "tests/unit", cwd=sdist)
     progress.report(f"unit tests: {printed.splitlines()[-1].partition(' in ')[0]}")
 
 
 def remaining_steps(version: str) -> list[str]:
-    """What remains to be done before this version is published."""
+    """Return what remains to be done before this version can be published."""
     missing = []
     if run(["git", "status", "--porcelain"]):
-        missing.append("changes that are not committed are not in it")
+        missing.append("commit the uncommitted changes, which this build does not include")
     if not re.search(rf"^## {re.escape(version)}\b", (ROOT / "CHANGELOG.md").read_text(encoding="utf-8"), re.MULTILINE):
-        missing.append(f"CHANGELOG.md has no section {version}")
+        missing.append(f"add a section for {version} to CHANGELOG.md")
     return missing
 
 
 def release(versions: list[str]) -> None:
-    """Build, then try everything on each of these versions of Python, or on all that the metadata names and this
-    machine has."""
+    """Build the artifacts and check them on each of `versions`, or by default on all supported ones that are
+    installed.
+    """
     if missing := [version for version in versions if not find_python(version)]:
         raise ReleaseError(f"this machine does not have Python {', '.join(missing)}")
     progress = Progress()
@@ -270,25 +271,25 @@ def release(versions: list[str]) -> None:
         for version in versions or supported:
             python = find_python(version)
             if not python:
-                print(f"\nPython {version} was not tried: this machine does not have it")
+                print(f"\nPython {version} was skipped: it is not installed")
                 continue
             print(f"\n{run([python, '--version']).strip()}")
             check_wheel(wheel, python, work / version, progress)
             for extra in metadata.get_all("Provides-Extra", []):
                 if extra in SKIPPED_EXTRAS:
-                    print(f"zkv[{extra}] was not tried: it would download gigabytes")
+                    print(f"zkv[{extra}] was skipped: it would download gigabytes")
                     continue
                 venv = check_extra(wheel, extra, python, work / f"{version}-{extra}", progress)
                 if extra == "dev":
                     check_dev_tools(venv, sdist, progress)
     print(
         f"\ndist/ has zkv {metadata['Version']}.",
-        *(f"Before it is published: {what}." for what in remaining_steps(metadata["Version"])),
+        *(f"Before publishing: {what}." for what in remaining_steps(metadata["Version"])),
     )
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # temporary directories are removed
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # so that temporary directories are removed
     try:
         release(sys.argv[1:])
     except ReleaseError as error:

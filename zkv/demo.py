@@ -1,8 +1,9 @@
-"""`python -m zkv.demo`: kill the primary of a busy key under load, and see that no acknowledged write is lost.
+"""`python -m zkv.demo`: kill the primary of a hot key under load, and check that no acknowledged write is lost.
 
-Starts five nodes with three copies of each key, writes about 1500 times a second, ends the primary of the hot key with
-SIGKILL after 1500 acknowledged writes, goes on until 5000 are acknowledged, and reads every key back. Prints for how
-long writes were interrupted and how many were lost; exit status 1 if any was.
+The demo starts five nodes with three copies of each key and writes about 1500 times a second. After 1500 acknowledged
+writes it kills the primary of the hot key with SIGKILL. It continues until 5000 writes are acknowledged, and then reads
+every key back. It prints how long writes were interrupted and how many were lost. The exit status is 1 if any write was
+lost.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ WRITERS = 6
 PUTS_PER_S = 1500
 KILL_AFTER = 1500
 TARGET_WRITES = 5000
-# The load goes on for a while after the kill, however fast the writers are.
+# Minimum duration of the load after the kill, however fast the writers are.
 AFTER_KILL_S = 2.0
 TIMEOUT_S = 120.0
 HOT_KEY = "hot"
@@ -33,27 +34,27 @@ PROGRESS_EVERY_S = 0.5
 
 @dataclass(slots=True)
 class WriterRecord:
-    """What one writer did. Only its own thread changes it; counts may be read meanwhile."""
+    """The history of one writer. Only the writer's thread modifies it; other threads may read the lengths."""
 
     newest: dict[str, tuple[int, str]] = field(default_factory=dict)
     """Key -> (version, value) of the newest write that was acknowledged to this writer."""
     unknown: dict[str, set[str]] = field(default_factory=dict)
-    """Key -> values of the writes that may or may not have been done."""
+    """Key -> values of the writes whose outcome is unknown."""
     acks: list[tuple[float, str]] = field(default_factory=list)
-    """(when, key) of each acknowledged write; seconds of time.monotonic."""
+    """(time, key) of each acknowledged write. Times are seconds of `time.monotonic`."""
     refused: int = 0
-    """Writes that were certainly not done."""
+    """Number of writes that are known not to have been applied."""
     errors: list[str] = field(default_factory=list)
 
 
 def write(number: int, manager: str, keys: list[str], record: WriterRecord, stop: threading.Event) -> None:
-    """Put unique values, one put per call, at an even pace, until told to stop."""
+    """Put unique values at a constant rate, one per call, until `stop` is set."""
     interval_s = WRITERS / PUTS_PER_S
     with Client(manager) as kv:
         due = time.monotonic() + interval_s * number / WRITERS
         count = 0
         while not stop.wait(max(0.0, due - time.monotonic())):
-            due += interval_s  # from the schedule: what an interruption held up is caught up on
+            due += interval_s  # a fixed schedule, so the writer catches up after an interruption
             key = keys[count % len(keys)]
             value = f"{number}-{count}"
             count += 1
@@ -72,7 +73,7 @@ def write(number: int, manager: str, keys: list[str], record: WriterRecord, stop
 
 
 def read_back(kv: Client, records: list[WriterRecord]) -> tuple[int, list[str]]:
-    """Compare each key with its newest acknowledged write. Returns how many keys were read, and what is wrong."""
+    """Compare each key with its newest acknowledged write. Return the number of keys read and the mismatches."""
     newest: dict[str, tuple[int, str]] = {}
     unknown: dict[str, set[str]] = {}
     for record in records:
@@ -88,7 +89,7 @@ def read_back(kv: Client, records: list[WriterRecord]) -> tuple[int, list[str]]:
         elif (entry.version, entry.value) == (version, value):
             continue
         elif entry.version > version and entry.value in unknown.get(key, ()):
-            continue  # a later write that got no answer, and was done after all
+            continue  # a later write with an unknown outcome was applied
         else:
             wrong.append(
                 f"{key}: {entry.value!r} (version {entry.version}), {value!r} (version {version}) was acknowledged"
@@ -97,12 +98,12 @@ def read_back(kv: Client, records: list[WriterRecord]) -> tuple[int, list[str]]:
 
 
 def longest_gap_ms(times: list[float]) -> float:
-    """The longest pause between two neighbours."""
+    """Return the longest interval between consecutive times, in milliseconds."""
     return max((later - earlier for earlier, later in pairwise(sorted(times))), default=0.0) * 1000
 
 
 def run() -> int:
-    """The whole demonstration; returns the exit status."""
+    """Run the demo and return the exit status."""
     print(f"Starting {NODES} nodes with {REPLICAS} copies of each key ...", end=" ", flush=True)
     began = time.monotonic()
     with LocalCluster(NODES, REPLICAS) as cluster, cluster.client() as kv:
@@ -110,7 +111,7 @@ def run() -> int:
         pids = {node["name"]: node["pid"] for node in cluster.status()["nodes"]}
         for name in cluster.names:
             print(f"  {name}, pid {pids[name]}")
-        # Looked up before the kill: afterwards these keys have other primaries.
+        # Look up the keys before the kill, because they have other primaries afterwards.
         victim = kv.locate(HOT_KEY)
         victim_keys = {key for key in [HOT_KEY, *KEYS] if kv.locate(key) == victim}
 
@@ -158,7 +159,7 @@ def run() -> int:
     print(f"  unanswered     {unknown} puts, {refused} refused")
     print(f"  lost           {len(wrong)}")
     for error in sorted({error for record in records for error in record.errors})[:5]:
-        print(f"  a client said: {error}")
+        print(f"  client error: {error}")
     for line in wrong[:20]:
         print(f"  LOST {line}")
     if wrong:
@@ -172,7 +173,7 @@ def run() -> int:
 
 
 def kill_under_load(cluster: LocalCluster, started: float, records: list[WriterRecord], victim: str, pid: int) -> float:
-    """Watch the writers, kill the victim under their load, and return when that was; ends when enough was written."""
+    """Print progress, kill the victim, and wait until enough writes are acknowledged. Return the time of the kill."""
     killed: float | None = None
     next_line = started + PROGRESS_EVERY_S
     while True:
@@ -196,7 +197,7 @@ def kill_under_load(cluster: LocalCluster, started: float, records: list[WriterR
 
 
 def main() -> int:
-    """Run the demonstration. An error becomes one line."""
+    """Run the demo, reporting an expected error in one line instead of a traceback."""
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # show progress also through a pipe
     if sys.argv[1:]:
@@ -207,7 +208,7 @@ def main() -> int:
     except KeyboardInterrupt:
         print("\ninterrupted; all processes are stopped", file=sys.stderr)
         return 130
-    except BrokenPipeError:  # nobody reads any more
+    except BrokenPipeError:  # the reader of the output has exited
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # the interpreter flushes the output when it exits
         return 141
     except (ZkvError, OSError) as error:

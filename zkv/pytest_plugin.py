@@ -1,21 +1,20 @@
-"""For tests of programs that use zkv: `zkv_cluster` and `zkv_client`, real clusters as pytest fixtures.
+"""Provides the pytest fixtures `zkv_cluster` and `zkv_client`, for testing programs against a real cluster.
 
     def test_my_cache_survives_a_crash(zkv_cluster, zkv_client):
         zkv_client.put("key1", "value1")
         zkv_cluster.kill(zkv_client.locate("key1"))
         assert zkv_client.get("key1") == "value1"
 
-Every test gets a new cluster, so that no test depends on another. Deleting the keys would not be enough: versions, the
-placement of copies, and what the manager knows of the nodes would stay. A small cluster starts in half a second. If
-that adds up, `shared=True` uses one cluster for all tests that ask for the same options. It is emptied before each of
-them, and replaced if a test has killed, paused, partitioned, added or drained nodes, or if it differs from its start
-for any other reason.
+Every test gets a new cluster, so that tests are independent. Deleting the keys would not be enough, because versions,
+replica placement and the manager's view of the nodes would remain. A small cluster starts in half a second. To save
+that time, `shared=True` reuses one cluster for all tests with the same options. A shared cluster is emptied before each
+test. It is replaced if a test has killed, paused, partitioned, added or drained nodes, or if it differs from its
+initial state for any other reason.
 
-The options of a cluster come from these sources, of which later ones override earlier ones: the ini option
-`zkv_cluster`, the fixture `zkv_cluster_options`, the marker `zkv`, an indirect parameter of `zkv_cluster`.
-docs/TESTING.md has examples.
+Cluster options come from these sources, in order of increasing precedence: the ini option `zkv_cluster`, the fixture
+`zkv_cluster_options`, the marker `zkv`, and an indirect parameter of `zkv_cluster`. docs/TESTING.md has examples.
 
-Every pytest run loads this module wherever zkv is installed, so the rest of zkv is imported only when it is needed.
+Every pytest run loads this module wherever zkv is installed, so it imports the rest of zkv lazily.
 """
 
 from __future__ import annotations
@@ -32,21 +31,21 @@ if TYPE_CHECKING:
     from zkv import Client, LocalCluster
 
 DEFAULTS: Final = {"nodes": 3, "replicas": 2, "shards": 16}
-"""Any one node may die. With few shards, placing and replacing copies is quick."""
+"""This cluster tolerates the loss of any one node. Few shards make placement and backfill fast."""
 SHARED_LIMIT: Final = 3
-"""Shared clusters of different settings that run at the same time."""
+"""Maximum number of shared clusters, each with different options, that run at the same time."""
 LOG_LINES: Final = 20
 """Lines of each log that are added to the report of a failed test."""
 
 _MARKER: Final = (
-    "zkv(shared=False, client={}, **options): what the cluster of zkv_cluster is like. `options`: those of "
-    "zkv.LocalCluster, `nodes=5, lease_ms=300`; `client`: those of zkv_client; `shared`: tests that ask for the same "
-    "take turns with one cluster."
+    "zkv(shared=False, client={}, **options): configure the zkv_cluster fixture. `options` are passed to "
+    "zkv.LocalCluster, for example `nodes=5, lease_ms=300`; `client` holds the options of zkv_client; with `shared`, "
+    "tests with the same options reuse one cluster."
 )
 
 
 class _Options(NamedTuple):
-    """What a test asks for."""
+    """The options that a test requests, merged from all sources."""
 
     cluster: dict[str, Any]
     client: dict[str, Any]
@@ -54,7 +53,7 @@ class _Options(NamedTuple):
 
 
 class _TestCluster(NamedTuple):
-    """What a test was given."""
+    """The cluster of a running test, and the options for its client."""
 
     cluster: LocalCluster
     client: dict[str, Any]
@@ -64,7 +63,7 @@ _TEST_CLUSTER: Final = pytest.StashKey[_TestCluster]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    text = "clusters of zkv_cluster, one NAME=VALUE a line: `nodes=5`, `shared=true`, any option of zkv.LocalCluster"
+    text = "options of zkv_cluster, one NAME=VALUE per line: `nodes=5`, `shared=true`, any option of zkv.LocalCluster"
     parser.addini("zkv_cluster", text, type="linelist", default=[])
 
 
@@ -77,13 +76,13 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture
 def zkv_cluster_options() -> dict[str, Any]:
-    """Options of `zkv_cluster`; for modules and conftest files to override."""
+    """Options for `zkv_cluster`. Override this fixture in a module or conftest file."""
     return {}
 
 
 @pytest.fixture
 def zkv_client_options() -> dict[str, Any]:
-    """Options of `zkv_client`, those of `zkv.Client`; for modules and conftest files to override."""
+    """`zkv.Client` options for `zkv_client`. Override this fixture in a module or conftest file."""
     return {}
 
 
@@ -91,10 +90,10 @@ def zkv_client_options() -> dict[str, Any]:
 def zkv_cluster(
     request: pytest.FixtureRequest, zkv_cluster_options: Mapping[str, Any], _zkv_shared: _SharedClusters
 ) -> Iterator[LocalCluster]:
-    """A `zkv.LocalCluster` in which every key is served: `kill`, `pause`, `resume`, `partition`, `reconnect`, `add`, …
+    """A running `zkv.LocalCluster`, with `kill`, `pause`, `resume`, `partition`, `reconnect`, `add` and so on.
 
-    3 nodes, 2 copies of each key, unless the marker `zkv`, the fixture `zkv_cluster_options`, the ini option
-    `zkv_cluster` or an indirect parameter say otherwise.
+    It has 3 nodes and 2 copies of each key, unless the marker `zkv`, the fixture `zkv_cluster_options`, the ini option
+    `zkv_cluster` or an indirect parameter overrides that.
     """
     from zkv import LocalCluster
 
@@ -113,7 +112,7 @@ def zkv_cluster(
 def zkv_client(
     request: pytest.FixtureRequest, zkv_cluster: LocalCluster, zkv_client_options: Mapping[str, Any]
 ) -> Iterator[Client]:
-    """A `zkv.Client` of `zkv_cluster`."""
+    """A `zkv.Client` connected to `zkv_cluster`."""
     with zkv_cluster.client(**{**zkv_client_options, **request.node.stash[_TEST_CLUSTER].client}) as client:
         yield client
 
@@ -125,21 +124,21 @@ def _zkv_shared() -> Iterator[_SharedClusters]:
     shared.close()
 
 
-# --- what a test asks for ------------------------------------------------------------------------------------------
+# --- --- options --- --------------------------------------------------------------------------------------------------
 
 
 def _collect_options(request: pytest.FixtureRequest, fixture_options: Mapping[str, Any]) -> _Options:
     options = _ini_options(request.config)
     options |= fixture_options
     client: dict[str, Any] = {}
-    for mark in reversed(list(request.node.iter_markers("zkv"))):  # the closest marker last: it overrides the others
+    for mark in reversed(list(request.node.iter_markers("zkv"))):  # the closest marker comes last and overrides
         if mark.args:
-            raise pytest.UsageError(f"the marker zkv takes names and values, as in zkv(nodes=5), not {mark.args[0]!r}")
+            raise pytest.UsageError(f"the marker zkv takes keyword arguments, as in zkv(nodes=5), not {mark.args[0]!r}")
         options |= mark.kwargs
         client |= options.pop("client", {})
     parameter = getattr(request, "param", {})
     if not isinstance(parameter, Mapping):
-        raise pytest.UsageError(f"a parameter of zkv_cluster is a dict of options, not {parameter!r}")
+        raise pytest.UsageError(f"a parameter of zkv_cluster must be a dict of options, not {parameter!r}")
     options |= parameter
     client |= options.pop("client", {})
     shared = bool(options.pop("shared", False))
@@ -151,7 +150,7 @@ def _ini_options(config: pytest.Config) -> dict[str, Any]:
     for line in config.getini("zkv_cluster"):
         name, equals, text = (part.strip() for part in line.partition("="))
         if not equals or not name:
-            raise pytest.UsageError(f"the ini option zkv_cluster is NAME=VALUE on each line, not {line!r}")
+            raise pytest.UsageError(f"each line of the ini option zkv_cluster must be NAME=VALUE, not {line!r}")
         try:
             options[name] = json.loads(text)
         except ValueError:
@@ -160,7 +159,7 @@ def _ini_options(config: pytest.Config) -> dict[str, Any]:
 
 
 def _with_defaults(options: dict[str, Any]) -> dict[str, Any]:
-    """Add the defaults, unless a `shard_map` determines everything. One node can hold only one copy."""
+    """Add the defaults, unless a `shard_map` determines them. A single node gets one replica."""
     if "shard_map" in options:
         return options
     single_node = {"replicas": 1} if options.get("nodes") == 1 else {}
@@ -171,7 +170,7 @@ def _with_defaults(options: dict[str, Any]) -> dict[str, Any]:
 
 
 class _SharedClusters:
-    """Clusters that several tests use in turn, by their options; the one used last is at the end."""
+    """The shared clusters, keyed by their options, in order from least to most recently used."""
 
     def __init__(self) -> None:
         self._clusters: dict[str, tuple[LocalCluster, object]] = {}
@@ -201,12 +200,12 @@ class _SharedClusters:
 
 
 def _fingerprint(cluster: LocalCluster) -> object:
-    """A state that stays the same as long as no node dies, joins, leaves or is suspected."""
+    """Return a value that changes when a node dies, joins, leaves or is suspected."""
     return cluster.status(), cluster.health()["map_version"]
 
 
 def _reset_if_unchanged(cluster: LocalCluster, fingerprint: object) -> bool:
-    """Whether a used cluster is as it was at its start. If so, all its keys are deleted."""
+    """If a used cluster is unchanged since its start, delete all its keys and return True."""
     from zkv import ZkvError
 
     try:
@@ -215,7 +214,7 @@ def _reset_if_unchanged(cluster: LocalCluster, fingerprint: object) -> bool:
         with cluster.client(timeout_s=30.0) as kv:
             kv._flush_all()
     except ZkvError:
-        return False  # a test has closed it, or ended its processes
+        return False  # a test has closed the cluster or killed its processes
     return True
 
 

@@ -1,5 +1,5 @@
-# An etcd for those who have none. Whoever reaches it can change the shard map, and only the policy at the end keeps
-# others away: where your network does not enforce that, use an etcd with TLS or a password.
+# An etcd for installations that have none. Any client that reaches it can change the shard map, and only the network
+# policy below restricts access. If your network does not enforce policies, use an etcd with TLS or a password.
 apiVersion: v1
 kind: Service
 metadata: {name: zkv-etcd}

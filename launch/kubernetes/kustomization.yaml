@@ -1,12 +1,12 @@
-# docs/KUBERNETES.md says how this is used.
+# docs/KUBERNETES.md explains how to use this file.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [settings.yaml, etcd.yaml, managers.yaml, nodes.yaml, web.yaml]
 images:
-  - {name: zkv, newName: zkv, newTag: local}  # yours; another tag is a rolling upgrade
-  - {name: etcd, newName: etcd, newTag: v3.5.21}  # the etcd project's, from the registry that you use
+  - {name: zkv, newName: zkv, newTag: local}  # your image; changing the tag starts a rolling upgrade
+  - {name: etcd, newName: etcd, newTag: v3.5.21}  # the official image, from your registry
 secretGenerator:
   - {name: zkv, files: [secret=cluster.secret]}
   - {name: zkv-client, files: [secret=client.secret]}
 generatorOptions:
-  disableNameSuffixHash: true  # processes follow their file, so secrets are exchanged without a restart
+  disableNameSuffixHash: true  # processes reload the file, so secrets rotate without a restart

@@ -1,4 +1,4 @@
-# Three managers, of which one leads. Their state is in etcd.
+# Three managers, one of which is the leader. Their state is in etcd.
 apiVersion: v1
 kind: Service
 metadata: {name: zkv-manager}
@@ -49,7 +49,7 @@ spec:
             - {name: secret, mountPath: /secret, readOnly: true}
           livenessProbe:
             tcpSocket: {port: 5550}
-          readinessProbe:  # it answers, and leads to the leader
+          readinessProbe:  # the manager replies, and a leader can be reached through it
             exec: {command: [sh, -c, 'zkv-admin status --manager "tcp://$POD_IP:5550"']}
             timeoutSeconds: 8
       volumes:

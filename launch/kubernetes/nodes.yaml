@@ -56,7 +56,7 @@ spec:
             - {name: secret, mountPath: /secret, readOnly: true}
           startupProbe:  # holds back rollouts and evictions until all shards have their copies again
             exec: {command: [sh, -c, 'zkv-admin ready --ignore-disks "$ZKV_NODE_NAME"']}
-            initialDelaySeconds: 2  # until then the manager may take the pod's previous process to be up
+            initialDelaySeconds: 2  # until then the manager may still consider the pod's previous process up
             periodSeconds: 2
             timeoutSeconds: 8
             failureThreshold: 100000000  # never restart a node because of the state of the cluster

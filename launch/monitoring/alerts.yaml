@@ -1,4 +1,4 @@
-# For rule_files of Prometheus.
+# Alerting rules. List this file under rule_files in the Prometheus configuration.
 groups:
   - name: zkv
     rules:
@@ -6,22 +6,22 @@ groups:
         expr: zkv_shards{state="lost"} > 0
         for: 15s
         labels: {severity: critical}
-        annotations: {summary: "{{ $value }} shards have no copy that is up. zkv-admin status says who had them."}
+        annotations: {summary: "{{ $value }} shards have no copy that is up. zkv-admin status shows which nodes held them."}
       - alert: ZkvNoManager
         expr: zkv_manager_up == 0
         for: 30s
         labels: {severity: critical}
-        annotations: {summary: "No manager answers, so no failed node is replaced."}
+        annotations: {summary: "No manager is responding, so failed nodes are not replaced."}
       - alert: ZkvNotWatched
         expr: absent(zkv_manager_up)
         for: 2m
         labels: {severity: warning}
-        annotations: {summary: "zkv-web is not scraped."}
+        annotations: {summary: "zkv-web is not being scraped."}
       - alert: ZkvNodeDown
         expr: zkv_node_up == 0
         for: 30s
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.node }} on {{ $labels.host }} is not heard."}
+        annotations: {summary: "{{ $labels.node }} on {{ $labels.host }} is not sending heartbeats."}
       - alert: ZkvCopiesMissing
         expr: zkv_shards{state="short"} > 0
         for: 10m
@@ -31,7 +31,7 @@ groups:
         expr: rate(zkv_refusals_total{reason=~"no_room|thin"}[5m]) > 0
         for: 1m
         labels: {severity: critical}
-        annotations: {summary: "{{ $labels.node }} refuses writes: {{ $labels.reason }}."}
+        annotations: {summary: "{{ $labels.node }} is refusing writes: {{ $labels.reason }}."}
       - alert: ZkvDiskTrouble
         expr: zkv_disk_trouble == 1
         for: 1m
@@ -46,9 +46,9 @@ groups:
         expr: increase(zkv_takeovers_total[15m]) > 5
         for: 0s
         labels: {severity: warning}
-        annotations: {summary: "Nodes fail again and again. See zkv-admin events."}
+        annotations: {summary: "Nodes are failing repeatedly. See zkv-admin events."}
       - alert: ZkvCommitsSlow
         expr: histogram_quantile(0.99, rate(zkv_commit_duration_seconds_bucket[5m])) > 0.2
         for: 10m
         labels: {severity: warning}
-        annotations: {summary: "Writes at {{ $labels.node }} wait for a backup or a disk. See zkv-admin slow."}
+        annotations: {summary: "Writes at {{ $labels.node }} are waiting for a backup or a disk. See zkv-admin slow."}

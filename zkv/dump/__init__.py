@@ -1,1 +1,10 @@
-"""Dumps: the contents of a cluster as a file, and back."""
+"""Dumps the contents of a cluster to a file, and loads such a file into a cluster.
+
+format         the file format: reader and writer
+snapshots      decides which pages a dump fetches, and writes them (pure)
+dumping        runs `snapshots` through a client
+load_batches   verifies a dump and splits it into batches of puts (pure)
+loading        sends those batches through a client
+tally          counts a command's writes by outcome
+atomic_file    an output file that appears only when it is complete
+"""

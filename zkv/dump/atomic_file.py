@@ -1,8 +1,8 @@
-"""A file that appears whole or not at all.
+"""Writes a file so that it appears either complete or not at all.
 
-It is written as FILE.partial in the same directory. Once everything is on the disk it is renamed to FILE, and replaces
-a former FILE. The writer holds a lock on FILE.partial, which the kernel releases however the writer ends. So there is
-only one writer of a FILE at a time, and what a killed one left behind can be replaced.
+The data goes to FILE.partial in the same directory. After an fsync that file is renamed to FILE, replacing any existing
+one. The writer holds a lock on FILE.partial, which the kernel releases however the writer exits. So FILE has one writer
+at a time, and a partial file left by a killed writer can safely be overwritten.
 """
 
 from __future__ import annotations
@@ -28,27 +28,27 @@ _EXIT_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 class AtomicFile:
-    """Writes FILE, as a context manager. `keep` makes FILE appear; a block that ends without it leaves nothing.
+    """A context manager that writes FILE. If the block exits without `commit`, the partial file is removed.
 
-    Raises UsageError if FILE is no plain file, or another process writes it; OSError.
+    Raises UsageError if FILE is not a regular file or another process is writing it, and OSError for I/O errors.
     """
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
-        self.path = Path(os.path.realpath(path))  # of a symbolic link the target is replaced, not the link
+        self.path = Path(os.path.realpath(path))  # replace the target of a symbolic link, not the link
         self.partial = self.path.with_name(self.path.name + SUFFIX)
         self.committed = False
-        """Whether it has appeared."""
+        """Whether the partial file has been renamed to FILE."""
         self._fd = -1
         self._stream: BufferedWriter | None = None
 
     def __enter__(self) -> Self:
         if self.path.exists() and not self.path.is_file():
-            raise UsageError(f"{self.path} is no plain file: name another")
+            raise UsageError(f"{self.path} is not a regular file: choose another path")
         try:
             with _signals_blocked():
                 self._fd = self._open_locked()
             self._stream = BufferedWriter(FileIO(self._fd, "wb", closefd=False), 2**20)
-        except BaseException:  # for example from a signal that waited
+        except BaseException:  # for example from a signal that was pending
             self._discard()
             raise
         return self
@@ -59,7 +59,7 @@ class AtomicFile:
         self._stream.write(data)
 
     def commit(self) -> None:
-        """Bring all that was written to the disk, and rename it to FILE."""
+        """Sync the data to disk and rename the partial file to FILE."""
         assert self._stream is not None
         self._stream.flush()
         sync_file(self._fd)
@@ -67,7 +67,7 @@ class AtomicFile:
             os.replace(self.partial, self.path)
             self.committed = True
             self._close()
-        sync_path(self.path.parent)  # or a crash of the machine may bring the former FILE back
+        sync_path(self.path.parent)  # otherwise a power failure could undo the rename
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -77,19 +77,19 @@ class AtomicFile:
     def _discard(self) -> None:
         with _signals_blocked():
             if self._fd >= 0:
-                self.partial.unlink(missing_ok=True)  # while it is locked: later it may be another writer's
+                self.partial.unlink(missing_ok=True)  # before unlocking, when another writer could take it
                 self._close()
 
     def _open_locked(self) -> int:
-        """Open FILE.partial, locked and empty."""
+        """Open, lock and truncate FILE.partial, and return its descriptor."""
         while True:
             try:
                 fd = open_locked(self.partial, os.O_WRONLY | os.O_NOFOLLOW)
             except BlockingIOError:
-                raise UsageError(f"another process is writing {self.path}: wait for it, or name another file") from None
+                raise UsageError(f"another process is writing {self.path}: wait for it, or use another file") from None
             except LocksUnsupported as error:
                 with suppress(OSError):
-                    if not self.partial.stat().st_size:  # otherwise a machine that has locks may be writing it
+                    if not self.partial.stat().st_size:  # otherwise a machine with locks may be writing it
                         self.partial.unlink()
                 raise UsageError(f"{self.path} cannot be written: {error.strerror}") from error
             except OSError as error:
@@ -101,18 +101,18 @@ class AtomicFile:
             except BaseException:
                 os.close(fd)
                 raise
-            os.close(fd)  # its writer ended between the two steps, and removed it: try again
+            os.close(fd)  # the previous writer removed the file between our open and our lock: retry
 
     def _close(self) -> None:
         stream, self._stream = self._stream, None
         fd, self._fd = self._fd, -1
         if stream is not None:
-            stream.raw.close()  # drops what is still buffered; closefd=False leaves the descriptor open
+            stream.raw.close()  # discards buffered data; closefd=False leaves the descriptor open
         os.close(fd)
 
 
 def _is_at(fd: int, path: Path) -> bool:
-    """Whether an open file is the one that has this name now."""
+    """Return whether `path` still refers to the regular file that is open as `fd`."""
     try:
         named = os.stat(path, follow_symlinks=False)
     except FileNotFoundError:
@@ -123,9 +123,9 @@ def _is_at(fd: int, path: Path) -> bool:
 
 @contextmanager
 def _signals_blocked() -> Iterator[Any]:
-    """Hold back signals that end a program until the block is over, so that it is done completely."""
+    """Block SIGINT, SIGTERM and SIGHUP, so that they cannot interrupt the `with` block."""
     if threading.current_thread() is not threading.main_thread():
-        yield  # handlers run in the main thread only
+        yield  # signal handlers run only in the main thread
         return
     before = signal.pthread_sigmask(signal.SIG_BLOCK, _EXIT_SIGNALS)
     try:

@@ -1,4 +1,4 @@
-"""Dumps a cluster through a client: fetches the pages that `pictures` asks for."""
+"""Dumps a cluster through a client, by fetching the pages that `zkv.dump.snapshots` requests."""
 
 from __future__ import annotations
 
@@ -32,18 +32,18 @@ def dump(
     timeout_s: Duration | None = None,
     show: Callable[[Dumped], object] = lambda _: None,
 ) -> Dumped:
-    """Write the whole cluster, with all namespaces, into `sink`, which is only appended to, and not closed.
+    """Write all namespaces of the cluster to `sink`, which is only appended to and is not closed.
 
-    `cluster_ms`: the cluster's time, for information. `timeout_s`: for each of the requests that it takes. `show`:
-    called with the progress after each page. Raises ZkvError and what `sink` raises. What was written by then is
-    useless.
+    `cluster_ms` is the cluster time, recorded for information. `timeout_s` applies to each request. `show` is called
+    with the progress after each round of pages. Raises ZkvError, or any exception of `sink`; the output is then
+    unusable.
     """
 
     def finish(call: Call, _: ShardMap) -> tuple[Sequence[int], Sequence[Any]]:
         if call.failures:
             raise call_error(call, kv.manager)
         versions, pages, _statuses, _sources = call.columns()
-        call.batches.clear()  # calls and batches refer to each other: pages would wait for the garbage collector
+        call.batches.clear()  # break the reference cycle, so that the pages are freed at once
         return versions, pages
 
     shard_map: ShardMap = kv._run(FetchMap(timeout_s))

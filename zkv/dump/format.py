@@ -1,15 +1,14 @@
-"""The file format of dumps: pure reading and writing of byte streams. docs/DUMP.md describes it byte by byte.
+"""Reads and writes the dump file format on byte streams. docs/DUMP.md specifies it byte by byte.
 
-A dump is a signature with the format's version, then blocks. Each block has a checksum of itself that is seeded with
-the checksum of the one before, so a flipped bit is found in the block that it is in, and blocks that were left out,
-swapped, or come from another dump are found like flipped bits. The last block is a footer with the totals: a file
-without it was cut short.
+A dump is a signature and a format version, followed by blocks. The checksum of each block is seeded with that of the
+previous block. So a flipped bit is detected in the block that contains it, and so is a block that is missing, reordered
+or from another dump. The last block is a footer with the totals; a file without it is truncated.
 
-A later block can void earlier ones. If the picture of a shard cannot be finished (its primary died, say) it is begun
-anew with the next *attempt* number, and the entries of earlier attempts are void. The alternative, to truncate the
-file, works only for files, and for one shard at a time. This way a dump is only ever appended to, so it can go into a
-pipe, and several shards may be under way. The price is that a reader knows only at the end of a shard which entries
-count: it reads the dump twice.
+A later block can void earlier ones. If the snapshot of a shard cannot be finished, for example because its primary
+died, it restarts with the next *attempt* number, which voids the entries of earlier attempts. Truncating the output
+instead would work only for files, and only with one shard in progress. Because a dump is append-only, it can be written
+to a pipe, with several shards in progress. The cost is that a reader learns which entries are valid only at the end of
+each shard, so it reads the dump twice.
 """
 
 from __future__ import annotations
@@ -29,14 +28,14 @@ from zkv.values import check_keys
 __all__ = ["BLOCK_BYTES", "FORMAT", "BadDump", "Block", "End", "Entries", "Foot", "Head", "Reader", "Writer"]
 
 SIGNATURE: Final = b"\x89zkv\r\n\x1a\n"
-"""Like PNG's: no text begins so, and a transfer as text, which changes line ends, destroys it."""
+"""Modelled on PNG's: no text file starts with it, and a transfer that converts line endings corrupts it."""
 FORMAT: Final = 1
 START: Final = struct.Struct("<8sI")
 """Signature, format version."""
 BLOCK: Final = struct.Struct("<IIQ")
-"""Kind, bytes of the body, checksum."""
+"""Block header: kind, body length in bytes, checksum."""
 _CHECKSUMMED_HEADER: Final = struct.Struct("<II")
-"""What the checksum covers of a block's head: kind and length."""
+"""The part of the block header that the checksum covers: kind and length."""
 
 HEAD: Final = 1
 ENTRIES: Final = 2
@@ -44,16 +43,18 @@ END: Final = 3
 FOOT: Final = 4
 
 BLOCK_BYTES: Final = 2**20
-"""A block with several entries is not larger."""
+"""Maximum body size of a block with more than one entry."""
 BODY_LIMIT_BYTES: Final = MAX_VALUE_BYTES + 2**20
-"""No block is larger, so a damaged length does not make a reader allocate too much memory."""
+"""Maximum body size of any block, so that a corrupt length cannot make a reader allocate too much memory."""
 
 _WIRE_TYPES: Final = frozenset({bytes, str, int, float, bool, ExtType, Timestamp})
 
 
 class BadDump(UsageError):
-    """What is read is no dump, is of a newer format, or is damaged. `offset`: of the first byte that is wrong, or of
-    the block that has it."""
+    """The input is not a dump, has a newer format, or is damaged.
+
+    `offset` is that of the first invalid byte, or of the block that contains it.
+    """
 
     def __init__(self, message: str, offset: int = 0) -> None:
         super().__init__(message)
@@ -61,53 +62,53 @@ class BadDump(UsageError):
 
 
 class Head(NamedTuple):
-    """The first block: where the dump comes from."""
+    """The first block, which describes the origin of the dump."""
 
     cluster: int
     """Id of the cluster."""
     shards: int
-    """How many shards the cluster has. Shard numbers have a meaning only within one dump."""
+    """Number of shards in the cluster. Shard numbers are meaningful only within one dump."""
     cluster_ms: int
-    """The cluster's time when the dump began, milliseconds since the Unix epoch; 0: not known."""
+    """Cluster time at the start of the dump, in milliseconds since the Unix epoch; 0 if unknown."""
     writer: str
-    """Name and version of the program that made it."""
+    """Name and version of the program that wrote the dump."""
 
 
 class Entries(NamedTuple):
-    """Some of a shard's entries."""
+    """A block with some of a shard's entries, as columns."""
 
     shard: int
     attempt: int
-    """The attempt at the shard's picture: 1, 2, …; a later one voids all before."""
+    """Number of the snapshot attempt, from 1. A later attempt voids all earlier ones."""
     keys: list[str | bytes]
     versions: bytes
-    """Packed (`wire.unpack_u64`). For information: a load makes new ones."""
+    """Packed (`wire.unpack_u64`). For information only: a load assigns new versions."""
     values: list[Any]
     """In wire form (`zkv.values.Wire`)."""
     expiries: bytes
-    """Packed: cluster time at which each expires, milliseconds since the Unix epoch; 0: never."""
+    """Packed: each entry's expiry in cluster time, in milliseconds since the Unix epoch; 0 means never."""
 
 
 class End(NamedTuple):
-    """A shard's picture is complete."""
+    """The block that marks a shard's snapshot as complete."""
 
     shard: int
     attempt: int
     position: int
-    """The version that the shard was at: all changes up to it are in the picture, none after it."""
+    """The shard's version in the snapshot, which includes all changes up to it and none after it."""
     records: int
-    """Entries of this attempt."""
+    """Number of entries in this attempt."""
 
 
 class Foot(NamedTuple):
-    """The last block."""
+    """The last block, with the totals."""
 
     shards: int
-    """All shards of the cluster."""
+    """Number of shards in the cluster."""
     records: int
-    """Entries that count."""
+    """Number of valid entries."""
     void: int
-    """Entries of attempts that do not count."""
+    """Number of entries in voided attempts."""
 
 
 Content = Head | Entries | End | Foot
@@ -120,20 +121,20 @@ _BLOCK_TYPES: Final[dict[int, type[Head] | type[Entries] | type[End] | type[Foot
 
 
 class Block(NamedTuple):
-    """A block, and where it begins."""
+    """A parsed block and its byte offset."""
 
     offset: int
     content: Content
 
 
 class Source(Protocol):
-    """A source of bytes. It returns fewer than asked for only at its end."""
+    """A source of bytes. `read` returns fewer bytes than requested only at the end of the input."""
 
     def read(self, size: int, /) -> bytes: ...
 
 
 class Sink(Protocol):
-    """Takes all bytes that it is given."""
+    """A destination for bytes. `write` must accept all of them."""
 
     def write(self, data: bytes, /) -> Any: ...
 
@@ -142,12 +143,12 @@ class Sink(Protocol):
 
 
 class Writer:
-    """Writes one dump, block after block: `head`, then `entries` and `end` of all shards, in any order, then `foot`."""
+    """Writes one dump. Call `head`, then `entries` and `end` for each shard, which may be interleaved, then `foot`."""
 
     def __init__(self, sink: Sink) -> None:
         self._sink = sink
         self.bytes = 0
-        """Written so far."""
+        """Number of bytes written so far."""
         start = START.pack(SIGNATURE, FORMAT)
         self._checksum = xxhash.xxh3_64_intdigest(start)
         self._write(start)
@@ -155,27 +156,27 @@ class Writer:
 
     @property
     def records(self) -> int:
-        """How many entries count, of shards that have ended."""
+        """Number of valid entries in the shards that are complete."""
         return self._tracker.records
 
     def head(self, head: Head) -> None:
-        """Write the head."""
+        """Write the first block."""
         self._tracker.head(head)
         self._write_block(HEAD, list(head))
 
     def entries(self, entries: Entries) -> None:
-        """Write entries of a shard. Its earlier attempts are void from here on."""
+        """Write entries of a shard. This voids the shard's earlier attempts."""
         self._tracker.entries(entries)
         self._write_entries(entries)
 
     def end(self, shard: int, attempt: int, position: int) -> None:
-        """Write the end of a shard."""
+        """Mark a shard as complete."""
         end = End(shard, attempt, position, self._tracker.records_of(shard, attempt))
         self._tracker.end(end)
         self._write_block(END, list(end))
 
     def foot(self) -> Foot:
-        """Write the last block. All shards must have ended."""
+        """Write the last block and return it. All shards must be complete."""
         foot = self._tracker.foot()
         self._write_block(FOOT, list(foot))
         return foot
@@ -213,7 +214,7 @@ class Writer:
 
 
 def _checksum(before: int, kind: int, body: bytes) -> int:
-    """xxh3-64 of a block, seeded with the checksum of the one before."""
+    """Return the xxh3-64 checksum of a block, seeded with the checksum of the previous block."""
     digest = xxhash.xxh3_64(_CHECKSUMMED_HEADER.pack(kind, len(body)), before)
     digest.update(body)
     return digest.intdigest()
@@ -223,9 +224,9 @@ def _checksum(before: int, kind: int, body: bytes) -> int:
 
 
 class Reader:
-    """Reads one dump: iterate over it. If that ends without an exception the dump is complete and intact.
+    """Iterates over the blocks of one dump. If the iteration finishes, the dump is complete and intact.
 
-    Raises BadDump. `offset`: how many bytes were read so far, and are correct.
+    Raises BadDump. `offset` is the number of bytes that have been read and verified.
     """
 
     def __init__(self, source: Source) -> None:
@@ -233,14 +234,14 @@ class Reader:
         self.offset = 0
         start = source.read(START.size)
         if len(start) < START.size and SIGNATURE.startswith(start[: len(SIGNATURE)]):
-            raise BadDump(f"this is no dump of zkv: it has {len(start)} bytes only", len(start))
+            raise BadDump(f"not a zkv dump: the input has only {len(start)} bytes", len(start))
         if start[: len(SIGNATURE)] != SIGNATURE:
-            raise BadDump("this is no dump of zkv: it does not begin like one")
+            raise BadDump("not a zkv dump: the signature is missing")
         self._checksum = xxhash.xxh3_64_intdigest(start)
         version = START.unpack(start)[1]
         if version != FORMAT:
             if version < FORMAT:
-                raise _damaged("the format's version", len(SIGNATURE))
+                raise _damaged("the format version", len(SIGNATURE))
             raise BadDump(
                 f"the dump has format {version}, and this zkv reads format {FORMAT}: load it with a newer zkv",
                 len(SIGNATURE),
@@ -255,18 +256,18 @@ class Reader:
             try:
                 content = _parse_block(kind, wire.decode_body(body, 0))
                 tracker.check(content)
-            except wire.UNPARSABLE as error:  # intact, but not made by a Writer
-                raise BadDump(f"the block at byte {offset} contradicts the format: {error}", offset) from None
+            except wire.UNPARSABLE as error:  # the checksum is valid, but a Writer did not produce this block
+                raise BadDump(f"the block at byte {offset} is invalid: {error}", offset) from None
             yield Block(offset, content)
         if self._source.read(1):
-            raise BadDump(f"there is something behind the dump's end at byte {self.offset}", self.offset)
+            raise BadDump(f"unexpected data after the end of the dump at byte {self.offset}", self.offset)
 
     def _read(self) -> tuple[int, bytes]:
-        """Read the next block, and check its checksum."""
+        """Read the next block, verify its checksum, and return its kind and body."""
         offset = self.offset
         head = self._source.read(BLOCK.size)
         if not head:
-            raise BadDump(f"the dump was cut short: it ends at byte {offset}, without its footer", offset)
+            raise BadDump(f"the dump is truncated: it ends at byte {offset}, without its footer", offset)
         if len(head) < BLOCK.size:
             raise _truncated(offset)
         kind, length, checksum = BLOCK.unpack(head)
@@ -283,21 +284,21 @@ class Reader:
 
 
 def _damaged(what: str, offset: int) -> BadDump:
-    return BadDump(f"the dump is damaged: {what} at byte {offset} is not what was written", offset)
+    return BadDump(f"the dump is damaged: {what} at byte {offset} is corrupt", offset)
 
 
 def _truncated(offset: int) -> BadDump:
-    return BadDump(f"the dump was cut short, or is damaged: it ends within the block at byte {offset}", offset)
+    return BadDump(f"the dump is truncated or damaged: it ends within the block at byte {offset}", offset)
 
 
 def _parse_block(kind: int, fields: Any) -> Content:
-    """Convert the body of a block. Raises one of `wire.UNPARSABLE`."""
+    """Validate the decoded body of a block and convert it. Raises one of `wire.UNPARSABLE`."""
     make = _BLOCK_TYPES.get(kind)
     if make is None:
-        raise wire.Malformed(f"blocks of kind {kind} are not known")
+        raise wire.Malformed(f"unknown block kind {kind}")
     if not isinstance(fields, list) or len(fields) < len(make._fields):
-        raise wire.Malformed(f"a block of kind {kind} has other fields")
-    content = make(*fields[: len(make._fields)])  # a later zkv may add fields without changing the format
+        raise wire.Malformed(f"a block of kind {kind} is missing fields")
+    content = make(*fields[: len(make._fields)])  # a later release may add fields within this format version
     if isinstance(content, Entries):
         _check_columns(content)
     else:
@@ -308,7 +309,7 @@ def _parse_block(kind: int, fields: Any) -> Content:
 
 def _check_numbers(fields: Sequence[Any]) -> None:
     if not all(type(field) is int and field >= 0 for field in fields):
-        raise wire.Malformed("a number is missing")
+        raise wire.Malformed("expected a non-negative integer")
 
 
 def _check_columns(entries: Entries) -> None:
@@ -320,25 +321,25 @@ def _check_columns(entries: Entries) -> None:
         len(wire.unpack_u64(entries.expiries)),
     }
     if len(lengths) != 1 or type(entries.keys) is not list or type(entries.values) is not list:
-        raise wire.Malformed("columns are not as long as each other")
+        raise wire.Malformed("the columns differ in length")
     check_keys(entries.keys)
     if not set(map(type, entries.values)) <= _WIRE_TYPES:
-        raise wire.Malformed("a value is none that a client stores")
+        raise wire.Malformed("a value has a type that clients do not store")
 
 
 class _BlockTracker:
-    """Counts the blocks that were written or read so far: which attempts count, how many entries they have, and whether
-    the next block is allowed.
+    """Tracks the attempts and entry counts of the blocks so far, and checks that each block is allowed next.
 
-    It takes memory for each shard, but not for each entry. Raises `wire.Malformed` for what contradicts the format.
+    The reader and the writer share it. Its memory grows with the number of shards, not of entries. Its methods raise
+    `wire.Malformed` for a block that violates the format.
     """
 
     def __init__(self) -> None:
         self._shards = -1
-        """How many there are; -1 before the head."""
+        """Number of shards; -1 before the head."""
         self._in_progress: dict[int, tuple[int, int]] = {}
-        """Shard -> its latest attempt, and how many entries that has."""
-        self._ended: set[int] = set()
+        """Shard -> (latest attempt, number of entries in that attempt)."""
+        self._complete: set[int] = set()
         self.records = 0
         self._void = 0
         self.closed = False
@@ -356,21 +357,21 @@ class _BlockTracker:
 
     def head(self, head: Head) -> None:
         if self._shards >= 0:
-            raise wire.Malformed("a second head")
+            raise wire.Malformed("duplicate head block")
         self._shards = head.shards
 
     def entries(self, entries: Entries) -> None:
         shard, attempt = entries.shard, entries.attempt
         latest, records = self._latest(shard)
         if attempt < latest:
-            raise wire.Malformed(f"attempt {attempt} at shard {shard} comes after attempt {latest}")
+            raise wire.Malformed(f"attempt {attempt} of shard {shard} comes after attempt {latest}")
         if attempt > latest:
             self._void += records
             records = 0
         self._in_progress[shard] = attempt, records + len(entries.keys)
 
     def records_of(self, shard: int, attempt: int) -> int:
-        """How many entries an attempt has."""
+        """Return the number of entries in an attempt; 0 unless it is the shard's latest."""
         latest, records = self._in_progress.get(shard, (0, 0))
         return records if attempt == latest else 0
 
@@ -378,21 +379,21 @@ class _BlockTracker:
         latest, records = self._latest(end.shard)
         counted = self.records_of(end.shard, end.attempt)
         if end.attempt < latest or end.records != counted:
-            raise wire.Malformed(f"shard {end.shard} ends with {end.records} entries where there are {counted}")
+            raise wire.Malformed(f"the end block of shard {end.shard} declares {end.records} entries, not {counted}")
         self._void += records - counted
         self.records += counted
-        self._ended.add(end.shard)
+        self._complete.add(end.shard)
         self._in_progress.pop(end.shard, None)
 
     def foot(self) -> Foot:
-        if len(self._ended) != self._shards:
-            raise wire.Malformed(f"{len(self._ended)} of {self._shards} shards have ended")
+        if len(self._complete) != self._shards:
+            raise wire.Malformed(f"only {len(self._complete)} of {self._shards} shards are complete")
         self.closed = True
-        return Foot(len(self._ended), self.records, self._void)
+        return Foot(len(self._complete), self.records, self._void)
 
     def _latest(self, shard: int) -> tuple[int, int]:
         if not 0 <= shard < self._shards:
-            raise wire.Malformed(f"shard {shard} of {self._shards}")
-        if shard in self._ended:
-            raise wire.Malformed(f"shard {shard} has ended already")
+            raise wire.Malformed(f"shard {shard} is out of range for {self._shards} shards")
+        if shard in self._complete:
+            raise wire.Malformed(f"shard {shard} is already complete")
         return self._in_progress.get(shard, (0, 0))

@@ -1,8 +1,8 @@
-"""Decides what is put of a dump. Pure: the caller puts it, and has the clock (`loading`, or the simulator).
+"""Turns a dump into batches of puts. This module is pure: `loading` or the simulator sends the puts and has the clock.
 
-The dump is read once to check it and to find the attempts that count, then again to make batches. Values stay in their
-wire form. An entry with an expiry gets the time to live that it has left: expiries are absolute, because time goes on
-after the moment that a dump shows. What has expired since is not put. To load a dump again ends in the same state.
+The dump is read twice: first to verify it and find each shard's final attempt, then to make the batches. Values stay in
+their wire form. Expiry times are absolute, because time continues after the dump: an entry is loaded with its remaining
+time to live, or skipped if it has expired. Loading a dump is idempotent.
 """
 
 from __future__ import annotations
@@ -15,21 +15,21 @@ from zkv.dump.format import End, Entries, Foot, Head, Reader, Source
 
 BATCH_KEYS: Final = 4096
 BATCH_BYTES: Final = 4 * 2**20
-"""A batch ends with the block that brings it to this size."""
+"""A batch is closed after the block that brings it to this size."""
 
 OnProgress = Callable[[int, int], object]
-"""(done, total)"""
+"""A progress callback, called with (done, total)."""
 
 
 class Contents(NamedTuple):
-    """What a whole dump holds."""
+    """The summary of a verified dump."""
 
     head: Head
     attempts: dict[int, int]
-    """Shard -> the attempt that counts."""
+    """Shard -> its final attempt, whose entries are the valid ones."""
     keys: int
     expiring: int
-    """Keys that have an expiry."""
+    """Number of keys that have an expiry."""
     bytes: int
 
 
@@ -38,9 +38,9 @@ def ignore_progress(done: int, total: int) -> None:
 
 
 def verify(source: Source, *, size: int = 0, show: OnProgress = ignore_progress) -> Contents:
-    """Read a dump to its end, and return what it holds. Raises BadDump.
+    """Read a dump to its end and return its summary. Raises BadDump.
 
-    `size`: its total size in bytes, for `show`.
+    `size` is the total size in bytes, which is passed to `show`.
     """
     head: Head | None = None
     attempts: dict[int, int] = {}
@@ -67,7 +67,7 @@ def verify(source: Source, *, size: int = 0, show: OnProgress = ignore_progress)
 
 
 class Batch(NamedTuple):
-    """Entries that are put by one call, as columns."""
+    """The entries for one call, as columns."""
 
     keys: list[str | bytes]
     values: list[Any]
@@ -75,9 +75,9 @@ class Batch(NamedTuple):
 
 
 class Batches:
-    """Iterates over the entries of a dump that count and begin with a prefix.
+    """Iterates over the valid entries of a dump whose keys start with a prefix, in batches.
 
-    A str prefix also selects bytes keys that begin with its UTF-8 bytes.
+    A str prefix also selects bytes keys that start with its UTF-8 encoding.
     """
 
     def __init__(
@@ -111,7 +111,7 @@ class Batches:
             yield batch
 
     def _is_final_attempt(self, entries: Entries) -> bool:
-        """Whether entries are of the attempt that counts."""
+        """Return whether the entries belong to their shard's final attempt."""
         return self._attempts.get(entries.shard) == entries.attempt
 
     def _add(self, batch: Batch, entries: Entries) -> None:
@@ -134,19 +134,19 @@ class Batches:
 
 
 class Put(NamedTuple):
-    """What to put of a batch at some moment: the columns of one call."""
+    """The columns of one call: the entries of a batch that have not expired."""
 
     keys: list[str | bytes]
     """May be empty."""
     values: list[Any]
     ttls: list[int] | None
-    """Time to live that is left, in milliseconds, 0: for ever; None: all live for ever."""
+    """Remaining time to live of each entry in milliseconds, or 0 for none. None if no entry expires."""
     expired: int
-    """How many entries have expired, and are not put."""
+    """Number of entries that were dropped because they have expired."""
 
 
 def prepare_put(batch: Batch, now_ms: int) -> Put:
-    """What to put of `batch` when it is `now_ms` in cluster time."""
+    """Return the call that loads `batch` at cluster time `now_ms`."""
     keys, values, expiries = batch
     expired = count_expired(expiries, now_ms)
     if expired:
@@ -158,22 +158,22 @@ def prepare_put(batch: Batch, now_ms: int) -> Put:
 
 
 def remaining_ttls(expiries: list[int], now_ms: int) -> list[int] | None:
-    """The times to live that are left, 0: for ever; None if nothing expires."""
+    """Return each entry's remaining time to live, with 0 for no expiry; None if no entry expires."""
     return [expiry - now_ms if expiry else 0 for expiry in expiries] if any(expiries) else None
 
 
 def count_expired(expiries: list[int], now_ms: int) -> int:
-    """How many have expired."""
+    """Return how many of the expiry times have passed."""
     return sum(0 < expiry <= now_ms for expiry in expiries)
 
 
 class OffsetClock:
-    """A cluster's time: begins at `cluster_ms`, and goes on with `clock_ms`, a clock here that is never set."""
+    """Estimates cluster time by advancing `cluster_ms` with `clock_ms`, a local monotonic clock."""
 
     def __init__(self, cluster_ms: int, clock_ms: Callable[[], int]) -> None:
         self._clock_ms = clock_ms
         self._offset_ms = cluster_ms - clock_ms()
 
     def now_ms(self) -> int:
-        """Milliseconds since the Unix epoch."""
+        """Return the cluster time in milliseconds since the Unix epoch."""
         return self._clock_ms() + self._offset_ms

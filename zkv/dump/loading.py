@@ -1,7 +1,7 @@
-"""Loads a dump into a cluster of any size, through a client: makes the `puts` of the dump, several calls at once.
+"""Loads a dump into a cluster of any size, by sending the batches of `load_batches` as concurrent calls.
 
-Nothing is put from a dump that is damaged or was cut short: it is read to its end first. A pipe can be read only once,
-so its content is kept in a temporary file meanwhile.
+The caller verifies the whole dump first, so nothing is loaded from a damaged or truncated one. A pipe can be read only
+once, so `Spool` copies it to a temporary file.
 """
 
 from __future__ import annotations
@@ -50,33 +50,33 @@ CONCURRENT_CALLS: Final = 3
 
 
 class Loaded(NamedTuple):
-    """Counts of keys, after a load or `count`."""
+    """The numbers of keys by outcome, as returned by `load` and `count`."""
 
     keys: int
-    """Put."""
+    """Keys that were written."""
     expired: int
-    """Had expired, and were not put."""
+    """Keys that were skipped because they had expired."""
     kept: int
-    """Were there already, and were left as they are (`if_absent`)."""
+    """Keys that already existed and were left unchanged (`if_absent`)."""
     left_out: int
-    """Do not begin with the prefix."""
+    """Keys that do not start with the prefix."""
 
 
 class Spool:
-    """Keeps what is read from a pipe, so that it can be read again. A context manager."""
+    """A context manager that copies what is read from a pipe to a temporary file, so that it can be read again."""
 
     def __init__(self, pipe: Source) -> None:
         self._pipe = pipe
         self.file: IO[bytes] = tempfile.TemporaryFile(prefix="zkv-load-")  # noqa: SIM115 - closed in __exit__
 
     def read(self, size: int, /) -> bytes:
-        """Read on from the pipe."""
+        """Read from the pipe, and copy the data to the file."""
         data = self._pipe.read(size)
         self.file.write(data)
         return data
 
     def rewind(self) -> IO[bytes]:
-        """Return all that was read, from its beginning."""
+        """Return the file with everything read so far, positioned at its start."""
         self.file.seek(0)
         return self.file
 
@@ -90,8 +90,10 @@ class Spool:
 def count(
     source: Source, contents: Contents, *, prefix: str | bytes = "", show: OnProgress = ignore_progress
 ) -> Loaded:
-    """Count what `load` would do with a verified dump, without a cluster. So it is not known which keys exist there,
-    and this machine's clock decides what has expired."""
+    """Count what `load` would do with a verified dump, without contacting a cluster.
+
+    Existing keys are therefore not counted, and this machine's clock decides what has expired.
+    """
     batches = Batches(source, contents, prefix)
     keys = expired = 0
     for batch in batches:
@@ -141,11 +143,11 @@ def _size(item: Any) -> int:
     return len(item.data) if isinstance(item, ExtType) else 0
 
 
-# --- putting ------------------------------------------------------------------------------------------------------
+# --- --- loading --- --------------------------------------------------------------------------------------------------
 
 
 class ClusterTime(OffsetClock):
-    """A cluster's time: begins at `cluster_ms`, and goes on with this machine's monotonic clock."""
+    """Estimates cluster time by advancing `cluster_ms` with this machine's monotonic clock."""
 
     def __init__(self, cluster_ms: int) -> None:
         super().__init__(cluster_ms, lambda: int(clock.now_ms()))
@@ -163,12 +165,13 @@ def load(
     show: OnProgress = ignore_progress,
     tally: Tally | None = None,
 ) -> Loaded:
-    """Put the entries of a verified dump. `source` is at its beginning again; it is read to its end, and not closed.
+    """Write the entries of a verified dump. `source` must be rewound; it is read to its end and is not closed.
 
-    `now_ms`: the cluster's time. `if_absent`: keys that exist are left as they are. `prefix`: only keys that begin with
-    it; a str also selects bytes keys that begin with its UTF-8 bytes. `timeout_s`: for each call.
+    `now_ms` returns the cluster time. With `if_absent`, existing keys are left unchanged. `prefix` selects the keys
+    that start with it; a str also selects bytes keys that start with its UTF-8 encoding. `timeout_s` applies to each
+    call.
 
-    Raises ZkvError. Then `tally` says how many keys were put; to load again does the rest.
+    Raises ZkvError. `tally` then tells how many keys were written, and repeating the load writes the rest.
     """
     batches = Batches(source, contents, prefix, max_keys=BATCH_KEYS)
     put = _BatchWriter(kv, now_ms, operations.PUT_IF_ABSENT if if_absent else operations.PUT, timeout_s)
@@ -177,7 +180,7 @@ def load(
     tally = tally or Tally()
     total = Loaded(0, 0, 0, 0)
 
-    def settle(max_pending: int) -> None:
+    def collect_results(max_pending: int) -> None:
         nonlocal total
         while len(pending) > max_pending:
             size, future = pending.popleft()
@@ -191,17 +194,17 @@ def load(
     try:
         try:
             for batch in batches:
-                settle(CONCURRENT_CALLS - 1)
+                collect_results(CONCURRENT_CALLS - 1)
                 if errors:
                     break
                 tally.begin(len(batch.keys))
                 pending.append((len(batch.keys), pool.submit(put, batch)))
-        except (ZkvError, OSError):  # the file has changed, or cannot be read any more
-            settle(0)
+        except (ZkvError, OSError):  # the file has changed or has become unreadable
+            collect_results(0)
             raise
-        settle(0)  # also after an error, to learn the outcome of the calls in flight
+        collect_results(0)  # also after an error, to learn the outcome of the calls in flight
     finally:
-        # After Ctrl-C, calls in flight are not waited for. They end when the client is closed, or at their deadline.
+        # After Ctrl-C, do not wait for calls in flight. They finish when the client closes, or at their deadline.
         pool.shutdown(wait=False, cancel_futures=True)
     if failure := main_error(errors):
         failure.outcome_unknown = bool(tally.counts.done or tally.counts.unknown)  # as for any call with many writes
@@ -214,12 +217,12 @@ class _Outcome(NamedTuple):
 
     loaded: Loaded
     unknown: int = 0
-    """The number of keys that may or may not have been put."""
+    """Number of keys whose outcome is unknown."""
     error: ZkvError | None = None
 
 
 class _BatchWriter:
-    """Puts batches, in any thread."""
+    """Writes one batch for each call. Thread-safe."""
 
     def __init__(self, kv: Client, now_ms: Callable[[], int], op: int, timeout_s: Duration | None) -> None:
         self._kv = kv
@@ -249,7 +252,7 @@ class _BatchWriter:
     def _finish(self, call: Call, shard_map: ShardMap) -> _Outcome:
         """Count the operations of a finished call by their outcome."""
         _, results, statuses, sources = call.columns()
-        call.batches.clear()  # calls and batches refer to each other: large ones would wait for the garbage collector
+        call.batches.clear()  # break the reference cycle, so that large batches are freed at once
         if not call.failures and not any(statuses):
             return _Outcome(Loaded(call.count, 0, 0, 0))
         errors: list[ZkvError] = []
@@ -260,7 +263,7 @@ class _BatchWriter:
             elif status == wire.UNMET:
                 kept += 1
             elif status != wire.OK:
-                text = f"{shard_map.name_of(source)} answered a put with status {status}"
+                text = f"{shard_map.name_of(source)} replied to a put with unexpected status {status}"
                 refusal = rejection_of(status, result, source, key, shard_map)
                 errors.append(refusal or ProtocolError(text, outcome_unknown=True))
         loaded = Loaded(call.count - kept - len(errors), 0, kept, 0)

@@ -1,13 +1,14 @@
-"""Makes pictures of all shards of a cluster, each as it was at one moment: says which pages to fetch, and writes them.
-Pure: the caller fetches the pages (`dumping`, or the simulator).
+"""Takes a point-in-time snapshot of each shard: decides which pages to fetch, and writes them to the dump.
 
-The pages of a shard come from a *frozen* walk: its primary keeps what it held when the walk began, and each page names
-the position at that moment. If a later page names another position (another node took over, or the walk was forgotten
-because the dump was read slowly) the picture would show several moments: it is begun anew, as the format's next
-attempt.
+This module is pure: `dumping` or the simulator fetches the pages.
 
-A few shards are under way at once: enough to keep all nodes busy, but few, as each costs its node the memory of what is
-overwritten meanwhile. After a picture was begun anew there are fewer at once for a while.
+The pages of a shard come from a *frozen* scan. The primary retains the entries that it had when the scan began, and
+each page carries the shard's position at that time. A later page has a different position if another node has taken
+over, or if the scan expired because its pages were fetched too slowly. The snapshot would then be inconsistent, so it
+restarts as the shard's next attempt.
+
+Several shards are in progress at once, to keep all nodes busy. Their number is small, because each frozen scan makes
+its node retain overwritten entries in memory. It is halved after a restart, and grows again as shards complete.
 """
 
 from __future__ import annotations
@@ -22,49 +23,49 @@ from zkv.errors import ProtocolError, Unavailable
 
 CONCURRENT_SHARDS: Final = 16
 ATTEMPTS: Final = 10
-"""Most attempts at the picture of one shard."""
+"""Maximum number of snapshot attempts for one shard."""
 SCAN_ID_BITS: Final = 40
-"""Size of the number that identifies a walk of a client."""
+"""Width of the id that distinguishes the scans of one client."""
 
 
 class Dumped(NamedTuple):
     """The result of a dump, or its progress."""
 
     shards: int
-    """Shards that are done."""
+    """Number of shards that are complete."""
     total_shards: int
     keys: int
-    """Keys in shards that are done."""
+    """Number of keys in the shards that are complete."""
     bytes: int
-    """Written."""
+    """Number of bytes written."""
     restarts: int
-    """Pictures of shards that were begun anew."""
+    """Number of times that a shard's snapshot was restarted."""
 
 
 class PageRequest(NamedTuple):
-    """The next page of each of some shards, as columns of one call of `operations.SCAN`."""
+    """A request for the next page of several shards, as the columns of one `operations.SCAN` call."""
 
     shards: list[int]
     attempts: list[int]
-    """The attempt at the shard's picture that each page is for."""
+    """The snapshot attempt that each page belongs to."""
     prefixes: list[str]
-    """Empty, which in a frozen walk selects all keys, str and bytes."""
+    """All empty. In a frozen scan, the empty prefix selects both str and bytes keys."""
     values: list[int]
     operands: list[int]
 
 
 class _Shard:
-    """A shard under way."""
+    """A shard whose snapshot is in progress."""
 
     def __init__(self, number: int) -> None:
         self.number = number
         self.attempt = 0
         self.scan_id = self.cursor = 0
         self.position: int | None = None
-        """The shard's version at the moment that the picture shows; None before the first page."""
+        """The shard's version in the snapshot; None before the first page."""
 
     def begin(self, scan_id: int) -> None:
-        """Begin a new attempt, with a new walk: a node that forgot the former one may have begun it again by itself."""
+        """Start a new attempt. It needs a new scan id, because the node may have restarted the old scan by itself."""
         self.attempt += 1
         self.scan_id = scan_id
         self.cursor = 0
@@ -72,10 +73,10 @@ class _Shard:
 
 
 class SnapshotWriter:
-    """Makes a dump. While it is not `over`, call `ask`, fetch these pages, and `take` them. If that fails, so does the
-    dump.
+    """Writes a dump. Until it is `done`, call `next_request`, fetch the pages, and pass them to `write_pages`.
 
-    `number(bits)` returns the number of a walk: a client must not use one twice.
+    If any of these steps fails, the dump has failed. `new_scan_id(bits)` must return an id that the client has not used
+    before.
     """
 
     def __init__(
@@ -100,12 +101,12 @@ class SnapshotWriter:
 
     @property
     def done(self) -> bool:
-        """Whether all shards are done, and the footer is written."""
+        """Whether all shards are complete and the footer is written."""
         return not self._remaining
 
     @property
     def state(self) -> Dumped:
-        """Progress so far."""
+        """The progress so far."""
         writer = self._writer
         return Dumped(self._count - self._remaining, self._count, writer.records, writer.bytes, self._restarts)
 
@@ -125,31 +126,33 @@ class SnapshotWriter:
         )
 
     def write_pages(self, versions: Sequence[int], pages: Sequence[Any]) -> None:
-        """Write the pages that were asked for. `versions`: the position that each shows. Raises Unavailable after too
-        many attempts at one shard, ProtocolError for a malformed page, and what the sink raises. Then the dump is
-        useless."""
+        """Write the pages of the last request. `versions` holds the position of each page.
+
+        Raises Unavailable after too many attempts for one shard, ProtocolError for a malformed page, and any exception
+        of the sink. The dump is then unusable.
+        """
         for page in pages:
             if type(page) is not list or len(page) != 6:
-                raise ProtocolError("a node answered with a page that cannot be read")
+                raise ProtocolError("a node replied with a malformed page")
         received = list(zip(self._requested, versions, pages, strict=True))
         inconsistent = [shard for shard, version, page in received if not self._write_page(shard, version, page)]
         for shard in inconsistent:
             self._restart(shard)
-        ended = {shard for shard, _, page in received if shard not in inconsistent and page[4] is None}
-        for shard in ended:
+        complete = {shard for shard, _, page in received if shard not in inconsistent and page[4] is None}
+        for shard in complete:
             self._writer.end(shard.number, shard.attempt, shard.position or 0)
-        self._in_progress = [shard for shard in self._in_progress if shard not in ended]
-        self._remaining -= len(ended)
-        more = self._concurrency + len(ended)
+        self._in_progress = [shard for shard in self._in_progress if shard not in complete]
+        self._remaining -= len(complete)
+        more = self._concurrency + len(complete)
         self._concurrency = max(1, self._concurrency // 2) if inconsistent else min(self._max_concurrency, more)
         if self.done:
             self._writer.foot()
 
     def _write_page(self, shard: _Shard, version: int, page: list[Any]) -> bool:
-        """Write a page. Return False if it shows another moment than those before."""
+        """Write a page. Return False if its position differs from that of the shard's earlier pages."""
         keys, versions, values, expiries, cursor, _ = page
         if not keys and cursor == shard.cursor:
-            return True  # the node had no time or no room for it: its version says nothing
+            return True  # the node had no time or space for this page, so its version is meaningless
         if shard.position is None:
             shard.position = version
         elif shard.position != version:
@@ -163,8 +166,8 @@ class SnapshotWriter:
     def _restart(self, shard: _Shard) -> None:
         if shard.attempt >= self._attempts:
             raise Unavailable(
-                f"shard {shard.number} had no picture of one moment in {self._attempts} tries: it changes hands, or "
-                "its pages are fetched too slowly; nothing was kept, repeat the dump when the cluster is steady"
+                f"no consistent snapshot of shard {shard.number} after {self._attempts} attempts: its primary keeps "
+                "changing, or its pages are fetched too slowly; nothing was saved, retry when the cluster is stable"
             )
         shard.begin(self._new_scan_id(SCAN_ID_BITS))
         self._restarts += 1

@@ -10,17 +10,17 @@ from zkv.errors import ZkvError
 
 
 class Counts(NamedTuple):
-    """Numbers of writes."""
+    """The numbers of writes by outcome."""
 
     done: int = 0
     unknown: int = 0
-    """In flight, or ended without an answer."""
+    """In flight, or finished without a reply."""
     skipped: int = 0
     """Not needed, for example because the key had expired."""
 
 
 class Tally:
-    """The outcomes of a command's writes so far. For one thread.
+    """The outcomes of a command's writes so far. Not thread-safe.
 
     Invariant: a write counts as unknown from before it is sent until its outcome is known. `counts` is replaced in one
     assignment, so this also holds when a signal handler raises an exception.
@@ -28,7 +28,7 @@ class Tally:
 
     def __init__(self, total: int | None = None) -> None:
         self.total = total
-        """The number of writes that the command intends; None if that is not known."""
+        """The number of writes that the command intends to make; None if that is not known."""
         self.counts = Counts()
 
     @property
@@ -41,7 +41,7 @@ class Tally:
         self.counts = self.counts._replace(unknown=self.counts.unknown + number)
 
     def end(self, number: int, outcome: Counts) -> None:
-        """Record the outcome of `number` writes that were begun. Those that it does not count were not done."""
+        """Record the outcome of `number` writes counted by `begin`. Those that `outcome` omits were not applied."""
         done, unknown, skipped = self.counts
         self.counts = Counts(done + outcome.done, unknown - number + outcome.unknown, skipped + outcome.skipped)
 
@@ -52,7 +52,7 @@ class Tally:
 
     @contextmanager
     def sending(self, number: int) -> Iterator[None]:
-        """Begin `number` writes, and end them as not done if the block raises an error that is certain of that."""
+        """Count `number` writes as in flight, and as not applied if the block raises an error with a known outcome."""
         self.begin(number)
         try:
             yield
@@ -63,7 +63,7 @@ class Tally:
 
     @contextmanager
     def atomically(self, number: int) -> Iterator[None]:
-        """Like `sending`, for one request that does all `number` writes if the block ends without an error."""
+        """Like `sending`, for a single request: if the block raises no error, all `number` writes count as done."""
         with self.sending(number):
             yield
         self.end(number, Counts(number))

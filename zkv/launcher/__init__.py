@@ -1,1 +1,20 @@
-"""The launcher, which starts and supervises the processes of a cluster."""
+"""The launcher, which starts and supervises the processes of a cluster for `zkv-launch` and `LocalCluster`.
+
+spec               what to start: `ClusterSpec`
+supervisor         the life cycle that all launchers share: start, monitor, stop
+local_supervisor   runs the processes on this machine
+nodes              adds, restarts and respawns storage nodes
+autoscale          follows the manager's scaling advice
+partitions         simulates network partitions
+dashboard          runs `zkv-web` with the cluster
+processes          starts, signals and reaps child processes
+loop               the event loop
+backoff            restart delays
+ports              reserves the manager's port
+detached           runs a launcher in a process of its own
+local_cluster      `LocalCluster`, the Python interface to a detached launcher
+upgrade            rolling upgrade of a running cluster
+control/           the control socket, and requests to the manager
+files/             the run directory and the data directory
+remote/            runs the processes on other machines
+"""

@@ -1,8 +1,8 @@
-"""Adds and drains nodes as the manager advises: `zkv-launch start --autoscale MIN:MAX`.
+"""Adds and drains nodes on the manager's advice, for `zkv-launch start --autoscale MIN:MAX`.
 
-To keep nodes from being added and drained in turn, the manager advises nothing between its thresholds
-(`zkv.core.manager.admin.scaling_advice`). In addition, advice is followed only after it has lasted for some time, and each change is
-followed by a pause, until the cluster has settled and its load figures are valid again.
+Three things prevent oscillation. The manager advises no change while the load is between its thresholds
+(`zkv.core.manager.admin.scaling_advice`). Advice is followed only after it has persisted for a hold time. Each change
+is followed by a cooldown, in which the cluster settles and its load figures become valid again.
 """
 
 from __future__ import annotations
@@ -22,38 +22,38 @@ __all__ = ["Autoscaler", "Change", "AutoscaleLoop"]
 _MAX_POLL_S: Final = 2.0
 _MIN_POLL_S: Final = 0.1
 _POLLS_PER_HOLD: Final = 4
-"""The manager is asked this often while advice has to last, if the interval is within the two limits above."""
+"""Number of polls during the hold time, unless the interval would be outside the two limits above."""
 
 
 class Change(NamedTuple):
-    """A node is to be added or drained now."""
+    """A decision to add or drain a node."""
 
     drain: str | None
-    """The node to be drained; None where one is to be added."""
+    """The node to drain, or None to add one."""
     reason: str
 
 
 class Autoscaler:
-    """Decides when the manager's advice is followed. Times are seconds of a monotonic clock."""
+    """Decides when to follow the manager's advice. Times are seconds of a monotonic clock."""
 
     def __init__(self, bounds: Autoscale) -> None:
         self._bounds = bounds
         self.interval_s = min(_MAX_POLL_S, max(_MIN_POLL_S, bounds.hold_s / _POLLS_PER_HOLD))
-        """Time between two questions to the manager."""
+        """Interval between polls of the manager."""
         self._advice = "none"
         self._since_s = 0.0
         self._last_reply_s = float("-inf")
         self._cooldown_until_s = float("-inf")
 
     def decide(self, reply: Mapping[str, Any], now_s: float) -> Change | None:
-        """Take the manager's answer to "advise". Returns the change to make now, or None."""
+        """Process the manager's reply to "advise", and return the change to make now, if any."""
         bounds, nodes = self._bounds, int(reply["figures"].get("nodes", 0))
         advice, why = str(reply["advice"]), str(reply["reason"])
         if 0 < nodes < bounds.low:
             advice, why = "add", f"there are fewer than {bounds.low} nodes"
         elif (advice == "add" and nodes >= bounds.high) or (advice == "drain" and nodes <= bounds.low):
             advice = "none"
-        # After a gap in the answers the advice must last from the beginning: it may have changed in the gap.
+        # A gap in the replies restarts the hold time, because the advice may have changed during the gap.
         is_continuous = now_s - self._last_reply_s <= 3 * self.interval_s
         self._last_reply_s = now_s
         if advice != self._advice or not is_continuous:
@@ -67,7 +67,7 @@ class Autoscaler:
 
 
 class AutoscaleLoop:
-    """Asks the manager for advice, and adds and drains nodes."""
+    """Polls the manager for advice, and applies the decisions of an `Autoscaler`."""
 
     def __init__(self, bounds: Autoscale, supervisor: Supervisor) -> None:
         self._bounds = bounds
@@ -75,7 +75,7 @@ class AutoscaleLoop:
         self._autoscaler = Autoscaler(bounds)
 
     def schedule_poll(self) -> None:
-        """Ask the manager after one interval. Each answer calls this again."""
+        """Poll the manager after one interval. Each reply schedules the next poll."""
         self._supervisor.call_later(self._autoscaler.interval_s, self._poll)
 
     def _poll(self) -> None:
@@ -103,5 +103,5 @@ class AutoscaleLoop:
             supervisor.manager_link.request(
                 lambda link: link.drain(name),
                 lambda _: None,
-                lambda why: supervisor.announce(f"no drain of {name}: {why}"),
+                lambda why: supervisor.announce(f"cannot drain {name}: {why}"),
             )

@@ -1,4 +1,7 @@
-"""Runs `zkv-web` beside a cluster. The launcher has its port, so the address works at once, and after each restart."""
+"""Runs `zkv-web` with a cluster, and restarts it when it exits.
+
+The launcher owns the listening socket, so the page's address accepts connections immediately and during restarts.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ from zkv.web import PORT
 
 
 class Dashboard:
-    """`manager()`: where the managers are now."""
+    """The `zkv-web` process of a cluster. `manager()` returns the current endpoints of the managers."""
 
     def __init__(
         self,
@@ -60,10 +63,10 @@ class Dashboard:
                 environment={"ZKV_RUN_DIR": self._spec.run_dir},
             )
         except (OSError, ValueError) as error:
-            self._restart_later(f"cannot be started ({error})")
+            self._restart_later(f"could not be started ({error})")
 
     def _restart_later(self, why: str) -> None:
-        self._announce(f"zkv-web {why}; it is started again")
+        self._announce(f"zkv-web {why}; restarting it")
         self._loop.call_later(self._backoff.delay_after_exit(time.monotonic()), self._start)
 
     def close(self) -> None:

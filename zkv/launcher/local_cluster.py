@@ -1,7 +1,7 @@
-"""`LocalCluster`: a cluster on this machine, for tests, experiments and first steps.
+"""`LocalCluster`: a cluster on this machine, for tests, experiments and trying zkv out.
 
-The processes are started and watched by a launcher, the same one that `zkv-launch` runs, in a process of its own. When
-this process ends, for whatever reason, the launcher and everything that it started end, too.
+The same launcher that `zkv-launch` uses starts and supervises the processes, from a child process. When this process
+exits for any reason, the launcher and all its processes exit too.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ __all__ = ["LocalCluster"]
 
 
 class LocalCluster:
-    """A manager and `server1` … `serverN` as processes on this machine, ports chosen by the system.
+    """A manager and the nodes `server1` … `serverN`, as processes on this machine with ports chosen by the system.
 
     >>> with LocalCluster(nodes=3, replicas=2) as cluster, cluster.client() as kv:
     ...     put = kv.put("key1", "value1")
@@ -45,8 +45,8 @@ class LocalCluster:
     ...     kv.get("key1")
     'value1'
 
-    The constructor returns when every shard is served. The cluster ends with `close`, with the `with` block, when the
-    object is collected, or with this process.
+    The constructor returns when every shard is served. The cluster stops on `close`, at the end of the `with` block,
+    when the object is garbage-collected, or when this process exits.
     """
 
     def __init__(
@@ -75,28 +75,31 @@ class LocalCluster:
         fresh: bool = False,
         **settings: int | Duration | str,
     ) -> None:
-        """Start it.
+        """Start the cluster.
 
-        `nodes`: 5; `replicas`: copies of each key; 3, or as many as there are nodes. Where there is data in `data_dir`
-        everything that is not given stays as it was; False turns off `respawn`, `autoscale`, `shard_map` and `web`.
-        `port`: the manager's; 0, the default, takes any free one. `manager_restart`: whether a manager that dies is
-        started again, as it is by default. `run_dir`: directory for the logs, which is
-        kept; without it a temporary one that is removed at the end, unless the start fails. `respawn`: whether a node
-        that dies is replaced by a new one under its name. `autoscale`: the smallest and the largest number of nodes;
-        between them nodes are added and drained according to the load. `shard_map`: JSON file that says which nodes
-        hold which shard; changes of it are followed. It also sets `nodes` and `replicas`. `zones`, `weights`: given to
-        the nodes in turn. `memory_limit`: what the entries of each node may take, in bytes or as text: `"256MiB"`.
-        `data_dir`: where the data is kept, so that another `LocalCluster` with this directory goes on with it; without
-        it the data is in memory only. `durability`: what an acknowledged write survives, if there is a `data_dir`: the
-        end of all processes ("process", the default), or a power cut of the machine ("disk").
-        `restore`: `data_dir` is a copy or a backup, and this cluster is to use it. `fresh`: delete the data in it.
-        `secure`: encrypt all connections, and let in only those who have its secret (docs/SECURITY.md). It makes one,
-        unless `secret` names a file.
-        `web`: also serve a live page, at `dashboard`; with `allow_changes` it may edit keys, with `allow_faults` strike
-        nodes (docs/MONITORING.md).
-        `settings`: any cluster setting by name (docs/SETTINGS.md): `shards=64`, `lease_ms=300`, `eviction="lru"`.
+        `nodes` defaults to 5. `replicas` is the number of copies of each key; it defaults to 3, or to the number of
+        nodes if that is lower. `zones` and `weights` are assigned to the nodes round-robin. `memory_limit` limits the
+        entries of each node, in bytes or as text such as `"256MiB"`. `shard_map` names a JSON file that assigns shards
+        to nodes; the cluster follows changes to the file, which also determines `nodes` and `replicas`. `settings` are
+        cluster settings by name (docs/SETTINGS.md), such as `shards=64`, `lease_ms=300` or `eviction="lru"`.
 
-        Raises SettingError for settings that contradict each other, LaunchError if the cluster cannot be started.
+        `port` is the manager's port; the default, 0, takes any free one. `manager_restart`, which is on by default,
+        restarts a manager that dies. `respawn` replaces a node that dies with a new one of the same name. `autoscale`
+        gives the minimum and maximum number of nodes, between which nodes are added and drained according to the load.
+        `run_dir` is a directory for the logs, which is kept. Without it, a temporary directory is used, and removed at
+        the end unless the start fails.
+
+        `data_dir` stores the data, so that another `LocalCluster` can resume from it; without it the data is in memory
+        only. If it already holds data, every option that is not given keeps its previous value, and False turns off
+        `respawn`, `autoscale`, `shard_map` and `web`. With a `data_dir`, `durability` says what an acknowledged write
+        survives: a crash of all processes ("process", the default) or a power failure ("disk"). `restore` confirms that
+        `data_dir` is a copy or backup that this cluster should use. `fresh` deletes the data in it.
+
+        `secure` encrypts all connections and admits only peers that have the cluster's secret (docs/SECURITY.md). A
+        secret is generated unless `secret` names a file. `web` serves a live page at `dashboard`; `allow_changes` lets
+        the page edit keys, and `allow_faults` lets it inject faults (docs/MONITORING.md).
+
+        Raises SettingError for invalid or conflicting settings, and LaunchError if the cluster cannot be started.
         """
         start_timeout_s = seconds(start_timeout_s)
         for name, setting in settings.items():
@@ -113,13 +116,13 @@ class LocalCluster:
         try:
             data_path = None if data_dir is None else os.path.abspath(os.path.expanduser(os.fspath(data_dir)))
             if data_dir == "":
-                raise SettingError("data_dir is empty: name a directory, or leave it out")
+                raise SettingError("data_dir is an empty string: give a directory, or omit it")
             for name, given in (("nodes", nodes or 0), ("port", port or 0), ("start_timeout_s", start_timeout_s)):
                 if not isinstance(given, int | float):
-                    raise SettingError(f"{name} is {given!r}, it must be a number")
+                    raise SettingError(f"{name} must be a number, not {given!r}")
             if memory_limit is not None:
                 if "memory_limit_bytes" in settings:
-                    raise SettingError("memory_limit and memory_limit_bytes mean the same: give one of the two")
+                    raise SettingError("memory_limit and memory_limit_bytes are the same setting: give only one")
                 settings["memory_limit_bytes"] = as_bytes(memory_limit)
             stored = None if data_path is None else previous_cluster(data_path)
             previous = None if fresh else stored
@@ -164,7 +167,7 @@ class LocalCluster:
         try:
             launcher = start_in_background(spec)
         except LaunchError:
-            if self._temporary and not self._run_dir.log(MANAGER).exists():  # there are no logs to read
+            if self._temporary and not self._run_dir.log(MANAGER).exists():  # there are no logs to keep
                 self._run_dir.remove()
             raise
         self._names = [node["name"] for node in launcher.status["nodes"]]
@@ -173,9 +176,9 @@ class LocalCluster:
         self.manager: str = launcher.status["manager"]["endpoint"]
         """Endpoint of the manager. It stays the same when the manager is restarted."""
         self.secret: str = spec.secret_file
-        """The file with its secret; "" if it has none."""
+        """Path of the cluster's secret file; "" if it has none."""
         self.dashboard: str | None = launcher.status.get("web", {}).get("address")
-        """The address of its page; None without `web`."""
+        """Address of the web page; None without `web`."""
         self._finalizer = weakref.finalize(self, _stop_cluster, os.getpid(), launcher, self._run_dir, self._temporary)
         for note in resumed.notes:
             warnings.warn(note, RuntimeWarning, stacklevel=2)
@@ -184,7 +187,7 @@ class LocalCluster:
 
     @property
     def run_dir(self) -> Path:
-        """Where the logs are."""
+        """The directory that holds the logs."""
         return self._run_dir.path
 
     @property
@@ -193,7 +196,7 @@ class LocalCluster:
         try:
             self._names = [node["name"] for node in self.status()["nodes"]]
         except LaunchError:
-            pass  # it is closed or gone: return the last known names
+            pass  # the cluster is closed or its launcher has exited: return the last known names
         return list(self._names)
 
     @property
@@ -202,8 +205,10 @@ class LocalCluster:
         return self._disturbed
 
     def client(self, **options: Any) -> Client:
-        """A new `zkv.Client` for this cluster, with its `options`, such as `namespace`. The caller closes it; as long
-        as it exists the cluster is not garbage-collected."""
+        """Return a new `zkv.Client` for this cluster, with `options` such as `namespace`.
+
+        The caller must close it. The client keeps the cluster from being garbage-collected.
+        """
         from zkv.client import Client
 
         options.setdefault("secret", self.secret)
@@ -212,31 +217,33 @@ class LocalCluster:
         return client
 
     def status(self) -> dict[str, Any]:
-        """Which processes run: `{"manager": {"endpoint", "pid", "up"}, "nodes": [{"name", "pid", "endpoint", "up",
-        "state", "boot"}]}`.
+        """Return the state of the processes.
 
-        A process that has ended has no pid (None); its state is "dead", "respawning", or "left" where it was drained or
-        asked to end.
+        The result is `{"manager": {"endpoint", "pid", "up"}, "nodes": [{"name", "pid", "endpoint", "up", "state",
+        "boot"}]}`. For a node that has exited, the pid is None and the state is "dead", "respawning", or "left" if it
+        was drained or asked to exit.
         """
         status: dict[str, Any] = self._call(do="status")["status"]
         return status
 
     def health(self) -> dict[str, Any]:
-        """The cluster as the manager sees it: what `zkv-admin status --json` prints. Raises ManagerUnreachable."""
+        """Return the manager's view of the cluster, as `zkv-admin status --json`. Raises ManagerUnreachable."""
         with self._admin() as link:
             return link.status()
 
     def events(self, after: int = 0) -> list[dict[str, Any]]:
-        """The manager's log after event number `after`: `[{"number", "time_ms", "kind", "text", …}]`, at most 1000.
-        Raises ManagerUnreachable."""
+        """Return at most 1000 of the manager's events after number `after`.
+
+        Each is a dict with "number", "time_ms", "kind", "text" and further fields. Raises ManagerUnreachable.
+        """
         with self._admin() as link:
             return link.events(after)[0]
 
     def wait_healthy(self, timeout_s: Duration = 30.0) -> dict[str, Any]:
-        """Wait until the cluster is healthy and all copies are where they should be. Returns what `health` returns.
+        """Wait until the cluster is healthy and all replicas are in place, and return the result of `health`.
 
-        Right after `pause` or `partition` it also waits until the manager has given up the nodes that it cannot hear;
-        right after `resume` or `reconnect`, until they are members again. Raises TimedOut, ManagerUnreachable.
+        After `pause` or `partition`, this also waits until the manager has marked the unreachable nodes as down. After
+        `resume` or `reconnect`, it waits until they are members again. Raises TimedOut or ManagerUnreachable.
         """
         return self._wait(seconds(timeout_s), healthy=True)
 
@@ -274,15 +281,16 @@ class LocalCluster:
         wait: bool = True,
         timeout_s: Duration = 60.0,
     ) -> str | list[str]:
-        """Start another node, or `count` of them. Returns its name, or the list of names.
+        """Start one node and return its name, or start `count` nodes and return a list of their names.
 
-        `zone` "": the cluster's zone with the fewest nodes. `memory_limit`: what the entries of each may take, in bytes
-        or as "256MiB"; None: the cluster's limit. `wait`: return when they hold their share of the copies, and nothing
-        moves any more.
-        Raises UsageError, LaunchError; with `wait` TimedOut, ManagerUnreachable.
+        `zone` defaults to the cluster's zone with the fewest nodes. `memory_limit` limits the entries of each new node,
+        in bytes or as text such as "256MiB", and defaults to the cluster's limit. With `wait`, return only when the
+        nodes hold their share of the replicas and no shard is moving.
+
+        Raises UsageError or LaunchError, and with `wait` also TimedOut or ManagerUnreachable.
         """
         if (count is not None and (type(count) is not int or count < 1)) or not isinstance(zone, str):
-            raise UsageError(f"add takes a number of nodes, 1 or more, and the name of a zone: {count!r}, {zone!r}")
+            raise UsageError(f"add needs a count of at least 1 and a zone name, not {count!r} and {zone!r}")
         timeout_s = seconds(timeout_s)
         limit = None if memory_limit is None else as_bytes(memory_limit)
         request = {"count": count or 1, "zone": zone, "weight": weight, "memory_limit_bytes": limit}
@@ -293,18 +301,20 @@ class LocalCluster:
         return names if count is not None else names[0]
 
     def drain(self, name: str, *, force: bool = False, wait: bool = True, timeout_s: Duration = 60.0) -> None:
-        """Move all copies from a node to others, then end it. `force`: even if fewer nodes remain than each key is to
-        have copies. `wait`: return when its process has ended.
+        """Move all replicas off a node, and then stop it.
 
-        Raises AdminRefused (a UsageError) with the reason; with `wait` Unavailable if it dies before it is empty,
-        TimedOut, ManagerUnreachable.
+        `force` allows this even if fewer nodes than `replicas` remain. With `wait`, return only when the process has
+        exited.
+
+        Raises AdminRefused (a UsageError) with the reason. With `wait`, also raises TimedOut, ManagerUnreachable, or
+        Unavailable if the node dies before it is empty.
         """
         from zkv.runtime.client.admin_waits import POLL_S, poll_until_drained
 
         timeout_s = seconds(timeout_s)
         deadline = now_ms() / 1000 + timeout_s
         self._disturbed = True
-        with self._admin() as link, progress_bar(f"{name} is drained") as show:
+        with self._admin() as link, progress_bar(f"draining {name}") as show:
             boot = link.drain(name, force=force).get("boot")
             for left in poll_until_drained(link, name, boot) if wait else ():
                 show(left)
@@ -312,58 +322,59 @@ class LocalCluster:
                     raise TimedOut(f"{name} still holds {left} copies after {timeout_s:g} s", outcome_unknown=False)
         while wait and any(node["name"] == name and node["up"] for node in self.status()["nodes"]):
             if now_ms() / 1000 > deadline:
-                raise TimedOut(f"{name} is empty and still runs after {timeout_s:g} s", outcome_unknown=False)
+                raise TimedOut(f"{name} is drained but still running after {timeout_s:g} s", outcome_unknown=False)
             time.sleep(POLL_S)
 
     def kill(self, *names: str, signal: str = "KILL") -> None:
-        """Kill processes (`"server1"`, `"manager"`), all at the same moment; returns when they are dead.
+        """Kill processes, such as `"server1"` or `"manager"`, all at the same time, and return when they are dead.
 
-        `signal`: KILL, TERM, STOP or CONT; for others than KILL it returns once the signals are sent. Raises
-        LaunchError for a name that does not exist or a process that does not run.
+        `signal` is KILL, TERM, STOP or CONT. For signals other than KILL, this returns as soon as they are sent. Raises
+        LaunchError for an unknown name or a process that is not running.
         """
         self._modify(do="kill", names=list(names), signal=signal)
 
     def pause(self, *names: str) -> None:
-        """Suspend processes (SIGSTOP); to the others they look as if cut off."""
+        """Suspend processes with SIGSTOP. To the other processes they appear unreachable."""
         self.kill(*names, signal="STOP")
 
     def resume(self, *names: str) -> None:
-        """Let paused processes go on (SIGCONT)."""
+        """Resume paused processes with SIGCONT."""
         self.kill(*names, signal="CONT")
 
     def partition(self, *names: str, apart_from: str | Sequence[str] | None = None) -> None:
-        """Cut `names` off in both directions, as if the network lost every packet; returns when the nodes apply it.
+        """Partition `names` off in both directions, as if the network dropped every packet.
 
-        >>> cluster.partition("server1")                          # from everybody: nodes, manager, clients
-        >>> cluster.partition("server1", "server2")               # these two are among themselves
+        >>> cluster.partition("server1")                          # from all nodes, the manager and clients
+        >>> cluster.partition("server1", "server2")               # these two reach only each other
         >>> cluster.partition("server1", apart_from="server2")    # from each other; all others reach both
         >>> cluster.partition("manager")                          # from all nodes
-        >>> cluster.reconnect()                                   # all cuts end
+        >>> cluster.reconnect()                                   # heal all partitions
 
-        `names` are on one side, `apart_from` on the other; without it everybody else is, including processes that are
-        started later. Those on the same side reach each other. A name is that of a node, and also applies to its
-        replacement; or "manager", or "clients" for all clients together. Several cuts can hold at the same time; all
-        last until `reconnect`.
+        `names` are on one side and `apart_from` on the other, which defaults to all other processes, including those
+        started later. Processes on the same side reach each other. A name is "manager", "clients" for all clients
+        together, or the name of a node, which also covers its replacement. Several partitions can be in effect at once,
+        and all last until `reconnect`.
 
-        The nodes drop the messages themselves. So clients (and `health`) always reach the manager, and a paused node
-        applies the cut from its first turn after `resume`. Messages that are already under way may still arrive.
+        This returns when the nodes have applied the partition. The nodes drop the messages themselves, so clients (and
+        `health`) always reach the manager, and a paused node applies the partition from its first step after `resume`.
+        Messages that are already in flight may still arrive.
 
-        Raises LaunchError for a name that does not exist, UsageError for sides that are not possible.
+        Raises LaunchError for an unknown name, and UsageError for an impossible combination of sides.
         """
         apart = (apart_from,) if isinstance(apart_from, str) else apart_from
         partition = Partition(names, None if apart is None else tuple(apart))
         self._modify(do="partition", names=partition.names, apart_from=partition.apart_from)
 
     def reconnect(self) -> None:
-        """End all partitions; returns when the nodes have confirmed it."""
+        """Heal all partitions, and return when the nodes have confirmed it."""
         self._call(do="reconnect")
 
     def restart_manager(self) -> None:
-        """Restart the manager on its port with its state; returns when it listens. It need not be running."""
+        """Restart the manager, running or not, with the same port and state. Return when it is listening."""
         self._modify(do="restart")
 
     def close(self) -> None:
-        """End the cluster; returns when no process is left. May be called again."""
+        """Stop the cluster, and return when all its processes have exited. Idempotent."""
         self._finalizer()
 
     def __enter__(self) -> LocalCluster:
@@ -379,7 +390,7 @@ class LocalCluster:
         return f"<LocalCluster of {len(self.names)} nodes, {state}>"
 
     def _repr_html_(self) -> str:
-        """For notebooks."""
+        """Render the cluster's status for notebooks."""
         try:
             with self._admin(1.0) as link:
                 return status_table(link.status(), self.dashboard)
@@ -391,25 +402,25 @@ class LocalCluster:
 
         if not self._finalizer.alive:
             raise LaunchError("this cluster has been closed")
-        return AdminLink(self.manager, timeout_s=timeout_s, secret=self.secret)  # 10 s: the manager may restart
+        return AdminLink(self.manager, timeout_s=timeout_s, secret=self.secret)  # the manager may be restarting
 
     def _wait(self, timeout_s: float, *, healthy: bool) -> dict[str, Any]:
         from zkv.runtime.client.admin_waits import poll_until_settled
 
         deadline = now_ms() / 1000 + timeout_s
         status: dict[str, Any] = {}
-        with self._admin() as link, progress_bar("copies are made and moved") as show:
+        with self._admin() as link, progress_bar("copying and moving replicas") as show:
             for status in poll_until_settled(link, self._processes, healthy=healthy):
                 show(status["short_shards"] + int(status["balance"]["copies"]))
                 if now_ms() / 1000 > deadline:
-                    moving, draining = status["moving"]["shards"], ", ".join(status["draining"]) or "nobody"
-                    what = f"{moving} shards are moving, {draining} is being drained"
-                    text = f"the cluster is {status['health']} and not at rest after {timeout_s:g} s: {what}"
+                    moving, draining = status["moving"]["shards"], ", ".join(status["draining"]) or "none"
+                    what = f"shards moving: {moving}; nodes draining: {draining}"
+                    text = f"the cluster is {status['health']} and has not settled after {timeout_s:g} s ({what})"
                     raise TimedOut(text, outcome_unknown=False)
         return status
 
     def _processes(self) -> list[dict[str, Any]]:
-        """The nodes' processes, in the form that `zkv.runtime.client.admin_waits` needs."""
+        """Return the nodes' processes in the form that `zkv.runtime.client.admin_waits` needs."""
         reply = self._call(do="status")
         return [{**node, "heard": reply["heard"][node["name"]]} for node in reply["status"]["nodes"]]
 
@@ -425,11 +436,11 @@ class LocalCluster:
 
 def _stop_cluster(owner_pid: int, launcher: DetachedLauncher, run_dir: RunDir, temporary: bool) -> None:
     if os.getpid() != owner_pid:
-        return  # this is a forked child of the owner: the cluster must go on
+        return  # a forked child of the owner must not stop the cluster
     try:
         call(run_dir, {"do": "stop"}, timeout_s=60.0)
     except LaunchError:
-        pass  # it has ended already, or is ended below
+        pass  # the launcher has already exited, or is stopped below
     launcher.close_pipes()
     launcher.wait()
     if temporary:

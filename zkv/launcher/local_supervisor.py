@@ -1,6 +1,6 @@
-"""The launcher of a cluster on this machine: all processes are its children, and listen on loopback.
+"""Supervises a cluster on this machine. All processes are children of the launcher and listen on loopback.
 
-It keeps the manager's port open, and restarts the manager there with its state.
+The launcher keeps the manager's port open, and restarts the manager on it with its state.
 """
 
 from __future__ import annotations
@@ -25,27 +25,27 @@ from zkv.launcher.spec import MANAGER, ClusterSpec, NodeTraits
 from zkv.launcher.supervisor import Supervisor
 from zkv.runtime.parent_process import BOOT_ID_ENV, random_id
 
-# A manager that ends sooner than this after its start is restarted with growing delays, any other one at once.
+# A manager that exits sooner than this after its start is restarted with backoff, any other one immediately.
 _STEADY_S: Final = 5.0
 _BACKOFF_S: Final = 0.1
 _BACKOFF_MAX_S: Final = 2.0
 
 
 class LocalSupervisor(Supervisor):
-    """See `Supervisor`."""
+    """Runs one manager and all nodes as child processes."""
 
     def __init__(self, spec: ClusterSpec, **callbacks: Any) -> None:
         super().__init__(spec, **callbacks)
         self._manager: Child | None = None
         self._listener: socket.socket | None = None
-        """Listens at the manager's port. None before the start, and while a dead manager awaits `restart_manager`."""
+        """The manager's listening socket. None before the start, and while a dead manager awaits `restart_manager`."""
         self._manager_backoff = Backoff(_BACKOFF_S, _BACKOFF_MAX_S, _STEADY_S)
         self._restart_due = False
         self._restart_replies: list[Reply] = []
 
     def _prepare(self, cleanup: ExitStack) -> dict[str, NodeTraits]:
         cleanup.callback(self._close_port)
-        # The port is reserved before the data is changed, so that a start that fails deletes nothing.
+        # Reserve the port before the data is modified, so that a start that fails deletes nothing.
         return cleanup.enter_context(open_data_dir(self.spec, self._data_lock, self._reserve_port))
 
     def _reserve_port(self) -> None:
@@ -57,7 +57,7 @@ class LocalSupervisor(Supervisor):
         self.nodes.start_all(previous)
 
     def _durable_files(self) -> dict[Path, Content]:
-        if self._is_resuming and not self._has_run:  # the options of a start that fails are not kept
+        if self._is_resuming and not self._has_run:  # do not store the options of a start that fails
             return {}
         return spec_files(self.spec, self._members, formed=self._has_run)
 
@@ -66,7 +66,7 @@ class LocalSupervisor(Supervisor):
         super().stop(reason, announce=announce)
 
     def _close_port(self) -> None:
-        """Close the manager's port, so that connections are refused, and a manager started by hand can use it."""
+        """Close the manager's port, so that connections are refused and a manually started manager can use it."""
         if self._listener is not None:
             self._listener.close()
             self._listener = None
@@ -139,16 +139,16 @@ class LocalSupervisor(Supervisor):
             self._fail_on_early_exit(child, how)
             return
         if child.endpoint is None:
-            self._fail_restart_requests(f"the manager {how} as it was started ({last_line(self.run_dir.log(MANAGER))})")
-        if self._restart_replies and child.endpoint is not None:  # a request to restart it has ended it
+            self._fail_restart_requests(f"the manager {how} during its start ({last_line(self.run_dir.log(MANAGER))})")
+        if self._restart_replies and child.endpoint is not None:  # a restart request has terminated it
             delay_s = 0.0
         elif self.spec.manager_restart:
             delay_s = self._manager_backoff.delay_after_exit(time.monotonic())
         else:
             self._close_port()
-            self._log.announce(f"the manager (pid {child.pid}) {how}; start it again with `zkv-launch restart manager`")
+            self._log.announce(f"the manager (pid {child.pid}) {how}; restart it with `zkv-launch restart manager`")
             return
-        self._log.announce(f"the manager (pid {child.pid}) {how}; it is started again")
+        self._log.announce(f"the manager (pid {child.pid}) {how}; restarting it")
         self._restart_due = True
         self._loop.call_later(delay_s, self._restart_now)
 
@@ -157,7 +157,7 @@ class LocalSupervisor(Supervisor):
             return
         try:
             self._start_manager()
-        except LaunchError as error:  # for example because of a limit on processes: go on trying
+        except LaunchError as error:  # for example at the process limit: keep retrying
             self._log.announce(str(error))
             self._restart_due = True
             self._loop.call_later(_BACKOFF_MAX_S, self._restart_now)
@@ -168,22 +168,22 @@ class LocalSupervisor(Supervisor):
         self._restart_replies.clear()
 
     def restart_manager(self, reply: Reply) -> None:
-        """Start the manager again, ending it first if it runs, and answer once it listens."""
+        """Restart the manager, terminating it first if it is running, and reply once it is listening."""
         if self.phase != "running":
-            reply.error(f"the cluster is {self.phase}: try again when it runs")
+            reply.error(f"the cluster is {self.phase}: try again when it is running")
             return
         if self._listener is None:
             try:
                 self._listener = reserve(
                     split_endpoint(self._manager_endpoint)[1],
-                    "if that is a manager which was started by hand it manages this cluster as well",
+                    "if a manually started manager uses it, that manager is already managing this cluster",
                 )
             except LaunchError as error:
                 reply.error(str(error), exit_status=error.exit_status)
                 return
         self._restart_replies.append(reply)
         if self._manager is not None and self._manager.up:
-            if self._manager.endpoint is not None:  # else it is just being started
+            if self._manager.endpoint is not None:  # otherwise it is already starting
                 self._terminate(self._manager)
         else:
             self._restart_due = True

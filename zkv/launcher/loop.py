@@ -1,7 +1,6 @@
-"""An event loop of one thread for file descriptors, signals and timers. The thread sleeps in `select` until one of them
-has an event.
+"""A single-threaded event loop for file descriptors, signals and timers.
 
-asyncio would do the same, but takes forty milliseconds more to load.
+asyncio could do the same, but takes 40 ms longer to import.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ __all__ = ["Loop", "Timer"]
 
 
 class Timer:
-    """A callback that is due later. `cancel` may be called at any time, also again."""
+    """A scheduled callback. `cancel` may be called at any time, and more than once."""
 
     __slots__ = ("callback",)
 
@@ -33,7 +32,7 @@ class Timer:
 
 
 class Loop:
-    """Must be used in the main thread, as only that one can handle signals. `post` may be called from any thread."""
+    """The event loop. It must run in the main thread, which handles signals. Only `post` is thread-safe."""
 
     def __init__(self) -> None:
         self._selector = selectors.DefaultSelector()
@@ -56,17 +55,17 @@ class Loop:
         self._selector.register(fd, selectors.EVENT_READ, callback)
 
     def remove(self, fd: int) -> None:
-        """Stop watching `fd`. To be called before `fd` is closed."""
+        """Stop watching `fd`. Call this before closing `fd`."""
         self._selector.unregister(fd)
 
     def on_signals(self, numbers: Iterable[int], callback: Callable[[], None]) -> None:
-        """Call `callback` from the loop after one of the signals arrived."""
+        """Call `callback` from the loop whenever one of the signals has arrived."""
         for number in numbers:
             self._signals[number] = callback
             self._previous.setdefault(number, signal.signal(number, lambda *_: None))
 
     def post(self, callback: Callable[[], None]) -> None:
-        """From any thread: call `callback` from the loop, in the order of the posts. Nothing happens after `close`."""
+        """Schedule `callback` from any thread. Callbacks run in the order of posting. Does nothing after `close`."""
         with self._post_lock:  # after `close` the descriptor's number may belong to another file
             if self._closed:
                 return
@@ -81,7 +80,7 @@ class Loop:
         return timer
 
     def run_once(self) -> None:
-        """Sleep until there is an event or a timer is due, and call the callbacks."""
+        """Block until there is an event or a timer is due, and run the callbacks."""
         for key, _ in self._selector.select(self._until_next_timer_s()):
             callback: Callable[[], None] = key.data
             # An earlier callback of this round may have removed it.
@@ -94,7 +93,7 @@ class Loop:
                 timer.callback()
 
     def close(self) -> None:
-        """Restore the earlier signal handlers, and close the loop's own descriptors."""
+        """Restore the previous signal handlers, and close the loop's own descriptors."""
         for number, handler in self._previous.items():
             signal.signal(number, handler if handler is not None else signal.SIG_DFL)  # type: ignore[arg-type]
         signal.set_wakeup_fd(self._previous_wakeup)

@@ -1,8 +1,8 @@
-"""The storage nodes of a launcher: adds them, chooses their zones, and replaces those that die.
+"""Manages the launcher's storage nodes: adds them, chooses their zones, and replaces those that die.
 
-With `--respawn` a new process takes the name of a node that dies. That has a new boot id, so it is a new member, which
-the others fill (SAFETY 2, 20); it uses what the dead one has left on its disk only if nobody else has it (SAFETY 35). A
-node that ended by itself with status 0 was drained or asked to leave, and is not replaced.
+With `--respawn`, a new process takes the name of a node that died. It has a new boot id, so it joins as a new member
+and is backfilled by the others (SAFETY 2, 20). It uses the data that the dead node left on disk only if no other node
+has that data (SAFETY 35). A node that exits with status 0 was drained or asked to leave, and is not replaced.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from zkv.runtime.wal.node_directory import has_segments
 __all__ = ["NODES_LIMIT", "Nodes"]
 
 NODES_LIMIT: Final = 1000
-"""The largest number of nodes of one launcher, ended ones included."""
-# A node that ends sooner than this after its start is replaced with growing delays, any other one at once.
+"""Maximum number of nodes of one launcher, including those that have exited."""
+# A node that exits sooner than this after its start is replaced with backoff, any other one immediately.
 _STEADY_S: Final = 10.0
 _BACKOFF_S: Final = 0.5
 _BACKOFF_MAX_S: Final = 10.0
@@ -33,17 +33,17 @@ _BACKOFF_MAX_S: Final = 10.0
 
 @dataclass(slots=True)
 class _Node:
-    """The present process of a node, and what is needed to replace it."""
+    """The current process of a node, and what is needed to replace it."""
 
     child: Process
     traits: NodeTraits
     backoff: Backoff
     respawn_due: bool = False
-    """Whether it is about to be replaced."""
+    """Whether a replacement is scheduled."""
 
     @property
     def state(self) -> str:
-        """`up`, `respawning`, `left` (drained, or asked to end), or `dead`."""
+        """`up`, `respawning`, `left` (drained, or asked to exit), or `dead`."""
         if self.child.up:
             return "up"
         if self.respawn_due:
@@ -53,17 +53,17 @@ class _Node:
 
 @dataclass(slots=True)
 class _Addition:
-    """An "add" request that is answered once each of its nodes listens or has ended."""
+    """A pending "add" request, which gets its reply once each of its nodes is listening or has exited."""
 
     reply: Reply
     names: list[str]
     missing: set[str] = field(default_factory=set)
     failures: dict[str, str] = field(default_factory=dict)
-    """Node -> how it ended before it listened."""
+    """Node -> how it exited before it was listening."""
 
 
 class Nodes:
-    """All nodes by name, ended ones included."""
+    """All nodes by name, including those that have exited."""
 
     def __init__(
         self,
@@ -73,8 +73,7 @@ class Nodes:
         call_later: Callable[[float, Callable[[], None]], None],
         announce: Callable[[str], None],
     ) -> None:
-        """`start(name, traits)` starts a process, or raises LaunchError; `later` and `say`:
-        those of the supervisor."""
+        """`start(name, traits)` starts a process or raises LaunchError. The other callbacks are the supervisor's."""
         self._spec = spec
         self._start = start
         self._call_later = call_later
@@ -83,11 +82,11 @@ class Nodes:
         self._additions: list[_Addition] = []
 
     def children(self) -> list[Process]:
-        """The nodes' processes, ended ones included."""
+        """Return the nodes' processes, including those that have exited."""
         return [node.child for node in self._nodes.values()]
 
     def rows(self) -> list[dict[str, Any]]:
-        """The nodes as `zkv-launch status --json` prints them."""
+        """Return the nodes as `zkv-launch status --json` prints them."""
         return [
             {
                 "name": name,
@@ -103,11 +102,13 @@ class Nodes:
     def add(
         self, count: int, zone: str = "", weight: float | None = None, memory_limit_bytes: int | None = None
     ) -> list[str]:
-        """Start `count` further nodes and return their names. `zone` "": that of the plan with the fewest nodes;
-        `weight` None: as the plan says; `memory_limit_bytes` None: the cluster's. Raises LaunchError; nodes that were
-        started before the error go on."""
+        """Start `count` more nodes and return their names.
+
+        By default, each node gets the spec's zone with the fewest nodes, the spec's weight and the cluster's memory
+        limit. Raises LaunchError; nodes that were started before the error keep running.
+        """
         if len(self._nodes) + count > NODES_LIMIT:
-            raise LaunchError(f"one launcher keeps {NODES_LIMIT} nodes at most", exit_status=2)
+            raise LaunchError(f"too many nodes: one launcher supports at most {NODES_LIMIT}", exit_status=2)
         free = (name for name in node_names(len(self._nodes) + count) if name not in self._nodes)
         names = list(free)[:count]
         for done, name in enumerate(names):
@@ -120,7 +121,7 @@ class Nodes:
         return names
 
     def start_all(self, previous: Mapping[str, NodeTraits]) -> None:
-        """Start the nodes of the last time, and as many further ones as the plan says. Raises LaunchError."""
+        """Start the previous cluster's nodes, and then new ones up to the spec's count. Raises LaunchError."""
         for name, traits in previous.items():
             self._add(name, traits)
         self.add(self._spec.nodes - len(previous))
@@ -133,7 +134,7 @@ class Nodes:
         backoff.record_start(time.monotonic())
 
     def members(self) -> dict[str, NodeTraits]:
-        """The nodes of the next start: all but those that were drained, and have deleted their logs."""
+        """Return the nodes for the next start: all except those that were drained and have deleted their WAL."""
         return {
             name: node.traits
             for name, node in self._nodes.items()
@@ -145,18 +146,20 @@ class Nodes:
         nodes_per_zone = Counter(
             node.traits.zone for node in self._nodes.values() if node.state not in ("left", "dead")
         )
-        return min(zones, key=nodes_per_zone.__getitem__, default="")  # the first of equals, so zones are used in turn
+        return min(
+            zones, key=nodes_per_zone.__getitem__, default=""
+        )  # ties go to the first zone, which gives round-robin
 
     def reply_when_ready(self, reply: Reply, names: list[str]) -> None:
-        """Answer once all these nodes listen, or with an error if one ends before that."""
+        """Reply once all these nodes are listening, or with an error if one exits before that."""
         self._additions.append(_Addition(reply, names, set(names)))
 
     def on_ready(self, child: Process) -> None:
-        """A node listens."""
+        """Handle a node that has started listening."""
         self._update_additions(child.name)
 
     def _update_additions(self, name: str, failure: str = "") -> None:
-        """Note that a node listens or has ended, and answer the requests that waited only for it."""
+        """Record that a node is listening or has failed, and reply to the requests that were waiting only for it."""
         for addition in [one for one in self._additions if name in one.missing]:
             addition.missing.remove(name)
             if failure:
@@ -176,28 +179,30 @@ class Nodes:
         return [rows[name] for name in names]
 
     def on_exit(self, child: Process, how: str) -> None:
-        """A node has ended while the cluster runs."""
+        """Handle the exit of a node while the cluster is running, and schedule its replacement if there is to be
+        one.
+        """
         node = self._nodes[child.name]
-        self._update_additions(child.name, f"{child.name} {how} as it was started: look at its log")
+        self._update_additions(child.name, f"{child.name} {how} during its start: see its log")
         who = f"{child.name} (pid {child.pid})" if child.pid else child.name
         if child.exit_status == 0:
             self._announce(f"{who} has left")
         elif self._spec.respawn:
             delay_s = node.backoff.delay_after_exit(time.monotonic())
             when = f"in {delay_s:g} s" if delay_s else "now"
-            self._announce(f"{who} {how}; it is replaced {when}")
+            self._announce(f"{who} {how}; replacing it {when}")
             node.respawn_due = True
             self._call_later(delay_s, lambda: self._replace(child.name))
         else:
             self._announce(f"{who} {how}")
 
     def restart(self, name: str) -> None:
-        """Start a node again that has ended. Raises LaunchError."""
+        """Restart a node that has exited. Raises LaunchError."""
         node = self._nodes.get(name)
         if node is None:
-            raise LaunchError(f"there is no {name!r} here: there are {', '.join(self._nodes)}", exit_status=2)
+            raise LaunchError(f"unknown node {name!r}: choose from {', '.join(self._nodes)}", exit_status=2)
         if node.child.up:
-            raise LaunchError(f"{name} runs: end it first, with zkv-launch kill {name}", exit_status=2)
+            raise LaunchError(f"{name} is still running: stop it first with `zkv-launch kill {name}`", exit_status=2)
         node.child = self._start(name, node.traits)
         node.respawn_due = False
         node.backoff.record_start(time.monotonic())
@@ -205,10 +210,10 @@ class Nodes:
     def _replace(self, name: str) -> None:
         node = self._nodes[name]
         if not node.respawn_due:
-            return  # it was started by hand meanwhile
+            return  # it has been restarted manually in the meantime
         try:
             node.child = self._start(name, node.traits)
-        except LaunchError as error:  # for example because of a limit on processes: go on trying
+        except LaunchError as error:  # for example at the process limit: keep retrying
             self._announce(str(error))
             self._call_later(_BACKOFF_MAX_S, lambda: self._replace(name))
             return
@@ -216,7 +221,7 @@ class Nodes:
         node.backoff.record_start(time.monotonic())
 
     def fail_additions(self, message: str) -> None:
-        """Answer all waiting "add" requests with an error."""
+        """Reply to all pending "add" requests with an error."""
         for addition in self._additions:
             started = [name for name in addition.names if name not in addition.failures]
             addition.reply.error(message + _started_suffix(started), nodes=self._rows_of(started))
@@ -224,4 +229,4 @@ class Nodes:
 
 
 def _started_suffix(names: list[str]) -> str:
-    return f"; started nevertheless: {', '.join(names)}" if names else ""
+    return f"; these nodes did start: {', '.join(names)}" if names else ""

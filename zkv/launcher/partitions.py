@@ -1,8 +1,8 @@
-"""The launcher's side of simulated partitions: tells the nodes which cuts there are, and waits until they apply them.
+"""The launcher's side of simulated partitions: publishes them to the nodes and waits for their confirmation.
 
-The launcher writes all cuts to a file, and one byte to its socket to each node. The node then reads the file, and
-confirms (`zkv.runtime.node.partition_filter`). Nothing has to be repeated: a node that is started later reads the file at its start,
-and one that is stopped reads it when it goes on.
+The launcher writes all partitions to a file, and sends one byte on its socket to each node. The node then reads the
+file and confirms (`zkv.runtime.node.partition_filter`). No retries are needed: a node that starts later reads the file
+at its start, and a paused node reads it when it resumes.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from zkv.runtime.partition_file import CUTS_FD_ENV, CUTS_FILE_ENV, Partition, Pa
 __all__ = ["PARTITIONS_LIMIT", "Partitions"]
 
 PARTITIONS_LIMIT: Final = 1000
-"""The largest number of cuts at a time."""
+"""Maximum number of partitions at one time."""
 _CONFIRM_TIMEOUT_S: Final = 10.0
 
 
@@ -34,7 +34,7 @@ class _Channel:
 
 @dataclass(slots=True)
 class _PendingChange:
-    """A request that is answered once the nodes in `missing` (boot id -> name) have confirmed change `number`."""
+    """A request that gets its reply once the nodes in `missing` (boot id -> name) have confirmed change `number`."""
 
     reply: Reply
     number: int
@@ -42,7 +42,7 @@ class _PendingChange:
 
 
 class Partitions:
-    """All cuts of one launcher, and its sockets to the nodes."""
+    """The partitions that are in effect, and the launcher's sockets to the nodes."""
 
     def __init__(self, loop: Loop, run_dir: RunDir, log: Callable[[str], None]) -> None:
         self._loop = loop
@@ -53,13 +53,12 @@ class Partitions:
         self._pending: list[_PendingChange] = []
 
     def register_node(self, name: str, boot: int) -> tuple[socket.socket, dict[str, str]]:
-        """To be called before a node is started. Returns the socket that it inherits, which the caller closes, and
-        variables for its environment.
+        """Register a node that is about to start. Raises OSError.
 
-        Raises OSError.
+        Return the socket that the node must inherit, which the caller closes, and the variables for its environment.
         """
         boots = {known: other for known, other in self._current.boots.items() if other != name}
-        # Without cuts the file need not be written: the nodes have nothing to learn from it.
+        # Without partitions the nodes do not need the file, so it is not written.
         updated = replace(self._current, number=self._current.number + 1, boots=boots | {boot: name})
         if updated.partitions:
             self._run_dir.write_partitions(updated.to_json())
@@ -73,27 +72,27 @@ class Partitions:
         return theirs, {CUTS_FILE_ENV: str(self._run_dir.partitions_file), CUTS_FD_ENV: str(theirs.fileno())}
 
     def reaches_manager(self, name: str) -> bool | None:
-        """Whether the cuts let the manager hear that node (`PartitionTable.reaches_manager`)."""
+        """Return whether the partitions let the node reach the manager (see `zkv.runtime.partition_file`)."""
         return self._current.reaches_manager(name)
 
     def add(self, partition: Partition, awaited: Mapping[int, str], reply: Reply) -> None:
-        """Add a cut, and answer when the nodes `awaited` (boot id -> name) apply it."""
+        """Add a partition, and reply when the `awaited` nodes (boot id -> name) have applied it."""
         if len(self._current.partitions) >= PARTITIONS_LIMIT:
-            reply.error(f"there are {PARTITIONS_LIMIT} cuts already: reconnect first")
+            reply.error(f"the limit of {PARTITIONS_LIMIT} partitions is reached: reconnect first")
             return
-        cuts = (
+        partitions = (
             self._current.partitions
             if partition in self._current.partitions
             else (*self._current.partitions, partition)
         )
-        self._change(cuts, awaited, reply, str(partition))
+        self._change(partitions, awaited, reply, str(partition))
 
     def reconnect(self, awaited: Mapping[int, str], reply: Reply) -> None:
-        """End all cuts, and answer when the nodes `awaited` have confirmed."""
-        self._change((), awaited, reply, "no cuts any more")
+        """Remove all partitions, and reply when the `awaited` nodes have confirmed it."""
+        self._change((), awaited, reply, "all partitions healed")
 
-    def _change(self, cuts: tuple[Partition, ...], awaited: Mapping[int, str], reply: Reply, what: str) -> None:
-        updated = replace(self._current, number=self._current.number + 1, partitions=cuts)
+    def _change(self, partitions: tuple[Partition, ...], awaited: Mapping[int, str], reply: Reply, what: str) -> None:
+        updated = replace(self._current, number=self._current.number + 1, partitions=partitions)
         try:
             self._run_dir.write_partitions(updated.to_json())
         except OSError as error:
@@ -113,7 +112,7 @@ class Partitions:
             try:
                 channel.socket.send(b"!")
             except OSError:
-                pass  # full of earlier bytes, which make the node read the file, too; or it has ended
+                pass  # the node has exited, or its socket is full of earlier bytes that also make it read the file
 
     def _read(self, boot: int, channel: _Channel) -> None:
         try:
@@ -126,7 +125,7 @@ class Partitions:
             self._loop.remove(channel.socket.fileno())
             channel.socket.close()
             del self._channels[boot]
-            self._record_confirmation([boot], self._current.number)  # the node has ended, and sends nothing any more
+            self._record_confirmation([boot], self._current.number)  # the node has exited, so it sends no more messages
             return
         *lines, channel.buffer = (channel.buffer + data).split(b"\n")
         if lines:
@@ -148,10 +147,12 @@ class Partitions:
         if pending in self._pending:
             self._pending.remove(pending)
             who = ", ".join(pending.missing.values())
-            pending.reply.error(f"{who} did not confirm within {_CONFIRM_TIMEOUT_S:g} s, all others did: does it hang?")
+            pending.reply.error(
+                f"{who} did not confirm within {_CONFIRM_TIMEOUT_S:g} s and may be hung; all others did"
+            )
 
     def close(self) -> None:
-        """Close the sockets. To be called when no node runs any more."""
+        """Close the sockets. Call this after all nodes have exited."""
         for channel in self._channels.values():
             channel.socket.close()
         self._channels.clear()

@@ -11,11 +11,11 @@ __all__ = ["HOST", "reserve"]
 
 HOST = "127.0.0.1"
 BACKLOG = 1024
-"""Connections that may wait for the manager."""
+"""Maximum number of connections that wait for the manager to accept them."""
 
 
 def _loopback() -> str:
-    """Return the address at which a local cluster listens: 127.0.0.1, or ::1 on a machine that has only that."""
+    """Return the address on which a local cluster listens: 127.0.0.1, or ::1 on a machine that has only that."""
     for family, address in ((socket.AF_INET, HOST), (socket.AF_INET6, "::1")):
         with suppress(OSError), socket.socket(family) as probe:
             probe.bind((address, 0))
@@ -23,12 +23,11 @@ def _loopback() -> str:
     return HOST  # `reserve` reports why it cannot be used
 
 
-def reserve(port: int, advice: str = "name another with --port, or --port 0 for any free one") -> socket.socket:
-    """Return a socket that listens at `port` (0: any free one); each manager of the cluster inherits it. Raises
-    LaunchError, with `advice`.
+def reserve(port: int, advice: str = "choose another with --port, or --port 0 for any free one") -> socket.socket:
+    """Return a socket that listens on `port`, or on any free port for 0. Raises LaunchError with `advice`.
 
-    So connections that are made while the manager is restarted wait instead of being refused, and no other program can
-    take the port meanwhile.
+    Each manager process inherits the socket. So during a manager restart, connections wait instead of being refused,
+    and no other program can take the port.
     """
     host = _loopback()
     reserved = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM)

@@ -1,10 +1,10 @@
-"""Child processes of the launcher: starts them so that they cannot outlive it, signals them, and reaps them at once.
+"""Starts, signals and reaps the launcher's child processes.
 
-Three things keep a child from being left behind, or mistaken for another process:
+Three measures keep a child from being orphaned, or confused with another process:
 
-- On Linux the kernel sends it SIGKILL when the launcher ends, for whatever reason, and SIGKILL ends a stopped process
-  too. Elsewhere the child checks now and then whether its launcher has ended (`zkv.runtime.parent_process`).
-- It has a process group of its own, so Ctrl-C reaches only the launcher, which then stops its children in order.
+- On Linux the kernel sends it SIGKILL when the launcher exits for any reason, which also kills a paused process.
+  On other systems the child polls for the exit of its launcher (`zkv.runtime.parent_process`).
+- It has its own process group, so Ctrl-C reaches only the launcher, which then stops its children in order.
 - Only its launcher reaps it, so its pid cannot be reused while the launcher may still signal it. Other processes read
   the pid and the start time from `cluster.json`, and `signal_process` compares both. That file may be a copy, or older
   than the last reboot, so they also check with `works_in` that the process belongs to their directory.
@@ -32,20 +32,20 @@ __all__ = ["Child", "Process", "child_environment", "python_command", "works_in"
 
 _SERVERS = frozenset({"zkv.cli.node", "zkv.cli.manager", "zkv.remote.keeper"})
 _ENDPOINT_LIMIT_BYTES = 4096
-# A killed process is gone at once, unless a device holds it up in the kernel.
+# A killed process exits immediately, unless it is blocked on a device in the kernel.
 _DEATH_TIMEOUT_S = 5.0
 
 
 def python_command(module: str, *arguments: str) -> list[str]:
-    """The command line that runs `module` of this installation with the Python that runs now."""
-    # -P: neither the working directory nor anything in it is searched for modules.
+    """Return the command that runs `module` with the current Python interpreter."""
+    # -P keeps the working directory out of the module search path.
     return [sys.executable, "-P", "-m", module, *arguments]
 
 
 def child_environment() -> dict[str, str]:
-    """The environment for a child process: it finds the same `zkv`, and knows its parent's pid.
+    """Return the environment for a child process, in which it imports the same `zkv` and knows its parent's pid.
 
-    It does not inherit ZKV_ variables. The launcher passes settings as flags, and a variable might contradict them.
+    ZKV_ variables are not inherited: the launcher passes settings as flags, and a variable might conflict with them.
     """
     environment = {name: value for name, value in os.environ.items() if not name.startswith("ZKV_")}
     home = Path(zkv.__file__).resolve().parent.parent
@@ -58,15 +58,15 @@ def child_environment() -> dict[str, str]:
 
 
 class Process(ABC):
-    """A node or a manager, wherever it runs."""
+    """A node or manager process, on this machine or another."""
 
     pid: int | None = None
     start_time: str | None = None
-    """Only on this machine."""
+    """Known only for a process on this machine."""
     start_requested = True
-    """Whether its machine was told to start it."""
+    """Whether its machine has been told to start it."""
     was_reaped = True
-    """Whether its end, when it comes, is certain. One on another machine may only be out of reach."""
+    """Whether its exit is proven. A process on another machine may only be unreachable."""
 
     def __init__(self, name: str, boot_id: int | None = None) -> None:
         self.name = name
@@ -74,30 +74,30 @@ class Process(ABC):
         self.endpoint: str | None = None
         self.up = True
         self.stopped = False
-        """Whether it was sent SIGSTOP and not SIGCONT since."""
+        """Whether it is paused: it was sent SIGSTOP, and no SIGCONT since."""
         self.exit_status: int | None = None
-        """As in subprocess: a negative number is the signal that ended it. None while it runs."""
+        """As in `subprocess`, a negative number is the signal that killed it. None while it is running."""
 
     @abstractmethod
     def signal(self, number: int) -> None:
-        """Send a signal; does nothing if it has ended."""
+        """Send a signal, unless the process has exited."""
 
     def terminate(self) -> None:
-        """Ask it to end. A stopped process cannot react to that, so it is continued as well."""
+        """Send SIGTERM, and SIGCONT so that a paused process can handle it."""
         self.signal(signal.SIGTERM)
         self.signal(signal.SIGCONT)
 
     def describe_exit(self) -> str:
-        """`was killed by SIGKILL`, `ended with status 2`."""
+        """Return a phrase such as `was killed by SIGKILL` or `exited with status 2`."""
         if self.exit_status is None:
-            return "runs"
+            return "is running"
         if self.exit_status < 0:
             with contextlib.suppress(ValueError):
                 return f"was killed by {signal.Signals(-self.exit_status).name}"
-        return f"ended with status {self.exit_status}"
+        return f"exited with status {self.exit_status}"
 
     def record(self) -> dict[str, Any]:
-        """Its entry in `cluster.json`."""
+        """Return the process's entry for `cluster.json`."""
         return {
             "name": self.name,
             "pid": self.pid if self.up else None,
@@ -108,9 +108,9 @@ class Process(ABC):
 
 
 class Child(Process):
-    """A process that writes its endpoint to a pipe once it is ready, and whose end is noticed at once.
+    """A child process that writes its endpoint to a pipe when it is ready, and whose exit is detected immediately.
 
-    Must be made in the launcher's main thread: the kernel ties the death signal to the thread that forked.
+    Create it in the launcher's main thread, because the kernel ties the parent-death signal to the thread that forked.
     """
 
     def __init__(
@@ -127,9 +127,11 @@ class Child(Process):
         environment: Mapping[str, str] | None = None,
         persistent: bool = False,
     ) -> None:
-        """Start it. Its standard error is appended to `log`; `--ready-fd` is added to `command`. It inherits
-        `pass_fds`. `environment`: variables in addition to those of `child_environment`. `lasting`: it does outlive
-        this process. Raises OSError."""
+        """Start the process. Raises OSError.
+
+        `--ready-fd` is appended to `command`, and the output is appended to `log`. The process inherits `pass_fds`, and
+        gets `environment` in addition to `child_environment()`. A `persistent` process outlives this one.
+        """
         super().__init__(name, boot_id)
         self._loop = loop
         self._on_ready = on_ready
@@ -171,12 +173,12 @@ class Child(Process):
         self._popen.send_signal(number)
 
     def reap(self) -> None:
-        """If it has ended: note that and call `on_exit`, once."""
+        """If the process has exited, record that and call `on_exit` exactly once."""
         if not self.up or self._popen.poll() is None:
             return
         self.up = False
         self.exit_status = self._popen.returncode
-        self._read_ready()  # it may have become ready and died in one turn of the loop
+        self._read_ready()  # it may have become ready and died within one iteration of the loop
         self._close_ready()
         if self._pidfd is not None:
             self._loop.remove(self._pidfd)
@@ -185,7 +187,7 @@ class Child(Process):
         self._on_exit(self)
 
     def wait_for_death(self) -> None:
-        """Block until it has ended, for a process that was just killed."""
+        """Block until a process that was just killed has exited, for at most `_DEATH_TIMEOUT_S`."""
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._popen.wait(_DEATH_TIMEOUT_S)
 
@@ -212,8 +214,8 @@ class Child(Process):
 
 
 def works_in(pid: int, directory: Path) -> bool:
-    """Return whether the process is a node, manager or keeper of zkv whose working directory is `directory`.
+    """Return whether the process is a zkv node, manager or agent whose working directory is `directory`.
 
-    Returns True on systems without /proc. Their start times are dates, which do not repeat after a reboot.
+    Return True on systems without /proc. Their start times are dates, which do not repeat after a reboot.
     """
     return not system.has_proc() or not _SERVERS.isdisjoint(system.arguments_in(pid, directory))

@@ -1,6 +1,7 @@
-"""The plan of a local cluster, which says what a launcher is to start, and the errors of launching.
+"""Defines `ClusterSpec`, which describes the cluster that a launcher starts, and the types of its fields.
 
-A launcher in a process of its own gets its plan as one line of JSON.
+A detached launcher receives its spec as one line of JSON. Some of the fields are also stored in `plan.json`, under the
+same names.
 """
 
 from __future__ import annotations
@@ -21,194 +22,192 @@ from zkv.web import check_installed
 __all__ = ["MANAGER", "Autoscale", "ClusterSpec", "Remote", "NodeTraits", "node_names", "nodes_of_shard_map"]
 
 MANAGER: Final = "manager"
-"""The manager's name, beside `server1` … `serverN`."""
+"""The process name of the manager. The nodes are `server1` … `serverN`."""
 
 
 def node_names(nodes: int) -> list[str]:
-    """`server1` … `serverN`."""
+    """Return the names `server1` … `serverN`."""
     return [f"server{number}" for number in range(1, nodes + 1)]
 
 
 def web_flags(web: bool, allow_changes: bool, allow_faults: bool) -> list[str] | None:
-    """`Plan.web`. To allow something is to want the page."""
+    """Return the value for `ClusterSpec.web`. Either permission implies `web`."""
     flags = ["--allow-changes"] * bool(allow_changes) + ["--allow-faults"] * bool(allow_faults)
     return flags if web or flags else None
 
 
 class NodeTraits(NamedTuple):
-    """What may differ from node to node. Where nothing is given the plan decides."""
+    """The settings that may differ between nodes. The spec supplies those that are not set."""
 
     zone: str = ""
     weight: float | None = None
     memory_limit_bytes: int | None = None
 
     def flags(self) -> list[str]:
-        """Those of `zkv-node`."""
+        """Return the corresponding flags of `zkv-node`."""
         limit = [] if self.memory_limit_bytes is None else ["--memory-limit", str(self.memory_limit_bytes)]
         return ["--zone", self.zone, "--weight", str(self.weight), *limit]
 
 
 class Remote(NamedTuple):
-    """How a cluster runs on other machines (`zkv.remote`)."""
+    """The settings of a cluster on other machines (`zkv.launcher.remote`)."""
 
     on: str
-    """`slurm`, `allocation`, or `ssh:` and the absolute path of a file of hosts."""
+    """`slurm`, `allocation`, or `ssh:` followed by the absolute path of a hosts file."""
     python: str = ""
     state: str = ""
-    """An etcd for the managers; "": the launcher keeps their state."""
+    """The etcd for the managers' state; "" if the launcher stores it."""
     directory: str = ""
-    """Where each machine keeps its data; "": in memory only."""
+    """The directory in which each machine stores its data; "" for memory only."""
     options: Sequence[str] = ()
-    """For `ssh`, or for the jobs of Slurm."""
+    """Extra options for `ssh`, or for the Slurm jobs."""
 
 
 @dataclass(frozen=True, slots=True)
 class Autoscale:
-    """The bounds within which nodes are added and drained. Raises SettingError where they make no sense."""
+    """The bounds within which nodes are added and drained. Raises SettingError if they are invalid."""
 
     low: int
     high: int
     hold_s: float = 10.0
-    """How long the same advice has to last before it is followed."""
+    """How long the same advice must persist before it is followed."""
     cooldown_s: float = 30.0
-    """How long nothing is changed after a change."""
+    """Minimum time between two changes."""
 
     def __post_init__(self) -> None:
         if not 1 <= self.low <= self.high:
-            raise SettingError(f"autoscale is {self.low}:{self.high}, it must be MIN:MAX with 1 <= MIN <= MAX")
+            raise SettingError(f"autoscale must be MIN:MAX with 1 <= MIN <= MAX, not {self.low}:{self.high}")
 
     @classmethod
     def parse(cls, text: str, hold_s: float, cooldown_s: float) -> Autoscale:
-        """From `MIN:MAX`. Raises SettingError."""
+        """Parse `MIN:MAX`. Raises SettingError."""
         low, _, high = text.partition(":")
         if not (low.isascii() and low.isdigit() and high.isascii() and high.isdigit()):
-            raise SettingError(f"autoscale is {text!r}, it must be MIN:MAX, for example 3:7")
+            raise SettingError(f"autoscale must be MIN:MAX, for example 3:7, not {text!r}")
         return cls(int(low), int(high), hold_s, cooldown_s)
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterSpec:
-    """What to start. Raises SettingError where the settings contradict each other."""
+    """The description of a cluster to start. Raises SettingError for invalid or conflicting settings."""
 
     run_dir: str
-    """Absolute path."""
+    """Absolute path of the run directory."""
     nodes: int
     replicas: int
     port: int = 0
     """The manager's port on the loopback interface; 0 takes any free one."""
     settings: dict[str, int | float | str] = field(default_factory=dict)
-    """Other cluster settings by name, where they differ from their defaults: `lease_ms`, `shards`."""
+    """Other cluster settings that differ from their defaults, by name, such as `lease_ms` or `shards`."""
     manager_restart: bool = True
-    """Whether a manager that dies is started again."""
+    """Whether a manager that dies is restarted."""
     zones: tuple[str, ...] = ()
-    """Zones, given to the nodes in turn; a node that is added later gets the one with the fewest nodes."""
+    """Zones, assigned to the nodes round-robin. A node that is added later gets the zone with the fewest nodes."""
     weights: tuple[float, ...] = ()
-    """Weights, given to the nodes in turn; 1 for all if there are none."""
+    """Weights, assigned to the nodes round-robin. If there are none, each node has weight 1."""
     respawn: bool = False
-    """Whether a node that dies is replaced by a new one under its name."""
+    """Whether a node that dies is replaced by a new one with the same name."""
     autoscale: Autoscale | None = None
-    """Whether nodes are added and drained as the manager advises."""
+    """If set, nodes are added and drained on the manager's advice."""
     shard_map: str | None = None
-    """Absolute path of the operator's placement (`zkv.core.placement.layout`); `nodes` and `replicas` must be what it
-    says."""
+    """Absolute path of the operator's placement file, which `nodes` and `replicas` must agree with."""
     data_dir: str | None = None
-    """Absolute path of the directory in which nodes and manager keep their data (`zkv.launcher.files.datadir`); None: they end
-    with the cluster."""
+    """Absolute path of the data directory (`zkv.launcher.files.datadir`); None to discard the data at the stop."""
     durability: str = "process"
-    """That of all nodes, where there is a data directory."""
+    """The durability mode of all nodes, if there is a data directory."""
     secure: bool = False
-    """Whether connections are encrypted, and need a secret."""
+    """Whether connections are encrypted and require a secret."""
     secret: str = ""
-    """Absolute path of its file; "": the launcher makes one."""
+    """Absolute path of the secret file; "" to let the launcher generate one."""
     remote: Remote | None = None
-    """Then `data_dir` has only what the launcher itself keeps."""
+    """If set, the cluster runs on other machines, and `data_dir` holds only the launcher's own files."""
     web: Sequence[str] | None = None
-    """The flags of a `zkv-web` beside it; None: there is none."""
+    """The flags for `zkv-web`; None to run without it."""
     fresh: bool = False
-    """Whether to delete what is there, instead of going on with it."""
+    """Whether to delete existing data instead of resuming from it."""
     restore: bool = False
-    """Whether the data is a copy, which this cluster is to use as its own."""
+    """Whether the data is a copy that this cluster should adopt."""
     resumes: bool = False
     """Whether `nodes` comes from an earlier cluster, which may have grown or shrunk beyond `autoscale`."""
     bound_to_parent: bool = False
-    """Whether the launcher ends, with all its processes, as soon as the process that started it has ended."""
+    """Whether the launcher and all its processes exit as soon as the launcher's parent exits."""
     ephemeral: bool = False
-    """Whether the run directory is removed if the cluster ends because its parent has ended."""
+    """Whether the run directory is removed if the cluster stops because the launcher's parent has exited."""
     start_timeout_s: float = 30.0
-    """How long the start may take until every shard is served."""
+    """Timeout for the start, until every shard is served."""
 
     def __post_init__(self) -> None:
         if self.web is not None:
             check_installed()
         if not 0 <= self.port <= 65535:
-            raise SettingError(f"port is {self.port}, it must be from 0 (any free one) to 65535")
+            raise SettingError(f"port must be from 0 (any free one) to 65535, not {self.port}")
         for name, path in (("run_dir", self.run_dir), ("shard_map", self.shard_map), ("data_dir", self.data_dir)):
             if path is not None and not Path(path).is_absolute():
-                raise SettingError(f"{name} is {path}, it must be absolute")
+                raise SettingError(f"{name} must be an absolute path, not {path}")
         for weight in self.weights:
-            NodeConfig(name="server1", weight=weight)  # raises SettingError for a bad weight
+            NodeConfig(name="server1", weight=weight)  # raises SettingError for an invalid weight
         NodeConfig(name="server1", durability=self.durability)
         if self.data_dir is None and self.durability == "disk":
-            raise SettingError("durability is disk, which needs a directory for the data: give data_dir")
+            raise SettingError("durability disk needs a directory for the data: give data_dir")
         if self.data_dir == self.run_dir:
-            raise SettingError(f"data_dir and run_dir are both {self.run_dir}: name two directories")
+            raise SettingError(f"data_dir and run_dir are both {self.run_dir}: use two different directories")
         if self.restore and (self.fresh or self.data_dir is None):
-            raise SettingError("restore needs the data of a copy: give data_dir, and neither fresh nor durability none")
+            raise SettingError("restore needs stored data: give data_dir, and do not use fresh or durability none")
         if not all(self.zones):
-            raise SettingError("zones must not name an empty zone")
+            raise SettingError("zones must not contain an empty name")
         try:
             self.cluster_settings()
         except TypeError:
             known = ", ".join(sorted(ClusterSettings.__slots__))
             unknown = ", ".join(sorted(set(self.settings) - set(ClusterSettings.__slots__)))
-            raise SettingError(f"there is no cluster setting {unknown}; there are {known}") from None
+            raise SettingError(f"unknown cluster setting {unknown}: choose from {known}") from None
         settings = self.cluster_settings()
         has_disks = self.remote.directory if self.remote else self.data_dir
         if settings.overflow == "disk" and (not has_disks or not settings.memory_limit_bytes):
             raise SettingError(
-                "overflow is disk, which needs a directory for the data (data_dir, and durability not none) and a "
-                "memory_limit beyond which values leave memory"
+                "overflow disk needs a directory for the data (data_dir, and a durability other than none) and a "
+                "memory_limit above which values are spilled to disk"
             )
         if self.autoscale is not None:
             if not isinstance(self.autoscale, Autoscale):
-                raise SettingError(f"autoscale is {self.autoscale!r}, it must be a pair: (3, 7)")
+                raise SettingError(f"autoscale must be a pair such as (3, 7), not {self.autoscale!r}")
             self._check_autoscale(self.autoscale)
 
     def _check_autoscale(self, bounds: Autoscale) -> None:
         if not self.resumes and not bounds.low <= self.nodes <= bounds.high:
-            raise SettingError(f"nodes is {self.nodes}, and autoscale is {bounds.low}:{bounds.high}: start within it")
+            raise SettingError(f"nodes must be within the autoscale range {bounds.low}:{bounds.high}, not {self.nodes}")
         if self.shard_map is not None:
-            raise SettingError("autoscale is given, and shard_map is, too, which says what nodes there are: choose one")
+            raise SettingError("autoscale cannot be combined with shard_map, which fixes the set of nodes: choose one")
 
     @property
     def secret_file(self) -> str:
-        """The file with the cluster's secret; "": it has none."""
+        """Path of the cluster's secret file; "" if it has none."""
         return (self.secret or str(Path(self.data_dir or self.run_dir, "secret"))) if self.secure else ""
 
     def weight(self, index: int) -> float:
-        """The weight of the node at `place`, counted from 0."""
+        """Return the weight of the node with this zero-based index."""
         return self.weights[index % len(self.weights)] if self.weights else 1.0
 
     def cluster_settings(self) -> ClusterSettings:
-        """The settings of the cluster, checked."""
-        # Any: each value is checked against its type by ClusterSettings itself.
+        """Return the validated cluster settings."""
+        # Typed as Any, because ClusterSettings checks the type of each value itself.
         rest: dict[str, Any] = dict(self.settings)
         return ClusterSettings(nodes=self.nodes, replicas=self.replicas, **rest)
 
     def manager_flags(self) -> list[str]:
-        """The flags of `zkv-manager` that describe the cluster."""
+        """Return the flags of `zkv-manager` that describe the cluster."""
         named = {"nodes": self.nodes, "replicas": self.replicas, **self.settings}
         flags = {setting.name: setting.flag for setting in settings_of(ClusterSettings)}
         placed = ["--shard-map", self.shard_map] if self.shard_map is not None else []
         return [part for name, value in named.items() for part in (flags[name], str(value))] + placed
 
     def to_json(self) -> str:
-        """The plan as one line of JSON."""
+        """Return the spec as one line of JSON."""
         return json.dumps(asdict(self))
 
     @classmethod
     def from_json(cls, line: str) -> ClusterSpec:
-        """The inverse of `to_json`."""
+        """Parse the output of `to_json`."""
         body = json.loads(line)
         if body["autoscale"] is not None:
             body["autoscale"] = Autoscale(**body["autoscale"])
@@ -217,10 +216,10 @@ class ClusterSpec:
 
 
 def nodes_of_shard_map(path: str, nodes: int | None, replicas: int | None) -> tuple[str, int, int]:
-    """Read the operator's placement. Returns its absolute path, the number of nodes, and the number of copies.
+    """Read the operator's placement file, and return its absolute path and its numbers of nodes and replicas.
 
-    `nodes`, `replicas`: the numbers that the user gave as well, or None. Raises SettingError with the reason if the
-    file cannot be read, is not valid, has other numbers, or names other nodes than `server1` … `serverN`.
+    `nodes` and `replicas` are the numbers that the user also gave, or None. Raises SettingError if the file is
+    unreadable or invalid, disagrees with these numbers, or names nodes other than `server1` … `serverN`.
     """
     absolute = str(Path(os.path.expanduser(path)).absolute())
     try:
@@ -228,14 +227,14 @@ def nodes_of_shard_map(path: str, nodes: int | None, replicas: int | None) -> tu
     except OSError as error:
         raise SettingError(f"the placement {path} cannot be read: {error.strerror}") from None
     except LayoutError as error:
-        raise SettingError(f"the placement {path} is refused: {error}") from None
+        raise SettingError(f"the placement {path} is invalid: {error}") from None
     found, copies = len(layout.nodes), max(map(len, layout.shards))
     unexpected = sorted(set(layout.nodes).difference(node_names(found)))
     if unexpected:
         raise SettingError(
-            f"the placement {path} names {unexpected[0]}: a launcher's nodes are called server1 to server{found}"
+            f"the placement {path} names {unexpected[0]}: the launcher's nodes must be named server1 to server{found}"
         )
     for name, asked, given in (("nodes", nodes, found), ("replicas", replicas, copies)):
         if asked not in (None, given):
-            raise SettingError(f"{name} is {asked}, but the placement {path} has {given}: leave it out")
+            raise SettingError(f"{name} is {asked}, but the placement {path} has {given}: omit {name}")
     return absolute, found, copies

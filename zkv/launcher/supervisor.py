@@ -1,11 +1,11 @@
-"""The launcher: one process that starts managers and storage nodes, and looks after them until the last one has ended.
+"""The launcher's life cycle: starts the managers and storage nodes, and supervises them until all have exited.
 
-It reports the boot id of a node that was reaped to the manager: that is proof of the death, with which a takeover needs
-milliseconds instead of most of a second. `zkv.launcher.nodes` adds and replaces the nodes. Where processes run is left to
-`zkv.launcher.local_supervisor` and `zkv.launcher.remote.supervisor`.
+When it reaps a node, the launcher reports the node's boot id to the manager. That proves the death, so a takeover needs
+milliseconds instead of most of a second. `zkv.launcher.nodes` adds and replaces nodes. The subclasses in
+`zkv.launcher.local_supervisor` and `zkv.launcher.remote.supervisor` decide where processes run.
 
-Everything runs in one thread and one loop, except for requests to the manager (`zkv.launcher.control.manager_link`) and writes that
-wait for the disk (`zkv.launcher.files.disk_writer`).
+Everything runs in one event loop, except for requests to the manager (`zkv.launcher.control.manager_link`) and writes
+that wait for the disk (`zkv.launcher.files.disk_writer`), which have their own threads.
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ from zkv.runtime.wal.node_directory import needs_rewrite
 
 __all__ = ["Supervisor", "create_supervisor"]
 
-# How long a child may take to end by itself before it is killed.
+# How long a child may take to exit after SIGTERM before it is killed.
 _TERM_TIMEOUT_S: Final = 2.0
-# Pause between two questions to the manager whether every shard is served.
+# Interval between readiness checks during the start.
 _POLL_S: Final = 0.02
 # Interval at which deleted or unwritten files are written again.
 _REPAIR_S: Final = 1.0
@@ -53,12 +53,12 @@ Phase = Literal["starting", "running", "stopping"]
 
 
 class Supervisor(ABC):
-    """Make it in the main thread of the launcher process, then `run` it once."""
+    """Supervises one cluster. Create it in the main thread of the launcher process, and call `run` once."""
 
     def __init__(
         self, spec: ClusterSpec, *, on_ready: Callable[[dict[str, Any]], None], say: Callable[[str], None]
     ) -> None:
-        """`on_ready(status)` is called once every shard is served; `say` gets each event as a line for people."""
+        """`on_ready(status)` is called once every shard is served. `announce` receives each event as a line of text."""
         self.spec = spec
         self.run_dir = RunDir(Path(spec.run_dir))
         self._on_ready = on_ready
@@ -66,14 +66,14 @@ class Supervisor(ABC):
         self.phase: Phase = "starting"
         """Changes only in the order in which `Phase` lists the values."""
         self.orphaned = False
-        """Whether the launcher ends because the process that started it has ended."""
+        """Whether the launcher is stopping because its parent has exited."""
         self._failure: LaunchError | None = None
         self._previous_nodes: dict[str, NodeTraits] = {}
-        """The nodes of the earlier cluster whose data this one has."""
+        """The nodes of the earlier cluster from whose data this one resumes."""
         self.lacks_data = False
-        """Whether shards were not served when the start timed out, as nobody has their data."""
+        """Whether some shards were still not served at the start timeout, because no node has their data."""
         self._warnings: dict[str, str] = {}
-        """Node -> why the cluster has started without its data."""
+        """Node, "manager" or "secret" -> a warning from the start, such as why a node's data was not used."""
         self._manager_endpoint = ""
         self.nodes = Nodes(spec, start=self._start_node, call_later=self.call_later, announce=self.announce)
         self._stop_replies: list[Reply] = []
@@ -90,7 +90,7 @@ class Supervisor(ABC):
         """The nodes of the next start, as they were before a stop began."""
         self._data_lock = None if spec.data_dir is None else DirectoryLock(Path(spec.data_dir))
         self._spare_copies: dict[Path, Content] = {}
-        """The secret and the shard map, if they would be deleted with the run or data directory."""
+        """Copies of the secret and the placement file, if deleting the run or data directory would delete them."""
         self._file_error = ""
         self._killed_at_stop: list[str] = []
         self._not_saved: dict[str, str] = {}
@@ -98,15 +98,15 @@ class Supervisor(ABC):
         self._loop = Loop()
         self.partitions = Partitions(self._loop, self.run_dir, self._log.write)
 
-    # --- where processes run ---------------------------------------------------------------------------------------
+    # --- --- implemented by subclasses --- ----------------------------------------------------------------------------
 
     @abstractmethod
     def _prepare(self, cleanup: ExitStack) -> dict[str, NodeTraits]:
-        """Take what the cluster needs. Returns the nodes of the one that it goes on with. Raises LaunchError."""
+        """Acquire the cluster's resources, and return the nodes of the cluster that it resumes. Raises LaunchError."""
 
     @abstractmethod
     def _start_processes(self, previous: dict[str, NodeTraits]) -> None:
-        """Start everything."""
+        """Start the managers, the `previous` nodes, and any new nodes."""
 
     @abstractmethod
     def _start_node(self, name: str, traits: NodeTraits) -> Process: ...
@@ -128,17 +128,18 @@ class Supervisor(ABC):
         """Return the files that the next start needs. Raises OSError."""
 
     def _stop_result(self) -> dict[str, Any]:
-        """The answer to a stop."""
+        """Return the fields of the reply to a stop request."""
         unsaved = {str(path): why for path, why in self._files.failures.items()}
         return {"killed": self._killed_at_stop, "unsaved": unsaved, "not_saved": self._not_saved}
 
     # --- life cycle ------------------------------------------------------------------------------------------------
 
     def run(self, *, parent_fd: int | None = None, parent_pid: int | None = None) -> None:
-        """Start everything, serve until told to stop, stop everything.
+        """Start the cluster, supervise it until it is told to stop, and stop it.
 
-        If they are given, the launcher ends when `lifeline_fd` reaches its end of file, or when `parent_pid` is no
-        longer this process's parent. Raises LaunchError if the cluster could not be started; nothing runs then.
+        If these arguments are given, the launcher also stops when `parent_fd` reaches end of file, or when `parent_pid`
+        is no longer its parent. Raises LaunchError if the cluster could not be started; no process is left running
+        then.
         """
         try:
             self.run_dir.acquire()
@@ -151,8 +152,8 @@ class Supervisor(ABC):
         self._files = FileWriter(self._log.write)
         try:
             self._loop.on_signals((signal.SIGINT, signal.SIGTERM, signal.SIGHUP), self._on_signal)
-            # Where the kernel has pidfds they report the same. The handler is needed in any case: a launcher that has
-            # inherited SIGCHLD as ignored could not wait for its children.
+            # Exits are also reported by pidfds where the kernel has them. The handler is needed anyway, because a
+            # launcher that inherited SIGCHLD as ignored could not wait for its children.
             self._loop.on_signals((signal.SIGCHLD,), self._reap_all)
             self._watch_parent(parent_fd, parent_pid)
             previous = self._prepare(cleanup)
@@ -196,7 +197,7 @@ class Supervisor(ABC):
 
     @property
     def _is_resuming(self) -> bool:
-        """Whether this cluster has the data of an earlier one."""
+        """Whether this cluster resumes from the data of an earlier one."""
         return bool(self._previous_nodes)
 
     def _finished(self) -> bool:
@@ -214,7 +215,7 @@ class Supervisor(ABC):
             return
         if os.getppid() == parent_pid:
             self._loop.add(pidfd, lambda: self._on_parent_exit(pidfd))
-        else:  # it had ended already, and the pidfd may be that of another process
+        else:  # the parent has already exited, and the pidfd may refer to another process
             os.close(pidfd)
             self._loop.call_later(0, lambda: self._on_parent_exit(None))
 
@@ -226,16 +227,16 @@ class Supervisor(ABC):
 
     def _on_parent_exit(self, fd: int | None) -> None:
         if fd is not None:
-            self._loop.remove(fd)  # it stays readable, and would call this again and again
+            self._loop.remove(fd)  # it stays readable, and would trigger this callback forever
         self.orphaned = True
-        self.stop("the process that started this cluster is gone")
-        self._kill_all_now()  # nobody needs an orderly end any more
+        self.stop("the process that started this cluster has exited")
+        self._kill_all_now()  # no process is waiting for an orderly shutdown
 
     def _on_signal(self) -> None:
-        if self.phase == "stopping":  # a second Ctrl-C: do not wait for an orderly end
+        if self.phase == "stopping":  # a second Ctrl-C skips the orderly shutdown
             self._kill_all_now()
         else:
-            self.stop("asked to stop")
+            self.stop("requested by the user")
 
     # --- starting --------------------------------------------------------------------------------------------------
 
@@ -246,7 +247,9 @@ class Supervisor(ABC):
             if not self.spec.secret and not os.path.exists(self.spec.secret_file):
                 write_secrets(self.spec.secret_file, [Secret.new()], replace=False)
                 if self._is_resuming:
-                    self._warnings["secret"] = "a new one was made: clients need new files, or name the old --secret"
+                    self._warnings["secret"] = (
+                        "a new one was generated: give clients new files, or use the old --secret"
+                    )
             read_secrets(self.spec.secret_file, of_member=True)
         except SettingError as error:
             raise LaunchError(str(error), exit_status=2) from None
@@ -257,9 +260,11 @@ class Supervisor(ABC):
         (self._on_manager_ready if child.name.startswith(MANAGER) else self.nodes.on_ready)(child)
 
     def _poll_readiness(self) -> None:
-        """Ask whether every shard is served."""
+        """Request the manager's status, to check whether every shard is served."""
         self.manager_link.request(
-            lambda link: link.status(), self._check_readiness, lambda why: self._fail(f"the manager refuses: {why}")
+            lambda link: link.status(),
+            self._check_readiness,
+            lambda why: self._fail(f"the manager refused a status request: {why}"),
         )
 
     def _check_readiness(self, status: dict[str, Any]) -> None:
@@ -267,8 +272,8 @@ class Supervisor(ABC):
             return
         self._serves_nothing = status["health"] == "forming" or status["inactive_shards"] >= status["shards"]
         formed = status["health"] != "forming" and status["inactive_shards"] == 0
-        # Until the manager gives up a former process of a node, its map sends clients there. If this cluster was
-        # started from a copy, that process is a node of the original and may be running.
+        # Until the manager marks a node's previous process as down, its map sends clients there. If this cluster was
+        # started from a copy, that process belongs to the original and may be running.
         boots = {child.name: f"{child.boot_id or 0:016x}" for child in self.nodes.children()}
         formed &= all(
             node["state"] in ("down", "dead") or boots.get(node["name"], node["boot"]) == node["boot"]
@@ -313,12 +318,12 @@ class Supervisor(ABC):
         reading = [
             child.name for child in self.nodes.children() if child.up and child.start_requested and not child.endpoint
         ]
-        if self._is_resuming and reading:  # a node listens when it has read its log, which may be long
-            self._log.announce(f"{', '.join(reading)} still read their data")
+        if self._is_resuming and reading:  # a node listens only after replaying its WAL, which may take long
+            self._log.announce(f"waiting for WAL replay on {', '.join(reading)}")
             self._loop.call_later(self.spec.start_timeout_s, self._on_start_timeout)
         elif self._is_resuming and self._serves_nothing:
             self._fail_without_data()
-        elif self._is_resuming:  # the rest is of use, and only who can ask the manager learns what is missing
+        elif self._is_resuming:  # the other shards are usable, and only a running manager can report what is missing
             self.lacks_data = True
             self._log.write("the data of some shards is missing")
             self._enter_running()
@@ -335,12 +340,12 @@ class Supervisor(ABC):
 
     def _fail(self, message: str, exit_status: int = 3) -> None:
         if self._failure is None:
-            if full := full_disk(self.spec.data_dir, self.spec.run_dir):  # then the logs may say nothing
+            if full := full_disk(self.spec.data_dir, self.spec.run_dir):  # a full disk may have left the logs empty
                 message = f"{full} ({message})"
             self._failure = LaunchError(f"{message}; the logs are in {self.run_dir}", exit_status=exit_status)
         self.stop(message, announce=False)
 
-    # --- the end of a child ----------------------------------------------------------------------------------------
+    # --- --- exits of children --- ------------------------------------------------------------------------------------
 
     def _reap_all(self) -> None:
         for child in self.children():
@@ -364,26 +369,26 @@ class Supervisor(ABC):
             if self.phase == "starting" and not (self._is_resuming and any(one.up for one in self.nodes.children())):
                 self._fail_on_early_exit(child, how)
             else:
-                if self.phase == "starting":  # one bad disk does not keep the others from serving
+                if self.phase == "starting":  # one bad disk must not keep the other nodes from serving
                     self._warnings[child.name] = f"it {how} ({last_line(self.run_dir.log(child.name))})"
                 self.nodes.on_exit(child, how)
         for callback in self._on_death.pop(child.name, []):
             callback(child.name)
 
     def _report_death(self, child: Process) -> None:
-        """Tell the manager that a node was reaped: proof of its death (SAFETY 32)."""
+        """Report a reaped node to the manager, as proof of its death (SAFETY 32)."""
         boot_id, reaped_s = child.boot_id, time.monotonic()
         if boot_id is None or not child.was_reaped:
             return
 
-        def known(_: None) -> None:
+        def on_reported(_: None) -> None:
             after_ms = (time.monotonic() - reaped_s) * 1000
             who = f"{child.name} (boot {boot_id:016x})"
-            self._log.write(f"the manager knows that {who} is dead, {after_ms:.1f} ms later")
+            self._log.write(f"reported the death of {who} to the manager in {after_ms:.1f} ms")
 
-        refused = f"the manager does not want to know that {child.name} is dead"
+        refused = f"the manager refused the death report for {child.name}"
         self.manager_link.request(
-            lambda link: link.report_dead(boot_id), known, lambda why: self._log.write(f"{refused}: {why}")
+            lambda link: link.report_dead(boot_id), on_reported, lambda why: self._log.write(f"{refused}: {why}")
         )
 
     def _fail_on_early_exit(self, child: Process, how: str) -> None:
@@ -394,7 +399,9 @@ class Supervisor(ABC):
     # --- stopping --------------------------------------------------------------------------------------------------
 
     def stop(self, reason: str, *, announce: bool = True) -> None:
-        """Begin to end the nodes, then the manager. A process that does not end by itself is killed."""
+        """Start the shutdown: terminate the nodes, then the managers. A process that does not exit in time is
+        killed.
+        """
         if self.phase == "stopping":
             return
         if self._data_lock is not None and not self.orphaned:
@@ -413,19 +420,19 @@ class Supervisor(ABC):
         self._stop_manager_after_nodes()
 
     def _stop_manager_after_nodes(self) -> None:
-        # The manager ends last, so that no node loses its manager while it stops.
+        # Managers stop last, so that no node loses its manager while it shuts down.
         if not any(node.up for node in self.nodes.children()):
             for manager in self._managers():
                 self._terminate(manager)
 
     def _terminate(self, child: Process) -> None:
-        """Ask a child to end, and kill it if it takes too long."""
+        """Ask a child to exit, and kill it if it takes too long."""
         if child.up:
             child.terminate()
             self._loop.call_later(_TERM_TIMEOUT_S, lambda: self._kill_unless_saving(child))
 
     def _is_saving(self, child: Process) -> bool:
-        """Return whether this is a node on this machine that has to rewrite its WAL before it ends."""
+        """Return whether this is a node on this machine that must rewrite its WAL before it exits."""
         if self.spec.data_dir is None or self.spec.remote is not None or child.name.startswith(MANAGER):
             return False
         return child.endpoint is not None and needs_rewrite(Path(self.spec.data_dir, child.name))
@@ -451,7 +458,7 @@ class Supervisor(ABC):
     # --- requests --------------------------------------------------------------------------------------------------
 
     def status(self) -> dict[str, Any]:
-        """What runs, as `zkv-launch status --json` prints it. A process that has ended has no pid."""
+        """Return the state of the processes, as `zkv-launch status --json`. A process that has exited has no pid."""
         manager = next((one for one in self._managers() if one.up), None)
         return (
             {
@@ -468,16 +475,16 @@ class Supervisor(ABC):
         )
 
     def children(self) -> list[Process]:
-        """The nodes and the manager, those that have ended included."""
+        """Return the processes of the nodes and managers, including those that have exited."""
         return [*self.nodes.children(), *self._managers()]
 
     def call_later(self, delay_s: float, callback: Callable[[], None]) -> None:
-        """Call `callback` from the loop, unless the cluster has been stopped by then."""
+        """Call `callback` from the loop after `delay_s` seconds, unless the cluster is stopping by then."""
         self._loop.call_later(delay_s, lambda: callback() if self.phase != "stopping" else None)
 
     def send_signal(self, names: list[str], signal_name: str) -> None:
-        """Signal those of the processes that still run."""
-        # All signals are sent before anything is logged, so that several processes die at almost the same moment.
+        """Send a signal to those of the named processes that are still running."""
+        # Send all signals before logging, so that several processes die at almost the same time.
         children = [child for child in self.children() if child.name in names and child.up]
         for child in children:
             child.signal(SIGNALS[signal_name])
@@ -489,9 +496,9 @@ class Supervisor(ABC):
         self._on_death.setdefault(name, []).append(callback)
 
     def restart_node(self, name: str, reply: Reply) -> None:
-        """Start a node that has ended again, under its name; answer once it listens."""
+        """Restart a node that has exited, under the same name, and reply once it is listening."""
         if self.phase != "running":
-            reply.error(f"the cluster is {self.phase}: try again when it runs")
+            reply.error(f"the cluster is {self.phase}: try again when it is running")
             return
         try:
             self.nodes.restart(name)
@@ -501,13 +508,13 @@ class Supervisor(ABC):
         self.nodes.reply_when_ready(reply, [name])
 
     def reply_when_stopped(self, reply: Reply) -> None:
-        """Answer when all processes have ended and the run directory is released."""
+        """Reply when all processes have exited and the run directory is released."""
         self._stop_replies.append(reply)
 
     # --- log and cluster.json --------------------------------------------------------------------------------------
 
     def announce(self, message: str) -> None:
-        """Write a line to the log, and tell the user who started the cluster."""
+        """Write a line to the log, and show it to the user who started the cluster."""
         self._changed = True
         self._log.announce(message)
 
@@ -528,10 +535,10 @@ class Supervisor(ABC):
         why = "another launcher has locked it" if isinstance(error, BlockingIOError) else error.strerror
         if why != self._file_error:
             self._file_error = why or ""
-            self._log.write(f"cannot write to the run or data directory ({why}); the launcher keeps trying")
+            self._log.write(f"cannot write to the run or data directory ({why}); the launcher will retry")
 
     def _save_durable_files(self) -> None:
-        """Have the durable files written, unless the data directory is no longer ours."""
+        """Schedule the durable files to be written, unless this launcher has lost the lock on the directory."""
         if self.phase != "stopping":
             self._members = self.nodes.members()
         own = [Path(one) for one in (self.spec.data_dir, self.spec.run_dir) if one]
@@ -574,7 +581,7 @@ class Supervisor(ABC):
 def create_supervisor(
     spec: ClusterSpec, *, on_ready: Callable[[dict[str, Any]], None], say: Callable[[str], None]
 ) -> Supervisor:
-    """The launcher that this plan needs."""
+    """Return the supervisor that the spec needs."""
     if spec.remote is None:
         from zkv.launcher.local_supervisor import LocalSupervisor
 

@@ -1,7 +1,7 @@
-"""Restarts the processes of a running cluster one at a time, so that they run the zkv that is installed now.
+"""Restarts the processes of a running cluster one at a time, so that they run the installed version of zkv.
 
 The procedure runs in the command's process and sends the launcher only requests that zkv 0.1 understands, because the
-launcher itself still runs the old release. Managers come first: an old manager would not enable any feature.
+launcher itself still runs the old release. Managers come first, because an old manager would not enable new features.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ T = TypeVar("T")
 Row = dict[str, Any]
 
 PROGRESS_FILE: Final = "upgrading"
-"""In the run directory while a node is being restarted: its name and boot id, so that the next run starts it again."""
+"""Holds the name and boot id of the node being restarted, so that the next run can finish an interrupted restart."""
 _REQUEST_S: Final = 15.0
 _ANNOUNCE_S: Final = 15.0
 """Time for all members to announce themselves to a manager that has just started."""
@@ -37,7 +37,7 @@ class RollingUpgrade:
     """One run of `zkv-launch upgrade`."""
 
     def __init__(self, run_dir: RunDir, link: AdminLink, *, timeout_s: float, announce: Callable[[str], None]) -> None:
-        """`timeout_s` bounds each wait. `say` receives one line for each step."""
+        """`timeout_s` bounds each wait. `announce` receives one line for each step."""
         self._run_dir = run_dir
         self._link = link
         self._timeout_s = timeout_s
@@ -51,7 +51,7 @@ class RollingUpgrade:
     def run(self, *, force: bool) -> Row:
         """Restart every process that runs another version, or all with `force`. Return the cluster's final status.
 
-        Raises LaunchError, and leaves the remaining processes alone, as soon as the cluster does not become healthy.
+        Raises LaunchError as soon as the cluster fails to become healthy, without restarting the remaining processes.
         """
         self._resume()
         status = self._await_health()
@@ -85,7 +85,7 @@ class RollingUpgrade:
             self._request(do="restart", name=MANAGER)
             self._finish(MANAGER, _version_of(self._await_health()))
             return
-        # On other machines the launcher replaces each manager that ends.
+        # On other machines, the launcher replaces each manager that exits.
         for manager in [one for one in managers if one["up"]]:
             self.current = manager["name"]
             self._request(do="kill", names=[manager["name"]], signal="TERM")
@@ -110,10 +110,10 @@ class RollingUpgrade:
         self._start_again(name, boot)
 
     def _start_again(self, name: str, boot: str) -> None:
-        self._wait(f"the end of {name}", lambda: not (node := self._node(name))["up"] or node["boot"] != boot)
+        self._wait(f"{name} to exit", lambda: not (node := self._node(name))["up"] or node["boot"] != boot)
         if not (node := self._node(name))["up"] and node["state"] != "respawning":
             self._request(do="restart", name=name, wait_s=self._timeout_s)
-        self._wait(f"the start of {name}", lambda: self._node(name)["up"])
+        self._wait(f"{name} to start", lambda: self._node(name)["up"])
         self._progress_file.unlink(missing_ok=True)
         nodes = self._await_health()["nodes"]
         self._finish(name, next((one["version"] for one in nodes if (one["name"], one["state"]) == (name, "up")), None))
@@ -137,7 +137,7 @@ class RollingUpgrade:
             self._announce(f"{name} cannot be drained first, so some calls may wait until it is back")
             return False
         self.current = name
-        self._announce(f"{name} is drained before its restart")
+        self._announce(f"draining {name} before its restart")
         return True
 
     def _finish(self, name: str, version: str | None) -> None:
@@ -167,7 +167,7 @@ class RollingUpgrade:
         """Return the status once the cluster is healthy and no shard is moving."""
         deadline_ms = now_ms() + 1000 * self._timeout_s
         for status in poll_until_settled(self._link, lambda: self._launcher_status()["nodes"], healthy=True):
-            # Before the first restart these states will not pass by themselves; later a node is about to rejoin.
+            # Before the first restart, these states will not resolve themselves. Later, a node is about to rejoin.
             is_stuck = not self.restarted and not self.current and status["health"] in ("degraded", "unavailable")
             if is_stuck or now_ms() >= deadline_ms:
                 waited = "" if is_stuck else f" and has not settled within {self._timeout_s:g} s"

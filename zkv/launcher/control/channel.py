@@ -1,7 +1,8 @@
-"""Requests to a running launcher: one line of JSON each way, over a Unix socket in its run directory.
+"""The launcher's control socket: a Unix socket in the run directory that carries one line of JSON each way.
 
-Only the user who started the cluster can connect: the socket has mode 0600. One connection carries one request:
-`{"do": "status"}`, answered by `{"ok": true, …}` or `{"ok": false, "error": "…", "exit_status": 3}`.
+The socket has mode 0600, so only the user who started the cluster can connect. Each connection carries one request,
+such as `{"do": "status"}`. The reply is `{"ok": true, …}` or `{"ok": false, "error": "…", "exit_status": 3}`. Commands
+and launchers of different releases exchange these messages.
 """
 
 from __future__ import annotations
@@ -25,30 +26,30 @@ _SEND_TIMEOUT_S = 2.0
 
 
 class Reply:
-    """Answers one request, at once or later. Leaves the connection open: the caller closes it."""
+    """Sends the reply to one request, immediately or later. The client closes the connection."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._connection: socket.socket | None = connection
 
-    def ok(self, **reply_body: Any) -> None:
-        self._send({"ok": True, **reply_body})
+    def ok(self, **body: Any) -> None:
+        self._send({"ok": True, **body})
 
     def error(self, message: str, *, exit_status: int = 3, **details: Any) -> None:
         self._send({"ok": False, "error": message, "exit_status": exit_status, **details})
 
-    def _send(self, reply_body: dict[str, Any]) -> None:
+    def _send(self, body: dict[str, Any]) -> None:
         connection, self._connection = self._connection, None
         if connection is None:
             return
-        # The caller may be gone. Its request was carried out all the same.
+        # The client may have disconnected. Its request has been executed anyway.
         with contextlib.suppress(OSError):
             connection.settimeout(_SEND_TIMEOUT_S)
-            connection.sendall(json.dumps(reply_body).encode() + b"\n")
+            connection.sendall(json.dumps(body).encode() + b"\n")
             connection.setblocking(False)
 
 
 class ControlServer:
-    """Listens in the run directory and hands each request to `handle(request, reply)`."""
+    """Listens on the control socket and passes each request to `handle(request, reply)`."""
 
     def __init__(self, loop: Loop, run_dir: RunDir, handle: Callable[[dict[str, Any], Reply], None]) -> None:
         self._loop = loop
@@ -74,19 +75,21 @@ class ControlServer:
         return listener
 
     def repair(self) -> None:
-        """Listen again if the socket's file was deleted. Raises OSError."""
+        """Recreate the socket if its file was deleted. Raises OSError."""
         if not self._path.exists():
             listener = self._listen()
             self.close()
             self._socket = listener
 
     def close(self) -> None:
-        """Stop listening. Open connections are kept: they close when the launcher ends, which tells their callers."""
+        """Stop listening. Open connections close only when the launcher exits, which tells their clients that it
+        has.
+        """
         self._loop.remove(self._socket.fileno())
         self._socket.close()
 
     def close_connections(self) -> None:
-        """Close the open connections too. Only needed if the process goes on after `close`, as in tests."""
+        """Close the open connections. This is needed only if the process continues after `close`, as in tests."""
         for connection in self._connections:
             self._loop.remove(connection.fileno())
             connection.close()
@@ -115,7 +118,7 @@ class ControlServer:
             connection.close()
             return
         line, newline, _ = text.partition(b"\n")
-        # A caller sends one request only; all that follows is the end of the connection.
+        # A client sends only one request, so anything after the first line is discarded.
         self._connections[connection] = b"" if newline else text
         if not newline:
             return
@@ -125,26 +128,26 @@ class ControlServer:
         except ValueError:
             request = None
         if not isinstance(request, dict):
-            reply.error("a request is one JSON object on one line", exit_status=2)
+            reply.error("a request must be one JSON object on one line", exit_status=2)
             return
         try:
             self._handle(request, reply)
         except Exception as error:  # noqa: BLE001 - if the launcher ends so do the nodes, and the data
             what = f"{type(error).__name__}: {error}"
-            reply.error(f"the launcher failed at this request, and goes on: {what}")
+            reply.error(f"the launcher failed to handle this request and is still running: {what}")
 
 
 def call(
     run_dir: RunDir, request: dict[str, Any], *, timeout_s: float = 15.0, until_gone: bool = False
 ) -> dict[str, Any]:
-    """Send a request to the launcher of `run_dir` and return its answer.
+    """Send a request to the launcher of `run_dir` and return its reply.
 
-    `until_gone`: return only after the launcher process has ended. Raises NotRunning if there is none, LaunchError if
-    it does not answer in `timeout_s` seconds or answers with an error.
+    With `until_gone`, return only after the launcher has exited. Raises NotRunning if there is no launcher, and
+    LaunchError if it replies with an error or does not reply within `timeout_s` seconds.
     """
     if run_dir.is_copy:  # a copy made with hard links even shares the socket of its original
         raise NotRunning(
-            f"no cluster runs in {run_dir}, which is a copy of another run directory: "
+            f"no cluster is running in {run_dir}, which is a copy of another run directory: "
             "start one from it with `zkv-launch start --restore`"
         )
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
@@ -156,26 +159,29 @@ def call(
             with connection.makefile("rb") as lines:
                 line = lines.readline()
                 if until_gone and line:
-                    lines.read()  # the connection is closed only by the end of the launcher process
+                    lines.read()  # returns when the launcher exits, which closes the connection
         except (FileNotFoundError, NotADirectoryError, ConnectionError):
             if (on := run_dir.read().get("on") or "").startswith("ssh:"):
-                advice = f"`zkv-launch start --detach --on {on}` takes it up again"
-                raise NotRunning(f"the launcher in {run_dir} has ended, and its cluster goes on: {advice}") from None
+                advice = f"reattach with `zkv-launch start --detach --on {on}`"
+                raise NotRunning(
+                    f"the launcher in {run_dir} has exited, but its cluster is running: {advice}"
+                ) from None
             raise NotRunning(
-                f"no cluster runs in {run_dir}: start one with `zkv-launch start`, or name its directory with --run-dir"
+                f"no cluster is running in {run_dir}: start one with `zkv-launch start`, or select another directory "
+                "with --run-dir"
             ) from None
         except TimeoutError:
-            pending = "" if request.get("do") == "status" else "; it may still carry out the request"
+            pending = "" if request.get("do") == "status" else "; it may still execute the request"
             raise NoAnswer(
-                f"the launcher in {run_dir} does not answer: look at {run_dir}/launcher.log for the reason{pending}"
+                f"the launcher in {run_dir} did not reply: see {run_dir}/launcher.log for the reason{pending}"
             ) from None
         except OSError as error:
-            raise LaunchError(f"cannot talk to the launcher in {run_dir}: {error.strerror}") from None
+            raise LaunchError(f"cannot connect to the launcher in {run_dir}: {error.strerror}") from None
         if not line:
-            raise LaunchError(f"the launcher in {run_dir} ended before it answered: look at {run_dir}/launcher.log")
-        reply_body: dict[str, Any] = json.loads(line)
-        if not reply_body.pop("ok"):
-            failure = LaunchError(reply_body["error"], exit_status=reply_body["exit_status"])
-            failure.nodes = reply_body.get("nodes", [])
+            raise LaunchError(f"the launcher in {run_dir} exited before it replied: see {run_dir}/launcher.log")
+        body: dict[str, Any] = json.loads(line)
+        if not body.pop("ok"):
+            failure = LaunchError(body["error"], exit_status=body["exit_status"])
+            failure.nodes = body.get("nodes", [])
             raise failure
-        return reply_body
+        return body

@@ -1,5 +1,7 @@
-"""Carries out the requests to a running launcher: those of `zkv-launch status | stop | add | kill | restart`, and those
-of `LocalCluster`, which also asks for partitions.
+"""Validates and executes the requests that arrive on the control socket.
+
+They come from `zkv-launch status | stop | add | kill | restart`, and from `LocalCluster`, which also requests
+partitions.
 """
 
 from __future__ import annotations
@@ -22,13 +24,13 @@ SIGNALS: Final = {"KILL": signal.SIGKILL, "TERM": signal.SIGTERM, "STOP": signal
 
 
 def handle(supervisor: Supervisor, request: dict[str, Any], reply: Reply) -> None:
-    """Answer one request, now or when it is done."""
+    """Execute one request. The reply is sent when the request has completed, which may be after this returns."""
     match request.get("do"):
         case "status":
             reply.ok(status=supervisor.status(), phase=supervisor.phase, heard=_reachability(supervisor))
         case "stop":
             supervisor.reply_when_stopped(reply)
-            supervisor.stop("asked to stop")
+            supervisor.stop("requested by the user")
         case "kill":
             _kill(supervisor, request, reply)
         case "add":
@@ -44,7 +46,7 @@ def handle(supervisor: Supervisor, request: dict[str, Any], reply: Reply) -> Non
         case "reconnect":
             supervisor.partitions.reconnect(_responsive_nodes(supervisor), reply)
         case do:
-            reply.error(f"the launcher knows no request {do!r}: is it of another version of zkv?", exit_status=2)
+            reply.error(f"unknown request {do!r}: the launcher may be running another version of zkv", exit_status=2)
 
 
 def _add(supervisor: Supervisor, request: dict[str, Any], reply: Reply) -> None:
@@ -54,13 +56,13 @@ def _add(supervisor: Supervisor, request: dict[str, Any], reply: Reply) -> None:
         reply.error("add needs a count, a zone and a weight", exit_status=2)
         return
     try:
-        # Checks the values.
+        # Raises SettingError for an invalid value.
         NodeConfig(name="server1", zone=zone, weight=1.0 if weight is None else weight, memory_limit_bytes=limit)
     except SettingError as error:
         reply.error(str(error), exit_status=2)
         return
     if supervisor.phase != "running":
-        reply.error(f"the cluster is {supervisor.phase}: try again when it runs")
+        reply.error(f"the cluster is {supervisor.phase}: try again when it is running")
         return
     try:
         names = supervisor.nodes.add(count, zone, weight, limit)
@@ -76,12 +78,12 @@ def _kill(supervisor: Supervisor, request: dict[str, Any], reply: Reply) -> None
         reply.error("kill needs names, a signal and a number of seconds", exit_status=2)
         return
     if not isinstance(signal_name, str) or signal_name not in SIGNALS:
-        reply.error(f"there is no signal {signal_name!r} here: there are {', '.join(SIGNALS)}", exit_status=2)
+        reply.error(f"unknown signal {signal_name!r}: choose from {', '.join(SIGNALS)}", exit_status=2)
         return
     children = {child.name: child for child in supervisor.children()}
     for name in names:
         if name not in children:
-            reply.error(f"there is no {name!r} here: there are {', '.join(children)}", exit_status=2)
+            reply.error(f"unknown process {name!r}: choose from {', '.join(children)}", exit_status=2)
             return
         if not children[name].up:
             reply.error(f"{name} is not running" + (", so no process was signalled" if len(names) > 1 else ""))
@@ -91,16 +93,16 @@ def _kill(supervisor: Supervisor, request: dict[str, Any], reply: Reply) -> None
         supervisor.call_later(after_s, lambda: supervisor.send_signal(names, signal_name))
         reply.ok(pids=pids)
     elif signal_name == "KILL":
-        # Answer only when all have been reaped, so that the caller can rely on their death.
+        # Reply only when all have been reaped, so that the caller can rely on them being dead.
         waiting = set(names)
 
-        def one_less(name: str) -> None:
+        def on_death(name: str) -> None:
             waiting.discard(name)
             if not waiting:
                 reply.ok(pids=pids)
 
         for name in list(waiting):
-            supervisor.on_death(name, one_less)
+            supervisor.on_death(name, on_death)
         supervisor.send_signal(names, signal_name)
     else:
         supervisor.send_signal(names, signal_name)
@@ -114,23 +116,23 @@ def _are_names(given: Any) -> TypeGuard[list[str]]:
 def _partition(supervisor: Supervisor, request: dict[str, Any], reply: Reply) -> None:
     names, apart_from = request.get("names"), request.get("apart_from")
     if not _are_names(names) or not (apart_from is None or _are_names(apart_from)):
-        reply.error("partition needs names, and those from whom they are cut off", exit_status=2)
+        reply.error("partition needs a list of names, and optionally a list for the other side", exit_status=2)
         return
     known = [*(child.name for child in supervisor.children()), CLIENTS]
     for name in [*names, *(apart_from or ())]:
         if name not in known:
-            reply.error(f"there is no {name!r} here: there are {', '.join(known)}", exit_status=2)
+            reply.error(f"unknown process {name!r}: choose from {', '.join(known)}", exit_status=2)
             return
     try:
-        cut = Partition(tuple(names), None if apart_from is None else tuple(apart_from))
+        partition = Partition(tuple(names), None if apart_from is None else tuple(apart_from))
     except UsageError as error:
         reply.error(str(error), exit_status=2)
         return
-    supervisor.partitions.add(cut, _responsive_nodes(supervisor), reply)
+    supervisor.partitions.add(partition, _responsive_nodes(supervisor), reply)
 
 
 def _reachability(supervisor: Supervisor) -> dict[str, bool | None]:
-    """Node -> whether the manager can hear it, as `PartitionTable.reaches_manager`."""
+    """Return for each node whether it can reach the manager, as `Partitions.reaches_manager`; False if it is paused."""
     children = supervisor.nodes.children()
     return {
         child.name: False if child.stopped else supervisor.partitions.reaches_manager(child.name) for child in children
@@ -138,7 +140,7 @@ def _reachability(supervisor: Supervisor) -> dict[str, bool | None]:
 
 
 def _responsive_nodes(supervisor: Supervisor) -> dict[int, str]:
-    """The nodes that can confirm a change of the cuts: boot id -> name. A stopped one applies it when it goes on."""
+    """Return boot id -> name of the nodes that can confirm a partition change. A paused node applies it on resuming."""
     return {
         child.boot_id: child.name
         for child in supervisor.nodes.children()

@@ -1,1 +1,11 @@
-"""The launcher's run directory and data directory."""
+"""The launcher's run directory and data directory.
+
+rundir          the run directory: lock, `cluster.json`, logs
+datadir         the data directory and `plan.json`, from which the next start resumes
+resume          which options the next start inherits
+data_check      refuses a start that could serve none of the stored data
+spec_recovery   rebuilds a lost `plan.json` from the other files
+disk_writer     writes durable files in a thread
+dir_lock        the lock on either directory
+logfile         `launcher.log`
+"""

@@ -1,4 +1,4 @@
-"""Refuses a start that would serve none of the data in its data directory. Changes no file."""
+"""Refuses a start that would serve none of the data in its data directory. This module modifies no file."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from zkv.runtime.wal import node_directory
 
 _NODE_NAME: Final = re.compile(r"server[0-9]+")
 _EMPTY_WAL_BYTES: Final = 16 * 2**20
-"""A larger WAL is taken to hold data, without replaying it."""
+"""A larger WAL is assumed to hold data, without replaying it."""
 _ENTRIES_LIMIT: Final = 1000
-"""How many entries of a directory are searched for misplaced data."""
+"""Maximum number of directory entries that are searched for misplaced data."""
 
 
 def node_directories(data_dir: Path) -> list[Path]:
@@ -33,7 +33,7 @@ def has_node_data(data_dir: Path) -> bool:
 
 
 def recovery_advice(data_dir: object) -> str:
-    """Return what to do about a data directory that no node can use."""
+    """Return the advice for a data directory that no node can use."""
     return (
         f"run `zkv-admin recover {shlex.quote(str(data_dir))}` to recover what is readable, or use --fresh to delete it"
     )
@@ -42,7 +42,7 @@ def recovery_advice(data_dir: object) -> str:
 def check_data(spec: ClusterSpec, data_dir: Path, *, had_cluster: bool) -> None:
     """Raise LaunchError unless a node can use its data, or the directory is meant for a new cluster.
 
-    `had_cluster`: whether other files than the WALs show that a cluster has stored data here.
+    `had_cluster` tells whether files other than the WALs show that a cluster has stored data here.
     """
     nodes = node_directories(data_dir)
     stored = [node for node in nodes if node_directory.has_segments(node)]
@@ -68,11 +68,11 @@ def check_data(spec: ClusterSpec, data_dir: Path, *, had_cluster: bool) -> None:
         )
     elif (nearby := _data_nearby(data_dir)) is not None:
         why = (
-            f"{data_dir} is not the data directory of a cluster, but there is data in {nearby}: name the directory "
-            "that holds server1, server2 and so on with --data-dir, or use --fresh to start an empty cluster here"
+            f"{data_dir} is not the data directory of a cluster, but there is data in {nearby}: set --data-dir to the "
+            "directory that holds server1, server2 and so on, or use --fresh to start an empty cluster here"
         )
     elif spec.restore:
-        why = f"there is no data to restore in {data_dir}: name the copy with --data-dir or --run-dir"
+        why = f"there is no data to restore in {data_dir}: select the copy with --data-dir or --run-dir"
     else:
         return
     raise LaunchError(why, exit_status=2)
@@ -82,7 +82,7 @@ def _problem(node: Path) -> str:
     """Return why a node could not use its directory, or ""."""
     found = node_directory.inspect(node)
     if found.set_aside and not found.problem and found.bytes <= _EMPTY_WAL_BYTES:
-        with suppress(ZkvError, OSError):  # the node reports that itself
+        with suppress(ZkvError, OSError):  # the node reports such errors itself
             if not any(node_directory.replay(node).positions.values()):
                 return f"its WAL was set aside in {found.set_aside[-1]}"
     return found.problem

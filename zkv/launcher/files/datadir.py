@@ -1,12 +1,12 @@
-"""What a cluster leaves in its data directory when it is stopped, and how the next one goes on with it.
+"""Manages the data directory, from which a stopped cluster resumes at its next start.
 
-    lock          locked (flock) by the launcher of the cluster that uses it
-    plan.json     its nodes, and how it was started
-    secret        if the launcher has made one
+    lock          locked (flock) by the launcher that uses the directory
+    plan.json     the cluster's nodes and the stored part of its spec
+    secret        the cluster's secret, if the launcher generated it
     manager/      the manager's state
     server1/ …    the data of each node
 
-Some settings of a cluster never change, so a start with others is refused.
+Some cluster settings can never change, so a start with different values is refused.
 """
 
 from __future__ import annotations
@@ -35,17 +35,17 @@ SPEC_VERSION: Final = 2
 """Version 1 has no "version", "options", "origin", "run_dir" or "formed"."""
 SPEC_FILE: Final = "plan.json"
 LOCATIONS_FILE: Final = "places.json"
-"""Instead of the data of nodes, if that is on other machines: where (`zkv.launcher.remote.data_locations`)."""
+"""Says where the nodes' data is, if it is on other machines (`zkv.launcher.remote.data_locations`)."""
 _SECURE_MARKER: Final = ".zkv-closed"
-"""Says it a second time, so that the loss of `SPEC_FILE` opens no cluster."""
+"""A second record that the cluster has a secret, so that losing `SPEC_FILE` cannot turn encryption off."""
 _MIN_MEMORY_BYTES: Final = 16 * 1024
-"""A lower memory limit for data that is there has lost its unit."""
+"""A lower memory limit for existing data is assumed to be a number whose unit was forgotten."""
 
 
 STORED_FIELDS: Final = ("replicas", "settings", "durability", "zones", "weights", "secure", "secret")
-"""Fields of a plan that stay as they were, unless the next start gives them."""
+"""Fields of the spec that keep their values unless the next start sets them."""
 _OPTIONS: Final = ("port", "manager_restart", "respawn", "autoscale", "shard_map", "web")
-"""Further fields that stay, by the rules of `zkv.launcher.files.resume`."""
+"""Further stored fields, which the next start inherits by the rules of `zkv.launcher.files.resume`."""
 
 
 def _read_spec_file(data_dir: Path) -> dict[str, Any]:
@@ -61,10 +61,10 @@ def _read_spec_file(data_dir: Path) -> dict[str, Any]:
 
 
 def previous_cluster(data_dir: str) -> dict[str, Any] | None:
-    """Describe the cluster that left its data in a directory; None if there is none.
+    """Describe the cluster that stored its data in a directory, or return None if there is none.
 
-    The result has the `REMEMBERED` fields, the "members" with their `NodeTraits`, and the number of "nodes". If they were
-    recorded, it has the launcher's "options" and whether the directory "is_copy". Raises SettingError if a newer
+    The result has the `STORED_FIELDS`, the "members" with their `NodeTraits`, and the number of "nodes". If they were
+    recorded, it also has the launcher's "options" and whether the directory "is_copy". Raises SettingError if a newer
     release wrote the directory.
     """
     directory = Path(data_dir)
@@ -73,7 +73,7 @@ def previous_cluster(data_dir: str) -> dict[str, Any] | None:
     was_secure = stored.get("secure") is True
     if any(map(is_migrated, nodes)):
         nodes = [node for node in nodes if not is_stray(node)]
-        # Release 0.1 takes such a directory for empty, and writes its defaults before its processes refuse to start.
+        # Release 0.1 sees such a directory as empty, and writes its defaults before its processes refuse to start.
         if "version" not in stored and all(map(is_migrated, nodes)):
             stored = {}
     found = {node.name: traits_of(node) for node in nodes}
@@ -83,7 +83,7 @@ def previous_cluster(data_dir: str) -> dict[str, Any] | None:
         previous = {
             name: tuple(stored[name]) if isinstance(stored[name], list) else stored[name] for name in STORED_FIELDS
         }
-        found |= {name: NodeTraits(*traits) for name, traits in stored["members"].items()}  # directories may be lost
+        found |= {name: NodeTraits(*traits) for name, traits in stored["members"].items()}  # even if lost on disk
         if "options" in stored:
             options = {name: stored["options"][name] for name in _OPTIONS}
             options["autoscale"] = options["autoscale"] and Autoscale(**options["autoscale"])
@@ -115,19 +115,19 @@ def _relocated(file: str, stored: Mapping[str, Any], data_dir: Path) -> str:
 
 
 def security_of(previous: Mapping[str, Any] | None) -> dict[str, Any]:
-    """Return the part of `left` that stays even if its data is not used, so that no start opens a closed cluster."""
+    """Return the fields that are inherited even if the data is not used, so that no start disables encryption."""
     return {name: value for name, value in (previous or {}).items() if name in ("secure", "secret")}
 
 
 def merge_spec_fields(previous: Mapping[str, Any] | None, settings: Mapping[str, Any], **given: Any) -> dict[str, Any]:
-    """The fields of a plan: as they are given; where that is None as they were `left`; else as usual."""
+    """Return fields for a spec: each one as given, or if that is None from the `previous` cluster, or by default."""
     defaults = ClusterSettings()
     inherited = {name: value for name, value in (previous or {}).items() if name in (*STORED_FIELDS, "nodes")}
     fields = {"nodes": defaults.nodes} | inherited | {name: value for name, value in given.items() if value is not None}
     if not isinstance(given.get("secure"), bool | None):
-        raise SettingError("secure must be True or False: a file is named with secret=")
+        raise SettingError("secure must be True or False: to name a secret file, use secret=")
     if given.get("secret") and given.get("secure") is False:
-        raise SettingError("a secret was named for a cluster that should be open: leave out one of the two")
+        raise SettingError("a secret was given, but encryption was turned off: omit one of the two options")
     if given.get("secret"):
         from zkv.runtime.transport.secret import checked_secret
 
@@ -140,7 +140,7 @@ def merge_spec_fields(previous: Mapping[str, Any] | None, settings: Mapping[str,
 
 
 def spec_files(spec: ClusterSpec, members: Mapping[str, NodeTraits], *, formed: bool) -> dict[Path, Content]:
-    """Return the files that the next start needs. `formed`: whether the cluster has ever served. Raises OSError."""
+    """Return the files that the next start needs. `formed` tells whether the cluster has served. Raises OSError."""
     if spec.data_dir is None:
         return {}
     fields = asdict(spec)
@@ -165,10 +165,10 @@ def spec_files(spec: ClusterSpec, members: Mapping[str, NodeTraits], *, formed: 
 def open_data_dir(
     spec: ClusterSpec, lock: DirectoryLock | None = None, before_changes: Callable[[], None] = lambda: None
 ) -> Iterator[dict[str, NodeTraits]]:
-    """Lock and prepare the data directory of a plan. The block gets the nodes of the cluster that it continues.
+    """Lock and prepare the spec's data directory, and yield the nodes of the cluster that is resumed from it.
 
-    `before_changes` is called after all checks, and may still refuse the start. Raises LaunchError if the plan does
-    not fit the data, or the directory cannot be used.
+    `before_changes` is called after all checks and before any data is modified; it may raise to refuse the start.
+    Raises LaunchError if the spec does not match the data, or the directory cannot be used.
     """
     if spec.data_dir is None:
         before_changes()
@@ -190,13 +190,15 @@ def open_data_dir(
                 adopt_copy(node)
         except BlockingIOError:
             raise LaunchError(
-                f"another cluster runs on the data in {data_dir}: stop it first, or name another directory with "
-                "--data-dir",
+                (
+                    f"another cluster is using the data in {data_dir}: stop it first, or choose another directory with "
+                    "--data-dir"
+                ),
                 exit_status=2,
             ) from None
         except OSError as error:
             raise LaunchError(
-                f"the data directory {data_dir} cannot be used ({error.strerror}): name another with --data-dir",
+                f"the data directory {data_dir} cannot be used ({error.strerror}): choose another with --data-dir",
                 exit_status=2,
             ) from None
         except (SettingError, UsageError) as error:
@@ -205,7 +207,7 @@ def open_data_dir(
 
 
 def _had_cluster(stored: Mapping[str, Any], data_dir: Path) -> bool:
-    """Return whether a cluster has served from this directory, judging by other files than its WALs."""
+    """Return whether a cluster has served from this directory, judging by files other than its WALs."""
     if stored:
         return bool(stored.get("formed", True))
     is_marked = any((node / "extent").exists() for node in node_directories(data_dir))
@@ -213,16 +215,16 @@ def _had_cluster(stored: Mapping[str, Any], data_dir: Path) -> bool:
 
 
 def _check_not_foreign(data_dir: Path) -> None:
-    """Raise LaunchError if a file of somebody else would be overwritten."""
+    """Raise LaunchError if `SPEC_FILE` belongs to another program, so that it is not overwritten."""
     file, was_used = data_dir / SPEC_FILE, any(data_dir.glob("server*/format")) or (data_dir / LOCATIONS_FILE).exists()
     if not file.exists() or was_used or _read_spec_file(data_dir).keys() >= {*STORED_FIELDS}:
         return
     if not all(name.encode() in file.read_bytes() for name in STORED_FIELDS):
-        raise LaunchError(f"{file} is not zkv's: name an empty directory with --data-dir", exit_status=2)
+        raise LaunchError(f"{file} was not written by zkv: choose an empty directory with --data-dir", exit_status=2)
 
 
 def delete(data_dir: Path) -> None:
-    """Delete what a cluster has left, and nothing else."""
+    """Delete the cluster's data from the directory, and leave all other files."""
     for node in node_directories(data_dir):
         if (node / "format").exists() or has_segments(node):
             shutil.rmtree(node)
@@ -238,20 +240,22 @@ def _resumed_members(spec: ClusterSpec, data_dir: Path) -> dict[str, NodeTraits]
     given = spec.cluster_settings().to_wire()
     limit = int(given["memory_limit_bytes"])
     if 0 < limit < _MIN_MEMORY_BYTES and limit != previous["settings"].get("memory_limit_bytes"):
-        raise LaunchError(f"{limit} bytes of memory hold none of the data: do you mean {limit}MiB?", exit_status=2)
+        raise LaunchError(f"a memory limit of {limit} bytes is too small: did you mean {limit}MiB?", exit_status=2)
     inherited = ClusterSettings().to_wire() | previous["settings"]
     other = [name for name in given if given[name] != inherited[name] and name not in (*CHANGEABLE, "nodes")]
     if previous["nodes"] > spec.nodes:
-        what = f"{previous['nodes']} nodes, and this start has {spec.nodes}"
+        what = f"{previous['nodes']} nodes, but this start has {spec.nodes}"
     elif other:
-        what = "; ".join(f"{name} = {inherited[name]}, and this start has {given[name]}" for name in other)
+        what = "; ".join(f"{name} = {inherited[name]}, but this start has {given[name]}" for name in other)
     else:
         reset: dict[str, Any] = {"zone": ""} if spec.zones != previous.get("zones") else {}
         reset |= {"weight": None} if spec.weights != previous.get("weights") else {}
         return {name: traits._replace(**reset) for name, traits in previous["members"].items()}
     raise LaunchError(
-        f"{data_dir} holds the data of a cluster with {what}: leave these options out to go on with it. "
-        "(`zkv-admin dump` and `load` take it into a cluster with others; --fresh deletes it.)",
+        (
+            f"{data_dir} holds the data of a cluster with {what}: omit these options to resume it. "
+            "(`zkv-admin dump` and `load` move the data to a cluster with other settings; --fresh deletes it.)"
+        ),
         exit_status=2,
     )
 

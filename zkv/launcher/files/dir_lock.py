@@ -1,4 +1,4 @@
-"""An exclusive lock on a directory, which its holder can take again after the lock file was deleted."""
+"""An exclusive lock on a directory, which can be taken again if the lock file is deleted."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from zkv.runtime.files.lock import open_locked
 
 
 class DirectoryLock:
-    """Locks the file `lock` in a directory with flock. The kernel releases it when the process ends."""
+    """Locks the file `lock` in a directory with flock. The kernel releases the lock when the process exits."""
 
     def __init__(self, directory: Path) -> None:
         self._file = directory / "lock"
         self._fds: list[int] = []
-        """The current lock file last. Earlier ones were moved away with files that may still be in use."""
+        """The locked files, the current one last. Earlier ones were moved away with files that may still be in use."""
 
     @property
     def is_held(self) -> bool:

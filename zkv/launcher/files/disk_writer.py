@@ -20,39 +20,39 @@ _FLUSH_TIMEOUT_S: Final = 10.0
 
 
 class Content(NamedTuple):
-    """What a file should hold."""
+    """The desired content of a file."""
 
     data: bytes
     replace: bool = True
-    """False for a file that others change: it is written only if it is missing."""
+    """False for a file that operators may edit, which is written only if it is missing."""
 
 
 class FileWriter:
-    """Keeps files at their wanted content. A file is written only if it is missing or its content has changed."""
+    """Keeps files at their desired content. A file is written only if it is missing or its content differs."""
 
     def __init__(self, log: Callable[[str], None]) -> None:
-        """`note(message)` is called from the thread when a file cannot be written, and when it can again."""
+        """`log(message)` is called from the thread when a file cannot be written, and when it is written again."""
         self._log = log
         self._changed = threading.Condition()
         self._wanted: Mapping[Path, Content] | None = None
         self._is_writing = self._is_closed = False
         self.failures: dict[Path, str] = {}
-        """Why the last write of a file failed. The thread replaces the whole dict."""
+        """File -> why its last write failed. The thread replaces the dict as a whole."""
         threading.Thread(target=self._run, name="file-writer", daemon=True).start()
 
     def update(self, files: Mapping[Path, Content]) -> None:
-        """Have the files checked and written, and return at once. Replaces an update that has not begun."""
+        """Schedule the files to be checked and written, replacing an update that has not started. Does not block."""
         with self._changed:
             self._wanted = files
             self._changed.notify_all()
 
     def flush(self) -> None:
-        """Wait for a limited time until the last update is done."""
+        """Wait until the last update is done, for at most `_FLUSH_TIMEOUT_S`."""
         with self._changed:
             self._changed.wait_for(lambda: self._wanted is None and not self._is_writing, _FLUSH_TIMEOUT_S)
 
     def close(self) -> None:
-        """Finish the last update and end the thread."""
+        """Finish the last update and stop the thread."""
         self.flush()
         with self._changed:
             self._is_closed = True
@@ -79,10 +79,10 @@ class FileWriter:
             except OSError as error:
                 failures[path] = error.strerror or str(error)
                 if path not in self.failures:
-                    self._log(f"cannot write {path} ({failures[path]}); the launcher keeps trying")
+                    self._log(f"cannot write {path} ({failures[path]}); the launcher will retry")
             else:
                 if path in self.failures:
-                    self._log(f"{path} is written again")
+                    self._log(f"{path} has now been written")
         self.failures = failures
 
 

@@ -11,7 +11,7 @@ __all__ = ["LauncherLog", "last_line"]
 
 
 class LauncherLog:
-    """The launcher's log. May be used from several threads: each line is one write."""
+    """The launcher's log. Thread-safe, because each line is appended with one write."""
 
     def __init__(self, log: Path, echo: Callable[[str], None]) -> None:
         self._log = log
@@ -26,14 +26,14 @@ class LauncherLog:
             log.write(f"{stamp}.{int(now * 1000) % 1000:03d} launcher: {message}\n")
 
     def announce(self, message: str) -> None:
-        """Write a line to the log, and tell the user who started the cluster."""
+        """Write a line to the log, and show it to the user who started the cluster."""
         self.write(message)
-        with contextlib.suppress(OSError):  # the terminal may be gone
+        with contextlib.suppress(OSError):  # the terminal may have been closed
             self._echo(message)
 
 
 def last_line(log: Path) -> str:
-    """The last line that is not empty, which is where a process says why it ended; "" if there is none."""
+    """Return the last non-empty line of a log, in which a process reports why it exited; "" if there is none."""
     try:
         lines = log.read_bytes()[-4096:].decode("utf-8", "replace").splitlines()
     except OSError:

@@ -1,6 +1,7 @@
-"""Decides which launcher options a start takes over from the last start on the same data.
+"""Decides which launcher options a start inherits from the previous start on the same data.
 
-An option that is given wins. One that is not given (None) stays as it was, and a note tells the user if it cannot.
+An explicit option takes precedence. An option that is not given (None) keeps its previous value; if that is not
+possible, a note tells the user.
 """
 
 from __future__ import annotations
@@ -38,20 +39,20 @@ class Options:
 
 @dataclass(slots=True)
 class Resumed:
-    """The outcome of `resume`."""
+    """The result of `resume`."""
 
     nodes: int | None
     replicas: int | None
     fields: dict[str, Any] = field(default_factory=dict)
-    """Fields of the plan."""
+    """Fields for the `ClusterSpec`."""
     kept: list[str] = field(default_factory=list)
-    """The flags that were taken over."""
+    """The flags that were inherited."""
     notes: list[str] = field(default_factory=list)
-    """What could not be taken over."""
+    """Messages about the options that could not be inherited."""
 
 
 def resume(given: Options, previous: Mapping[str, Any] | None, data_dir: str | None, default_port: int) -> Resumed:
-    """Combine the given options with those in `left`, the result of `previous_cluster`. Raises SettingError."""
+    """Combine the given options with those in `previous`, the result of `previous_cluster`. Raises SettingError."""
     last = dict(previous.get("options", {})) if previous else {}
     if previous and data_dir and "options" not in previous and given.shard_map is None and not given.autoscale:
         last["shard_map"] = _export_placement(Path(data_dir))
@@ -101,12 +102,12 @@ def _shard_map(given: Options, last: str | None, members: int, data_dir: str | N
             raise SettingError(
                 f"{error}, and the manager's state has no copy of it: restore the file, or use --no-shard-map"
             ) from None
-        result.notes.append(f"{error}; the last accepted placement stays in force (--no-shard-map ends it)")
+        result.notes.append(f"{error}; the last accepted placement stays in effect (--no-shard-map removes it)")
         return last
     if given.replicas not in (None, replicas):
         raise SettingError(
             f"replicas is {given.replicas}, but the placement {last} of the last start has {replicas}: "
-            "leave it out, or add --no-shard-map"
+            "omit replicas, or add --no-shard-map"
         )
     result.nodes, result.replicas = given.nodes or max(nodes, members), replicas
     return last
@@ -122,7 +123,7 @@ def _autoscale(given: Options, last: Autoscale | None, result: Resumed) -> Autos
             result.kept.append(flag)
             bounds = last
     if not isinstance(bounds, Autoscale):
-        return bounds or None  # the plan refuses a value of another type
+        return bounds or None  # ClusterSpec rejects a value of another type
     times: dict[str, Any] = dict(given.autoscale_times)
     return replace(bounds, **times)
 

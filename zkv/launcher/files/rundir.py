@@ -1,16 +1,16 @@
-"""The run directory of a cluster of local processes.
+"""Manages the run directory, which holds the files of a running launcher.
 
-    lock            locked (flock) by the launcher; the kernel releases it however the launcher ends
-    cluster.json    what runs: names, pids with start times, endpoints, boot ids (mode 0600)
-    control.sock    requests to the launcher (mode 0600)
-    data/           what the cluster keeps when it ends (`zkv.launcher.files.datadir`)
-    cuts.json       which nodes are cut off from whom, where that was asked for (`zkv.runtime.partition_file`; mode 0600)
+    lock            locked (flock) by the launcher; the kernel releases it however the launcher exits
+    cluster.json    the running processes: names, pids with start times, endpoints, boot ids (mode 0600)
+    control.sock    the control socket (mode 0600)
+    data/           the default data directory (`zkv.launcher.files.datadir`)
+    cuts.json       the simulated partitions, if any (`zkv.runtime.partition_file`; mode 0600)
     last-start.json the --data-dir of the last `zkv-launch start`, if that was not data/
-    state/          the manager's state, if nothing is kept
-    launcher.log    manager.log    server1.log …    and those of the cluster before: server1.log.old …
+    state/          the manager's state, if the cluster has no data directory
+    launcher.log    manager.log    server1.log …    and the previous cluster's logs: server1.log.old …
 
-Only `lock` says whether a cluster runs here: the other files may have been left behind by a launcher that was killed. A
-new start removes them, but for `data/`.
+Only `lock` shows whether a cluster is running here, because a killed launcher leaves the other files behind. A new
+start removes them, except for `data/`.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _OLD_LOG = ".log.old"
 
 
 def display_path(path: Path) -> str:
-    """The path for messages, with `~` for the home directory."""
+    """Format a path for messages, with `~` for the home directory."""
     with contextlib.suppress(ValueError, RuntimeError):
         return f"~/{path.relative_to(Path.home())}"
     return str(path)
@@ -62,23 +62,23 @@ class RunDir:
         self.lock = DirectoryLock(self.path)
 
     def __str__(self) -> str:
-        """The path for messages, with `~` for the home directory."""
+        """Format the path for messages, with `~` for the home directory."""
         return display_path(self.path)
 
     def log(self, name: str) -> Path:
-        """The log of one process: `manager.log`, `server1.log`, `launcher.log`."""
+        """Return the path of a process's log, such as `manager.log`, `server1.log` or `launcher.log`."""
         return self.path / f"{name}.log"
 
     def acquire(self) -> None:
-        """Make the directory, lock it, and clear what an earlier cluster left.
+        """Create the directory, lock it, and clean up after an earlier cluster.
 
-        Raises LaunchError if a cluster runs here, or if the directory holds files and is no run directory.
+        Raises LaunchError if a cluster is running here, or if the directory is not empty and not a run directory.
         """
         try:
-            self.read()  # refuses the file of a newer release
+            self.read()  # raises for the file of a newer release
             if self.path.is_dir() and not self._is_usable():
                 raise LaunchError(
-                    f"{self} is not empty and no run directory of zkv: name another with --run-dir", exit_status=2
+                    f"{self} is not empty and is not a zkv run directory: choose another with --run-dir", exit_status=2
                 )
             self.lock.take()
         except BlockingIOError:
@@ -86,13 +86,16 @@ class RunDir:
             pid = launcher.get("pid") if isinstance(launcher, dict) else None
             where = "" if str(self.path) == default_run_dir() else f" --run-dir {self}"
             raise LaunchError(
-                f"a cluster already runs in {self}{f' (launcher pid {pid})' if pid else ''}: end it with "
-                f"`zkv-launch stop{where}`, or start this one beside it with --run-dir OTHER --port 0",
+                (
+                    f"a cluster is already running in {self}{f' (launcher pid {pid})' if pid else ''}: stop it with "
+                    f"`zkv-launch stop{where}`, or start a second one with --run-dir OTHER --port 0"
+                ),
                 exit_status=2,
             ) from None
         except OSError as error:
             raise LaunchError(
-                f"cannot use {self} as run directory ({error.strerror}): name another with --run-dir", exit_status=2
+                f"cannot use {self} as the run directory ({error.strerror}): choose another with --run-dir",
+                exit_status=2,
             ) from None
         self._kill_leftovers()
         self._clear(logs=True)
@@ -104,13 +107,13 @@ class RunDir:
         return all(one.name in ("ssh", "slurm", "data") for one in self.path.iterdir())
 
     def release(self) -> None:
-        """Remove everything but the logs and the lock file, and unlock."""
-        if self.lock.is_held:  # otherwise the files at this path are not ours
+        """Remove the files that describe the running cluster, and unlock. Logs, data and the lock file remain."""
+        if self.lock.is_held:  # otherwise the files at this path belong to another launcher
             self._clear(logs=False)
         self.lock.close()
 
     def remove(self) -> None:
-        """Remove the directory with all in it."""
+        """Remove the directory and its contents."""
         shutil.rmtree(self.path, ignore_errors=True)
 
     def write(self, cluster: dict[str, Any]) -> None:
@@ -149,17 +152,17 @@ class RunDir:
         return is_copied_cluster(self.read_any(), self.path)
 
     def _kill_leftovers(self) -> None:
-        """End what is left of a cluster whose launcher was killed.
+        """Kill the remaining processes of a cluster whose launcher was killed.
 
-        On Linux the kernel is killing it already. The new cluster has to wait until it is gone, because both may use
-        the same port.
+        On Linux the kernel is already killing them. The new cluster must wait until they have exited, because it may
+        use the same port.
         """
         killed = []
         cluster = self.read()
         with contextlib.suppress(TypeError, KeyError, ValueError):
             launcher = cluster["supervisor"]
             if start_time_of(int(launcher["pid"])) == launcher["start_time"]:
-                return  # it runs, and does not hold this lock, so its processes belong to another directory
+                return  # that launcher is running without this lock, so its processes belong to another directory
         nodes = cluster.get("nodes")
         entries: list[Any] = [cluster.get("manager"), *(nodes if isinstance(nodes, list) else ())]
         for entry in entries:
@@ -169,7 +172,7 @@ class RunDir:
                     killed.append((pid, start_time))
         deadline_ms = now_ms() + 1000 * _SWEEP_TIMEOUT_S
         for pid, start_time in killed:
-            # They are not children of this process, so it cannot wait for them, only look whether they are gone.
+            # They are not children of this process, so poll instead of calling wait.
             while start_time_of(pid) == start_time and now_ms() < deadline_ms:
                 time.sleep(0.002)
 

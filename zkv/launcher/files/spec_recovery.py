@@ -1,4 +1,4 @@
-"""Rebuilds the plan of a stopped cluster from its other files, if `plan.json` is lost or cannot be trusted."""
+"""Rebuilds the spec of a stopped cluster from its other files, if `plan.json` is lost or cannot be trusted."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def is_migrated(node: Path) -> bool:
 
 
 def is_stray(node: Path) -> bool:
-    """Return whether a refused start of release 0.1 has left this directory: its node never joined a cluster."""
+    """Return whether a refused start of release 0.1 created this directory: its node never joined a cluster."""
     with suppress(ZkvError, OSError, ValueError):
         if not is_migrated(node) and read_options(node) is None:
             return not any(cluster for cluster, _ in _starts(node))
@@ -34,7 +34,7 @@ def traits_of(node: Path) -> NodeTraits:
 
 
 def rebuild_spec_fields(data_dir: Path, nodes: list[Path]) -> dict[str, Any]:
-    """Return those fields of the plan that the manager's state and the nodes' directories still tell."""
+    """Return the fields of the spec that can be recovered from the manager's state and the node directories."""
     defaults, known = ClusterSettings().to_wire(), _settings(data_dir, nodes)
     special = {name: value for name, value in known.items() if value != defaults.get(name, value)}
     fields: dict[str, Any] = {"settings": {name: special[name] for name in special.keys() - {"nodes", "replicas"}}}
@@ -67,7 +67,7 @@ def _settings(data_dir: Path, nodes: list[Path]) -> dict[str, Any]:
 
 
 def _starts(node: Path) -> Iterable[tuple[int, dict[str, Any]]]:
-    """Yield the cluster and the settings of each start in a WAL, from the newest segment to the oldest."""
+    """Yield the cluster id and the settings of each start recorded in a WAL, from the newest segment to the oldest."""
     from zkv.core.node.storage.wal_records import NodeStarted, unpack_records
 
     for number, file in reversed(segment_files(node).items()):

@@ -1,7 +1,8 @@
-"""Runs on another machine for the launcher: starts a node and perhaps a manager, and says what becomes of them.
+"""The launcher's agent on another machine: starts a node and possibly a manager, and reports on them.
 
-Under Slurm they end with their keeper, as a job does. Over ssh they are *lasting*: a connection that breaks, or a
-launcher that is killed, ends the keeper alone, and the next one adopts them by what is written in its directory.
+Under Slurm, the processes exit with their agent, like the rest of a job. Over ssh they are *persistent*: if the
+connection breaks or the launcher is killed, only the agent exits, and the next agent adopts the processes that it finds
+in its directory.
 """
 
 from __future__ import annotations
@@ -44,18 +45,18 @@ from zkv.runtime.wal.node_directory import adopt_copy, is_copy
 VERSION: Final = f"{__version__} (protocol {PROTOCOL})"
 SECRET: Final = "secret"
 STORE_SOCKET: Final = "register.sock"
-"""Files in the keeper's directory, which is the working directory of its processes."""
+"""Files in the agent's directory, which is the working directory of its processes."""
 POLL_S: Final = 0.2
 EXIT_TIMEOUT_S: Final = 2.0
 LOG_BYTES: Final = 65_536
-"""Most of a log that is passed on at each look."""
+"""Maximum number of bytes of each log that one poll forwards."""
 _RECORD: Final = "processes.json"
 _RECORD_VERSION: Final = 1
-"""Stored in the first entry, which is the keeper's own."""
+"""Stored in the first entry, which describes the agent itself."""
 
 
 class _Adopted(Process):
-    """A process that a former keeper has started."""
+    """A process that an earlier agent started."""
 
     pid: int
 
@@ -71,7 +72,7 @@ class _Adopted(Process):
         signal_process(self.pid, self.start_time, number)
 
     def kill(self) -> None:
-        """Returns when its ports and locks are free."""
+        """Kill the process, and wait until it has exited and released its ports and locks."""
         self.signal(signal.SIGKILL)
         until_s = time.monotonic() + EXIT_TIMEOUT_S
         while self.is_running and time.monotonic() < until_s:
@@ -79,9 +80,9 @@ class _Adopted(Process):
 
 
 def _running_in(directory: Path) -> list[_Adopted]:
-    """Return the servers and the former keeper that work in this directory. Raises SettingError.
+    """Return the servers and any earlier agent that are running in this directory. Raises SettingError.
 
-    The record only adds their names and endpoints: it may be lost, a copy, or older than the last reboot.
+    The record file only adds their names and endpoints, because it may be lost, a copy, or older than the last reboot.
     """
     found = {}
     for pid in all_pids():
@@ -99,7 +100,7 @@ def _running_in(directory: Path) -> list[_Adopted]:
 
 
 class Agent:
-    """Its `on_` methods are what the launcher may say."""
+    """Executes the launcher's messages. Each `on_` method handles one; its name and parameters are the protocol."""
 
     def __init__(self) -> None:
         self._loop = Loop()
@@ -110,9 +111,9 @@ class Agent:
         self._terminated: set[str] = set()
         self._logged_bytes: dict[str, int] = {}
         self._store_client: socket.socket | None = None
-        """A manager that waits for the launcher's register,"""
+        """The connection of a manager that is waiting for a reply from the launcher's state store."""
         self._store_request_id = 0
-        """and the number of its request."""
+        """The number of that manager's request."""
 
     def run(self) -> None:
         self._loop.on_signals((signal.SIGTERM, signal.SIGINT, signal.SIGHUP), self._on_signal)
@@ -132,10 +133,14 @@ class Agent:
             self.on_end()
 
     def on_closed(self) -> None:
-        pass  # the loop ends
+        pass  # `run` returns once the pipes are closed
 
     def on_begin(self, directory: str, retired: list[str], address: str) -> None:
-        """`directory`: for lasting processes, else "". `retired`: those of clusters that were given up."""
+        """Set up the agent's directory, adopt the processes running there, and report that the machine is ready.
+
+        `directory` is "" unless processes are persistent. `retired` lists the directories of discarded clusters, whose
+        processes are killed and whose files are deleted. `address` is the one to listen on, or "" to detect it.
+        """
         for old_directory in map(Path, map(os.path.expanduser, retired)):
             for process in [one for run in old_directory.glob("*/run") for one in _running_in(run)]:
                 process.kill()
@@ -147,10 +152,10 @@ class Agent:
         for process in _running_in(own):
             if _is_usable(process.endpoint, wanted):
                 self._processes[process.name] = process
-            else:  # the former keeper, or it never said where it listens, or that address is gone
+            else:  # the previous agent, or a server whose endpoint is unknown or no longer usable
                 process.kill()
         self._directory = own
-        os.chdir(own)  # so that the next keeper recognizes this one
+        os.chdir(own)  # so that the next agent recognizes this one
         self._logged_bytes = {log.stem: log.stat().st_size for log in own.glob("*.log")}
         self._write_record()
         self._listen(own / STORE_SOCKET)
@@ -159,20 +164,20 @@ class Agent:
         self._pipes.send("here", address=address, host=host, job=job, running=[*self._processes], stack=stack_id())
 
     def on_ping(self, ports: list[int]) -> None:
-        """`ports`: of nodes that were lost on this machine. One that is closed proves a death (SAFETY 32)."""
+        """Reply with those `ports` of lost nodes that are closed. A closed port proves a node's death (SAFETY 32)."""
         self._pipes.send("pong", closed=[port for port in ports if not is_listened_on(port)])
 
     def on_secret(self, text: str) -> None:
-        write_atomically(self._file(SECRET), text, sync=False)  # each keeper is sent it again
+        write_atomically(self._file(SECRET), text, sync=False)  # no fsync: every new agent receives it again
 
     def on_restore(self, name: str, directory: str) -> None:
-        """Let the node use its data directory, although that is a copy."""
+        """Allow the node to use its data directory even though that is a copy."""
         data = Path(directory).expanduser()
         if name not in self._processes and is_copy(data):
             adopt_copy(data)
 
     def on_start(self, name: str, module: str, arguments: list[str], environment: dict[str, str]) -> None:
-        """Start a process, unless it runs."""
+        """Start a process. If it is already running, report it as ready instead."""
         if name in self._processes:
             self._report_ready(self._processes[name])
         elif not self._is_stopping:
@@ -213,7 +218,7 @@ class Agent:
     def _write_record(self) -> None:
         own = {"name": "keeper", "pid": os.getpid(), "start_time": start_time_of(os.getpid())}
         records = [own | {"version": _RECORD_VERSION}, *(one.record() for one in self._processes.values())]
-        with suppress(OSError):  # a full disk must not end what runs
+        with suppress(OSError):  # a full disk must not stop the running processes
             write_atomically(self._file(_RECORD), json.dumps(records), sync=False)
 
     def _report_ready(self, process: Process) -> None:
@@ -222,7 +227,7 @@ class Agent:
         self._pipes.send("ready", name=process.name, pid=process.pid, endpoint=process.endpoint, boot=process.boot_id)
 
     def _report_exit(self, process: Process) -> None:
-        """Status 0 says that it is to stay away. That is not so for one that somebody else has asked to end."""
+        """Report an exit. Status 0 prevents a respawn, so it is sent only if the node was drained or told to stop."""
         name, status = process.name, process.exit_status
         del self._processes[name]
         self._forward_log(name)
@@ -249,7 +254,7 @@ class Agent:
                 self._pipes.send("log", name=name, text=text)
             self._logged_bytes[name] = log.tell()
 
-    # --- the launcher's register (`zkv.runtime.manager.stores.via_launcher`) -------------------------------------------------------
+    # --- --- relay to the launcher's state store (`zkv.runtime.manager.stores.via_launcher`) --- ----------------------
 
     def _listen(self, path: Path) -> None:
         listener = socket.socket(socket.AF_UNIX)
@@ -274,9 +279,10 @@ class Agent:
 
 
 def _is_usable(endpoint: str | None, wanted: str) -> bool:
-    """Return whether a process that listens at `endpoint` can stay. `wanted`: the address in the hosts file, or "".
+    """Return whether a process that listens at `endpoint` can be adopted. `wanted` is the hosts file's address, or "".
 
-    On a machine with several addresses ssh may arrive at another one each time, so only the kernel's answer counts.
+    On a machine with several addresses, ssh may arrive at a different one each time. So without `wanted`, the test is
+    whether the kernel can still bind the address.
     """
     if not endpoint:
         return False
@@ -292,14 +298,14 @@ def _is_usable(endpoint: str | None, wanted: str) -> bool:
 
 
 def _own_address() -> str:
-    """The one by which the engine reaches this machine. Raises OSError."""
+    """Return the address by which ssh or Slurm reaches this machine. Raises OSError."""
     if not (node := os.environ.get("SLURMD_NODENAME")):
         return os.environ["SSH_CONNECTION"].split()[2] if "SSH_CONNECTION" in os.environ else _outward_address()
     command = ["scontrol", "show", "node", node]
     shown = subprocess.run(command, env=local_environment(), capture_output=True, text=True, check=False).stdout
     name = found[1] if (found := re.search(r"NodeAddr=(\S+)", shown)) else node
     address = route_to(name).other
-    # Debian gives a machine's own name a loopback address.
+    # Debian resolves a machine's own name to a loopback address.
     is_hidden = ipaddress.ip_address(address).is_loopback and name not in (address, "localhost")
     return _outward_address() if is_hidden else address
 

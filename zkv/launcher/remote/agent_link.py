@@ -1,7 +1,6 @@
-"""The launcher's end of one keeper, and the processes that run there.
+"""The launcher's connection to one agent, and its view of the processes that the agent runs.
 
-If the keeper says that a process has ended, that is proof. If only the way to the keeper has ended it is none (SAFETY
-32).
+An agent's report that a process has exited is proof of its death. The loss of the connection is not (SAFETY 32).
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class RemoteProcess(Process):
-    """A process on another machine. It counts as up from the moment in which it is wanted."""
+    """A process on another machine. It counts as up from its creation, even before its machine is ready."""
 
     def __init__(self, name: str, machine: AgentLink, arguments: list[str]) -> None:
         super().__init__(name)
@@ -33,7 +32,7 @@ class RemoteProcess(Process):
         self.arguments = arguments
         self.start_requested = False
         self.exit_reason = ""
-        """What has become of it, if there is no exit status."""
+        """A description of what happened to the process, if there is no exit status."""
         machine.processes[name] = self
 
     def start(self, module: str, arguments: list[str], environment: dict[str, str]) -> None:
@@ -54,20 +53,23 @@ class RemoteProcess(Process):
 
 
 class AgentLink:
-    """That of the node `name`. Its `on_` methods are what the keeper may say. Raises OSError."""
+    """The connection to the agent of the node `name`, opened by running `command`. Raises OSError.
+
+    Each `on_` method handles one message from the agent; its name and parameters are the protocol.
+    """
 
     def __init__(self, launcher: RemoteSupervisor, loop: Loop, name: str, host: Host, command: list[str]) -> None:
         self._launcher, self._loop = launcher, loop
         self.name, self.host = name, host
         self.is_queued = not host.name
-        """Whether the engine chose the host only after the command was started."""
+        """Whether the host is chosen by Slurm's queue, after the command has started."""
         self.address = self.job = ""
         self.running: list[str] = []
-        """Processes that the keeper has found there."""
+        """Names of the processes that the agent found already running."""
         self.processes: dict[str, RemoteProcess] = {}
         self.stack = 0
         self.missed_pings = 0
-        """Pings in a row without an answer."""
+        """Number of consecutive pings without a reply."""
         self.is_closing = False
         self._log = launcher.run_dir.log(name)
         self._command = spawn(command, self._log)
@@ -77,31 +79,33 @@ class AgentLink:
 
     @property
     def is_ready(self) -> bool:
-        """Whether processes can be started."""
+        """Whether the agent can start processes."""
         return bool(self.address) and not self.is_closing
 
     def release(self) -> None:
-        """End all that runs there, and let go of the machine."""
+        """Stop all processes of the agent, and release the machine."""
         self.is_closing = True
         self.pipes.send("end")
         self._loop.call_later(EXIT_TIMEOUT_S + 1 if self.address else 0, self.pipes.close)
 
     def hand_over(self, other: AgentLink) -> None:
-        """Let `other` start the processes that wait here, and release this machine."""
+        """Move the processes that are waiting to start to `other`, and release this machine."""
         other.processes, self.processes = self.processes, {}
         for process in other.processes.values():
             process.machine = other
         self.release()
 
     def cancel_start(self, name: str) -> None:
-        """A process that still waits for its start is wanted no more."""
+        """Report a process that has not been started yet as exited."""
         self._loop.call_later(0, lambda: self.on_ended(name, 0, last=False))
 
     def on_hello(self, version: str) -> None:
         if version == VERSION:
             self._launcher.on_agent_started(self)
         else:
-            self.on_log(self.name, f"zkv there is {version}, here {VERSION}: install the same\n".encode())
+            self.on_log(
+                self.name, f"that machine has zkv {version}, this one {VERSION}: install the same version\n".encode()
+            )
             self.pipes.close()
 
     def on_here(self, address: str, host: str, job: str, running: list[str], stack: int) -> None:
@@ -122,7 +126,7 @@ class AgentLink:
         self.is_closing |= last
         if (process := self.processes.pop(name, None)) is not None:
             process.up, process.exit_status = False, status
-            process.exit_reason = process.exit_reason or "has ended" * (status is None)
+            process.exit_reason = process.exit_reason or "has exited" * (status is None)
             self._launcher.on_child_exit(process)
 
     def on_log(self, name: str, text: bytes) -> None:
@@ -139,7 +143,7 @@ class AgentLink:
         threading.Thread(target=self._reap).start()
 
     def _reap(self) -> None:
-        """The engine's last words may say why it has ended."""
+        """Wait for ssh or srun to exit, because its last output may give the reason. Runs in a thread."""
         stop_command(self._command, grace_s=1.0)
         self._loop.post(self._on_disconnected)
 
@@ -148,7 +152,7 @@ class AgentLink:
         where = self.host.name or "another machine"
         for process in [*self.processes.values()]:
             process.was_reaped = False
-            process.exit_reason = f"is out of reach on {where}" if self.address else f"could not be started on {where}"
+            process.exit_reason = f"is unreachable on {where}" if self.address else f"could not be started on {where}"
             if not self.address and self._launcher.phase == "running":
                 process.exit_reason += f" ({last_line(self._log)})"
             self.on_ended(process.name, None, last=True)

@@ -1,5 +1,4 @@
-"""What places processes: ssh, or Slurm. An engine chooses a machine for a node, and names the command that gets
-there."""
+"""The backends for ssh and Slurm. A backend chooses the machine for a node, and the command that starts its agent."""
 
 from __future__ import annotations
 
@@ -26,9 +25,9 @@ from zkv.launcher.spec import Remote
 
 SSH_OPTIONS: Final = ("BatchMode=yes", "ConnectTimeout=8", "ServerAliveInterval=2", "ServerAliveCountMax=5")
 EXCLUDE_S: Final = 30.0
-"""A machine of a job on which nothing could be started is not tried again for so long."""
+"""How long a machine of a job is excluded after an agent has failed on it."""
 JOB_POLL_S: Final = 10.0
-"""Interval between questions about a job whose salloc has ended."""
+"""Interval between polls of a job whose salloc has exited."""
 _FIND_PYTHON: Final = (
     'for p in {}; do "$p" -P -c "import zkv.remote" 2>/dev/null && exec "$p" -P -m zkv.remote.keeper; done; '
     "echo {} >&2; exit 2"
@@ -36,50 +35,53 @@ _FIND_PYTHON: Final = (
 
 
 class Backend(ABC):
-    """Raises SettingError if it is not there."""
+    """A source of machines. The constructor raises SettingError if the backend's `program` is not installed."""
 
     persistent = False
-    """Whether processes outlive their keeper."""
+    """Whether processes outlive their agent."""
 
     def __init__(self, remote: Remote, program: str) -> None:
         self._remote = remote
         self._failed_s: dict[str, float] = {}
         if shutil.which(program) is None:
-            raise SettingError(f"--on {remote.on} needs the command {program}, and this machine has none")
+            raise SettingError(f"--on {remote.on} needs the command {program}, which is not installed on this machine")
 
     @abstractmethod
     def size(self) -> int | None:
-        """How many machines there are; None: as many as are asked for."""
+        """Return the number of machines, or None if any number can be requested."""
 
     @abstractmethod
     def place(self, name: str, previous: str, taken: Counter[str]) -> tuple[Host, list[str]]:
-        """Where a node is to run, and the command for its keeper. `former`: where it was; `taken`: host -> other nodes
-        there. A host without a name is the engine's to choose. Raises SettingError."""
+        """Return the host for a node, and the command that starts its agent. Raises SettingError.
+
+        `previous` is the node's last host, and `taken` counts the other nodes on each host. If the returned host has no
+        name, it is chosen when the command runs.
+        """
 
     def begin(
         self, loop: Loop, nodes: int, log: Path, on_done: Callable[[], None], on_lost: Callable[[str], None]
     ) -> None:
-        """Call `then` when there are machines, and `lost` when there are none any more."""
+        """Acquire machines. Call `on_done` when they are available, and `on_lost(reason)` if they are lost."""
         on_done()
 
     def record_failure(self, host: str) -> None:
-        """No keeper could be started there, or the one there has stopped answering."""
+        """Record that an agent could not be started on the host, or has stopped responding."""
         self._failed_s[host] = time.monotonic()
 
     def record_success(self, host: str) -> None:
-        """A keeper has started there, so earlier failures no longer count."""
+        """Record that an agent has started on the host, which clears its earlier failures."""
         self._failed_s.pop(host, None)
 
     def check(self, previous: Collection[str], copies: int) -> None:  # noqa: B027
-        """Raise SettingError unless a cluster that was on these hosts can go on."""
+        """Raise SettingError unless a cluster that ran on the `previous` hosts can resume."""
 
     def close(self) -> None:  # noqa: B027
-        """Give the machines back."""
+        """Release the machines."""
 
     def _agent_command(self, host: Host) -> list[str]:
         if python := host.python or self._remote.python:
             candidates = f"~/{shlex.quote(python[2:])}" if python.startswith("~/") else shlex.quote(python)
-            problem = f"{python} is no Python with this zkv"
+            problem = f"{python} is not a Python with this version of zkv"
         else:
             beside = '"$(dirname "$(readlink -f "$(command -v zkv-node || echo ~/.local/bin/zkv-node)")")/python"'
             candidates = f"{shlex.quote(sys.executable)} {beside} ~/.venv/bin/python python3"
@@ -87,12 +89,12 @@ class Backend(ABC):
         return [
             "sh",
             "-c",
-            _FIND_PYTHON.format(candidates, shlex.quote(f"{problem}: install it there, or say --python PATH")),
+            _FIND_PYTHON.format(candidates, shlex.quote(f"{problem}: install zkv there, or use --python PATH")),
         ]
 
 
 class Ssh(Backend):
-    """The hosts of a file, which is read anew each time. A node stays where its data is."""
+    """Uses the hosts in a file, which is read again for each placement. A node stays on the host that has its data."""
 
     persistent = True
 
@@ -105,12 +107,12 @@ class Ssh(Backend):
 
     def check(self, previous: Collection[str], copies: int) -> None:
         if len(gone := sorted({*previous} - {*read_hosts(self._file)})) >= copies:
-            raise SettingError(f"the cluster has its data on {', '.join(gone)}: {self._file} must name them so")
+            raise SettingError(f"the cluster has data on {', '.join(gone)}: list these hosts in {self._file}")
 
     def place(self, name: str, previous: str, taken: Counter[str]) -> tuple[Host, list[str]]:
         hosts = read_hosts(self._file)
         if previous and previous not in self._failed_s:
-            hosts.setdefault(previous, Host(previous))  # as long as it answers
+            hosts.setdefault(previous, Host(previous))  # keep an unlisted host for as long as it responds
         host = hosts.get(previous) or hosts[min(hosts, key=taken.__getitem__)]
         options = [*self._remote.options, *(f"-o{option}" for option in SSH_OPTIONS)]
         login = ["-l", host.user] * bool(host.user) + ["-p", host.port] * bool(host.port)
@@ -118,10 +120,10 @@ class Ssh(Backend):
 
 
 class Allocation(Backend):
-    """The job of Slurm in which the launcher runs. Each keeper is a step, beside those of the job's own work.
+    """Uses the Slurm job in which the launcher runs. Each agent is a job step that overlaps with the job's own work.
 
     The job counts as ended only when the controller says so. The messages of srun prove nothing: it also prints
-    "Expired or invalid job" when the controller is too busy to answer.
+    "Expired or invalid job" when the controller is too busy to reply.
     """
 
     def __init__(self, remote: Remote) -> None:
@@ -130,11 +132,11 @@ class Allocation(Backend):
         self._hosts: list[str] = []
         self._cluster_flags: list[str] = []
         self._suspects: set[str] = set()
-        """Hosts on which a step has failed. While there are any, a question to the controller is in flight."""
+        """Hosts on which a step has failed. While there are any, a query to the controller is in flight."""
 
     def size(self) -> int | None:
         if "SLURM_JOB_NODELIST" not in os.environ:
-            raise SettingError("--on allocation works inside of sbatch or salloc; --on slurm asks for machines itself")
+            raise SettingError("--on allocation works only inside sbatch or salloc: use --on slurm to request machines")
         self._job = os.environ["SLURM_JOB_ID"]
         self._hosts = self._hosts or slurm.job_hosts()
         self._cluster_flags = slurm.cluster_flags(self._remote.options, os.environ.get("SLURM_CLUSTER_NAME", ""))
@@ -165,18 +167,18 @@ class Allocation(Backend):
         hosts, self._suspects = self._suspects, set()
         if state == "ended":
             self._on_lost(f"job {self._job} has ended")
-        elif state == "alive":  # otherwise the controller is at fault, and the same machines are tried again
+        elif state == "alive":  # otherwise the controller is at fault, and the same machines are retried
             for host in hosts:
                 super().record_failure(host)
 
     def _query_state(self, on_done: Callable[[slurm.JobState], None]) -> None:
-        """Ask for the job's state in a thread, and call `then` from the loop."""
+        """Query the job's state in a thread, and call `on_done` with it from the loop."""
 
-        def ask() -> None:
+        def query() -> None:
             state = slurm.job_state(self._job, self._cluster_flags)
             self._loop.post(lambda: on_done(state))
 
-        threading.Thread(target=ask, name="squeue", daemon=True).start()
+        threading.Thread(target=query, name="squeue", daemon=True).start()
 
     def _usable_hosts(self) -> list[str]:
         return [host for host in self._hosts if time.monotonic() - self._failed_s.get(host, -EXCLUDE_S) >= EXCLUDE_S]
@@ -196,11 +198,11 @@ class Allocation(Backend):
 
 
 class Slurm(Allocation):
-    """A job of the launcher's own, so that all machines come at once. Each one that is needed later is another job."""
+    """Submits one job for the initial machines, so that they arrive together, and one more for each later machine."""
 
     _salloc: subprocess.Popen[bytes] | None = None
     _is_orphaned = False
-    """Whether salloc has ended, and the job may still exist."""
+    """Whether salloc has exited while the job may still exist."""
 
     def size(self) -> None:
         return None
@@ -209,14 +211,14 @@ class Slurm(Allocation):
         self, loop: Loop, nodes: int, log: Path, on_done: Callable[[], None], on_lost: Callable[[str], None]
     ) -> None:
         self._loop, self._on_lost = loop, on_lost
-        # The job lasts while `cat` does, and that ends with the launcher, however this ends.
+        # The job lasts as long as `cat`, which exits when the launcher does, for whatever reason.
         script = 'echo "$SLURM_JOB_ID:$SLURM_CLUSTER_NAME" $(unset SLURM_CLUSTERS; scontrol show hostnames); exec cat'
         command = ["salloc", f"--nodes={nodes}", "--job-name=zkv", "--no-kill", "--kill-command", *self._remote.options]
         self._salloc = salloc = spawn([*command, "sh", "-c", script], log)
         assert salloc.stdout is not None
         output = salloc.stdout
 
-        def hear() -> None:
+        def read_allocation() -> None:
             if words := output.readline().decode().split():
                 self._job, _, cluster = words[0].partition(":")
                 self._hosts = words[1:]
@@ -228,7 +230,7 @@ class Slurm(Allocation):
                 self._is_orphaned = True
                 self._query_state(confirm)
             else:
-                on_lost(f"Slurm gives no machines ({last_line(log)})")
+                on_lost(f"Slurm did not allocate machines ({last_line(log)})")
 
         def confirm(state: slurm.JobState) -> None:
             if state == "ended":
@@ -237,12 +239,12 @@ class Slurm(Allocation):
             else:
                 loop.call_later(JOB_POLL_S, lambda: self._query_state(confirm))
 
-        loop.add(output.fileno(), hear)
+        loop.add(output.fileno(), read_allocation)
 
     def place(self, name: str, previous: str, taken: Counter[str]) -> tuple[Host, list[str]]:
         if any(not taken[host] for host in self._usable_hosts()):
             return super().place(name, previous, taken)
-        avoided = sorted({*taken, *self._hosts})  # those of the first job have a node, or have just failed
+        avoided = sorted({*taken, *self._hosts})  # each host of the first job has a node, or has just failed
         others = [f"--exclude={','.join(avoided)}"] * bool(avoided)
         return Host(""), [
             *_srun(name),
@@ -264,7 +266,7 @@ def _srun(name: str) -> list[str]:
 
 
 def create_backend(remote: Remote) -> Backend:
-    """Raises SettingError."""
+    """Return the backend that `remote.on` selects. Raises SettingError."""
     kinds: Mapping[str, Callable[[Remote], Backend]] = {"ssh:": Ssh, "slurm": Slurm, "allocation": Allocation}
     kind = kinds.get("".join(remote.on.partition(":")[:2]))
     if kind is None:
@@ -273,7 +275,7 @@ def create_backend(remote: Remote) -> Backend:
 
 
 def spawn(command: list[str], log: Path) -> subprocess.Popen[bytes]:
-    """Run a command of an engine. What the launcher's own job has asked for is not meant for it. Raises OSError."""
+    """Start a backend's command, without the Slurm variables of the launcher's own job. Raises OSError."""
     with log.open("ab") as errors:
         pipe = subprocess.PIPE
         return subprocess.Popen(
@@ -282,7 +284,7 @@ def spawn(command: list[str], log: Path) -> subprocess.Popen[bytes]:
 
 
 def stop_command(process: subprocess.Popen[bytes], grace_s: float) -> None:
-    """Close its pipes, and see to it that it ends."""
+    """Close the command's pipes and reap it. Terminate it after `grace_s`, and kill it if that fails."""
     for pipe in filter(None, (process.stdin, process.stdout)):
         pipe.close()
     for wait_s, escalate in ((grace_s, process.terminate), (2.0, process.kill)):

@@ -1,7 +1,7 @@
-"""Where the nodes of a cluster have their data on other machines, so that its next start finds it.
+"""Records where the nodes of a remote cluster store their data, so that the next start finds it.
 
-Each cluster has a random name for its directories there. So two clusters never meet in one, and nothing is deleted that
-this launcher was not told to give up.
+Each cluster has a random name for its directories on the machines. So two clusters never share a directory, and a
+launcher deletes only the data of clusters that it was told to discard.
 """
 
 from __future__ import annotations
@@ -27,24 +27,24 @@ RETIRED_LIMIT: Final = 16
 
 @dataclass
 class DataLocations:
-    """What is in `LOCATIONS_FILE`."""
+    """The content of `LOCATIONS_FILE`. The field names are stored."""
 
     remote: Remote
     name: str = field(default_factory=lambda: secrets.token_hex(4))
     hosts: dict[str, str] = field(default_factory=dict)
-    """Node -> where it has run last."""
+    """Node -> the host on which it last ran."""
     retired: list[str] = field(default_factory=list)
-    """Directories of former clusters, which keepers delete where they find them."""
+    """Directories of discarded clusters, which agents delete wherever they find them."""
     origin: dict[str, Any] | None = None
     """The directory in which the file was written (`zkv.runtime.files.origin`)."""
 
     @property
     def directory(self) -> str:
-        """On each machine; each node has one of its own in it."""
+        """The cluster's directory on each machine. It has a subdirectory for each node."""
         return f"{self.remote.directory or HOME}/{self.name}"
 
     def successor(self, remote: Remote) -> DataLocations:
-        """Those of a cluster that takes the place of this one."""
+        """Return the locations for a new cluster that replaces this one, whose directory is retired."""
         return DataLocations(remote, retired=[*self.retired, self.directory][-RETIRED_LIMIT:])
 
     def to_json(self, data_dir: Path) -> bytes:
@@ -52,12 +52,12 @@ class DataLocations:
         return json.dumps({"version": VERSION, **asdict(self), "origin": origin_of(data_dir)}).encode()
 
     def write(self, data_dir: Path) -> None:
-        """Raises OSError."""
+        """Write the file. Raises OSError."""
         write_atomically(data_dir / LOCATIONS_FILE, self.to_json(data_dir))
 
     @classmethod
     def read(cls, data_dir: Path) -> DataLocations | None:
-        """Raises SettingError."""
+        """Read the file, or return None if it does not exist. Raises SettingError."""
         try:
             found = json.loads((data_dir / LOCATIONS_FILE).read_bytes())
             check_version(found, VERSION, data_dir / LOCATIONS_FILE)
@@ -69,5 +69,5 @@ class DataLocations:
             return None
         except (OSError, ValueError, TypeError, LookupError, AttributeError) as error:
             raise SettingError(
-                f"{data_dir / LOCATIONS_FILE} cannot be read ({error}): restore it, or delete it and say --fresh"
+                f"{data_dir / LOCATIONS_FILE} cannot be read ({error}): restore it, or delete it and use --fresh"
             ) from None

@@ -1,7 +1,7 @@
-"""Messages between a launcher and a keeper, over the standard input and output of `ssh` or `srun`.
+"""Carries the messages between a launcher and an agent, over the standard input and output of `ssh` or `srun`.
 
-Each is one marked line of text: `srun` passes on lines, and login scripts print greetings in between. Nothing here
-blocks, so one machine that stands still holds up no other.
+Each message is one line of text, because `srun` forwards lines. It starts with a marker, because login scripts may
+print other text. No call blocks, so a machine that hangs cannot delay the others.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from zkv.launcher.loop import Loop
 
 MARK: Final = b"zkv>"
 BUFFER_LIMIT_BYTES: Final = 32 * 2**20
-"""With more than this unsent, or in one line, the other end counts as gone."""
+"""The peer is considered lost if more than this is unsent, or is received without a line ending."""
 RETRY_S: Final = 0.005
 
 
 class Pipes:
-    """`send("start", name=…)` at one end calls `on_start(name=…)` of the other's `listener`; its end, `on_closed()`.
+    """A message channel: `send("start", name=…)` at one end calls `on_start(name=…)` of the other end's `listener`.
 
-    The descriptors stay their owner's.
+    When the channel closes, it calls `listener.on_closed()`. The caller keeps ownership of the descriptors.
     """
 
     def __init__(self, loop: Loop, reading_fd: int, writing_fd: int, listener: Any) -> None:
@@ -55,7 +55,7 @@ class Pipes:
         except BlockingIOError:
             pass
         except OSError:
-            self.unsent.clear()  # reading comes to its end, too
+            self.unsent.clear()  # the reading side will reach end of file too
         if self.unsent and self.is_open:
             self._loop.call_later(RETRY_S, self._write if len(self.unsent) < BUFFER_LIMIT_BYTES else self.close)
 

@@ -1,4 +1,4 @@
-"""The environment for Slurm's commands, and the questions that the launcher asks Slurm."""
+"""Builds the environment for Slurm's commands, and queries and cancels jobs."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ _ENDED: Final = frozenset(
     {"BOOT_FAIL", "CANCELLED", "COMPLETED", "COMPLETING", "DEADLINE", "FAILED", "NODE_FAIL", "OUT_OF_MEMORY"}
     | {"PREEMPTED", "TIMEOUT"}
 )
-"""The states in squeue(1) in which a job has lost its machines for good."""
+"""The states in squeue(1) in which a job has lost its machines permanently."""
 _NO_SUCH_JOB: Final = "slurm_load_jobs error: Invalid job id specified"
-"""What squeue prints if the controller has answered that it has no record of the job."""
+"""What squeue prints if the controller has replied that it has no record of the job."""
 
 
 def environment() -> dict[str, str]:
     """Return the environment for Slurm's commands.
 
-    It has the user's choices, under the names of both commands. It lacks the variables that describe a job in which
-    the launcher itself runs, and the filters of squeue and scancel.
+    It includes the user's job options, under the names that both srun and salloc read. It omits the variables that
+    describe a job in which the launcher itself runs, and the filters of squeue and scancel.
     """
     kept = {
         name: value
@@ -44,7 +44,7 @@ def environment() -> dict[str, str]:
 
 
 def local_environment() -> dict[str, str]:
-    """Return the environment for an scontrol that concerns this machine's own cluster."""
+    """Return the environment in which scontrol queries this machine's own Slurm cluster."""
     return {name: value for name, value in os.environ.items() if name != "SLURM_CLUSTERS"}
 
 
@@ -71,7 +71,7 @@ def job_hosts() -> list[str]:
 
 
 def job_state(job: str, flags: Sequence[str] = ()) -> JobState:
-    """Ask the controller about a job. Blocks for up to `TIMEOUT_S`. Only an answer of the controller gives "ended"."""
+    """Query the state of a job, blocking for up to `TIMEOUT_S`. Only a reply of the controller gives "ended"."""
     try:
         done = _run(["squeue", *flags, f"--jobs={job}", "--states=all", "--noheader", "--format=%A %T"], environment())
     except (OSError, subprocess.TimeoutExpired):

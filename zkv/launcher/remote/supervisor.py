@@ -1,7 +1,8 @@
-"""The launcher of a cluster on other machines: a node on each, and a manager beside three of them.
+"""Supervises a cluster on other machines: one node on each machine, and a manager on three of them.
 
-A machine that is lost looks like a node that has ended, so it is asked for again as such a node is started again: ssh
-connects anew, and finds what still runs there; Slurm gives another one. `_tend` then starts whatever is missing.
+The loss of a machine is handled like the exit of its node: respawning the node requests a machine again. With ssh, this
+reconnects and adopts the processes that are still running; Slurm allocates another machine. `_reconcile` then starts
+any process that is missing.
 """
 
 from __future__ import annotations
@@ -42,15 +43,15 @@ from zkv.runtime.transport.secret import CLIENT, read_secrets, write_secrets
 MANAGERS: Final = 3
 TICK_S: Final = 1.0
 MANAGER_RETRY_S: Final = 10.0
-"""A machine on which a manager did not come up gets no other for so long."""
+"""How long to wait before starting another manager on a machine where one failed to start."""
 MISSED_PINGS_LIMIT: Final = 20
-"""A keeper that has missed so many pings counts as silent."""
+"""An agent that has missed more than this many pings counts as unresponsive."""
 STOP_TIMEOUT_S: Final = 5.0
-"""After this a stop waits no more for machines that do not answer."""
+"""How long a stop waits for machines that do not respond."""
 
 
 class RemoteSupervisor(Supervisor):
-    """See `Supervisor`."""
+    """Runs the nodes and managers through an agent on each machine."""
 
     def __init__(self, spec: ClusterSpec, **callbacks: Any) -> None:
         super().__init__(spec, **callbacks)
@@ -61,20 +62,20 @@ class RemoteSupervisor(Supervisor):
         self._machines: list[AgentLink] = []
         self._manager_processes: dict[str, RemoteProcess] = {}
         self._ports: dict[str, int] = {}
-        """Host -> where its last manager listened, and clients look for the next."""
+        """Host -> the port of its last manager, which is reused because clients look for the next manager there."""
         self._failed_s: dict[str, float] = {}
         self._unreached: set[str] = set()
-        """Nodes that may run, though their machine does not answer."""
+        """Nodes that may still be running, although their machine is unreachable."""
         self._secret = ""
         self._arrived_s = time.monotonic()
         self._unconfirmed_deaths: dict[tuple[int, int], RemoteProcess] = {}
-        """Nodes that were lost with their keepers, by network stack and port."""
+        """(network stack, port) -> a node that was lost with its agent, and whose death is not proven yet."""
         self._abandoned_hosts: set[str] = set()
-        """Hosts from which nodes were moved while they did not answer."""
+        """Hosts from which nodes were moved while the host was unreachable."""
         self._checking: set[AgentLink] = set()
-        """Silent machines about which the manager is being asked."""
+        """Unresponsive machines for which a shard map request is in flight."""
         self._reattaching = False
-        """Whether the cluster has outlived its last launcher, and this one has not got hold of it yet."""
+        """Whether the cluster has outlived its previous launcher, and this one has not finished reattaching to it."""
 
     def run(self, **parent: Any) -> None:
         self._is_copy = self._check_copy()
@@ -82,14 +83,14 @@ class RemoteSupervisor(Supervisor):
         try:
             super().run(**parent)
         finally:
-            if self._reattaching:  # commands go on finding it
+            if self._reattaching:  # restore cluster.json, so that commands still find the cluster
                 with suppress(OSError):
                     self.run_dir.write(self._previous_record)
 
     def _check_copy(self) -> bool:
         """Return whether the run directory is a copy. Raises LaunchError if this start would disturb the original.
 
-        A copy names the same directories on the same machines, so only one of the two can have a cluster.
+        A copy refers to the same directories on the same machines, so only one of the two can have a running cluster.
         """
         locations = DataLocations.read(self._data_dir)
         if locations is None or not (
@@ -114,7 +115,7 @@ class RemoteSupervisor(Supervisor):
             )
         return True
 
-    # --- beginning and end -----------------------------------------------------------------------------------------
+    # --- --- starting and stopping --- --------------------------------------------------------------------------------
 
     def _prepare(self, cleanup: ExitStack) -> dict[str, NodeTraits]:
         self._reattaching = self._backend.persistent and bool(self._previous_record.get("on")) and not self.spec.fresh
@@ -124,12 +125,15 @@ class RemoteSupervisor(Supervisor):
             and stored
             and (stored["replicas"], stored["settings"]) != (self.spec.replicas, self.spec.settings)
         ):
-            raise LaunchError("the cluster still runs: take it up as it is, and stop it, to change it", exit_status=2)
+            raise LaunchError(
+                "the cluster is still running: to change its settings, reattach with the old ones and stop it first",
+                exit_status=2,
+            )
         previous = cleanup.enter_context(open_data_dir(self.spec, self._data_lock))
         self._is_new = locations is None or self.spec.fresh
         self._locations = replace(locations, remote=self._remote) if locations else DataLocations(self._remote)
         if locations and self.spec.fresh:
-            # The directories that a copy names belong to the original, and must not be deleted.
+            # The directories that a copy refers to belong to the original, and must not be deleted.
             self._locations = DataLocations(self._remote) if self._is_copy else locations.successor(self._remote)
         try:
             self._backend.check(self._locations.hosts.values(), self.spec.replicas)
@@ -144,25 +148,25 @@ class RemoteSupervisor(Supervisor):
         return previous
 
     def _start_processes(self, previous: dict[str, NodeTraits]) -> None:
-        def lost(why: str) -> None:
+        def on_lost(why: str) -> None:
             if self.phase != "stopping":
                 self._fail(why)
 
-        def begin() -> None:
+        def start_nodes() -> None:
             if self.phase == "starting":
                 self.nodes.start_all(previous)
 
-        self.announce(f"asking for machines ({self._remote.on})")
+        self.announce(f"requesting machines ({self._remote.on})")
         self._tick()
         self.call_later(3.0, self._announce_queued)
-        self._backend.begin(self._loop, self.spec.nodes, self.run_dir.log("engine"), begin, lost)
+        self._backend.begin(self._loop, self.spec.nodes, self.run_dir.log("engine"), start_nodes, on_lost)
 
     def _announce_queued(self) -> None:
         if not self.nodes.children():
-            self.announce(f"{last_line(self.run_dir.log('engine'))}: `squeue --me` says why, Ctrl-C gives up")
+            self.announce(f"{last_line(self.run_dir.log('engine'))}: `squeue --me` shows why, Ctrl-C cancels")
 
     def _on_start_timeout(self) -> None:
-        """The time counts from when the last machine has come."""
+        """Measure the start timeout from the arrival of the last machine."""
         if self.phase != "starting":
             return
         if not self.nodes.children():
@@ -177,16 +181,14 @@ class RemoteSupervisor(Supervisor):
         if self.phase != "running":
             return
         self._is_new = self._reattaching = False
-        if (
-            self._backend.persistent
-        ):  # that this machine shuts down, or a terminal closes, is no reason to stop the others
+        if self._backend.persistent:  # a shutdown or a closed terminal here must not stop the other machines
             for number in (signal.SIGTERM, signal.SIGHUP):
                 signal.signal(number, signal.SIG_DFL)
 
     def stop(self, reason: str, *, announce: bool = True) -> None:
         if self.phase == "stopping":
             return
-        # A start that fails leaves alone what it has found running.
+        # A failed start must not stop the processes that it found running, so disconnect first.
         if self._reattaching:
             self._disconnect_all()
         self._loop.call_later(STOP_TIMEOUT_S, self._disconnect_all)
@@ -208,7 +210,7 @@ class RemoteSupervisor(Supervisor):
     def _release_machines(self) -> None:
         self._disconnect_all()
         self._backend.close()
-        is_left = self._remote.directory or self._unreached or self._reattaching  # data, or processes that hold data
+        is_left = self._remote.directory or self._unreached or self._reattaching  # data or processes remain
         if self._is_new or not is_left:
             with suppress(OSError):
                 delete(self._data_dir)
@@ -256,23 +258,23 @@ class RemoteSupervisor(Supervisor):
             raise LaunchError(f"cannot start {name}: {error}", exit_status=2) from None
         if self._backend.persistent and (previous := self._locations.hosts.get(name, host.name)) != host.name:
             self._abandoned_hosts.add(previous)
-            self.announce(f"{name} moves from {previous} to {host.name}, and begins there without data")
+            self.announce(f"{name} is moving from {previous} to {host.name}, where it starts without data")
         self._locations.hosts[name] = host.name
         return self._machines[-1]
 
     def on_agent_started(self, machine: AgentLink) -> None:
-        """Its keeper runs."""
+        """Send a new agent its configuration."""
         directory = f"{self._locations.directory}/{machine.name}" * self._backend.persistent
         machine.pipes.send("begin", directory=directory, retired=self._locations.retired, address=machine.host.address)
 
     def on_agent_ready(self, machine: AgentLink) -> None:
-        """Its keeper is ready."""
+        """Send a configured agent the secret, and start its processes."""
         self._arrived_s = time.monotonic()
         self._backend.record_success(machine.host.name)
         if self._swap_if_occupied(machine):
             return
         self._unreached.discard(machine.name)
-        self._log.write(f"{machine.name} has {machine.host.name} at {machine.address} {machine.job}".rstrip())
+        self._log.write(f"{machine.name} is placed on {machine.host.name} at {machine.address} {machine.job}".rstrip())
         machine.pipes.send("secret", text=self._secret)
         if self.spec.restore and self.phase == "starting" and self._remote.directory:
             machine.pipes.send(
@@ -281,7 +283,7 @@ class RemoteSupervisor(Supervisor):
         self._reconcile()
 
     def _swap_if_occupied(self, machine: AgentLink) -> bool:
-        """Exchange a machine from the queue for another if it has a node already. Return whether that was done.
+        """Exchange a machine from Slurm's queue for another if it already has a node. Return whether that was done.
 
         Jobs that wait at the same time cannot exclude each other's machines, so Slurm may give them the same one.
         """
@@ -293,11 +295,11 @@ class RemoteSupervisor(Supervisor):
         except LaunchError as error:
             self.announce(f"{error}; it shares {machine.host.name} with another node")
             return False
-        self._log.write(f"{machine.name} was given {machine.host.name}, which has a node: asking for another")
+        self._log.write(f"{machine.name} was given {machine.host.name}, which has a node: requesting another")
         return True
 
     def on_agent_lost(self, machine: AgentLink) -> None:
-        """The way to its keeper has ended."""
+        """Handle the loss of the connection to an agent."""
         self._machines.remove(machine)
         if not machine.address:
             self._backend.record_failure(machine.host.name)
@@ -308,7 +310,7 @@ class RemoteSupervisor(Supervisor):
 
     def _ping(self) -> None:
         responsive = sum(one.is_ready and one.missed_pings < MISSED_PINGS_LIMIT // 2 for one in self._machines)
-        for machine in [one for one in self._machines if one.host.name]:  # the others wait in a queue
+        for machine in [one for one in self._machines if one.host.name]:  # the others are still queued
             machine.missed_pings += self.phase == "running"
             machine.pipes.send(
                 "ping", ports=[port for stack, port in self._unconfirmed_deaths if stack == machine.stack]
@@ -319,8 +321,11 @@ class RemoteSupervisor(Supervisor):
                 self._drop_unresponsive(machine)
 
     def _drop_unresponsive(self, machine: AgentLink) -> None:
-        """Disconnect from a silent keeper. On Slurm that ends its node, so the manager must first confirm that no shard
-        depends on the node: silence may mean only that srun is stuck, or that the network will come back."""
+        """Disconnect from an unresponsive agent.
+
+        On Slurm that kills its node, so the manager must first confirm that no shard depends on the node. The agent may
+        be silent only because srun is stuck, or because of a temporary network failure.
+        """
         node = machine.processes.get(machine.name)
         if self._backend.persistent or node is None or not node.endpoint:
             machine.pipes.close()
@@ -338,14 +343,14 @@ class RemoteSupervisor(Supervisor):
             self.manager_link.request(lambda link: link.map(), decide, lambda _: self._checking.discard(machine))
 
     def on_ports_closed(self, stack: int, ports: Sequence[int]) -> None:
-        """Nobody listens there."""
+        """Report the deaths of the lost nodes whose ports an agent has found closed."""
         for port in ports:
             if (node := self._unconfirmed_deaths.pop((stack, port), None)) is not None:
                 node.was_reaped = True
                 self._report_death(node)
 
     def serve_store_request(self, request: Read | Swap) -> StoreReply:
-        """Be the register of managers that have no etcd."""
+        """Execute a request on the launcher's state store, which the managers use if they have no etcd."""
         return execute_request(self._store, request)
 
     def on_child_exit(self, child: Process) -> None:
@@ -355,7 +360,7 @@ class RemoteSupervisor(Supervisor):
             self._locations.hosts.pop(child.name, None)
             child.machine.release()
 
-    # --- what runs on them -----------------------------------------------------------------------------------------
+    # --- --- processes --- --------------------------------------------------------------------------------------------
 
     def _tick(self) -> None:
         self._distribute_secret()
@@ -364,7 +369,7 @@ class RemoteSupervisor(Supervisor):
         self.call_later(TICK_S, self._tick)
 
     def _distribute_secret(self) -> None:
-        """Also each step of an exchange."""
+        """Send the secret file to the agents whenever it changes, as in each step of a rotation."""
         with suppress(OSError, ValueError, UsageError):
             text = decode_text(Path(self.spec.secret_file).read_bytes())
             if text != self._secret or not os.path.exists(self._client_secret):
@@ -395,14 +400,16 @@ class RemoteSupervisor(Supervisor):
                 node.start("zkv.cli.node", ["--manager", self._manager_endpoint, *where], {})
 
     def _reconcile_managers(self, ready: Sequence[AgentLink]) -> None:
-        """Have three, on different hosts: those that are found running, and then on the first machines."""
+        """Keep three managers on different hosts, preferring those that are already running, then the first
+        machines.
+        """
         for machine in sorted(ready, key=lambda one: _manager_of(one) not in one.running):
             name, hosts = _manager_of(machine), {one.machine.host.name for one in self._managers()}
             is_wanted = len(hosts) < MANAGERS and machine.host.name not in hosts and name not in self._manager_processes
             if is_wanted and time.monotonic() - self._failed_s.get(name, -MANAGER_RETRY_S) >= MANAGER_RETRY_S:
                 self._start_manager(machine, name)
             elif name in machine.running:
-                machine.pipes.send("signal", name=name, number=signal.SIGKILL)  # it was replaced meanwhile
+                machine.pipes.send("signal", name=name, number=signal.SIGKILL)  # it has been replaced
                 machine.running.remove(name)
 
     def _start_manager(self, machine: AgentLink, name: str) -> None:
@@ -433,10 +440,12 @@ class RemoteSupervisor(Supervisor):
             self._failed_s[child.name] = time.monotonic()
             self.announce(f"{child.name} {how} ({last_line(self.run_dir.log(child.name))})")
         else:
-            self.announce(f"{child.name} {how}; the others go on, and it is replaced")
+            self.announce(f"{child.name} {how}; the other managers continue, and it will be replaced")
 
     def restart_manager(self, reply: Reply) -> None:
-        reply.error(f"kill one of {', '.join(self._manager_processes)}: it is started again by itself", exit_status=2)
+        reply.error(
+            f"kill one of {', '.join(self._manager_processes)} instead: it is restarted automatically", exit_status=2
+        )
 
     def status(self) -> dict[str, Any]:
         status = super().status()
