@@ -1,18 +1,18 @@
-"""Keeps cluster time, the clock by which entries expire (pure; SAFETY 28).
+"""Maintain cluster time, the clock by which entries expire (SAFETY 28).
 
-Cluster time starts as the Unix time in milliseconds that the manager's wall clock shows when the cluster is created.
-From then on boot clocks advance it, so setting a wall clock expires nothing. Nodes learn
-cluster time from the manager, as an offset to their own boot clocks.
+Cluster time starts at the manager's Unix time, in milliseconds, when the cluster is created. After that it advances
+with the boot clocks of the hosts, so setting a wall clock expires nothing. Nodes learn cluster time from the manager
+and keep it as an offset from their own boot clocks.
 
-A restarted manager, perhaps on another machine or with another wall clock time, learns cluster time back from the
-heartbeats of the members. It takes the largest time that it hears within `suspect_ms`. Each one is too small by the
-time that the heartbeat took to arrive, so the largest is the most exact.
+A restarted manager, which may run on another host or see another wall clock time, recovers cluster time from the
+members' heartbeats. It takes the largest value that it receives within `suspect_ms`: each value is behind by the
+heartbeat's transit time, so the largest is the most accurate.
 
-After a stop of the whole cluster no member knows the time. The manager therefore stores an `Anchor`, which relates
+After the whole cluster has stopped, no member knows the time. The manager therefore stores an `Anchor`, which relates
 cluster time to its own clocks, and renews it whenever its wall clock is stepped. It resumes from the anchor only if no
-member can know the time: each one is proven dead, or says that it does not know it either. A member that is only silent
-may come back with entries whose expiries are in the old time, so until then cluster time is unknown. Meanwhile nodes
-that know it go on by it, and only new nodes refuse requests that need it.
+member can know the time, that is, if each is proven dead or reports that it does not know it. A member that is merely
+silent may return with entries whose expiry times refer to the old clock, so until then cluster time stays unknown.
+Meanwhile, nodes that know the time continue to use it, and only new nodes refuse requests that need it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 from zkv.core.settings import ClusterSettings
 
 TOLERANCE_MS: Final = 1000
-"""The anchor is renewed when it would give a time that is wrong by more than this."""
+"""The anchor is renewed when the time derived from it is off by more than this."""
 
 
 class Anchor(NamedTuple):
@@ -33,7 +33,7 @@ class Anchor(NamedTuple):
     wall_ms: int = 0
     boot_ms: int = 0
     clock_id: str = ""
-    """Identifies the boot clock that `boot_ms` was read from; "": unknown."""
+    """Identifies the boot clock from which `boot_ms` was read; empty if unknown."""
 
     def by_wall_clock(self, wall_ms: int) -> int:
         """Return cluster time when the wall clock shows `wall_ms`."""
@@ -46,7 +46,7 @@ class Anchor(NamedTuple):
 
 
 class ClusterClock:
-    """Cluster time, as an offset to the manager's boot clock."""
+    """Cluster time, kept as an offset from the manager's boot clock."""
 
     def __init__(
         self,
@@ -57,8 +57,11 @@ class ClusterClock:
         anchor: Anchor | None = None,
         clock_id: str = "",
     ) -> None:
-        """`is_new`: whether the cluster is created by this manager; its time then begins with the first `settle`.
-        `anchor`: the stored one. `clock_id`: identifies the boot clock of `now_ms`; "": unknown."""
+        """Create the clock from the stored `anchor`, if there is one.
+
+        If `is_new`, this manager creates the cluster, and cluster time starts at the first call of `resolve`.
+        `clock_id` identifies the boot clock of `now_ms`, and is empty if unknown.
+        """
         self.anchor = anchor or Anchor()
         self._clock_id = clock_id
         self._settings = settings
@@ -66,10 +69,10 @@ class ClusterClock:
         self._since_ms = now_ms
         self._offset_ms: float | None = None
         self._best_ms = float("-inf")
-        """Offset of the largest time heard."""
+        """The offset that corresponds to the largest time received so far."""
         self._first_heard_ms: float | None = None
         self._without_time: set[int] = set()
-        """Members that do not know cluster time either."""
+        """Members that have reported that they do not know cluster time."""
 
     @property
     def is_known(self) -> bool:
@@ -77,11 +80,11 @@ class ClusterClock:
         return self._offset_ms is not None
 
     def at(self, now_ms: float) -> int:
-        """Cluster time in ms at `now_ms` of the boot clock; 0 while it is not known."""
+        """Return cluster time in ms when the boot clock shows `now_ms`, or 0 while it is unknown."""
         return 0 if self._offset_ms is None else max(1, int(now_ms + self._offset_ms))
 
     def observe(self, boot: int, cluster_ms: int, now_ms: float) -> None:
-        """Note the cluster time in a heartbeat of member `boot`; 0 means that it does not know it."""
+        """Record the cluster time in a heartbeat from member `boot`; 0 means that the member does not know it."""
         if self._offset_ms is not None:
             return
         if not cluster_ms:
@@ -92,10 +95,10 @@ class ClusterClock:
         self._best_ms = max(self._best_ms, cluster_ms - now_ms)
 
     def resolve(self, now_ms: float, wall_ms: int, living: Collection[int] | None) -> str | None:
-        """Determine cluster time if possible. Called in each step, after `heard`. `living`: members that are not proven
-        dead; None: the map may be old, and lack some.
+        """Determine cluster time if possible. Call this in each step, after `observe`.
 
-        Returns the source of the time, for the log, in the step in which a restarted manager determines it.
+        `living` holds the members that are not proven dead, or is None if the map may be stale and lack some. In the
+        step in which a restarted manager determines the time, return its source for the event log.
         """
         if self._offset_ms is not None:
             return None
@@ -106,7 +109,7 @@ class ClusterClock:
             if now_ms - self._first_heard_ms < self._settings.suspect_ms:
                 return None
             self._offset_ms = self._best_ms
-            return "from its members"
+            return "from the members"
         if (
             now_ms - self._since_ms < self._settings.dead_ms
             or living is None
@@ -115,9 +118,9 @@ class ClusterClock:
             return None
         if (cluster_ms := self.anchor.by_boot_clock(now_ms, self._clock_id)) is not None:
             self._offset_ms = cluster_ms - now_ms
-            return "from this machine's boot clock: no member knows it"
+            return "from this host's boot clock, because no member knows it"
         self._offset_ms = max(self.anchor.by_wall_clock(wall_ms), self.anchor.cluster_ms) - now_ms
-        return "from the wall clock: no member knows it"
+        return "from the wall clock, because no member knows it"
 
     def renew_anchor(self, now_ms: float, wall_ms: int) -> Anchor | None:
         """Return a new anchor if the stored one no longer gives cluster time; the caller must make it durable."""

@@ -1,7 +1,7 @@
-"""The effects that the host carries out for the manager, and the state that the host keeps for it.
+"""The effects that the manager asks its runtime to perform, and the state that the runtime stores for it.
 
-Order matters: a `Persist` or an `Event` is durable before any later effect leaves the process (SAFETY 1). So if the
-host dies between two effects, nobody has been told anything that the next manager does not know.
+Order matters: a `Persist` or an `Event` is durable before any later effect leaves the process (SAFETY 1). If the
+process crashes between two effects, no peer has learned anything that the next manager does not know.
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ from zkv.core.shardmap import Delta, ShardMap
 
 
 class Event(NamedTuple):
-    """Something that operators want to know: a line for the log and a row of the durable event log."""
+    """An event for operators. It becomes a line in the text log and a row in the durable event log."""
 
     kind: str
-    """One of `events.KINDS`."""
+    """One of `event_log.KINDS`."""
     text: str
-    """One line, without a time."""
+    """A one-line description without a timestamp."""
     data: Mapping[str, Any] = {}
-    """The same for programs: plain values by name."""
+    """The same information for programs, as named plain values."""
     number: int = 0
-    """From 1 on, without gaps; never given out twice."""
+    """Sequence number. It starts at 1, has no gaps and is never reused."""
     time_ms: int = 0
-    """Wall clock, Unix time; 0 where the host did not tell it."""
+    """Unix time, or 0 if the runtime did not supply it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,48 +38,48 @@ class StoredState:
     settings: ClusterSettings
     map: ShardMap
     layout: str = ""
-    """The operator's placement that was accepted last; empty if the manager places the shards itself."""
+    """The text of the placement file that was last accepted; empty if placement is automatic."""
     resets: int = 0
-    """Shards that were re-created empty since the formation."""
+    """Number of lost shards that were re-created empty since the cluster formed."""
     events: tuple[Event, ...] = ()
-    """The newest events, oldest first, as far as the host keeps them."""
+    """The most recent events, oldest first."""
     backfilled: Mapping[int, frozenset[int]] = field(default_factory=dict)
-    """By shard, the learners reported filled under its present epoch (SAFETY 22)."""
+    """By shard, the learners reported as backfilled in its current epoch (SAFETY 22)."""
     factors: Mapping[str, float] = field(default_factory=dict)
-    """Node name -> factor of its weight, for nodes short of memory (`pressure`)."""
+    """By node name, the weight factor assigned by `shards.memory_pressure`."""
     features: frozenset[str] = frozenset()
-    """The features that the cluster uses (`versions`)."""
+    """The enabled features; see `membership.feature_negotiation`."""
     anchor: Anchor | None = None
-    """How cluster time relates to the manager's clocks; None: it equals the wall clock."""
+    """Relates cluster time to the manager's clocks. None means that cluster time equals the wall clock."""
 
 
 class Persist(NamedTuple):
-    """Make these changes of the stored state durable before any later effect is carried out."""
+    """Make these changes to the stored state durable before performing any later effect.
+
+    A field that is None leaves its part of the state unchanged.
+    """
 
     delta: Delta | None
     created: StoredState | None = None
-    """Replaces the stored state, except the events: a new cluster, or what a manager with a lost or old state has
-    learned from the members."""
+    """Replaces the stored state, except for the events. It holds a new cluster, or what a manager whose state was lost
+    or stale has learned from the members.
+    """
     layout: str | None = None
-    """None: unchanged."""
     backfilled: Mapping[int, frozenset[int]] = {}
-    """By shard, learners to add: they are reported filled under the epoch that it has after `delta`."""
+    """By shard, additional learners reported as backfilled in the epoch that the shard has after `delta`."""
     factors: Mapping[str, float] | None = None
-    """None: unchanged."""
     features: frozenset[str] | None = None
-    """None: unchanged."""
     anchor: Anchor | None = None
-    """None: unchanged."""
 
 
 def apply_persist(stored: StoredState | None, persist: Persist) -> StoredState:
-    """The durable state after `persist`. Raises ValueError if `persist` does not fit `stored`."""
+    """Return the stored state after `persist`. Raises ValueError if `persist` does not apply to `stored`."""
     if persist.created is not None:
         if stored is not None and stored.map.version and not persist.created.map.version:
-            raise ValueError("the state holds a cluster already")
+            raise ValueError("the state already contains a cluster")
         stored = persist.created
     if stored is None:
-        raise ValueError("the state holds no cluster yet")
+        raise ValueError("the state contains no cluster yet")
     if persist.layout is not None:
         stored = replace(stored, layout=persist.layout)
     if persist.factors is not None:
@@ -103,29 +103,32 @@ def apply_persist(stored: StoredState | None, persist: Persist) -> StoredState:
 
 
 def count_resets(before: ShardMap, delta: Delta) -> int:
-    """How many shards `delta` re-creates empty."""
+    """Return the number of shards that `delta` re-creates empty."""
     if not before.shards:
         return 0
     return sum(shard.created_epoch != before.shards[number].created_epoch for number, shard in delta.shards.items())
 
 
 class Send(NamedTuple):
-    """Send `frame` to the peer that `route` names. Best effort: peers ask again."""
+    """Send `frame` to the peer at `route`. Delivery is best effort, because peers retry."""
 
     route: bytes
     frame: bytes
 
 
 class Publish(NamedTuple):
-    """Publish `frame` to all subscribers. Best effort: a node that misses it notices the gap and pulls the map."""
+    """Publish `frame` to all subscribers. Delivery is best effort: a node that misses it detects the gap and requests
+    the map.
+    """
 
     frame: bytes
 
 
 class Probe(NamedTuple):
-    """Try a TCP connection to `endpoint`, whose port `boot` has bound, and report whether it was refused (SAFETY 32).
+    """Attempt a TCP connection to `endpoint`, whose port `boot` has bound, and report whether it was refused (SAFETY
+    32).
 
-    A host in another network stack than `stack` drops the request, as a refusal proves nothing there.
+    A runtime whose network stack differs from `stack` ignores the request, because a refusal proves nothing there.
     """
 
     boot: int

@@ -1,5 +1,4 @@
-"""The manager's event log: what happened, numbered, with wall clock times. The newest events are kept, here and by the
-host.
+"""The manager's log of numbered, timestamped events. The most recent ones are kept in memory and in the state store.
 
 Events are for operators and their programs. No decision depends on them, so a wrong clock or a truncated log does no
 harm.
@@ -45,20 +44,20 @@ KINDS: Final = frozenset(
     )
 )
 EVENTS_KEPT: Final = 10_000
-"""Events that are kept, in memory and by the host."""
+"""Number of events kept, both in memory and in the state store."""
 LIST_LIMIT: Final = 1000
-"""Most events in an answer."""
+"""Maximum number of events in one reply."""
 NAMES_SHOWN: Final = 20
-"""Nodes that a text lists."""
+"""Maximum number of node names in one message."""
 
 
 def join_names(names: Sequence[str], separator: str = ", ") -> str:
-    """Join `names` for a text, only the first ones if there are many."""
+    """Join `names` for a message, abbreviating a long list."""
     return separator.join([*names[:NAMES_SHOWN], *["…"] * (len(names) > NAMES_SHOWN)])
 
 
 class EventLog:
-    """Events in order. `wall_ms` is set by the manager at the begin of each step."""
+    """The recent events, in order. The manager sets `wall_ms` at the start of each step."""
 
     def __init__(self, stored: Iterable[Event]) -> None:
         self.wall_ms = 0
@@ -68,7 +67,7 @@ class EventLog:
         self._pending: list[Event] = []
 
     def add(self, kind: str, text: str, **data: Any) -> None:
-        """Add an event."""
+        """Append an event."""
         assert kind in KINDS, kind
         self.last += 1
         event = Event(kind, text, data, self.last, self.wall_ms)
@@ -76,12 +75,12 @@ class EventLog:
         self._pending.append(event)
 
     def take(self) -> list[Event]:
-        """Return the events that the host does not have yet."""
+        """Return the events added since the last call, for the runtime to store."""
         pending, self._pending = self._pending, []
         return pending
 
     def after(self, number: int, limit: int) -> list[dict[str, Any]]:
-        """The first `limit` events after `number`, as the "events" verb shows them."""
+        """Return up to `limit` events that follow event `number`, in the format of the "events" command."""
         limit = min(limit, LIST_LIMIT)
         first = self._kept[0].number if self._kept else 0
         start = max(0, number + 1 - first)

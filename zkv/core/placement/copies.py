@@ -1,6 +1,5 @@
-"""A plan while it is made: who will hold which copies, what each node has too many or too few of, and what fits.
-
-zkv.core.placement.rearrange takes the steps of the plan, and says what it is for.
+"""The working state of `zkv.core.placement.rearrange`: the assignment so far, each node's excess or room, and the
+constraints.
 """
 
 from __future__ import annotations
@@ -15,11 +14,13 @@ from zkv.core.placement.initial import Candidate, hosts_of, shares, zone_limits
 __all__ = ["NO_NODE", "Copies"]
 
 NO_NODE = -1
-"""In place of a node: the giver of a missing copy, or the taker of a dropped one."""
+"""Stands for the donor of a missing copy, or the receiver of a dropped one."""
 
 
 class Copies:
-    """Which node holds what in the plan so far. Nodes are positions in the list sorted by name."""
+    """The assignment of copies to nodes while a placement is computed. Nodes are indexes into the list sorted by
+    name.
+    """
 
     def __init__(
         self, nodes: Sequence[Candidate], current: Sequence[tuple[int, ...]], replicas: int, scatter_width: int
@@ -31,29 +32,29 @@ class Copies:
         self.low = [math.floor(ideal) for ideal in ideals]
         self.high = [math.ceil(ideal) for ideal in ideals]
         scale = len(current) / sum((Fraction(node.weight) for node in nodes), Fraction())
-        self.primary_ideals = [Fraction(node.weight) * scale for node in nodes]  # never more than its copies
+        self.primary_ideals = [Fraction(node.weight) * scale for node in nodes]  # at most its copies
 
         found = hosts_of(nodes, replicas)
         numbers = {zone: number for number, zone in enumerate(found.zones)}
         self.zone = [numbers[node.zone] for node in nodes]
         self.limits = zone_limits(found.sizes, replicas)
         total = sum(found.sizes)
-        self.zoned = any(  # else the limits add nothing to those of nodes and hosts
+        self.zoned = any(  # if false, the limits of nodes and hosts imply those of zones
             high < min(size, replicas) or low > max(0, replicas - total + size)
             for size, (low, high) in zip(found.sizes, self.limits, strict=True)
         )
         self.host = {node: host[0] for hosts in found.zones.values() for host in hosts for node in host}
         self.host_limit = found.host_limit
-        self.hosted = total < len(nodes)  # else the limit adds nothing to "one copy a node"
+        self.hosted = total < len(nodes)  # if false, "one copy per node" implies the host limit
 
-        # Many shards share few distinct sets.
+        # Many shards have the same replicas, so convert each distinct tuple only once.
         position = {node.boot: number for number, node in enumerate(nodes)}
         known = {boots: tuple(position[b] for b in dict.fromkeys(boots) if b in position) for boots in set(current)}
         led = {boots: bool(known[boots]) and position.get(boots[0]) == known[boots][0] for boots in known}
         self.origin = [known[boots] for boots in current]
-        """By shard: the nodes that hold a copy now."""
+        """By shard, the nodes that hold a copy now."""
         self.members = self.origin.copy()
-        """By shard: the nodes that will hold a copy."""
+        """By shard, the nodes that will hold a copy."""
         self.leaderless = {shard for shard, boots in enumerate(current) if not led[boots]}
         self.changed = {shard for shard, boots in enumerate(current) if len(known[boots]) != len(boots)}
         self.primaries = [0] * len(nodes)
@@ -66,16 +67,19 @@ class Copies:
             for member in members:
                 self.held[member][shard] = None
         self.pool, self.spare = self._pools(ideals, len(current))
-        """By node: its pool. By pool: how many more of its nodes may round up; if negative, how many have to round
-        down."""
+        """`pool` gives each node's pool. `spare` gives, by pool, how many more of its nodes may round their share up;
+        if negative, how many must round down.
+        """
         self._peers: dict[int, set[int]] = {}
         self._open_zones: dict[tuple[tuple[int, ...], int], list[int]] = {}
         self.work = 0
-        """Grows with the time that planning takes, as there is no clock here."""
+        """An estimate of the computation done, which stands in for a clock."""
 
     def _pools(self, ideals: Sequence[Fraction], shards: int) -> tuple[list[int], list[int]]:
-        """Pools of nodes that round together: one for each zone whose limits fix its number of copies, one for the
-        rest."""
+        """Return the pools of nodes whose shares are rounded together, and each pool's `spare`.
+
+        Each zone whose limits fix its number of copies is a pool, and all other nodes form one more.
+        """
         totals = [Fraction()] * len(self.limits)
         for zone, ideal in zip(self.zone, ideals, strict=True):
             totals[zone] += ideal
@@ -87,34 +91,36 @@ class Copies:
         return pool, [int(number) for number in spare]
 
     def rounds_up(self, node: int) -> bool:
-        """Whether the node holds its ideal rounded up, or more, if the ideal is not a whole number."""
+        """Return whether the node's ideal share is fractional and the node holds at least that share rounded up."""
         return self.low[node] < self.high[node] <= len(self.held[node])
 
     def room(self, node: int) -> int:
-        """How many copies the node should take (at most 0: none)."""
+        """Return how many copies the node should receive; zero or less means none."""
         return (self.high if self.spare[self.pool[node]] > 0 else self.low)[node] - len(self.held[node])
 
     def excess(self, node: int) -> int:
-        """How many copies the node should give (at most 0: none)."""
+        """Return how many copies the node should give up; zero or less means none."""
         return len(self.held[node]) - (self.low if self.spare[self.pool[node]] < 0 else self.high)[node]
 
     def primary_deficit(self, node: int) -> float:
-        """How many more shards it should be the primary of (negative: fewer)."""
+        """Return how many more shards the node should be primary of; negative if it has too many."""
         return float(self.primary_ideals[node]) - self.primaries[node]
 
     def peers(self, node: int) -> set[int]:
-        """The node and all that share a shard with it, or did so earlier in the plan."""
+        """Return the node and all nodes that share a shard with it, or did so earlier in the computation."""
         if node not in self._peers:
             sets = {self.members[shard] for shard in self.held[node]}
             self._peers[node] = {node}.union(*sets)
         return self._peers[node]
 
     def fits(self, shard: int, receiver: int, donor: int = NO_NODE) -> bool:
-        """Whether the shard may go to `taker`, from `giver` or as a copy that was missing."""
+        """Return whether `receiver` may take a copy of the shard, either from `donor` or to replace a missing one."""
         return self.fits_host(shard, receiver, donor) and self.fits_zone(shard, self.zone[receiver], donor)
 
     def fits_host(self, shard: int, receiver: int, donor: int) -> bool:
-        """Whether `taker` has no copy yet, and in place of `giver` keeps to the limit of its host."""
+        """Return whether `receiver` has no copy yet, and can replace `donor` without exceeding the limit of its
+        host.
+        """
         self.work += 2
         members, host = self.members[shard], self.host
         if receiver in members:
@@ -122,7 +128,7 @@ class Copies:
         return not self.hosted or [host[one] for one in members if one != donor].count(host[receiver]) < self.host_limit
 
     def fits_zone(self, shard: int, zone: int, donor: int) -> bool:
-        """Whether a new holder in this zone, in place of `giver`, keeps to the limits of all zones."""
+        """Return whether a node in `zone` can replace `donor` without violating the limits of any zone."""
         if not self.zoned or (donor != NO_NODE and self.zone[donor] == zone):
             return True
         zones = [self.zone[member] for member in self.members[shard] if member != donor]
@@ -131,7 +137,7 @@ class Copies:
         return self.demand([*zones, zone]) <= self.replicas
 
     def open_zones(self, shard: int, donor: int) -> list[int]:
-        """The zones for which `fits_zone` holds."""
+        """Return the zones for which `fits_zone` is true."""
         self.work += 1
         key = self.members[shard], donor
         if key not in self._open_zones:
@@ -140,13 +146,13 @@ class Copies:
         return self._open_zones[key]
 
     def demand(self, zones: Sequence[int]) -> int:
-        """How many copies a shard in these zones needs, if zones below their lower limit still get theirs."""
+        """Return how many copies a shard with replicas in `zones` needs for every zone to reach its lower limit."""
         if len(self.limits) >= self.replicas:
-            return len(zones)  # no zone has to have one
+            return len(zones)  # no zone is required to have a copy
         return sum(max(zones.count(zone), low) for zone, (low, _) in enumerate(self.limits))
 
     def move(self, shard: int, donor: int, receiver: int) -> None:
-        """Move a copy. `giver` is `NOBODY` for a missing copy, `taker` for a dropped one."""
+        """Move a copy. `donor` is `NO_NODE` for a missing copy, and `receiver` is `NO_NODE` for a dropped one."""
         members = self.members[shard]
         self.work += 10
         if members[:1] == (donor,):
@@ -168,5 +174,5 @@ class Copies:
         self.changed.add(shard)
 
     def max_deviation(self) -> float:
-        """The largest difference between a node's number of copies and its ideal."""
+        """Return the largest difference between a node's number of copies and its ideal share."""
         return max(abs(len(held) - ideal) for held, ideal in zip(self.held, self.ideals, strict=True))

@@ -1,23 +1,24 @@
-"""Computes which nodes hold each shard of a new cluster: a pure function of the nodes.
+"""Compute which nodes hold each shard of a new cluster.
 
-Each node gets a piece of a line, as long as the number of copies that it should hold; nodes of one zone lie side by
-side. The line is `replicas` times as long as there are shards, and shard s takes the points s, s + shards,
-s + 2 * shards, … on it: the nodes in whose pieces these lie hold the shard. So each node holds as many copies as its
-piece is long. No piece is longer than `shards`, so no node holds a shard twice; nor does a zone whose pieces together
-are not longer. Within a zone the nodes of one host lie side by side, to the same end.
+Each node gets a segment of a line, whose length is the number of copies that the node should hold. The nodes of a zone
+are adjacent. The line has length `replicas * shards`, and shard s is assigned to the nodes whose segments contain the
+points s, s + shards, s + 2 * shards, and so on. Each node therefore holds as many copies as its segment is long. No
+segment is longer than `shards`, so no node holds a shard twice; nor does a zone whose segments together are no longer
+than that. Within a zone the nodes of a host are adjacent, for the same reason.
 
-This also makes *copysets* (Cidon et al., "Copysets", USENIX ATC 2013). From one shard to the next the set of nodes
-changes only where one of the points passes the end of a piece. So there are no more sets than nodes, and each node is
-in about `replicas` of them (in just one if the nodes can be divided evenly). With few sets, few combinations of
-failures lose data, and replication batches, built per set, are full. Within a set all members are primary equally
-often, so a node's primaries are balanced because its copies are. (If that would take more peers than `scatter_width`,
-only those whose pieces begin with the set are primary in it.)
+This also produces *copysets* (Cidon et al., "Copysets", USENIX ATC 2013). From one shard to the next, the set of nodes
+changes only where one of the points crosses the end of a segment. There are thus no more copysets than nodes, and each
+node belongs to about `replicas` of them (or to just one, if the nodes divide evenly). With few copysets, few
+combinations of failures lose data, and replication batches, which are built per copyset, are full. Within a copyset all
+nodes are primary equally often, so balanced copies imply balanced primaries. If that would give a primary more than
+`scatter_width` peers, only the nodes whose segments begin at a copyset are primary in it.
 
-For a larger `scatter_width` there are several layers: lines that each serve a part of the shards, with the nodes in
-another order.
+A larger `scatter_width` uses several layers. Each layer is a line that serves some of the shards, with the nodes in a
+different order.
 
-Priorities, highest first: never two copies on one node; two on one host only when there are fewer hosts than copies;
-the same for zones; balance by weight; scatter. No hash, no randomness: equal input gives equal output on any machine.
+The priorities are, from highest to lowest: never two copies on one node; two copies on one host only if there are fewer
+hosts than copies; the same for zones; balance by weight; scatter width. No hashing or randomness is used, so equal
+input gives equal output on any machine.
 """
 
 from __future__ import annotations
@@ -54,12 +55,12 @@ class Candidate(NamedTuple):
 
 
 class Hosts(NamedTuple):
-    """Which nodes fail together."""
+    """The nodes grouped by failure domain."""
 
     zones: dict[str, list[list[int]]]
-    """Zone, in the order of their names -> its hosts -> their nodes (positions in the list of nodes)."""
+    """By zone, in order of name, its hosts. Each host is a list of indexes into the list of nodes."""
     host_limit: int
-    """How many copies of a shard one host may hold: 1 if there are enough hosts."""
+    """How many copies of a shard one host may hold; 1 if there are enough hosts."""
 
     @property
     def sizes(self) -> list[int]:
@@ -68,18 +69,20 @@ class Hosts(NamedTuple):
 
 
 class _Run(NamedTuple):
-    """Shards `first` … `first + length - 1` live on `members` (positions in the sorted list of nodes)."""
+    """A range of `length` shards, starting at `first`, that have the same `members` (indexes into the sorted list of
+    nodes).
+    """
 
     first: int
     length: int
     members: tuple[int, ...]
     entering: tuple[int, ...]
-    """Members whose piece of the line begins with this run. Each node enters once per layer."""
+    """The members whose segment begins with this run. Each node enters once per layer."""
 
 
-@lru_cache(maxsize=8192)  # all members are sorted at each heartbeat
+@lru_cache(maxsize=8192)  # the manager sorts all members in each tick
 def natural_order(name: str) -> tuple[tuple[int, int, str], ...]:
-    """A sort key by which server2 comes before server10."""
+    """Return a sort key by which server2 comes before server10."""
     parts = re.findall(r"[0-9]+|[^0-9]+", name)
     # The text breaks the tie between 7 and 07.
     return tuple((0, int(part), part) if part[0] in "0123456789" else (1, 0, part) for part in parts)
@@ -88,19 +91,19 @@ def natural_order(name: str) -> tuple[tuple[int, int, str], ...]:
 def initial_placement(
     nodes: Sequence[Candidate], shards: int, replicas: int, scatter_width: int
 ) -> list[tuple[int, ...]]:
-    """The boots that hold each shard, its primary first: a list of `shards` tuples of `replicas` boots.
+    """Return the boot ids of the replicas of each shard, primary first.
 
     Each node's numbers of primaries and of copies are within one of its share by weight, as far as the priorities above
-    allow (a node cannot hold more than every shard). With equal weights no primary replicates to more than
-    `scatter_width` distinct peers. Raises ValueError for an impossible request.
+    allow (a node cannot hold more than one copy of every shard). With equal weights, no primary replicates to more than
+    `scatter_width` distinct peers. Raises ValueError if no placement is possible.
     """
     if not 1 <= replicas <= len(nodes) or shards < 1:
-        raise ValueError(f"{shards} shards with {replicas} replicas cannot be placed on {len(nodes)} nodes")
+        raise ValueError(f"cannot place {shards} shards with {replicas} replicas on {len(nodes)} nodes")
     check_nodes(nodes)
     nodes = sorted(nodes, key=lambda node: natural_order(node.name))
     equal = len({node.weight for node in nodes}) == 1
     parts = shares(nodes, replicas)
-    # If equal pieces fill the stride of a shard without remainder, each node has the same peers in all its shards.
+    # If equal segments divide the line's stride evenly, each node has the same peers in all its shards.
     span = replicas - 1 if equal and len(nodes) % replicas == 0 else 2 * (replicas - 1)
     layers = 1
     if equal and span and len(nodes) > replicas:
@@ -110,7 +113,7 @@ def initial_placement(
     runs: list[_Run] = []
     done = 0
     for layer in range(layers):
-        # A multiple of the number of nodes, so that only the last layer needs rounding.
+        # Use a multiple of the number of nodes, so that only the last layer needs rounding.
         length = shards - done if layer == layers - 1 else shards // layers // len(nodes) * len(nodes)
         runs += _lay_out(_order(nodes, replicas, layer), parts, replicas, done, length)
         done += length
@@ -122,7 +125,7 @@ def initial_placement(
     placed: list[tuple[int, ...]] = []
     for run, counts in zip(runs, leads, strict=True):
         for at, member in enumerate(run.members):
-            # The others follow in cyclic order, so that no member is always the first to take over.
+            # The backups follow in cyclic order, so that the same node is not always the first to take over.
             boots = tuple(nodes[other].boot for other in run.members[at:] + run.members[:at])
             placed += [boots] * counts.get(member, 0)
     return placed
@@ -131,16 +134,16 @@ def initial_placement(
 def successor(
     replicas: Sequence[int], dead: Collection[int], suspects: Collection[int], load: Mapping[int, int]
 ) -> tuple[int, ...]:
-    """`replicas` without the `dead`, the new primary first; empty if nobody is left.
+    """Return `replicas` without the `dead`, with the new primary first; empty if none is left.
 
-    A primary that is not dead stays, as a change costs waiting time. Otherwise the new one is not a suspect if
-    possible, has the fewest primaries by `load` (boot -> number, missing is 0), and is the earliest in `replicas` among
-    equals.
+    A primary that is not dead stays, because a change of primary interrupts the shard. Otherwise the choice prefers a
+    node that is not suspected, then the one with the fewest primaries in `load` (by boot id, default 0), then the
+    earliest in `replicas`.
     """
     left = [boot for boot in replicas if boot not in dead]
     if not left or left[0] == replicas[0]:
         return tuple(left)
-    primary = min(left, key=lambda boot: (boot in suspects, load.get(boot, 0)))  # min() takes the earliest
+    primary = min(left, key=lambda boot: (boot in suspects, load.get(boot, 0)))  # ties go to the earliest
     return (primary, *(boot for boot in left if boot != primary))
 
 
@@ -148,7 +151,7 @@ def successor(
 
 
 def check_nodes(nodes: Sequence[Candidate]) -> None:
-    """Raises ValueError for nodes that no placement can be made of."""
+    """Raise ValueError if the nodes have duplicate names or boot ids, or invalid weights."""
     if len({node.boot for node in nodes}) < len(nodes) or len({node.name for node in nodes}) < len(nodes):
         raise ValueError("two nodes share a name or a boot id")
     if any(not 0 < node.weight < float("inf") for node in nodes):
@@ -156,18 +159,22 @@ def check_nodes(nodes: Sequence[Candidate]) -> None:
 
 
 def zone_limits(sizes: Sequence[int], copies: int) -> list[tuple[int, int]]:
-    """For zones of these `sizes` (nodes), the least and the most of a shard's `copies` that each may hold.
+    """Return the minimum and maximum number of a shard's `copies` that each zone may hold, given the zones' `sizes` in
+    nodes.
 
-    Copies are spread as evenly as the sizes allow: no zone gets a second copy before each has one, nor a third before
-    each (that has the nodes) has two. There must be `copies` nodes.
+    Copies are spread as evenly as the sizes allow: no zone gets a second copy before each has one, or a third before
+    each that is large enough has two. There must be at least `copies` nodes.
     """
     most = next(most for most in range(1, copies + 1) if sum(min(most, size) for size in sizes) >= copies)
     return [(min(most - 1, size), min(most, size)) for size in sizes]
 
 
 def hosts_of(nodes: Sequence[Candidate], replicas: int) -> Hosts:
-    """The nodes by zone and host. Each counts as a host of its own if it names none, or if all name the same. A host
-    whose nodes were given several zones counts once in each: whoever says so wants them taken as apart."""
+    """Group the nodes by zone and host.
+
+    A node counts as its own host if it names none, or if all nodes name the same one. A host whose nodes are in several
+    zones counts as a separate host in each, because the operator has declared them independent.
+    """
     several = len({node.host for node in nodes}) > 1
     found: dict[str, dict[str | int, list[int]]] = {}
     for index, node in enumerate(nodes):
@@ -178,7 +185,9 @@ def hosts_of(nodes: Sequence[Candidate], replicas: int) -> Hosts:
 
 
 def shares(nodes: Sequence[Candidate], replicas: int) -> list[Fraction]:
-    """The part of all shards of which each node holds a copy: at most 1, in total `replicas`."""
+    """Return the fraction of all shards of which each node should hold a copy. Each is at most 1, and the sum is
+    `replicas`.
+    """
     found = hosts_of(nodes, replicas)
     weights = [Fraction(node.weight) for node in nodes]
     zones = [[sum((weights[i] for i in host), Fraction()) for host in hosts] for hosts in found.zones.values()]
@@ -195,7 +204,9 @@ def shares(nodes: Sequence[Candidate], replicas: int) -> list[Fraction]:
 
 
 def _divide(weights: Sequence[Fraction], bounds: Sequence[tuple[int, int]], total: Fraction) -> list[Fraction]:
-    """Divide `total` in proportion to `weights`, each part within its bounds (which must allow that)."""
+    """Divide `total` in proportion to `weights`, keeping each part within its bounds. The bounds must be
+    satisfiable.
+    """
     if len(weights) == 1:
         return [total]
     parts = [Fraction()] * len(weights)
@@ -205,8 +216,8 @@ def _divide(weights: Sequence[Fraction], bounds: Sequence[tuple[int, int]], tota
         scale = rest / sum(weights[i] for i in free)
         over = [i for i in sorted(free) if weights[i] * scale > bounds[i][1]]
         under = [i for i in sorted(free) if weights[i] * scale < bounds[i][0]]
-        # Fix the side that misses its bounds by more: this moves the scale so that these parts would only miss them
-        # further.
+        # Pin the side that violates its bounds by more. The scale then moves in the direction in which those parts
+        # would violate them even further, so the choice is final.
         excess = sum((weights[i] * scale - bounds[i][1] for i in over), Fraction())
         lack = sum((bounds[i][0] - weights[i] * scale for i in under), Fraction())
         pinned = [(i, bounds[i][1]) for i in over] if excess >= lack else [(i, bounds[i][0]) for i in under]
@@ -222,8 +233,10 @@ def _divide(weights: Sequence[Fraction], bounds: Sequence[tuple[int, int]], tota
 
 
 def _order(nodes: Sequence[Candidate], replicas: int, layer: int) -> list[int]:
-    """The order of the nodes on the line of this layer: in rows of hosts. Each row is rotated by its own number of
-    steps, and so are the nodes of its hosts."""
+    """Return the order of the nodes on the line of `layer`.
+
+    The hosts are arranged in rows. Each row is rotated by a different offset, and so are the nodes of its hosts.
+    """
     rows = list(hosts_of(nodes, replicas).zones.values())
     if len(rows) == 1:
         size = -(-len(rows[0]) // replicas)
@@ -239,9 +252,9 @@ def _order(nodes: Sequence[Candidate], replicas: int, layer: int) -> list[int]:
 def _lay_out(
     order: Sequence[int], shares: Sequence[Fraction], replicas: int, first: int, length: int
 ) -> Iterator[_Run]:
-    """The runs of `length` shards from `first` on, with the nodes in this `order` on the line."""
-    # Round the ends of the pieces, not their lengths: so ends that are a stride apart stay so, and no piece grows
-    # longer.
+    """Yield the runs for `length` shards starting at `first`, with the nodes on the line in `order`."""
+    # Round the ends of the segments, not their lengths, so that ends that are one stride apart stay so and no segment
+    # grows beyond a stride.
     ends: list[int] = []
     reach = Fraction()
     for index in order:
@@ -269,10 +282,11 @@ def _segment_at(ends: Sequence[int], point: int) -> int:
 
 
 def _assign_primaries(runs: Sequence[_Run], leads: list[dict[int, int]], ideals: Sequence[Fraction]) -> None:
-    """Fill in how many shards of each run each of its eligible members leads, so that all come within one of `ideals`.
+    """Decide how many shards of each run each node is primary of, so that every total is within one of `ideals`.
 
-    `leads[r]` names the eligible members of run r. They start with equal parts. The remainder goes to those that lack
-    most. `balance_primaries` then corrects what is still unbalanced.
+    The keys of `leads[r]` are the nodes that may be primary in run r, and this function sets the values. The nodes
+    start with equal parts, the remainder goes to those furthest below their ideal, and `balance_primaries` corrects any
+    remaining imbalance.
     """
     counts = [0] * len(ideals)
     wanted = [float(ideal) for ideal in ideals]
@@ -292,10 +306,10 @@ def _assign_primaries(runs: Sequence[_Run], leads: list[dict[int, int]], ideals:
 def balance_primaries(
     sets: Sequence[Sequence[int]], leads: Sequence[dict[int, int]], counts: list[int], ideals: Sequence[Fraction]
 ) -> Iterator[int]:
-    """Move primaries between nodes until each node's number of them is its ideal rounded up or down, or as near as the
-    sets allow. Changes `leads` and `counts`, and yields after each move how many nodes it has looked at.
+    """Move primaries until each node has its ideal number rounded up or down, or as close to it as the copysets allow.
 
-    `leads[r]` says how many shards each member of `sets[r]` leads; `counts[node]` is the sum of them.
+    `leads[r]` gives the number of shards of copyset `sets[r]` that each node is primary of, and `counts` gives each
+    node's total. Both are updated in place. After each move, yield the number of nodes examined.
     """
     low = [math.floor(ideal) for ideal in ideals]
     high = [math.ceil(ideal) for ideal in ideals]
@@ -320,13 +334,13 @@ def _shift(
     sets: Sequence[Sequence[int]],
     sets_of: Sequence[Sequence[int]],
 ) -> int:
-    """Move one primary to (`sign` 1) or from (-1) the node `start`, along the shortest chain of sets to a suitable
-    node.
+    """Move one primary to the node `start` (`sign` is 1) or from it (`sign` is -1), along the shortest chain of
+    copysets.
 
-    With `sign` 1 that node has more primaries than its `bound`, with -1 fewer. Returns how many nodes were
-    looked at; 0 if there is no such chain.
+    The chain ends at a node with more primaries than its `bound` if `sign` is 1, and with fewer otherwise. Return the
+    number of nodes examined, or 0 if there is no such chain.
     """
-    came_from: dict[int, tuple[int, int]] = {start: (-1, -1)}  # node -> the set, and the node before it in the chain
+    came_from: dict[int, tuple[int, int]] = {start: (-1, -1)}  # by node: copyset, previous node
     queue = deque([start])
     while queue:
         node = queue.popleft()

@@ -1,9 +1,9 @@
-"""Reads and checks the operator's placement: a JSON text that says which nodes hold which shard (pure).
+"""Parse and validate the operator's placement file, a JSON document that says which nodes hold each shard.
 
     {"nodes": ["server1", "server2"], "shards": {"0": ["server1", "server2"], "1-6": ["server2", "server1"], "7": []}}
 
-The first node of a shard is its primary. Every shard is given exactly once, by its number or in a range. A shard
-without nodes is not served, and its last holders keep its data until it has nodes again.
+The first node of a shard is its primary. Every shard appears exactly once, by number or in a range. A shard without
+nodes is not served, and its last replicas keep its data until it is assigned nodes again.
 """
 
 from __future__ import annotations
@@ -19,46 +19,46 @@ _RANGE = re.compile(r"(\d{1,6})(?:-(\d{1,6}))?", re.ASCII)
 
 
 class LayoutError(ValueError):
-    """The placement is not valid; the text says why."""
+    """The placement file is invalid. The message says why."""
 
 
 class Layout(NamedTuple):
-    """A placement that was checked."""
+    """The validated contents of a placement file."""
 
     nodes: tuple[str, ...]
     shards: tuple[tuple[str, ...], ...]
-    """By shard, the names of its holders, the primary first."""
+    """By shard, the names of its nodes, primary first."""
 
     @property
     def empty(self) -> list[int]:
-        """Shards without a holder."""
+        """The shards that are assigned to no node."""
         return [number for number, names in enumerate(self.shards) if not names]
 
 
 def parse(text: str) -> Layout:
-    """The placement that `text` describes. Raises LayoutError with the reason in one line."""
+    """Return the placement that `text` describes. Raises LayoutError with a one-line reason."""
     try:
         body = json.loads(text, object_pairs_hook=_unique)
     except json.JSONDecodeError as error:
-        raise LayoutError(f"not JSON: {error.msg}, in line {error.lineno}, column {error.colno}") from error
+        raise LayoutError(f"invalid JSON at line {error.lineno}, column {error.colno}: {error.msg}") from error
     except RecursionError as error:
-        raise LayoutError("not a placement: nested too deeply") from error
+        raise LayoutError("the JSON is nested too deeply") from error
     if not isinstance(body, dict) or body.keys() != {"nodes", "shards"}:
-        raise LayoutError('it must be an object with "nodes" and "shards", and nothing else')
+        raise LayoutError('the file must contain an object with exactly the keys "nodes" and "shards"')
     nodes = _names("nodes", body["nodes"])
     if not 1 <= len(nodes) <= NODE_LIMIT:
-        raise LayoutError(f'"nodes" has {len(nodes)} names, it must have 1 to {NODE_LIMIT}')
+        raise LayoutError(f'"nodes" has {len(nodes)} names, but must have 1 to {NODE_LIMIT}')
     if not isinstance(body["shards"], dict):
-        raise LayoutError('"shards" must be an object: shard number, or range of them, to a list of nodes')
+        raise LayoutError('"shards" must be an object that maps shard numbers or ranges to lists of nodes')
     return Layout(nodes, _shards(body["shards"], frozenset(nodes)))
 
 
 def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Build an object. Refuses duplicate keys, of which JSON would silently take the last."""
+    """Build a JSON object, rejecting duplicate keys, of which the parser would silently keep the last."""
     made = dict(pairs)
     if len(made) < len(pairs):
         twice = next(key for key in made if sum(key == other for other, _ in pairs) > 1)
-        raise LayoutError(f'"{twice}" is given twice')
+        raise LayoutError(f'"{twice}" appears twice')
     return made
 
 
@@ -68,7 +68,7 @@ def _names(where: str, names: Any) -> tuple[str, ...]:
     seen = set()
     for name in names:
         if name in seen:
-            raise LayoutError(f"{where} names {name} twice")
+            raise LayoutError(f"{where} lists {name} twice")
         seen.add(name)
     return tuple(names)
 
@@ -81,22 +81,22 @@ def _shards(body: dict[str, Any], nodes: frozenset[str]) -> tuple[tuple[str, ...
         if first > last:
             raise LayoutError(f'"{key}" is neither a shard number nor a range like 4-7')
         if last >= SHARD_LIMIT:
-            raise LayoutError(f'"{key}": there may be {SHARD_LIMIT} shards at most, numbered from 0')
+            raise LayoutError(f'"{key}" is out of range: shard numbers must be below {SHARD_LIMIT}')
         names = _names(f'shard "{key}"', value)
         if len(names) > REPLICA_LIMIT:
-            raise LayoutError(f'shard "{key}" has {len(names)} nodes, it may have {REPLICA_LIMIT} at most')
+            raise LayoutError(f'shard "{key}" has {len(names)} nodes, but the limit is {REPLICA_LIMIT}')
         unknown = [name for name in names if name not in nodes]
         if unknown:
-            raise LayoutError(f'shard "{key}" names {unknown[0]}, which is not in "nodes"')
+            raise LayoutError(f'shard "{key}" lists {unknown[0]}, which is not in "nodes"')
         for number in range(first, last + 1):
             if number in found:
-                raise LayoutError(f"shard {number} is given twice")
+                raise LayoutError(f"shard {number} appears twice")
             found[number] = names
     if not found:
         raise LayoutError('"shards" is empty')
     missing = next((number for number in range(len(found)) if number not in found), None)
     if missing is not None:
-        raise LayoutError(f"shard {missing} is missing: shards are numbered from 0 to {max(found)}")
+        raise LayoutError(f"shard {missing} is missing: list every shard from 0 to {max(found)}")
     if not any(found.values()):
-        raise LayoutError("no shard has a holder")
+        raise LayoutError("no shard is assigned to a node")
     return tuple(found[number] for number in range(len(found)))

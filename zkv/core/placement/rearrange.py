@@ -1,27 +1,31 @@
-"""Plans where the copies of each shard should be in a running cluster, given where they are.
+"""Compute where the copies of each shard should be in a running cluster, given where they are now.
 
-Copies are a network flow: each shard sends out `replicas` units, through zones and hosts to nodes. At most one goes to
-a node; through each zone and host goes a number within its limits; into each node goes its share of all copies,
-rounded down or up. The unrounded shares are such a flow in fractions (initial.form constructs one), hence there is one
-in whole copies (the integrality theorem: Ahuja, Magnanti, Orlin, "Network Flows", ch. 9): copies always come within one
-of the ideal. Only a copy where none is now has a cost. The plan is the cheapest flow or close to it, found by
-successive shortest paths from the present copies:
+This is a minimum-cost flow problem. Each shard sends `replicas` units through zones and hosts to nodes. At most one
+unit of a shard reaches each node, the flow through each zone and host stays within its limits, and each node receives
+its share of all copies, rounded down or up. The unrounded shares form a fractional flow (`initial_placement` constructs
+one), so an integral flow exists (the integrality theorem: Ahuja, Magnanti, Orlin, "Network Flows", ch. 9), and every
+node can be brought within one copy of its ideal. Only a new copy has a cost. The result is the cheapest flow or close
+to it, found by successive shortest paths from the current copies:
 
-1. trim: drop copies that cannot stay (on nodes that are gone; too many of a shard, in all or in one zone or host);
-2. fill: each missing copy goes to a node with room for it;
-3. relieve: nodes with too many copies hand shards to nodes with too few;
-4. chains: if no single step leads from too many to too few, the shortest chain of nodes does, each of which hands a
-   shard to the next. Chains are rare, so shards that need no change are hardly looked at;
-5. primaries: present primaries stay, and what balance still requires moves along chains (initial.even_out).
+1. Trim: drop the copies that cannot stay, because their node is gone or the shard has too many in total, in a zone or
+   on a host.
+2. Place each missing copy on a node that has room.
+3. Balance: move copies from nodes with too many (*donors*) to nodes with too few (*receivers*).
+4. If no single move leads from a donor to a receiver, use the shortest chain of nodes in which each passes a copy to
+   the next. Chains are rare, so shards that need no change are seldom examined.
+5. Choose primaries: current primaries stay, and any remaining imbalance is corrected along chains
+   (`balance_primaries`).
 
-Steps 2 and 3 move one copy for each that is missing or in excess, and no plan needs fewer. Steps 1 and 4 do not compare
-all possibilities: with zones or weights, about one small cluster in a hundred moves a copy or two more than it must
-(tests/unit/core/placement/test_rearrange.py compares). Whether a node rounds down or up stays open until the end: `Copies.spare`
-counts how many more may round up, so that those who have a copy more keep it. Among moves of equal cost, those to nodes
-that share shards already are preferred. So each primary keeps few peers (`scatter_width`), and yet many nodes take part
-in each repair, because none has room for much.
+Phases 2 and 3 move one copy for each that is missing or in excess, which is the minimum. Phases 1 and 4 are not
+exhaustive: with zones or weights, about one small cluster in a hundred moves one or two copies more than necessary
+(tests/unit/core/placement/test_rearrange.py compares with the optimum).
 
-No hash, no randomness: equal input gives equal output on any machine.
+Whether a node's share is rounded down or up stays open until the end. `Copies.spare` counts how many more nodes may
+round up, so that nodes that already have the extra copy keep it. Among moves of equal cost, those to nodes that already
+share shards are preferred. Each primary thus keeps few peers (`scatter_width`), while many nodes still take part in
+each repair, because none has much room.
+
+No hashing or randomness is used, so equal input gives equal output on any machine.
 """
 
 from __future__ import annotations
@@ -39,12 +43,15 @@ from zkv.core.shardmap import is_large
 __all__ = ["Arrangement", "Bound", "rearrange_in_slices", "rearrange"]
 
 SLICE_WORK: Final = 60_000
-"""`Copies.work` between two pauses of `rearrange_in_slices`."""
+"""Amount of `Copies.work` between two pauses of `rearrange_in_slices`."""
 
 _NO_SHARD = -1
-"""In place of a shard: no copy moves, but one node rounds down so that another may round up."""
+"""Stands for the shard in a link of a chain where no copy moves, but one node rounds down so that another may round
+up.
+"""
 
-# The passes of `_find_chain`: only steps that make no new copy; these first, then the others; all steps alike.
+# Search modes of `_find_chain`: only moves that create no new copy; those moves first and then the others; all moves at
+# equal cost.
 _FREE: Final = (True,)
 _CHEAPEST: Final = (True, False)
 _SHORTEST: Final = (False,)
@@ -54,29 +61,30 @@ class Bound(NamedTuple):
     """The largest difference, over all nodes, between what a node gets and its ideal, in shards."""
 
     copies: float = 0.0
-    """Always below 1, as it comes from rounding."""
+    """Always below 1, because it results only from rounding."""
     primaries: float = 0.0
-    """At least 1 only where the sets allow no better."""
+    """Below 1 unless the copysets allow no better balance."""
 
 
 class Arrangement(NamedTuple):
-    """Where the copies should be."""
+    """A computed placement."""
 
     sets: list[tuple[int, ...]]
-    """By shard: boots, the primary first, then the other present holders, then new ones."""
+    """By shard, the boot ids of its replicas: the primary, then the other current replicas, then new ones."""
     bound: Bound
     is_final: bool = True
-    """If not, shards have all their copies, but nodes do not have their shares yet."""
+    """If false, every shard has all its copies, but the nodes are not balanced yet."""
 
 
 def rearrange(
     nodes: Sequence[Candidate], current: Sequence[tuple[int, ...]], replicas: int, scatter_width: int
 ) -> Arrangement:
-    """A balanced arrangement of the shards on `nodes` that is near to `current` (by shard: boots, the primary first).
+    """Return a balanced placement on `nodes` that is close to `current`, which lists each shard's boot ids, primary
+    first.
 
-    A shard in `current` may have fewer or more than `replicas` boots, and some that are not among `nodes` (dead, or
-    draining). The result names only `nodes`: `replicas` for each shard, or all if there are fewer. Equal input gives
-    equal output, and a result passed as `current` comes back unchanged. Raises ValueError for impossible requests.
+    A shard in `current` may have fewer or more than `replicas` copies, and some may be on nodes that are not in `nodes`
+    because they are dead or draining. The result uses only `nodes`, and gives each shard `replicas` of them, or all if
+    there are fewer. The function is deterministic and idempotent. Raises ValueError for invalid arguments.
     """
     *_, last = rearrange_in_slices(nodes, current, replicas, scatter_width)
     assert last is not None
@@ -86,10 +94,13 @@ def rearrange(
 def rearrange_in_slices(
     nodes: Sequence[Candidate], current: Sequence[tuple[int, ...]], replicas: int, scatter_width: int
 ) -> Iterator[Arrangement | None]:
-    """`rearrange` for who must not be away for long: yields at each pause, and last the result. At the first pause at
-    which all missing copies have a place it yields these, so that repairs need not wait for the balance."""
+    """Compute `rearrange` incrementally, for a caller that must not block for long.
+
+    Yield None at each pause, and the result at the end. At the first pause after all missing copies are placed, yield
+    that provisional placement instead, so that repairs need not wait for balancing.
+    """
     if replicas < 1 or scatter_width < 0:
-        raise ValueError(f"{replicas} replicas with scatter width {scatter_width} cannot be arranged")
+        raise ValueError(f"cannot place shards with {replicas} replicas and scatter width {scatter_width}")
     check_nodes(nodes)
     if not nodes:
         yield Arrangement([()] * len(current), Bound())
@@ -122,22 +133,22 @@ def rearrange_in_slices(
 
 
 def _trim(copies: Copies) -> Iterator[None]:
-    """Drop copies until the rest of each shard can be part of a complete set; those of the fullest nodes first."""
+    """Drop copies, from the fullest nodes first, until the remaining copies of each shard satisfy all limits."""
     surplus = {members: bool(_surplus(copies, members)) for members in set(copies.members)}
     for shard, members in enumerate(copies.origin):
         while surplus[members] and (choice := _surplus(copies, copies.members[shard])):
-            # The last among equals, as the first is the primary.
+            # Break ties towards the last replica, because the first is the primary.
             donor = max(reversed(choice), key=lambda member: len(copies.held[member]) - copies.ideals[member])
             copies.move(shard, donor, NO_NODE)
             yield
-    # If another copy had better gone, the two can still be exchanged at no cost.
+    # Where dropping a different copy would have been better, exchange the two, which costs nothing.
     while copies.changed and (path := _find_chain(copies, None, _FREE)) and not _repeats_shard(path):
         _apply_chain(copies, path)
         yield
 
 
 def _surplus(copies: Copies, members: tuple[int, ...]) -> list[int]:
-    """Those members of a shard of which one has to go; empty if all can stay."""
+    """Return the replicas of a shard of which one must be dropped, or an empty list if all can stay."""
     hosts = [copies.host[member] for member in members]
     if crowded := [member for member in members if hosts.count(copies.host[member]) > copies.host_limit]:
         return crowded
@@ -151,14 +162,15 @@ def _surplus(copies: Copies, members: tuple[int, ...]) -> list[int]:
 
 
 def _place_missing(copies: Copies) -> Iterator[None]:
-    """Give each missing copy to a node with room for it."""
+    """Assign each missing copy to a node that has room for it."""
     alike: dict[tuple[int, ...], list[int]] = {}
     for shard, members in enumerate(copies.members):
         if len(members) < copies.replicas:
             alike.setdefault(members, []).append(shard)
-    # The sets take turns, in proportion to their shards. Else the last would find room only where they are already.
+    # Interleave the copysets in proportion to their numbers of shards. Otherwise the last one would find room only on
+    # nodes that it already contains.
     turns = [((turn + 0.5) / len(shards), shard) for shards in alike.values() for turn, shard in enumerate(shards)]
-    # By zone, nodes with the most room first. Room only shrinks here, so outdated entries can be corrected later.
+    # One heap per zone, with the emptiest node first. Room only shrinks here, so stale entries can be corrected lazily.
     heaps: list[list[tuple[int, int]]] = [[] for _ in copies.limits]
     for node, zone in enumerate(copies.zone):
         if copies.room(node) > 0:
@@ -176,10 +188,10 @@ def _place_missing(copies: Copies) -> Iterator[None]:
 
 
 def _pick_peer(copies: Copies, shard: int) -> int:
-    """The node to take the missing copy, so that members with enough peers get few new ones; or nobody."""
+    """Return a node for a missing copy that adds few new peers to replicas that already have enough, or `NO_NODE`."""
     members = copies.members[shard]
     peer_sets = [copies.peers(member) for member in members]
-    # Members that have all nodes as peers do not matter.
+    # Ignore replicas that already have all nodes as peers.
     crowded = [peers for peers in peer_sets if copies.scatter_width < len(peers) < len(copies.held)]
     if not crowded:
         return NO_NODE
@@ -187,7 +199,7 @@ def _pick_peer(copies: Copies, shard: int) -> int:
     return min(
         known,
         key=lambda node: (
-            node not in peer_sets[0],  # the primary's peers first
+            node not in peer_sets[0],  # prefer the primary's peers
             sum(node not in peers for peers in crowded),
             -copies.room(node),
         ),
@@ -196,7 +208,7 @@ def _pick_peer(copies: Copies, shard: int) -> int:
 
 
 def _pick_emptiest(copies: Copies, shard: int, heaps: Sequence[list[tuple[int, int]]]) -> int:
-    """The node with the most room for a copy of the shard, or nobody."""
+    """Return the node with the most room that may take a copy of the shard, or `NO_NODE`."""
     blocked: list[tuple[int, int]] = []
     found = NO_NODE
     fitting = [heaps[zone] for zone in copies.open_zones(shard, NO_NODE)]
@@ -215,9 +227,9 @@ def _pick_emptiest(copies: Copies, shard: int, heaps: Sequence[list[tuple[int, i
 def _balance_copies(copies: Copies) -> Iterator[None]:
     """Move copies from nodes that have too many to nodes that have too few."""
     nodes = range(len(copies.held))
-    blocked: set[tuple[int, int]] = set()  # (giver, zone): no shard of the giver fits there
+    blocked: set[tuple[int, int]] = set()  # (donor, zone): no shard of the donor fits in the zone
     for receiver in sorted(nodes, key=lambda node: -copies.room(node)):
-        # First a part from each of several givers, so that many take part; then from any that has more.
+        # First take a part from each of several donors to spread the work, and then the rest from any donor.
         for part in (-(-copies.room(receiver) // max(1, copies.scatter_width)), len(copies.members)):
             donors = [node for node in nodes if copies.excess(node) > 0] if copies.room(receiver) > 0 else []
             for donor in _order_donors(copies, receiver, donors):
@@ -240,13 +252,16 @@ def _balance_copies(copies: Copies) -> Iterator[None]:
 
 
 def _repeat_chain(copies: Copies, path: Sequence[tuple[int, int, int]]) -> list[tuple[int, int, int]]:
-    """Another chain through the same nodes, if one is wanted: a search for each copy would look at most shards."""
+    """Return another chain through the same nodes as `path`, or an empty list if none is needed or found.
+
+    This avoids a search for each copy, which would examine most shards.
+    """
     is_joined = all(later[1] == earlier[2] for later, earlier in pairwise(path))
     if not is_joined or copies.room(path[0][2]) <= 0 or copies.excess(path[-1][1]) <= 0:
         return []
     steps = []
     for _, donor, receiver in path:
-        # The latest first: a copy that is only planned moves at no cost.
+        # Try the most recently added copies first, because a copy that does not exist yet moves at no cost.
         shard = next((one for one in reversed(copies.held[donor]) if copies.fits(one, receiver, donor)), None)
         if shard is None:
             return []
@@ -255,14 +270,17 @@ def _repeat_chain(copies: Copies, path: Sequence[tuple[int, int, int]]) -> list[
 
 
 def _is_zone_blocked(copies: Copies, donor: int, zone: int) -> bool:
-    """Whether to give up a whole zone, as no shard of the giver fits one of its nodes. That may be due to the host."""
+    """Return whether to skip `zone` for `donor` after none of its shards fitted on one node there.
+
+    With host limits, the node's host may have been the only obstacle.
+    """
     if copies.hosted:
         return not any(copies.fits_zone(shard, zone, donor) for shard in copies.held[donor])
     return copies.zone[donor] != zone
 
 
 def _order_donors(copies: Copies, receiver: int, donors: Iterable[int]) -> Iterator[int]:
-    """The givers, each followed by those among its peers, so that the taker will be in few sets."""
+    """Yield the donors, each followed by the donors among its peers, so that the receiver joins few copysets."""
     waiting = set(donors)
     queue = deque(sorted(copies.peers(receiver)))
     seen = set(queue)
@@ -287,15 +305,15 @@ def _order_donors(copies: Copies, receiver: int, donors: Iterable[int]) -> Itera
 
 
 def _transfer(copies: Copies, donor: int, receiver: int, amount: int) -> bool:
-    """Move up to `amount` copies, preferably of shards whose other members are peers of the taker. Returns whether any
-    fit.
+    """Move up to `amount` copies, preferring shards whose other replicas are peers of the receiver. Return whether any
+    fitted.
 
-    As many of them are led by the giver as bring its number of primaries nearer to the ideal. So fewer primaries have
-    to change later among copies that stay.
+    The choice includes as many of the donor's primaries as bring it closer to its ideal number, so that fewer primaries
+    must change later among copies that stay.
     """
     fitting = (shard for shard in copies.held[donor] if copies.fits(shard, receiver, donor))
     known = copies.peers(receiver)
-    ranked = sorted(  # enough to choose from, without looking through all shards of a large giver
+    ranked = sorted(  # a sample is enough, and avoids examining all shards of a large donor
         islice(fitting, 64 + 4 * amount),
         key=lambda shard: (sum(member not in known for member in copies.members[shard]), copies.members[shard]),
     )
@@ -306,19 +324,22 @@ def _transfer(copies: Copies, donor: int, receiver: int, amount: int) -> bool:
     for shard in led[:leads]:
         copies.move(shard, donor, receiver)
         copies.primaries[donor] -= 1
-        copies.primaries[receiver] += 1  # it will most likely lead them, as it lacks primaries
+        copies.primaries[receiver] += 1  # it lacks primaries, so it will probably get this one
     for shard in others[: amount - min(leads, len(led))]:
         copies.move(shard, donor, receiver)
     return bool(ranked)
 
 
 def _move_along_chain(copies: Copies, lacking: int | None = None) -> list[tuple[int, int, int]]:
-    """Move one copy along the cheapest chain to a node with room, from a node with too many, or from the shard
-    `lacking` one. There always is such a chain: see the top of this module."""
+    """Move one copy along the cheapest chain to a node with room, and return the chain.
+
+    The chain starts at a node with too many copies or, if `lacking` is given, at the missing copy of that shard. Such a
+    chain always exists; see the module docstring.
+    """
     path = _find_chain(copies, lacking, _CHEAPEST)
     if _repeats_shard(path):
         path = _find_chain(copies, lacking, _SHORTEST)
-    assert path, "balance is always within reach"
+    assert path, "no chain found, although a balanced placement exists"
     _apply_chain(copies, path)
     return path
 
@@ -330,16 +351,18 @@ def _apply_chain(copies: Copies, path: Sequence[tuple[int, int, int]]) -> None:
 
 
 def _repeats_shard(path: Sequence[tuple[int, int, int]]) -> bool:
-    """Whether a shard occurs twice. Two steps of one shard may conflict, except in a chain of the fewest steps."""
+    """Return whether a shard occurs twice in a chain. Two moves of one shard may conflict, except in a shortest
+    chain.
+    """
     return len({shard for shard, _, _ in path}) < len(path)
 
 
 def _find_chain(copies: Copies, lacking: int | None, passes: Sequence[bool]) -> list[tuple[int, int, int]]:
-    """The steps (shard, giver, taker) of a chain, last step first; empty if there is none. The search is breadth first,
-    by the number of new copies, or by the number of steps if `passes` treats them alike.
+    """Return the moves (shard, donor, receiver) of a chain, last move first, or an empty list if there is none.
 
-    A chain may also go from a node to another without a shard: the one then rounds up, and the other, which had rounded
-    up, rounds down. So it can pass between zones even where no shard can.
+    The search is breadth first, by the number of new copies or, if `passes` treats all moves alike, by the number of
+    moves. A link of the chain may also move no shard: one node then rounds its share up, and another that had rounded
+    up rounds down. A chain can thus cross between zones where no shard can.
     """
     nodes = range(len(copies.held))
     level = [node for node in nodes if copies.excess(node) > 0] if lacking is None else [NO_NODE]
@@ -359,7 +382,7 @@ def _find_chain(copies: Copies, lacking: int | None, passes: Sequence[bool]) -> 
                     level.append(node)
                 shards: Iterable[int] = first if donor == NO_NODE else copies.held[donor]
                 if free and donor != NO_NODE:
-                    # Only a changed shard can move at no cost. If there are very many, the latest are enough.
+                    # Only a changed shard can move at no cost. If there are many, the most recent are enough.
                     shards = islice(filter(copies.changed.__contains__, reversed(copies.held[donor])), 64)
                 for shard in shards:
                     for receiver in _reachable(copies, shard, donor, left, free):
@@ -373,7 +396,7 @@ def _find_chain(copies: Copies, lacking: int | None, passes: Sequence[bool]) -> 
 
 
 def _exchangeable(copies: Copies, node: int, left: Sequence[dict[int, None]]) -> list[int]:
-    """Nodes of `left` that can round down so that `node` may keep one more, and round up."""
+    """Return the nodes in `left` that can round down so that `node` may round up and keep one more copy."""
     if node == NO_NODE or not copies.low[node] == len(copies.held[node]) < copies.high[node]:
         return []
     copies.work += sum(map(len, left)) // 4
@@ -382,7 +405,9 @@ def _exchangeable(copies: Copies, node: int, left: Sequence[dict[int, None]]) ->
 
 
 def _reachable(copies: Copies, shard: int, donor: int, left: Sequence[dict[int, None]], free: bool) -> list[int]:
-    """Nodes of `left` that may take the shard from `giver`; if `free`, only if that makes no new copy."""
+    """Return the nodes in `left` that may take the shard from `donor`; if `free`, only those for which it is not a new
+    copy.
+    """
     if free and (donor == NO_NODE or donor in copies.origin[shard]):
         copies.work += 2
         receivers = [node for node in copies.origin[shard] if node in left[copies.zone[node]]]
@@ -393,7 +418,7 @@ def _reachable(copies: Copies, shard: int, donor: int, left: Sequence[dict[int, 
 
 
 def _steps(came_from: dict[int, tuple[int, int]], end: int) -> list[tuple[int, int, int]]:
-    """The chain that leads to `end`, last step first."""
+    """Return the chain that leads to `end`, last move first."""
     steps: list[tuple[int, int, int]] = []
     while end in came_from:
         shard, donor = came_from[end]
@@ -407,13 +432,13 @@ def _steps(came_from: dict[int, tuple[int, int]], end: int) -> list[tuple[int, i
 
 
 def _choose_primaries(copies: Copies) -> Iterator[None]:
-    """Put each shard's primary first in its members."""
+    """Choose the primary of each shard, and put it first among the shard's replicas."""
     copies.primaries = [0] * len(copies.held)
     for shard, members in enumerate(copies.members):
         if shard not in copies.leaderless:
             copies.primaries[members[0]] += 1
     for shard in sorted(copies.leaderless):
-        # The first among equals, as it has a copy already.
+        # Ties go to the first replica, which already has a copy.
         _promote(copies, shard, max(copies.members[shard], key=copies.primary_deficit))
         copies.primaries[copies.members[shard][0]] += 1
         copies.work += 5
@@ -423,7 +448,7 @@ def _choose_primaries(copies: Copies) -> Iterator[None]:
 
 
 def _shift_primaries(copies: Copies) -> Iterator[None]:
-    """Balance the primaries, without a change of copies."""
+    """Balance the primaries without moving any copy."""
     alike = {members: tuple(sorted(members)) for members in set(copies.members)}
     shards_of: dict[tuple[int, ...], list[int]] = {}
     for shard, members in enumerate(copies.members):
@@ -445,6 +470,6 @@ def _shift_primaries(copies: Copies) -> Iterator[None]:
 
 
 def _promote(copies: Copies, shard: int, leader: int) -> None:
-    """Put `leader` first; the others stay in order."""
+    """Make `leader` the shard's primary, keeping the other replicas in order."""
     copies.members[shard] = (leader, *(member for member in copies.members[shard] if member != leader))
     copies.changed.add(shard)

@@ -1,1 +1,10 @@
-"""Operator commands, and the status that the manager reports."""
+"""Operator commands, and the status that the manager reports.
+
+- `commands`: the commands of `zkv-admin`, such as drain, rebalance and reset.
+- `status`: the body of the STATUS reply.
+- `health`: whether the cluster is healthy, healing, degraded or unavailable.
+- `capacity`: memory use against limits, and whether the data fits on fewer nodes.
+- `failure_impact`: what the loss of a host or a zone would cost.
+- `scaling_advice`: whether to add or remove a node.
+- `durations`: how long takeovers, backfills and repairs take, for the event log.
+"""

@@ -1,4 +1,4 @@
-"""Compares nodes' memory use with their limits: which are over, and whether the data fits without one (pure)."""
+"""Compare the memory use of nodes with their limits, and estimate whether the data would fit on fewer nodes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, Member, ShardMap
 
 DRAIN_MAX_USAGE: Final = 0.85
-"""A drain may fill a node to this part of its limit. A node refuses writes at 0.9, and shards differ in size."""
+"""Fraction of its memory limit to which a drain may fill a node. It leaves a margin, because a node refuses writes at
+0.9 and shards differ in size.
+"""
 
 
 class Shortage(NamedTuple):
@@ -25,21 +27,21 @@ class Shortage(NamedTuple):
 
 
 def is_over_limit(load: Load) -> bool:
-    """Whether a node uses more memory than its limit."""
+    """Return whether a node uses more memory than its limit."""
     return 0 < load.limit_bytes < load.bytes
 
 
 def _required_bytes(load: Load) -> int:
-    """The memory that a node needs for what it holds."""
+    """Return the memory that a node needs for its data, not counting values that it could spill to disk."""
     return max(0, load.bytes - load.loose_bytes)
 
 
 def memory_status(
     map: ShardMap, members: Collection[Member], load: Mapping[int, Load], replicas: int
 ) -> dict[str, Any]:
-    """The "memory" of a STATUS.
+    """Return the "memory" field of STATUS.
 
-    `load`: boot -> what its last heartbeat said; `replicas`: how many copies each shard is to have.
+    `load` holds the last reported load of each node, by boot id. `replicas` is the configured number of copies.
     """
     up = sorted((one for one in members if one.state == UP), key=lambda one: natural_order(one.name))
     loads = {one.boot: load.get(one.boot, Load()) for one in up}
@@ -59,18 +61,18 @@ def memory_status(
 def _fits_without(
     map: ShardMap, up: Collection[Member], loads: Mapping[int, Load], replicas: int, lost: Member | None
 ) -> bool | None:
-    """Whether the other nodes have room for all copies that they should hold once `lost` is gone. None if that is
-    unknown, as some node has no limit.
+    """Return whether the other nodes have room for all copies after `lost` fails, or None if that is unknown because a
+    node has no limit.
 
-    A node holds each shard at most once, so room beyond one copy of all data does not count. If fewer nodes remain than
-    each shard should have copies, each needs room for one copy of all data.
+    A node holds each shard at most once, so room beyond one full copy of the data does not count. If fewer than
+    `replicas` nodes remain, each needs room for a full copy.
     """
     other_limits = [loads[one.boot].limit_bytes for one in up if one is not lost and not one.draining]
     if lost is None or not map.version or not all(one.limit_bytes for one in loads.values()):
         return None
     copies = sum(len(shard.replicas) for shard in map.shards) / len(map.shards)
     data_set_bytes = sum(_required_bytes(one) for one in loads.values()) / copies
-    # One byte more, because of rounding errors.
+    # Allow one extra byte for rounding errors.
     return bool(other_limits) and sum(min(limit, data_set_bytes) for limit in other_limits) + 1 >= data_set_bytes * min(
         replicas, len(other_limits)
     )
@@ -79,11 +81,12 @@ def _fits_without(
 def find_shortage(
     map: ShardMap, remaining: Sequence[Member], load: Mapping[int, Load], settings: ClusterSettings
 ) -> Shortage | None:
-    """Return the node that would be fullest if `remaining` held all copies, or None if they have room.
+    """Return the node that would exceed `DRAIN_MAX_USAGE` the most if `remaining` held all copies, or None if all have
+    room.
 
-    Invariant: an accepted drain, together with all drains in progress, gives no node more than `DRAIN_MAX_USAGE` of its
-    limit in data that it cannot evict or leave on its disk. The estimate starts from the size of the whole data set,
-    so it does not depend on how far those drains have come.
+    Invariant: an accepted drain, together with all drains in progress, fills no node beyond `DRAIN_MAX_USAGE` with data
+    that it can neither evict nor spill to disk. The estimate starts from the size of the whole data set, so it does not
+    depend on the progress of those drains.
     """
     limits = [load[one.boot].limit_bytes if one.boot in load else settings.memory_limit_bytes for one in remaining]
     copies = Counter(boot for shard in map.shards for boot in shard.replicas if boot in load)
@@ -92,7 +95,7 @@ def find_shortage(
     replicas = min(settings.replicas, len(remaining))
     loads = [load[boot] for boot in copies]
     data_sets = copies.total() / len(map.shards)
-    # A node evicts only from the shards that it leads, which are one in `replicas` of those that it holds.
+    # A node evicts only from shards of which it is the primary, which is one in `replicas` of those that it holds.
     kept = 1 - _evictable_fraction(loads, settings.eviction) / replicas
     with_disk = kept * sum(_required_bytes(one) for one in loads) / data_sets
     without_disk = kept * sum(one.bytes + one.away_bytes for one in loads) / data_sets
@@ -105,7 +108,7 @@ def find_shortage(
 
 
 def _evictable_fraction(loads: Collection[Load], eviction: str) -> float:
-    """Return the part of all entries that the eviction policy may remove."""
+    """Return the fraction of all entries that the eviction policy may remove."""
     if eviction == "ttl":
         return min(1.0, sum(one.expiring_keys for one in loads) / max(1, sum(one.keys for one in loads)))
     return 1.0 if eviction == "lru" else 0.0

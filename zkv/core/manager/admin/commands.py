@@ -1,7 +1,7 @@
-"""Carries out the requests of operators. The function of each verb takes the arguments of an ADMIN frame and returns a
-dictionary.
+"""Execute operator commands, which arrive in ADMIN frames.
 
-What cannot be done is refused with one line that says why, and what to do instead.
+Each verb has a function that takes the manager's state and the frame's arguments, and returns a dictionary. A command
+that cannot be executed raises `CommandRefused`.
 """
 
 from __future__ import annotations
@@ -25,42 +25,43 @@ if TYPE_CHECKING:
     from zkv.core.manager.manager import Manager
 
 MOVES_SHOWN: Final = 1000
-"""Moves that a plan lists (its totals count all), and events of one answer."""
+"""Maximum number of moves listed in a preview (its totals count all moves), and of events in one reply."""
 PREVIEW_MS: Final = 2000.0
-"""A plan for which nobody has asked again within this time is dropped."""
+"""An unfinished preview is discarded unless it is requested again within this time."""
 
 
 class CommandRefused(Exception):
-    """The request cannot be fulfilled; the text says why, in one line."""
+    """The command cannot be executed. The message says in one line why, and what to do instead."""
 
 
 def _drain(manager: Manager, args: Mapping[str, Any]) -> dict[str, Any]:
     _require_formed(manager)
     if manager.placement.layout is not None:
-        raise CommandRefused("the operator's file places the shards: take the node out of the lists there")
+        raise CommandRefused("cannot drain a node while a placement file is in use: remove the node from that file")
     member = _find_member(manager, _string_argument(args, "name"))
     roster, force = manager.roster, args.get("force", False)
     if not isinstance(force, bool):
         raise Malformed("force must be true or false")
     if member.state != UP:
-        raise CommandRefused(f"{member.name} is not up: it holds nothing that could be moved")
+        raise CommandRefused(f"cannot drain {member.name}: it is not up")
     if member.draining and not force:
-        raise CommandRefused(f"{member.name} is being drained already")
+        raise CommandRefused(f"{member.name} is already being drained")
     left = [one for one in roster.members.values() if one.state == UP and not one.draining and one.boot != member.boot]
     wanted = manager.settings.replicas
     if not left:
-        raise CommandRefused(f"{member.name} is the last node: its data would have nowhere to go")
+        raise CommandRefused(f"cannot drain {member.name}: no other node could take its data; add a node first")
     if len(left) < wanted and not force:
         raise CommandRefused(
-            f"{len(left)} nodes would remain, and each shard is to have {wanted} copies: add a node first, or use force"
+            f"cannot drain {member.name}: only {len(left)} nodes would remain for {wanted} replicas; "
+            "add a node first, or use force"
         )
     if not force and (
         short := find_shortage(manager.map, manager.pressure.weighted(left), roster.load, manager.settings)
     ):
         raise CommandRefused(
-            f"the data would not fit into the {len(left)} remaining nodes: {short.name} would need about "
-            f"{short.needed_bytes} bytes, more than {DRAIN_MAX_USAGE:.0%} of its memory limit of {short.limit_bytes}: "
-            "add a node first, or use force"
+            f"the data would not fit on the {len(left)} remaining nodes: {short.name} would need about "
+            f"{short.needed_bytes} bytes, more than {DRAIN_MAX_USAGE:.0%} of its memory limit of "
+            f"{short.limit_bytes}; add a node first, or use force"
         )
     roster.drain(member.boot, True, force)
     manager.scheduler.mark_changed(range(len(manager.map.shards)))
@@ -77,15 +78,18 @@ def _join(manager: Manager, args: Mapping[str, Any]) -> dict[str, Any]:
 
 
 class PlanPreview:
-    """The plan for which an operator waits. In a large cluster each question gets it one slice further, as a manager
-    that is away for long is taken for lost."""
+    """The rebalancing preview that an operator is waiting for.
+
+    In a large cluster each request computes only one more slice of it, because nodes treat a manager that blocks for
+    long as failed.
+    """
 
     def __init__(self) -> None:
         self._replies: Iterator[dict[str, Any]] = iter(())
         self._requested_ms = 0.0
 
     def advance(self, manager: Manager) -> dict[str, Any]:
-        """The moves, or {"planning": True}."""
+        """Continue the computation, and return the moves, or {"planning": True} if it has not finished."""
         former_ms, self._requested_ms = self._requested_ms, manager.roster.awake_ms
         if self._requested_ms - former_ms < PREVIEW_MS and (reply := next(self._replies, None)):
             return reply
@@ -106,7 +110,7 @@ def _rebalance(manager: Manager, args: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _plan_replies(manager: Manager) -> Iterator[dict[str, Any]]:
-    """The answers to questions for a new plan, made from where the copies are now."""
+    """Compute a new placement from the current copies, and yield the reply to each request for it."""
     _require_formed(manager)
     map, layout = manager.map, manager.placement.layout
     eligible = manager.roster.eligible_members(on_probation=True)
@@ -117,7 +121,7 @@ def _plan_replies(manager: Manager) -> Iterator[dict[str, Any]]:
         )
         return
     if not eligible:
-        raise CommandRefused("no node is up that could hold shards: start one, or take a drain back")
+        raise CommandRefused("no node is available to hold shards: start a node, or cancel a drain")
     eligible = manager.pressure.weighted(eligible)
     current = [shard.replicas for shard in map.shards]
     for plan in rearrange_in_slices(
@@ -130,7 +134,10 @@ def _plan_replies(manager: Manager) -> Iterator[dict[str, Any]]:
 
 
 def _describe_moves(manager: Manager, sets: list[tuple[int, ...]], bound: Bound | None) -> dict[str, Any]:
-    """The moves from the map to `sets`, with estimated sizes: the primary's bytes divided by its copies."""
+    """Return the moves that lead from the current map to `sets`.
+
+    The size of a shard is estimated as its primary's total divided by the number of copies that the primary holds.
+    """
     map, load = manager.map, manager.roster.load
     held = count_copies(map)[1]
     listed: list[dict[str, Any]] = []
@@ -166,8 +173,8 @@ def _advise(manager: Manager, args: Mapping[str, Any]) -> dict[str, Any]:
     eligible, copies = manager.roster.eligible_members(on_probation=True), count_copies(manager.map)[1]
     reply = advise(eligible, manager.roster.load, copies, manager.settings.replicas)
     if manager.placement.layout is not None and reply["advice"] != "none":
-        suggestion = "another node" if reply["advice"] == "add" else f"no {reply['node']}"
-        reason = f"the operator's file says which nodes hold what; it might name {suggestion}: {reply['reason']}"
+        suggestion = "adding a node to" if reply["advice"] == "add" else f"removing {reply['node']} from"
+        reason = f"a placement file is in use; consider {suggestion} it: {reply['reason']}"
         return {**reply, "advice": "none", "node": None, "reason": reason}
     return reply
 
@@ -181,7 +188,7 @@ def _reset(manager: Manager, args: Mapping[str, Any]) -> dict[str, Any]:
         if not requested:
             raise CommandRefused("no shard is lost")
     if not isinstance(requested, list) or not all(type(one) is int and 0 <= one < len(map.shards) for one in requested):
-        raise CommandRefused(f"shards are numbered from 0 to {len(map.shards) - 1}")
+        raise CommandRefused(f"invalid shard number: shards are numbered from 0 to {len(map.shards) - 1}")
     replaced: set[int] = set()
     for number in requested:
         if number not in manager.lost_shards.since_ms:
@@ -192,25 +199,28 @@ def _reset(manager: Manager, args: Mapping[str, Any]) -> dict[str, Any]:
         if alive:
             names, verb = _names_of(manager, alive), "is" if len(alive) == 1 else "are"
             held_it = f"{join_names(names)} held it and {verb} not proven dead"
-            raise CommandRefused(f"shard {number} may still be alive: {held_it}: {remedy(names)}")
+            raise CommandRefused(f"cannot reset shard {number}: {held_it}; {remedy(names)}")
     view = manager.cluster_view()
     manager.scheduler.update_target(view, at_once=True)
     unplaceable = [number for number in requested if not manager.scheduler.target[number]]
     if unplaceable and manager.placement.layout is not None:
         raise CommandRefused(
-            f"the operator's file names nobody for shard {unplaceable[0]} who is up: name another node there"
+            f"cannot reset shard {unplaceable[0]}: none of its nodes in the placement file is up; "
+            "list another node there"
         )
     if unplaceable:
-        raise CommandRefused(f"no node is up that could hold shard {unplaceable[0]}: start one first")
+        raise CommandRefused(
+            f"cannot reset shard {unplaceable[0]}: no node is available to hold it; start a node first"
+        )
     for boot in replaced:
-        # An operator who restarts a node, and then gives up its old data, confirms that the old process has ended.
-        manager.roster.mark_dead(boot, "a new process has its name and address, and an operator gave up its data")
+        # By restarting a node and then discarding its old data, the operator confirms that the old process is dead.
+        manager.roster.mark_dead(boot, "a new process has its name and address, and an operator discarded its data")
     manager.lost_shards.reset_requested.update(requested)
     return {"reset": sorted(set(requested))}
 
 
 def _declare_dead(manager: Manager, args: Mapping[str, Any]) -> dict[str, Any]:
-    """Mark nodes as proven dead on an operator's word (SAFETY 32)."""
+    """Mark nodes as proven dead because an operator says that they are (SAFETY 32)."""
     _require_formed(manager)
     boots, roster = args.get("boots"), manager.roster
     if not isinstance(boots, list) or not all(type(boot) is int for boot in boots):
@@ -218,21 +228,21 @@ def _declare_dead(manager: Manager, args: Mapping[str, Any]) -> dict[str, Any]:
     for boot in boots:
         member = roster.members.get(boot)
         if member is None:
-            raise CommandRefused(f"{boot:016x} is no member's boot id: `zkv-admin status --json` shows those there are")
+            raise CommandRefused(f"no member has boot id {boot:016x}; `zkv-admin status --json` lists the boot ids")
         if member.state != DEAD and not roster.is_silent(boot):
             raise CommandRefused(
-                f"{label(member)} spoke a moment ago: end its process first (zkv-launch kill {member.name}), then "
-                "repeat this; to empty it while it lives: zkv-admin drain"
+                f"{label(member)} is still responding: stop its process first (zkv-launch kill {member.name}) and "
+                "repeat this command, or move its data away with zkv-admin drain"
             )
     for boot in boots:
-        roster.mark_dead(boot, "an operator said so")
+        roster.mark_dead(boot, "an operator declared it dead")
     return {"dead": [{"name": roster.members[boot].name, "boot": f"{boot:016x}"} for boot in boots]}
 
 
 def _events(manager: Manager, args: Mapping[str, Any]) -> dict[str, Any]:
     after, limit = args.get("after", 0), args.get("limit", MOVES_SHOWN)
     if not all(type(number) is int and number >= 0 for number in (after, limit)):
-        raise CommandRefused("after and limit must be numbers")
+        raise CommandRefused("after and limit must be non-negative integers")
     return {"events": manager.log.after(after, limit), "last": manager.log.last}
 
 
@@ -259,16 +269,16 @@ def _require_formed(manager: Manager) -> None:
 def _string_argument(args: Mapping[str, Any], name: str) -> str:
     value = args.get(name)
     if not isinstance(value, str):
-        raise Malformed(f"{name} must be a text")
+        raise Malformed(f"{name} must be a string")
     return value
 
 
 def _find_member(manager: Manager, name: str) -> Member:
-    """The member of this name: the one that is up, if there is one."""
+    """Return the member with this name, preferring one that is up."""
     found = [member for member in manager.roster.members.values() if member.name == name]
     if not found:
         known = sorted({member.name for member in manager.roster.members.values()})
-        raise CommandRefused(f"no node is called {name}: there are {', '.join(known[:20])}")
+        raise CommandRefused(f"no node is named {name}; the nodes are {', '.join(known[:20])}")
     return min(found, key=lambda member: (member.state, member.boot))
 
 

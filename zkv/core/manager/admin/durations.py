@@ -1,4 +1,4 @@
-"""Measures how long takeovers, fills and the return to health take, for the event log only."""
+"""Measure how long takeovers, backfills and repairs take. The results are used only in the event log."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from zkv.core.shardmap import Delta, ShardMap
 
 
 class _Takeover:
-    """Shards that changed in one step because members failed, until all are served again."""
+    """The shards that one step reconfigured after a failure, tracked until all are served again."""
 
     def __init__(self, now_ms: float, shards: set[int]) -> None:
         self.started_ms = now_ms
@@ -18,19 +18,19 @@ class _Takeover:
 
 
 class DurationTracker:
-    """What is in progress, and since when."""
+    """Start times of the takeovers, backfills and repairs in progress."""
 
     def __init__(self, log: EventLog) -> None:
         self._log = log
         self._takeovers: list[_Takeover] = []
         self._backfill_start_ms: dict[int, float] = {}
-        """shard -> when its learners were named."""
+        """By shard, when its learners were assigned."""
         self._unhealthy_since_ms: float | None = None
-        """Since when the cluster is not healthy."""
+        """When the cluster stopped being healthy."""
         self._was_healthy = False
 
     def record_delta(self, delta: Delta, now_ms: float) -> None:
-        """Note a change of the map."""
+        """Record which shards begin or stop backfilling with this change of the map."""
         for number, shard in delta.shards.items():
             if shard.learners:
                 self._backfill_start_ms[number] = now_ms
@@ -38,8 +38,9 @@ class DurationTracker:
                 self._backfill_start_ms.pop(number, None)
 
     def start_takeover(self, shards: Iterable[int], now_ms: float) -> None:
-        """Note that `shards` have changed because members failed. Those still in an earlier takeover keep its start
-        time."""
+        """Record that `shards` were reconfigured after a failure. A shard in an unfinished takeover keeps its earlier
+        start time.
+        """
         fresh = set(shards)
         for takeover in self._takeovers:
             fresh -= takeover.pending
@@ -47,19 +48,19 @@ class DurationTracker:
             self._takeovers.append(_Takeover(now_ms, fresh))
 
     def record_activation(self, shards: Iterable[int], now_ms: float) -> None:
-        """`shards` are served."""
+        """Record that `shards` are served, and log each takeover that this completes."""
         served = set(shards)
         for takeover in self._takeovers:
             before = len(takeover.pending)
             takeover.pending -= served
             if before and not takeover.pending:
                 duration_ms = round(now_ms - takeover.started_ms, 1)
-                text = f"{takeover.total} shards are served again, {duration_ms} ms after the decision"
+                text = f"takeover of {takeover.total} shards completed in {duration_ms} ms"
                 self._log.add("takeover", text, shards=takeover.total, duration_ms=duration_ms)
         self._takeovers = [takeover for takeover in self._takeovers if takeover.pending]
 
     def record_loss(self, shards: Iterable[int], now_ms: float) -> None:
-        """Stop waiting for `shards`: they are lost. So the cluster is not healthy, be it for a moment."""
+        """Stop waiting for `shards`, which are lost, and record that the cluster was unhealthy, however briefly."""
         gone = set(shards)
         if gone:
             self.record_health(False, now_ms)
@@ -68,16 +69,16 @@ class DurationTracker:
         self._takeovers = [takeover for takeover in self._takeovers if takeover.pending]
 
     def record_promotions(self, map: ShardMap, learners: Mapping[int, list[int]], now_ms: float) -> None:
-        """Log that `learners` are in sync now. Call this before `changed`."""
+        """Log that `learners` are now in sync. Call this before `record_delta`."""
         for boot in sorted(learners):
             started_ms = min(self._backfill_start_ms.get(number, now_ms) for number in learners[boot])
             duration_ms = round(now_ms - started_ms, 1)
             count, name = len(learners[boot]), map.name_of(boot)
-            text = f"{name} has been filled with {count} shards within {duration_ms} ms"
+            text = f"backfill of {count} shards to {name} completed in {duration_ms} ms"
             self._log.add("fill", text, node=name, shards=count, duration_ms=duration_ms)
 
     def record_health(self, healthy: bool, now_ms: float) -> None:
-        """Note whether the cluster is healthy."""
+        """Record whether the cluster is healthy, and log when it becomes healthy again."""
         if not healthy:
             if self._was_healthy and self._unhealthy_since_ms is None:
                 self._unhealthy_since_ms = now_ms
@@ -86,4 +87,4 @@ class DurationTracker:
         if self._unhealthy_since_ms is not None:
             duration_ms = round(now_ms - self._unhealthy_since_ms, 1)
             self._unhealthy_since_ms = None
-            self._log.add("healed", f"the cluster is healthy again, after {duration_ms} ms", duration_ms=duration_ms)
+            self._log.add("healed", f"the cluster is healthy again after {duration_ms} ms", duration_ms=duration_ms)

@@ -1,6 +1,6 @@
-"""Says what the loss of a host or of a zone would cost, by the copies that are up now (pure).
+"""Compute what the loss of a host or a zone would cost, given the copies that are up now.
 
-Shards are counted. Keys are estimated: nodes report only how many they hold in all, and the hash spreads them evenly.
+Shard counts are exact. Key counts are estimates: nodes report only their totals, and the hash spreads keys evenly.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from zkv.core.shardmap import UP, Member, ShardMap
 def failure_impact(
     map: ShardMap, members: Collection[Member], load: Mapping[int, Load]
 ) -> dict[str, list[dict[str, Any]]]:
-    """The "stakes" of a STATUS: for "hosts" and "zones" a list, the dearest first."""
+    """Return the "stakes" field of STATUS: a list of hosts and a list of zones, each with the worst loss first."""
     up = {one.boot: one for one in members if one.state == UP}
     sets = Counter(shard.replicas for shard in map.shards)
     heard = up.keys() & load.keys()
@@ -32,7 +32,7 @@ def failure_impact(
 def _impact_by_domain(
     domains: Mapping[int, str], sets: Counter[tuple[int, ...]], shard_keys: float
 ) -> list[dict[str, Any]]:
-    """For each place the shards that have all their copies there (lost), or some (short)."""
+    """Count, for each failure domain, the shards that have all their copies in it ("lost") or only some ("short")."""
     lost: Counter[str] = Counter()
     short: Counter[str] = Counter()
     for replicas, count in sets.items():

@@ -1,10 +1,11 @@
-"""Determines the cluster's health: how many shards are not as they should be, and whether that can be repaired.
+"""Determine the health of the cluster from the state of its shards.
 
-- *unavailable*: some shard has no copy that is up, or the operator's placement gives it no holder;
-- *healing*: some shard is not served by its primary yet, or has too few copies and gets more;
-- *degraded*: some shard has too few copies, and there is no node that could take another. STATUS also
-  reports this state while a node has trouble with its disk;
-- *healthy*: none of these. Shards may still move for balance, which interrupts each for a moment but costs no copy.
+- *unavailable*: a shard has no replica that is up, or the placement file assigns it to no node.
+- *healing*: a shard's primary does not serve it yet, or a shard has too few copies and can get more.
+- *degraded*: a shard has too few copies and no node could take another. STATUS also reports this state while a node has
+  a disk problem.
+- *healthy*: none of the above. Shards may still be moving for balance, which interrupts each briefly but does not
+  reduce its number of copies.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from zkv.core.placement.layout import Layout
 from zkv.core.shardmap import UP, Member, ShardMap
 
 RepairCheck = Callable[[int, frozenset[int]], bool]
-"""(shard, members that are up and hold it) -> whether a node could take another copy."""
+"""Given a shard and its replicas that are up, return whether some node could take another copy."""
 
 
 class HealthReport(NamedTuple):
@@ -27,10 +28,10 @@ class HealthReport(NamedTuple):
     inactive: int = 0
     """Shards whose primary has not reported that it serves them."""
     lost: int = 0
-    """No copy is up, though there should be one."""
+    """Shards that should have replicas but have none that is up."""
     withheld: int = 0
     short: int = 0
-    """Shards with fewer in-sync copies that are up than there should be."""
+    """Shards with too few in-sync replicas that are up."""
     moving: int = 0
     """Shards with learners."""
 
@@ -43,11 +44,10 @@ def assess_health(
     wanted: Callable[[int], int],
     can_repair: RepairCheck,
 ) -> HealthReport:
-    """The health of the cluster.
+    """Return the health of the cluster.
 
-    `graceful`: shards that have just moved for balance with all their copies, so they may be inactive for a moment;
-    `wanted(shard)`: copies it should have; `can_be_mended(shard, living)`: whether a node could take another copy of
-    it, if `living` are up and hold one.
+    `graceful` holds the shards that have just moved for balance with all their copies, and may therefore be inactive
+    briefly. `wanted(shard)` is the number of copies that a shard should have.
     """
     if not map.version:
         return HealthReport("forming")
@@ -81,8 +81,9 @@ def assess_health(
 
 
 def make_repair_check(eligible: Collection[Member], layout: Layout | None) -> RepairCheck:
-    """Make a `RepairCheck`. Another copy can go to any of `holders`, or with a `layout` to those that it names for the
-    shard."""
+    """Return a `RepairCheck`. A new copy can go to any node in `eligible`, or, with a `layout`, to those listed for the
+    shard.
+    """
     if layout is None:
         boots = {member.boot for member in eligible}
         return lambda _, living: not boots <= living
@@ -91,23 +92,23 @@ def make_repair_check(eligible: Collection[Member], layout: Layout | None) -> Re
 
 
 class GracefulMoves:
-    """Shards that moved for balance and are not active yet. After `patience_ms` this counts as a fault."""
+    """Shards that moved for balance and are not active yet. They do not affect health until `timeout_ms` has passed."""
 
     def __init__(self, timeout_ms: float) -> None:
         self._timeout_ms = timeout_ms
         self.since_ms: dict[int, float] = {}
 
     def begin(self, shards: Iterable[int], now_ms: float) -> None:
-        """`shards` have just moved."""
+        """Record that `shards` have just moved."""
         self.since_ms.update(dict.fromkeys(shards, now_ms))
 
     def end(self, shards: Iterable[int]) -> None:
-        """`shards` are active, or have changed for another reason."""
+        """Stop tracking `shards`, which are active or have changed for another reason."""
         for number in shards:
             self.since_ms.pop(number, None)
 
     def expire(self, now_ms: float) -> bool:
-        """Drop shards that have been inactive for too long. Returns whether there were any."""
+        """Stop tracking shards that have been inactive for too long, and return whether there were any."""
         late = [number for number, since_ms in self.since_ms.items() if now_ms - since_ms > self._timeout_ms]
         self.end(late)
         return bool(late)

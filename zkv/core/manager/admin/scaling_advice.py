@@ -1,7 +1,7 @@
-"""Advises whether a cluster needs more nodes or fewer, by the load that its nodes report (pure).
+"""Recommend adding or removing a node, based on the load that the nodes report.
 
-The thresholds leave a wide band in which nothing is advised, so that nobody adds and removes nodes in turn: after a
-node was added the others are far from idle, and no node is removed whose work would make the others busy.
+The thresholds are far apart to prevent oscillation: after a node is added the cluster is far from idle, and a node is
+not removed if that would overload the others.
 """
 
 from __future__ import annotations
@@ -15,26 +15,27 @@ from zkv.core.protocol.messages import Load
 from zkv.core.shardmap import Member
 
 BUSY_PERMILLE: Final = 750
-"""More than this on average is too busy."""
+"""Average utilization above which a node should be added."""
 IDLE_PERMILLE: Final = 200
-"""Less than this on average is idle."""
+"""Average utilization below which a node may be removed."""
 AFTER_DRAIN_PERMILLE: Final = 500
-"""After a removal the average must stay below this."""
+"""A node is removed only if the average utilization would stay below this."""
 MIN_FREE_FRACTION: Final = 0.15
-"""A node needs at least this part of its memory free."""
+"""Fraction of its memory that a node should keep free."""
 
 
 def advise(
     nodes: Sequence[Member], loads: Mapping[int, Load], copies: Mapping[int, int], replicas: int
 ) -> dict[str, Any]:
-    """The answer to the "advise" verb.
+    """Return the reply to the "advise" command.
 
-    `nodes`: those that may hold shards; `copies`: how many each holds; `replicas`: how many each shard is to have.
+    `nodes` are those that may hold shards, `copies` gives the number that each holds, and `replicas` is the configured
+    number of copies per shard.
     """
     reported = [(node, loads[node.boot]) for node in nodes if node.boot in loads]
     if not reported or len(reported) < len(nodes):
         return _advice(
-            "none", None, "not every node has told its load yet", {"nodes": len(nodes), "heard": len(reported)}
+            "none", None, "not all nodes have reported their load yet", {"nodes": len(nodes), "heard": len(reported)}
         )
     busy = round(sum(load.busy_permille for _, load in reported) / len(reported))
     others = len(reported) - 1
@@ -47,12 +48,12 @@ def advise(
         "bytes": sum(load.bytes for _, load in reported),
     }
     if busy > BUSY_PERMILLE:
-        return _advice("add", None, f"the nodes are busy for {busy / 10:g} % of the time on average", figures)
+        return _advice("add", None, f"the nodes are {busy / 10:g} % busy on average", figures)
     tight = min(reported, key=lambda one: _free_fraction(one[1]))
     free = max(0.0, _free_fraction(tight[1]))
     figures["least_free_permille"] = round(1000 * free)
     if free < MIN_FREE_FRACTION:
-        part = f"{100 * free:.0f} % of the memory that {tight[0].name} could have is free"
+        part = f"only {100 * free:.0f} % of the memory available to {tight[0].name} is free"
         return _advice("add", None, part, figures)
     held = Counter({node.boot: copies.get(node.boot, 0) for node in nodes})
     least = min((node for node, _ in reported), key=lambda node: (held[node.boot], natural_order(node.name)))
@@ -63,9 +64,9 @@ def advise(
         and shared < AFTER_DRAIN_PERMILLE
     )
     if idle and _has_room(loads[least.boot], [load for node, load in reported if node is not least]):
-        reason = f"busy for {busy / 10:g} % of the time on average, and with one less for {(shared or 0) / 10:g} %"
+        reason = f"the nodes are {busy / 10:g} % busy on average, and would be {(shared or 0) / 10:g} % with one fewer"
         return _advice("drain", least.name, reason, figures)
-    return _advice("none", None, "the nodes are neither too busy nor idle enough to do with one less", figures)
+    return _advice("none", None, "the nodes are neither too busy nor idle enough to remove one", figures)
 
 
 def _advice(advice: str, node: str | None, reason: str, figures: dict[str, Any]) -> dict[str, Any]:
@@ -73,14 +74,15 @@ def _advice(advice: str, node: str | None, reason: str, figures: dict[str, Any])
 
 
 def _free_fraction(load: Load) -> float:
-    """The free part of a node's memory, by what its machine has left or by its limit, whichever is less; 1 if
-    unknown."""
+    """Return the free fraction of a node's memory, measured against its host or its limit, whichever gives less; 1 if
+    unknown.
+    """
     free = load.free_bytes / (load.free_bytes + load.rss_bytes) if load.rss_bytes and load.free_bytes else 1.0
     return min(free, 1 - load.bytes / load.limit_bytes) if load.limit_bytes else free
 
 
 def _has_room(leaving: Load, others: Sequence[Load]) -> bool:
-    """Whether the data of one node fits into the others, with `MIN_FREE_FRACTION` of their memory left free."""
+    """Return whether one node's data fits on the others while `MIN_FREE_FRACTION` of their memory stays free."""
     share = max(leaving.bytes, leaving.rss_bytes) / len(others)
     more = leaving.bytes / len(others)
     if any(load.bytes + more > (1 - MIN_FREE_FRACTION) * load.limit_bytes for load in others if load.limit_bytes):

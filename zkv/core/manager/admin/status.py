@@ -1,4 +1,4 @@
-"""The cluster as an operator sees it: the dictionary of `zkv-admin status --json` (pure)."""
+"""Build the description of nodes and shards that `zkv-admin status --json` prints."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, STATE_NAMES, UP, Member, ShardMap
 
 DURABILITIES: Final = ("none", "process", "disk")
-"""By the number in a HEARTBEAT."""
+"""Names of the durability levels, indexed by the number in a HEARTBEAT."""
 
 
 class NodeReports(NamedTuple):
@@ -34,14 +34,14 @@ def status(
     health: HealthReport,
     reports: NodeReports,
 ) -> dict[str, Any]:
-    """The state of the cluster.
+    """Return the fields of STATUS that describe nodes and shards.
 
-    `members`: of the map, or those that have joined so far; `weighed`: the same, with weights multiplied by the factors
-    of `pressure`.
+    `members` are those of the map, or those that have joined so far. `weighted` holds the same members with the weight
+    factors of `MemoryPressure` applied.
     """
     load = reports.load
     primaries, copies = count_copies(map)
-    # A restarted node replaces its former boots in the list, unless they still have copies.
+    # Omit the earlier processes of a restarted node, unless they still hold copies.
     back = {member.name for member in members if member.state == UP}
     weights = {member.boot: member.weight for member in weighted}
     nodes = []
@@ -120,7 +120,7 @@ def status(
 
 
 def count_copies(map: ShardMap) -> tuple[Counter[int], Counter[int]]:
-    """Count primaries and copies by boot."""
+    """Return the number of primaries and the number of copies of each node, by boot id."""
     sets = Counter(shard.replicas for shard in map.shards)
     primaries: Counter[int] = Counter()
     copies: Counter[int] = Counter()
@@ -132,7 +132,9 @@ def count_copies(map: ShardMap) -> tuple[Counter[int], Counter[int]]:
 
 
 def balance(map: ShardMap, members: Collection[Member]) -> dict[str, float]:
-    """How many shards the least balanced node is away from its part by weight, zones and hosts aside."""
+    """Return the largest difference, in shards, between what a node holds and its share by weight. Zones and hosts are
+    ignored.
+    """
     nodes = [member for member in members if member.state == UP and not member.draining]
     if not map.version or not nodes:
         return {"primaries": 0.0, "copies": 0.0}
@@ -145,7 +147,7 @@ def balance(map: ShardMap, members: Collection[Member]) -> dict[str, float]:
 
 
 def _weighted_shares(weights: Sequence[float], total: float, limit: float) -> list[float]:
-    """Divide `total` by weight, no part above `limit`: a node cannot hold a shard twice."""
+    """Divide `total` by weight, with no share above `limit`, because a node cannot hold a shard twice."""
     parts = [0.0] * len(weights)
     free = list(range(len(weights)))
     while free:

@@ -1,12 +1,12 @@
-"""Finds nodes that clients cannot reach, though the manager and their peers can (SAFETY 32).
+"""Detect nodes that clients cannot reach although the manager and their peers can (SAFETY 32).
 
-Such a node is useless as a primary. It keeps its copies, since its peers work with it, but it is *shunned*: in-sync
-backups become primaries in its place, which moves no data. It leads shards again only after a time without complaints,
-which is longer at each relapse.
+Such a node is useless as a primary. It keeps its copies, because its peers can still replicate to it, but it is
+*excluded* from being primary: in-sync backups take over its shards, which moves no data. It is readmitted after a
+period without reports, which grows each time the node flaps.
 
-But it may be the client that is cut off. So a complaint counts only after it has lasted for `dead_ms` without a gap. A
-client that cannot reach more than half of the nodes is ignored. At most half of the nodes are shunned, and never all
-in-sync members of a shard.
+The fault may be on the client's side, so a report counts only after it has persisted for `dead_ms` without a gap. A
+client that cannot reach more than half of the nodes is ignored. At most half of the nodes are excluded, and never all
+in-sync replicas of a shard.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from zkv.core.manager.membership.flap_damping import FlapDamping
 from zkv.core.settings import ClusterSettings
 
 EXCLUSION_MS: Final = 5000.0
-"""A shunned node may lead shards again after this long without complaints. Relapses make it longer."""
+"""Time without reports after which an excluded node may be primary again. Flapping increases it."""
 CLIENT_LIMIT: Final = 4096
-"""Complaining clients that are remembered; further ones are ignored."""
+"""Maximum number of reporting clients that are tracked; further ones are ignored."""
 
 
 class _Report(NamedTuple):
@@ -30,24 +30,28 @@ class _Report(NamedTuple):
 
 
 class ClientReports:
-    """The complaints of clients, and the nodes shunned for them. Times are on the detector's awake clock."""
+    """The current client reports, and the nodes excluded because of them. Times are on the failure detector's awake
+    clock.
+    """
 
     def __init__(self, settings: ClusterSettings) -> None:
         self._min_age_ms = float(settings.dead_ms)
         self._gap_ms = float(settings.dead_ms)
         self._reports: dict[int, dict[int, _Report]] = {}
-        """client -> node -> since when."""
+        """Reports by client, then by unreachable node."""
         self.excluded: dict[int, float] = {}
-        """Shunned node -> time of the last complaint."""
+        """By excluded node, when it was last reported."""
         self.persistent: frozenset[int] = frozenset()
-        """Nodes with a complaint that has lasted long enough, even if its client is ignored."""
+        """Nodes with a report that has persisted long enough, even if the reporting client is ignored."""
         self._damping: FlapDamping[int] = FlapDamping(EXCLUSION_MS)
 
     def __bool__(self) -> bool:
         return bool(self._reports or self.excluded)
 
     def report(self, client: int, nodes: Collection[int], awake_ms: float) -> None:
-        """Note that `client` cannot reach the members `nodes`. It repeats the report while that lasts."""
+        """Record that `client` cannot reach the members `nodes`. The client repeats the report while the problem
+        lasts.
+        """
         if client not in self._reports and len(self._reports) >= CLIENT_LIMIT:
             return
         before = self._reports.pop(client, {})
@@ -60,7 +64,7 @@ class ClientReports:
             self._reports[client] = now
 
     def forget(self, boot: int) -> None:
-        """Drop all complaints about `boot`."""
+        """Discard all reports about `boot`."""
         self.excluded.pop(boot, None)
         self._damping.forget(boot)
         for nodes in self._reports.values():
@@ -69,10 +73,10 @@ class ClientReports:
     def evaluate(
         self, up: AbstractSet[int], leaves_a_primary: Callable[[AbstractSet[int]], bool], awake_ms: float
     ) -> tuple[list[int], list[int]]:
-        """Return the nodes newly shunned, and those no longer shunned.
+        """Return the nodes that are newly excluded and those that are readmitted.
 
-        `up`: the nodes that are up; `leaves_a_primary(shunned)`: whether every shard has an in-sync member outside
-        `shunned`.
+        `up` holds the nodes that are up. `leaves_a_primary(excluded)` says whether every shard has an in-sync replica
+        outside `excluded`.
         """
         reported, confirmed = self._unreachable(up, awake_ms)
         for boot in reported & self.excluded.keys():
@@ -91,7 +95,9 @@ class ClientReports:
         return found, readmitted
 
     def _unreachable(self, up: AbstractSet[int], awake_ms: float) -> tuple[set[int], set[int]]:
-        """Nodes that credible clients cannot reach at present, and those of them for which that has lasted."""
+        """Return the nodes that credible clients currently report, and those among them whose reports have
+        persisted.
+        """
         reported: set[int] = set()
         confirmed: set[int] = set()
         persistent: set[int] = set()

@@ -1,10 +1,12 @@
-"""Decides which silent nodes count as down, and allows for faults of the manager itself (SAFETY 31).
+"""Decide which silent nodes are down, allowing for faults of the manager itself (SAFETY 31).
 
-Silence is only a reason for suspicion: often the manager itself was paused. So silence is measured on the *awake* clock
-of the detector, which advances only while the manager steps at its usual pace. After a pause of ten seconds no node
-counts as more silent than before. If most nodes fall silent together, the likely cause is the manager's own network.
-Then the manager waits for a longer time limit, or until a node that it hears accuses the silent ones too. Proofs of
-death do not wait for this.
+Silence is only grounds for suspicion, because often the manager itself was paused. It is therefore measured on the
+detector's *awake clock*, which advances only while the manager steps at its usual rate: after a ten-second pause, no
+node counts as more silent than before.
+
+If most nodes fall silent together (*mass silence*), the likely cause is the manager's own network. The manager then
+waits for a longer timeout, or until a node that it can hear also reports the silent ones as unreachable. A proof of
+death takes effect without this wait.
 """
 
 from __future__ import annotations
@@ -15,45 +17,47 @@ from math import inf
 from zkv.core.settings import ClusterSettings
 
 MASS_SILENCE_FACTOR = 5
-"""Mass silence is believed after this many times `dead_ms`."""
+"""During mass silence, a node is marked down after this multiple of `dead_ms`."""
 REPLY_TIME_DECAY = 0.998
-"""Each answer to a beacon reduces the longest answer time so far by this factor."""
+"""Each reply to a beacon multiplies the longest observed reply time by this factor."""
 
 
 class FailureDetector:
-    """The silence of the watched nodes. In each step call `tick` first, then `heard` for what arrived."""
+    """Measure how long each watched node has been silent. In each step, call `tick` first, and then `record_frame` for
+    each frame.
+    """
 
     def __init__(self, settings: ClusterSettings, now_ms: float) -> None:
         self._heartbeat_ms = settings.heartbeat_ms
         self.beacon_interval_ms: float = settings.heartbeat_ms
-        """The present interval of beacons: the manager steps at least as often."""
+        """The current beacon interval. The manager steps at least this often."""
         self._suspect_ms = settings.suspect_ms
         self._dead_ms = settings.dead_ms
         self._now_ms = now_ms
         self._paused = False
         self.beacon_sent_ms: float | None = None
-        """When the last beacon left, if heartbeats answer beacons, else None. Answers count from then, as they may wait
-        in a queue here."""
+        """In idle mode, when the last beacon was sent; otherwise None. Heartbeats are then replies to the beacon and
+        are dated to this time, because they may have waited in a local queue.
+        """
         self.reply_time_ms = max(settings.suspect_ms / 2, settings.round_trip_ms)
-        """The longest time that answers to beacons took lately. It must not count as silence. The first value is a high
-        guess."""
+        """The longest recent reply time to a beacon, which must not count as silence. It starts at a high estimate."""
         self.awake_ms = 0.0
-        """The awake clock: it stands still while the manager is paused."""
+        """The awake clock, which stops while the manager is paused."""
         self.in_mass_silence = False
-        """Whether the last judgement was withheld because most nodes were silent at once."""
+        """Whether most nodes were silent at once in the last call of `find_down`."""
         self._oldest_ms = -inf
-        """None of the nodes of the last `mark` was last heard before this."""
+        """Lower bound on when each node passed to `mark` was last heard."""
         self._heard_ms: dict[int, float] = {}
         self._allowance_ms: dict[int, float] = {}
         self._last_frame_ms: dict[int, float] = {}
 
     def tick(self, now_ms: float) -> None:
-        """Advance the awake clock. A gap that is longer than a beacon interval plus a heartbeat interval is a pause of
-        the manager.
+        """Advance the awake clock. A gap longer than a beacon interval plus a heartbeat interval is a pause of the
+        manager.
 
-        A pause does not count, as frames that arrived in it may still be on their way through the kernel. Pauses in a
-        row mean that the machine is so busy that this is the usual pace. Then each counts as a heartbeat interval, or a
-        death would never be seen.
+        A pause does not count, because frames that arrived during it may still be in the kernel. Consecutive pauses
+        mean that the host is so busy that this is its usual rate. Each of them then counts as one heartbeat interval,
+        because otherwise a failure would never be detected.
         """
         gap = now_ms - self._now_ms
         self._now_ms = now_ms
@@ -65,8 +69,9 @@ class FailureDetector:
             self._paused = True
 
     def watch(self, boot: int, allowance_ms: float = 0.0) -> None:
-        """Begin to watch `boot`. Until its first heartbeat `allowance_ms` of silence do not count, as it has to connect
-        first."""
+        """Start watching `boot`. Until its first heartbeat it is allowed `allowance_ms` of extra silence in which to
+        connect.
+        """
         self._heard_ms[boot] = self.awake_ms
         self._allowance_ms[boot] = allowance_ms
 
@@ -76,7 +81,7 @@ class FailureDetector:
             table.pop(boot, None)
 
     def record_frame(self, boot: int, heartbeat: bool = True) -> None:
-        """Note a heartbeat, or another frame, from `boot`. Ignored if `boot` is not watched."""
+        """Record a heartbeat or another frame from `boot`. Does nothing if `boot` is not watched."""
         if boot not in self._heard_ms:
             return
         if self.beacon_sent_ms is not None and heartbeat:
@@ -89,46 +94,49 @@ class FailureDetector:
             self._allowance_ms.pop(boot, None)
 
     def mark(self, boots: Collection[int]) -> None:
-        """Choose the nodes that `all_heard` is about."""
+        """Select the nodes that `all_heard` covers."""
         self._oldest_ms = min((self._heard_ms[boot] for boot in boots), default=inf)
 
     @property
     def all_heard(self) -> bool:
-        """Whether it is certain, without a look at each, that no marked node is quiet."""
+        """Whether a constant-time check shows that no marked node is quiet. False means that one may be."""
         return self.awake_ms - self._oldest_ms < self._suspect_ms
 
     def is_responsive(self, boot: int) -> bool:
-        """Whether something came from `boot` within `suspect_ms`. That the node or the manager has just started does
-        not count."""
+        """Return whether a frame arrived from `boot` within `suspect_ms`. A node gets no credit for a recent start of
+        itself or of the manager.
+        """
         return boot in self._last_frame_ms and self.awake_ms - self._last_frame_ms[boot] < self._suspect_ms
 
     def silence_ms(self, boot: int) -> float:
-        """How long `boot` has been silent while the manager was awake; negative within its allowance."""
+        """Return how long `boot` has been silent on the awake clock. The result is negative within its allowance."""
         return self.awake_ms - self._heard_ms[boot] - self._allowance_ms.get(boot, 0.0)
 
     def is_quiet(self, boot: int) -> bool:
-        """Whether nothing came for `suspect_ms`, without regard to allowances. This is enough for a probe."""
+        """Return whether nothing arrived from `boot` for `suspect_ms`, ignoring its allowance. This justifies a
+        probe.
+        """
         return self.awake_ms - self._heard_ms[boot] >= self._suspect_ms
 
     def is_fresh(self, boot: int) -> bool:
-        """Whether `boot` is under watch and not suspected."""
+        """Return whether `boot` is watched and not suspected."""
         return boot in self._heard_ms and self.silence_ms(boot) < self._suspect_ms
 
     def suspects(self, up: Collection[int]) -> list[int]:
-        """Those of `up` that have been silent for `suspect_ms` or more."""
+        """Return the nodes in `up` that have been silent for at least `suspect_ms`."""
         return [boot for boot in up if self.silence_ms(boot) >= self._suspect_ms]
 
     def next_timeout_ms(self, up: Collection[int]) -> float:
-        """How long it takes until the next node of `up` is suspected, or counts as dead, if it stays silent."""
+        """Return the time until continued silence next makes a node in `up` suspected or down."""
         silences_ms = [self.silence_ms(boot) for boot in up]
         limits_ms = self._suspect_ms, self._dead_ms
         return min((limit - silent for silent in silences_ms for limit in limits_ms if silent < limit), default=inf)
 
     def find_down(self, up: Collection[int], is_reported: Callable[[int], bool]) -> list[int]:
-        """The nodes of `up` whose silence counts as death. `accused(boot)`: whether a live node cannot reach it either.
+        """Return the nodes in `up` that should be marked down for their silence.
 
-        A node that was never heard does not prove that the manager's network works. So it counts as silent here,
-        whatever its allowance.
+        `is_reported(boot)` says whether a live peer also cannot reach the node. A node that has never been heard is no
+        evidence that the manager's network works, so it counts towards mass silence regardless of its allowance.
         """
         silent = self.suspects(up)
         quiet = sum(map(self.is_quiet, up))
@@ -147,8 +155,10 @@ class FailureDetector:
         ]
 
     def _extend_timeouts(self, late: Collection[int]) -> None:
-        """Some nodes are heard again after most were silent: the manager's own network was at fault. The heartbeats of
-        the others may come in a moment, so they remain suspects and are not taken for down at once."""
+        """Keep the `late` nodes suspected, instead of marking them down at once, when mass silence ends.
+
+        The manager's own network was at fault, so their heartbeats may be about to arrive too.
+        """
         for boot in late:
             heard_ms = self.awake_ms - self._suspect_ms - self._allowance_ms.get(boot, 0.0)
             self._heard_ms[boot] = max(self._heard_ms[boot], heard_ms)

@@ -1,8 +1,8 @@
-"""Tracks the release of each member, and decides which features the cluster uses.
+"""Track the release of each member, and decide which features the cluster uses.
 
-Invariant: every member that is not proven dead supports every enabled feature. Two rules keep it. A feature is enabled
-only when all members have announced it, and a node that lacks an enabled feature may not join. The enabled set is
-durable before any process learns of it, so the second rule holds across restarts of the manager.
+Invariant: every member that is not proven dead supports every enabled feature. Two rules maintain it: a feature is
+enabled only when all members have announced it, and a node that lacks an enabled feature may not join. The enabled set
+is durable before any process learns of it, so the second rule holds across restarts of the manager.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class FeatureNegotiation:
         self.enabled = enabled
         self._log = log
         self._releases: dict[int, Release] = {}
-        """By boot id. Not durable: members repeat their announcements."""
+        """By boot id. This is not stored, because members repeat their announcements."""
 
     def check_join(self, release: Release) -> None:
         """Raise `Refusal` if a node of this release may not become a member."""
@@ -71,7 +71,7 @@ class FeatureNegotiation:
             return None
         self.enabled |= ready
         names = sorted(ready)
-        self._log.add("features", f"features enabled, as all members support them: {', '.join(names)}", features=names)
+        self._log.add("features", f"enabled features that all members support: {', '.join(names)}", features=names)
         return self.enabled
 
     def status(self, members: Mapping[int, Member]) -> dict[str, Any]:

@@ -1,18 +1,20 @@
-"""Decides about nodes that cannot reach each other, though the manager hears them all (SAFETY 32).
+"""Resolve partitions between nodes that the manager itself can still hear (SAFETY 32).
 
-A node that its peers cannot reach holds up all writes that it shares with them, though its heartbeats arrive here. The
-peers report it with each heartbeat. An accusation counts only after it has lasted for `dead_ms` without a gap.
+A node that its peers cannot reach blocks all writes to the shards that it shares with them, even though its heartbeats
+reach the manager. The peers report it with each heartbeat. A report counts only after it has persisted for `dead_ms`
+without a gap.
 
-- A node accused by most live nodes that share shards with it, and by at least two, is *isolated*: it counts as down
-  until nobody has accused it for a while.
-- If only two nodes cannot reach each other, the backup leaves the shards of which the other is primary.
+- A node that is reported by a majority of the live nodes that share shards with it, and by at least two, is *isolated*.
+  It counts as down until it has not been reported for a while.
+- If only two nodes cannot reach each other, they are *separated*: each leaves the shards of which the other is primary.
 
-Before a pair is separated the manager waits for younger accusations that could still make a majority. Otherwise the
-first accuser whose accusation counts could be dropped instead of the accused. It also waits while one of the two is
-silent: that node is cut off, and `detector` judges its silence (a new node may be allowed more). If the two were
-separated first, shards would be left to the silent node alone.
+Before it separates a pair, the manager waits for more recent reports that could still form a majority. Otherwise the
+first reporter could be dropped instead of the faulty node. The manager also waits while one of the two is silent,
+because that node is partitioned and `failure_detector` will deal with it (a new node may be allowed more time).
+Separating the two first would leave some shards with only the silent node.
 
-A separated pair shares no shards for a while, which is longer at each relapse. Times are on the detector's awake clock.
+A separated pair shares no shards for a period that grows each time the link flaps. Times are on the failure detector's
+awake clock.
 """
 
 from __future__ import annotations
@@ -25,10 +27,10 @@ from zkv.core.manager.membership.flap_damping import FlapDamping
 from zkv.core.settings import ClusterSettings
 
 READMIT_MS = 3000.0
-"""An isolated node is taken back after this long without accusations by live nodes. Relapses make it longer."""
+"""Time without reports from live nodes after which an isolated node is readmitted. Flapping increases it."""
 
 MAJORITY_WAIT_FACTOR = 2
-"""A pair waits for a majority for at most this many times `dead_ms`."""
+"""The separation of a pair waits for a majority for at most this multiple of `dead_ms`."""
 
 
 class _Report(NamedTuple):
@@ -42,31 +44,31 @@ class PeerDecisions(NamedTuple):
     isolated: list[int]
     """Nodes that have just become isolated."""
     readmitted: list[int]
-    """No longer isolated."""
+    """Nodes that are no longer isolated."""
     pairs: list[tuple[int, int]]
-    """(accuser, accused) that must be separated."""
+    """Pairs (reporter, unreachable node) that must be separated."""
 
 
 class PeerReports:
-    """Who accuses whom, for how long, and what follows from it."""
+    """The current peer reports, and the isolations and separations that result from them."""
 
     def __init__(self, settings: ClusterSettings) -> None:
         self._min_age_ms = float(settings.dead_ms)
         self._gap_ms = float(settings.suspect_ms)
         self._reports: dict[int, dict[int, _Report]] = {}
-        """accuser -> accused -> since when."""
+        """Reports by reporter, then by unreachable node."""
         self._isolated: dict[int, float] = {}
-        """Isolated node -> when it was last accused."""
+        """By isolated node, when it was last reported."""
         self._isolation_damping: FlapDamping[int] = FlapDamping(READMIT_MS)
         self._separated: dict[tuple[int, int], float] = {}
-        """Separated pair, the lower boot first -> when they last could not reach each other."""
+        """By separated pair, lower boot id first, when its nodes last could not reach each other."""
         self._pair_damping: FlapDamping[tuple[int, int]] = FlapDamping(READMIT_MS)
 
     def __bool__(self) -> bool:
         return bool(self._reports or self._isolated)
 
     def separated_pairs(self, awake_ms: float) -> set[tuple[int, int]]:
-        """Pairs of nodes, the lower boot first, that should share no shard for now."""
+        """Return the pairs of nodes, lower boot id first, that should currently share no shard."""
         self._separated = {
             pair: last
             for pair, last in self._separated.items()
@@ -75,7 +77,7 @@ class PeerReports:
         return set(self._separated)
 
     def report(self, reporter: int, unreachable: Collection[int], awake_ms: float) -> None:
-        """Note that `accuser` cannot reach `accused`, and can reach the others."""
+        """Record that `reporter` cannot reach the nodes in `unreachable`, and can reach all others."""
         before = self._reports.get(reporter, {})
         now = {}
         for boot in unreachable:
@@ -90,7 +92,7 @@ class PeerReports:
             self._reports.pop(reporter, None)
 
     def forget(self, boot: int) -> None:
-        """Drop all accusations by or about `boot`."""
+        """Discard all reports by or about `boot`."""
         self._reports.pop(boot, None)
         self._isolated.pop(boot, None)
         self._isolation_damping.forget(boot)
@@ -101,11 +103,11 @@ class PeerReports:
             unreachable.pop(boot, None)
 
     def is_reported(self, boot: int, live: AbstractSet[int], awake_ms: float) -> bool:
-        """Whether a live node cannot reach `boot` at present."""
+        """Return whether a live node currently cannot reach `boot`."""
         return any(boot in self._current_reports(reporter, awake_ms) for reporter in live)
 
     def is_isolated(self, boot: int) -> bool:
-        """Whether `boot` counts as down because its peers could not reach it."""
+        """Return whether `boot` counts as down because its peers could not reach it."""
         return boot in self._isolated
 
     def evaluate(
@@ -115,11 +117,12 @@ class PeerReports:
         neighbours: Mapping[int, AbstractSet[int]],
         awake_ms: float,
     ) -> PeerDecisions:
-        """Decide what follows from the accusations now.
+        """Decide which nodes to isolate, readmit or separate.
 
-        `live`: the nodes that are up with fresh heartbeats; `speaking`: those that have sent something lately, so not
-        those that are only new; `neighbours`: node -> nodes that share a shard with it. An isolated node no longer
-        counts as an accuser, so that two halves of a cluster do not expel each other.
+        `live` holds the nodes that are up with fresh heartbeats. `responsive` holds those that have actually sent a
+        frame recently, and are not merely new. `neighbours` gives the nodes that share a shard with each node.
+
+        The reports of an isolated node do not count, so that two halves of a cluster do not expel each other.
         """
         for reporter in list(self._reports):
             if not self._current_reports(reporter, awake_ms):
@@ -172,7 +175,7 @@ class PeerReports:
         return pairs
 
     def _current_reports(self, reporter: int, awake_ms: float) -> dict[int, _Report]:
-        """The accusations of `accuser` that were repeated lately."""
+        """Return the reports that `reporter` has repeated recently."""
         unreachable = self._reports.get(reporter, {})
         return {boot: entry for boot, entry in unreachable.items() if awake_ms - entry.last_ms < self._gap_ms}
 
@@ -184,8 +187,9 @@ class PeerReports:
         awake_ms: float,
         age_ms: float,
     ) -> int:
-        """How many live neighbours have accused `boot` for at least `age_ms`; 0 unless they are two or more and a
-        majority."""
+        """Return how many live neighbours have reported `boot` for at least `age_ms`, or 0 unless they are a majority
+        of at least two.
+        """
         peers = neighbours.get(boot, frozenset()) & voters
         reporters = 0
         for peer in peers:

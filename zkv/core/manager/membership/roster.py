@@ -1,18 +1,18 @@
-"""The roster: who is a member, and which of them are up, down or dead (pure).
+"""Track the members of the cluster, and whether each is up, down or dead.
 
-A member is UP, DOWN (suspected: it may come back) or DEAD (proven: it never comes back, and holds no lease any more).
-The roster collects signs of life, proofs of death and complaints, and judges all members together once per step
-(SAFETY 31, 32). `detector` evaluates silence, `accusations` the complaints of peers, `complaints` those of clients. It
-also says which members may be given shards.
+A member is UP, DOWN (it is presumed to have failed, and may return) or DEAD (it is proven to have exited, and holds no
+lease). The roster collects heartbeats, proofs of death and reports of unreachable nodes, and evaluates all members
+together once per step (SAFETY 31, 32). `failure_detector` evaluates silence, and `peer_reports` and `client_reports`
+evaluate the reports. The roster also says which members are eligible to receive shards.
 
-A member that comes back from DOWN is on *probation*: it keeps its copies and is given no new ones. This lasts a second
-at first and twice as long at each relapse, so that a flapping link does not move shards back and forth.
+A member that returns from DOWN is on *probation*: it keeps its copies but receives no new ones. Probation lasts one
+second at first and doubles each time, so that a flapping link does not move shards back and forth.
 
-Before the cluster has formed, a silent node is simply not counted, as nobody depends on it yet. A node that is proven
-dead is removed at once.
+Before the cluster has formed, no data depends on any node. A silent node is then simply not counted, and a node that is
+proven dead is removed at once.
 
-A proof may be wrong. A node that the map calls dead, though a shard still names it, reports that it is alive and is
-taken back: it may have the last copy of that shard.
+A proof of death can be wrong. If the map lists a node as dead while a shard still names it, the node reports that it is
+alive. It is readmitted, because it may hold the last copy of that shard.
 """
 
 from __future__ import annotations
@@ -36,14 +36,16 @@ from zkv.core.shardmap import DEAD, DOWN, UP, Member, ShardMap
 from zkv.errors import SettingError
 
 RECONNECT_MS: Final = 1500.0
-"""Extra silence that a node is allowed while it connects to a manager that is new to it."""
+"""Extra silence allowed while a node connects to a manager that is new to it."""
 FORGET_DEAD_MS: Final = 60_000.0
 FORGET_DOWN_MS: Final = 600_000.0
-"""How long dead and down members stay in the table if they hold nothing."""
+"""How long dead and down members that hold no shard stay in the roster."""
 DEAD_LIMIT: Final = 16
-"""Beyond this the oldest dead members leave at once. (Each restart of the manager begins to count the time anew.)"""
+"""Beyond this number the oldest dead members are removed at once, because each restart of the manager resets their
+timers.
+"""
 PROBATION_MS: Final = 1000.0
-"""How long a member that came back is given no shards. Relapses make it longer."""
+"""How long a member that has returned receives no shards. Flapping increases it."""
 MEMBER_LIMIT: Final = 8192
 RETIRED_LIMIT: Final = 8192
 PROBE_MAX_MS: Final = 5000.0
@@ -52,7 +54,7 @@ FORMERS_LIMIT: Final = 1024
 
 
 class Refusal(Exception):
-    """Raised to answer a frame with REFUSED."""
+    """Raised to reply to a frame with REFUSED."""
 
     def __init__(self, code: int, text: str) -> None:
         super().__init__(text)
@@ -61,21 +63,23 @@ class Refusal(Exception):
 
 
 class Liveness(NamedTuple):
-    """The roster's judgement in one step."""
+    """The result of evaluating all members in one step."""
 
     fresh: set[int]
-    """Members that are up and were heard lately. A shard may be left to these."""
+    """Members that are up and were heard recently. A shard may be left with only these as replicas."""
     pairs: set[tuple[int, int]]
-    """(primary, backup): the backup must leave the shards of that primary, as the two cannot work together."""
+    """Pairs (primary, backup) that cannot reach each other. The backup must leave the shards of that primary."""
 
 
 class _Index:
-    """Finds the members with which a JOIN has to be compared: a thousand nodes may join at once."""
+    """An index of the members that a JOIN may conflict with. It avoids a linear search when a thousand nodes join at
+    once.
+    """
 
     def __init__(self, members: Iterable[Member]) -> None:
         self.tree = RelayTree()
         self.boots: dict[tuple[str, object], list[int]] = {}
-        """(trait, its value) -> who had it when it joined, in that order."""
+        """By (attribute, value), the members that had that value when they joined, in order of joining."""
         for member in members:
             self.add(member)
 
@@ -92,20 +96,23 @@ class Roster:
     def __init__(
         self, settings: ClusterSettings, map: ShardMap, log: EventLog, now_ms: float, *, connected: bool = False
     ) -> None:
-        """`awaited`: whether the members are connected already, as they have looked for a leader."""
+        """Start with the members of `map`. If `connected`, they have already connected to this manager in search of a
+        leader.
+        """
         self._settings = settings
         self._log = log
         self.members: dict[int, Member] = dict(map.members)
         self.formed = map.version > 0
         self._index: _Index | None = None
-        """None after a member has left."""
+        """Built on demand, and discarded when a member is removed."""
         self.dirty = False
         """Whether `members` has changed since the manager last copied it."""
         self.load: dict[int, Load] = {}
-        """boot -> what its last heartbeat said."""
+        """By boot id, the load in the member's last heartbeat."""
         self.forced: set[int] = set()
-        """Draining members that must leave even if no other node can take their copies. Not durable: an operator has to
-        ask again after a restart."""
+        """Draining members that must leave even if no other node can take their copies. This is not stored, so the
+        operator must repeat the command after a restart.
+        """
         self._pending_probes: list[Probe] = []
         self._detector = FailureDetector(settings, now_ms)
         self._peer_reports = PeerReports(settings)
@@ -113,22 +120,26 @@ class Roster:
         self._unreachable = UnreachableNodes()
         self._suspected: set[int] = set()
         self._alarm_ms = float("inf")
-        """When silence makes the next member suspected or down, as of the last beacon."""
+        """When silence next makes a member suspected or down, as computed at the last beacon."""
         self._probation_ms: dict[int, float] = {}
-        """Member that came back -> when its probation ends, on the awake clock."""
+        """By member, when its probation ends on the awake clock."""
         self._probations: FlapDamping[int] = FlapDamping(PROBATION_MS)
         self._neighbours: tuple[int, dict[int, set[int]]] = (-1, {})
-        """(map version, member -> members that share a shard with it)"""
+        """A map version and, for that version, the members that share a shard with each member."""
         self._retired: dict[int, None] = {}
-        """Boots that must not join again: proven dead or drained. Oldest first."""
+        """Boot ids that must not join again because they were proven dead or drained, oldest first."""
         self._since_ms: dict[int, float] = {}
-        """boot -> when its state changed, on the awake clock."""
+        """By member, when its state last changed on the awake clock."""
         self._returned_ms: dict[int, float] = {}
-        """Member that came back from DOWN lately -> when. No shard is left to it alone yet, as others may follow."""
+        """When each recently returned member came back from DOWN. No shard is left to it alone yet, because other
+        members may be about to return too.
+        """
         self._probes: dict[int, tuple[float, float]] = {}
-        """boot -> when to probe next, and the interval."""
+        """By silent member, the time of the next probe and the probe interval."""
         self._cached: tuple[Liveness, list[Member]] | None = None
-        """The last verdict and the members that are down, if only silence or a complaint can change these."""
+        """The last result of `evaluate` and the members that are down. Set only while nothing but silence or a report
+        could change them.
+        """
         for boot, member in self.members.items():
             self._since_ms[boot] = 0.0
             if member.state != DEAD:
@@ -138,32 +149,34 @@ class Roster:
 
     @property
     def next_wake_ms(self) -> float:
-        """When the next probe is due, or silence makes a member suspected or down."""
+        """When the next probe is due, or silence next makes a member suspected or down."""
         return min([self._alarm_ms, *(due for due, _ in self._probes.values())])
 
     def tick(self, now_ms: float) -> None:
-        """Begin a step."""
+        """Advance the clocks at the start of a step."""
         self._detector.tick(now_ms)
         if now_ms >= self._alarm_ms:
             self._alarm_ms = float("inf")
 
     @property
     def awake_ms(self) -> float:
-        """The awake clock. It stands still while the manager is paused."""
+        """The awake clock, which stops while the manager is paused."""
         return self._detector.awake_ms
 
     @property
     def excluded(self) -> set[int]:
-        """Members that should not be primary where another in-sync member can be."""
+        """Members that should not be primary if another in-sync replica can be."""
         return set(self._client_reports.excluded)
 
     @property
     def is_unstable(self) -> bool:
-        """Whether a member that is up is suspected, or came back a short while ago."""
+        """Whether a member that is up is suspected or on probation."""
         return bool(self._suspected or self._probation_ms)
 
     def on_beacon(self, interval_ms: float, now_ms: float, *, idle: bool) -> None:
-        """Called with each beacon. The next one follows in `beat_ms`. `resting`: heartbeats only answer beacons."""
+        """Record that a beacon is sent, and that the next follows in `interval_ms`. If `idle`, heartbeats are sent only
+        in reply to beacons.
+        """
         self._detector.beacon_interval_ms = interval_ms
         self._detector.beacon_sent_ms = self.awake_ms if idle else None
         up = [boot for boot, member in self.members.items() if member.state == UP]
@@ -171,11 +184,11 @@ class Roster:
 
     @property
     def reply_time_ms(self) -> float:
-        """How long members take to answer a beacon."""
+        """How long members take to reply to a beacon."""
         return self._detector.reply_time_ms
 
     def relay_of(self, boot: int) -> Relay:
-        """Whom a member asks for maps, if the cluster is large."""
+        """Return the relay from which a member of a large cluster gets its maps."""
         return self._indexed().tree.relay_of(boot, self.members)
 
     def _indexed(self) -> _Index:
@@ -186,37 +199,36 @@ class Roster:
         return [self.members[boot] for value in values for boot in self._indexed().boots.get((trait, value), ())]
 
     def take_probes(self) -> list[Probe]:
-        """Probes since the last call."""
+        """Return the probes requested since the last call."""
         probes, self._pending_probes = self._pending_probes, []
         return probes
 
-    # --- what happens to members -----------------------------------------------------------------------------------
+    # --- changes of membership ----------------------------------------------------------------------------------------
 
     def join(self, boot: int, request: Join) -> None:
-        """Handle a node's request to become a member or to stay one. Raises `Refusal` or `Malformed`."""
+        """Handle a node's request to become or remain a member. Raises `Refusal` or `Malformed`."""
         known = self.members.get(boot)
         if known is not None and known.state == DEAD and request.lives:
-            # The node has seen the map that calls it dead. So the proof was wrong, and the node may have the last copy
-            # of a shard.
+            # The node has seen the map that lists it as dead. The proof was therefore wrong, and the node may hold the
+            # last copy of a shard.
             self._detector.watch(boot)
             self._detector.record_frame(boot, heartbeat=False)
-            self._readmit(known, "lives, although there was a proof of its death")
+            self._readmit(known, "is alive, although it was reported dead")
             return
         if boot in self._retired or (known is not None and known.state == DEAD):
             raise Refusal(
-                wire.WRONG_BOOT, f"boot {boot:016x} was proven dead, or has left the cluster; start the node again"
+                wire.WRONG_BOOT, f"boot {boot:016x} was proven dead or has left the cluster; restart the node"
             )
         joining = _member_from(boot, request)
         if known is not None:
-            if known.disk != joining.disk:  # its WAL has failed, or was rewritten (SAFETY 35)
+            if known.disk != joining.disk:  # its WAL has failed or was rewritten (SAFETY 35)
                 self.members[boot] = known._replace(disk=joining.disk)
                 self.dirty = True
             return
         self._retire_formers(joining)
         if self.formed and request.member:
-            # Its peers would number their streams to it from 1 again, and it would take their new batches for
-            # duplicates.
-            text = f"boot {boot:016x} has been a member, and was forgotten or let go; start the node again"
+            # Its peers would restart their streams to it at 1, and it would discard the new batches as duplicates.
+            text = f"boot {boot:016x} is no longer a member of the cluster; restart the node"
             raise Refusal(wire.WRONG_BOOT, text)
         if not request.member:
             self._check_reachable(joining)
@@ -224,17 +236,17 @@ class Roster:
             if other.state == DEAD:
                 continue
             if self._detector.is_responsive(other.boot):
-                # This JOIN may be older than the member at that endpoint. It proves nothing until that member is
+                # This JOIN may be older than the member at that endpoint, so it proves nothing until that member is
                 # silent.
                 self._request_probe(other)
-                raise Refusal(wire.BAD_REQUEST, f"{label(other)} still speaks from {other.endpoint}")
+                raise Refusal(wire.BAD_REQUEST, f"{label(other)} is still responding at {other.endpoint}")
             if _has_bound_same_port(joining, other):
                 self.mark_dead(other.boot, f"a new process, {boot:016x}, listens on its endpoint")
         for other in self._find("name", joining.name):
             if other.state != UP:
                 continue
             if self._detector.is_responsive(other.boot):
-                # If that member has just died, the probe proves it, and the next attempt to join succeeds.
+                # If that member has just died, the probe proves it and the next attempt to join succeeds.
                 self._request_probe(other)
                 raise Refusal(
                     wire.BAD_REQUEST,
@@ -243,7 +255,7 @@ class Roster:
             if not self.formed:
                 self._remove(other.boot)
         if len(self.members) >= MEMBER_LIMIT:
-            raise Refusal(wire.BAD_REQUEST, f"the table of members is full, with {MEMBER_LIMIT}")
+            raise Refusal(wire.BAD_REQUEST, f"the cluster has reached its limit of {MEMBER_LIMIT} members")
         self._detector.watch(boot, RECONNECT_MS)
         self._detector.record_frame(boot, heartbeat=False)
         self._indexed().add(joining)
@@ -252,53 +264,57 @@ class Roster:
         self._log_event("join", joining, f"joins from {joining.endpoint}{count}", endpoint=joining.endpoint)
 
     def is_responsive(self, boot: int) -> bool:
-        """Whether something was heard of a member lately."""
+        """Return whether `boot` is a member that has sent a frame recently."""
         return boot in self.members and self._detector.is_responsive(boot)
 
     def _retire_formers(self, joining: Member) -> None:
-        """Bury the earlier starts of a node that has their data. It has locked their directory, so they have ended. But
-        a machine can be copied with all its disks: so raises `Refusal` if one of them speaks, or another node came back
-        with the same data (SAFETY 36)."""
+        """Mark as dead the earlier processes whose data the joining node holds.
+
+        The node has locked their data directory, so they have exited. A host can be cloned with its disks, however, so
+        this raises `Refusal` if one of them still responds, or if another node has rejoined with the same data (SAFETY
+        36).
+        """
         for other in self._find("former", *joining.former_boots):
             is_rival = other.state == UP and other.boot not in joining.former_boots
             if is_rival and not set(other.former_boots).isdisjoint(joining.former_boots):
-                raise Refusal(wire.BAD_REQUEST, f"{label(other)} came back with the same data")
+                raise Refusal(wire.BAD_REQUEST, f"{label(other)} has already rejoined with the same data")
         for former in [self.members[boot] for boot in joining.former_boots if boot in self.members]:
             if former.state == DEAD:
                 continue
             if self._detector.is_responsive(former.boot):
                 self._request_probe(former)
-                raise Refusal(wire.BAD_REQUEST, f"{label(former)}, whose data it has, still speaks")
-            self.mark_dead(former.boot, f"its next start, {joining.boot:016x}, has opened its data")
+                raise Refusal(wire.BAD_REQUEST, f"this node has the data of {label(former)}, which is still responding")
+            self.mark_dead(former.boot, f"a new process, {joining.boot:016x}, has opened its data directory")
 
     def _check_reachable(self, joining: Member) -> None:
-        """Raise `Refusal` if the new node and the others could not reach each other, as some have loopback
-        addresses."""
+        """Raise `Refusal` if loopback addresses would keep the new node and the other members from reaching each
+        other.
+        """
         if not self._find("loopback", not is_loopback(joining.endpoint)):
             return
         up = [member for member in self.members.values() if member.state == UP]
         hidden = hidden_by_loopback([joining, *up])
         if joining.boot in hidden:
-            raise Refusal(wire.BAD_REQUEST, f"it says that it is at {joining.endpoint}, {ADVICE}")
+            raise Refusal(wire.BAD_REQUEST, f"this node advertises {joining.endpoint}, {ADVICE}")
         if self.formed and 2 * len(hidden) > len(up):
             first = self.members[min(hidden)]
-            others = f"{first.name} is at {first.endpoint}, {ADVICE}"
-            raise Refusal(wire.BAD_REQUEST, f"it could not reach the others: {others}")
+            others = f"{first.name} advertises {first.endpoint}, {ADVICE}"
+            raise Refusal(wire.BAD_REQUEST, f"this node would be unable to reach the other members: {others}")
 
     def heartbeat(self, boot: int, load: Load) -> None:
-        """Note a heartbeat, with the load that the node reports."""
+        """Record a heartbeat and the load that it reports."""
         if boot in self.members:
             self.load[boot] = load
             self.record_frame(boot, heartbeat=True)
 
     def record_frame(self, boot: int, heartbeat: bool = False) -> None:
-        """Note a frame from `boot`, which need not be a member."""
+        """Record a frame from `boot`, and readmit the sender if it was down. Frames from non-members are ignored."""
         member = self.members.get(boot)
         if member is None:
             return
         self._detector.record_frame(boot, heartbeat)
         if member.state == DOWN and not self._peer_reports.is_isolated(boot):
-            self._readmit(member, "is back")
+            self._readmit(member, "is up again")
 
     def _readmit(self, member: Member, how: str) -> None:
         boot = member.boot
@@ -309,12 +325,15 @@ class Roster:
         self._log_event("back", member, how)
 
     def is_silent(self, boot: int) -> bool:
-        """Whether `boot`, which is not proven dead, has been silent for `dead_ms`."""
+        """Return whether `boot`, which must not be proven dead, has been silent for `dead_ms`."""
         return self._detector.silence_ms(boot) >= self._settings.dead_ms
 
     def is_replaced(self, boot: int) -> bool:
-        """Whether `boot` is silent, and another member that is up has its name and address. That is no proof of death:
-        its container was restarted, most likely, or it still runs, cut off, on a machine that lost the address."""
+        """Return whether `boot` is silent and another member that is up has its name and address.
+
+        This is not a proof of death. Most likely its container was restarted, but it may still be running on a
+        partitioned host that has lost the address.
+        """
         former = self.members[boot]
         return self.is_silent(boot) and any(
             (one.name, one.endpoint, one.state) == (former.name, former.endpoint, UP) and not self.is_silent(one.boot)
@@ -322,7 +341,9 @@ class Roster:
         )
 
     def report_unreachable(self, boot: int, unreachable: Collection[int]) -> None:
-        """Note that `boot`, a member or a client, cannot reach `accused`, and can reach the others."""
+        """Record that `boot`, a member or a client, cannot reach the members in `unreachable` and can reach all
+        others.
+        """
         known = [other for other in unreachable if other in self.members]
         if boot in self.members:
             self._peer_reports.report(boot, known, self.awake_ms)
@@ -330,7 +351,7 @@ class Roster:
             self._client_reports.report(boot, known, self.awake_ms)
 
     def mark_dead(self, boot: int, evidence: str) -> None:
-        """Mark `boot` as proven dead (SAFETY 32). This takes effect at once."""
+        """Mark `boot` as proven dead, with immediate effect (SAFETY 32)."""
         member = self.members.get(boot)
         if member is None or not self.formed:
             self._retired[boot] = None
@@ -346,7 +367,7 @@ class Roster:
             self._remove(boot)
 
     def drain(self, boot: int, draining: bool, force: bool = False) -> None:
-        """Mark `boot` as draining, or take that back. `force`: it leaves even if no node can take its copies."""
+        """Start or cancel the drain of `boot`. With `force`, it leaves even if no node can take its copies."""
         member = self.members[boot]
         if draining and force:
             self.forced.add(boot)
@@ -355,12 +376,12 @@ class Roster:
         if member.draining != draining:
             self.members[boot] = member._replace(draining=draining)
             self.dirty = True
-            self._log_event("drain", member, "is to be drained" if draining else "stays: it is drained no more")
+            self._log_event("drain", member, "is being drained" if draining else "is no longer being drained")
 
     def _mark_down(self, boot: int, kind: str, why: str) -> None:
-        """Mark `boot` as DOWN, on suspicion."""
+        """Mark `boot` as DOWN, without a proof of death."""
         member = self.members[boot]
-        self._log_event(kind, member, f"is taken for down: {why}", evidence=why)
+        self._log_event(kind, member, f"is marked down: {why}", evidence=why)
         self._set(member._replace(state=DOWN))
 
     def _set(self, member: Member) -> None:
@@ -389,12 +410,13 @@ class Roster:
         for table in (self._probes, self._returned_ms, self._probation_ms, self.load):
             table.pop(boot, None)
 
-    # --- judgement -------------------------------------------------------------------------------------------------
+    # --- evaluation ---------------------------------------------------------------------------------------------------
 
     def evaluate(self, map: ShardMap, now_ms: float) -> Liveness:
-        """Judge all silent and accused members together (SAFETY 31, 32). `map`: the present one.
+        """Evaluate all silent and reported members together, given the current `map` (SAFETY 31, 32).
 
-        Each heartbeat may cause a step. To look at all members each time would cost the square of their number.
+        The result is cached while all is well. Every heartbeat can cause a step, so examining all members in each step
+        would take quadratic time.
         """
         detector, has_reports = self._detector, bool(self._peer_reports or self._client_reports)
         if self._cached is not None and detector.all_heard and not has_reports:
@@ -420,13 +442,13 @@ class Roster:
         for boot in self._detector.find_down(up, lambda one: self._peer_reports.is_reported(one, live, awake_ms)):
             self._mark_down(boot, "down", f"silent for {self._detector.silence_ms(boot):.0f} ms")
         if self._detector.in_mass_silence and not was_mass_silence:
-            self._log.add("doubt", "most nodes fell silent at once: waiting for a proof, or for this to last")
+            self._log.add("doubt", "most nodes stopped responding at once; waiting longer before marking them down")
         if self._client_reports:
             self._apply_client_reports(map)
         return Liveness({boot for boot in live if self.members[boot].state == UP}, pairs)
 
     def _apply_peer_reports(self, map: ShardMap, live: set[int]) -> set[tuple[int, int]]:
-        """Mark members as DOWN that most peers cannot reach. Returns pairs that disagree, in both orders."""
+        """Mark as DOWN the members that most peers cannot reach, and return the pairs to separate, in both orders."""
         if not self._peer_reports:
             return set()
         if self._neighbours[0] != map.version:
@@ -437,14 +459,14 @@ class Roster:
             self._unreachable.record(boot, PEERS, self.awake_ms)
             self._mark_down(boot, "isolated", "most of its peers cannot reach it")
         for boot in decisions.readmitted:
-            self._log_event("pardoned", self.members[boot], "is given another chance: no peer accuses it any more")
+            self._log_event("pardoned", self.members[boot], "is readmitted: no peer reports it as unreachable")
         for reporter, unreachable in decisions.pairs:
             self._unreachable.record(unreachable, self.members[reporter].name, self.awake_ms)
-        # The backup leaves, whichever of the two complains. Each may be primary of some shard that they share.
+        # The backup leaves, whichever of the two has reported. Each may be the primary of a shard that they share.
         return {pair for one, other in decisions.pairs for pair in ((one, other), (other, one))}
 
     def _apply_client_reports(self, map: ShardMap) -> None:
-        """Shun nodes that clients cannot reach."""
+        """Exclude the nodes that clients cannot reach from being primary, and readmit those that have recovered."""
         up = {boot for boot, member in self.members.items() if member.state == UP}
         found, over = self._client_reports.evaluate(
             up, lambda shunned: leaves_a_primary(map, up, shunned), self.awake_ms
@@ -452,9 +474,9 @@ class Roster:
         for boot in self._client_reports.persistent:
             self._unreachable.record(boot, CLIENTS, self.awake_ms)
         for boot in found:
-            self._log_event("shunned", self.members[boot], "is to lead no shard: clients cannot reach it")
+            self._log_event("shunned", self.members[boot], "is excluded from being primary: clients cannot reach it")
         for boot in over:
-            self._log_event("pardoned", self.members[boot], "may lead shards again: no client complains any more")
+            self._log_event("pardoned", self.members[boot], "may be primary again: no client reports it as unreachable")
 
     def _log_suspects(self, up: Collection[int]) -> None:
         suspects = set(self._detector.suspects(up))
@@ -466,7 +488,9 @@ class Roster:
         self._suspected = suspects
 
     def _trusted(self) -> set[int]:
-        """Members with fresh heartbeats, except those that came back so recently that others may be about to follow."""
+        """Return the members with fresh heartbeats, except those that returned so recently that others may be about to
+        follow.
+        """
         awake_ms = self.awake_ms
         for boot, since_ms in list(self._returned_ms.items()):
             if awake_ms - since_ms >= self._settings.dead_ms:
@@ -478,7 +502,9 @@ class Roster:
         }
 
     def _probe(self, members: Iterable[Member], now_ms: float) -> None:
-        """Probe silent members: at each heartbeat while they are suspected, ever more rarely once they are down."""
+        """Probe silent members: once per heartbeat interval while they are suspected, and with exponential backoff once
+        they are down.
+        """
         for member in members:
             boot = member.boot
             if member.state == DEAD or not self._detector.is_quiet(boot):
@@ -494,13 +520,14 @@ class Roster:
             self._probes[boot] = (due_ms, interval_ms)
 
     def _request_probe(self, member: Member) -> None:
-        """Probe the member's port if it has bound that itself: a forwarder may refuse while the node behind it is
-        up."""
+        """Probe the member's port, but only if the member bound it itself: a port forwarder may refuse connections
+        while the node behind it is up.
+        """
         if member.owns_port and member.stack:
             self._pending_probes.append(Probe(member.boot, member.endpoint, member.stack))
 
     def prune(self, map: ShardMap, active: Sequence[int]) -> None:
-        """Remove members that no shard names, if they are drained or have been dead or down for long."""
+        """Remove the members that no shard refers to, if they are drained or have been dead or down for a long time."""
         awake_ms = self.awake_ms
         self._probations.prune(awake_ms)
         limit_ms = {DEAD: FORGET_DEAD_MS, DOWN: FORGET_DOWN_MS, UP: float("inf")}
@@ -521,25 +548,26 @@ class Roster:
             self.dirty = True
         for boot in old:
             member = self.members[boot]
-            # A node that is up and has the data of a named start may be the only one that has it.
+            # A node that is up may hold the only copy of the data of an earlier process that a shard refers to.
             if boot in held or (member.state == UP and not held.isdisjoint(member.former_boots)):
                 continue
             if member.state != DOWN:
                 self._retired[boot] = None
             if member.state == UP:
-                self._log_event("drained", member, "is drained: it holds nothing any more, and leaves")
+                self._log_event("drained", member, "is drained and leaves the cluster")
             self._remove(boot)
 
     def candidates(self) -> list[Member]:
-        """The nodes that can form a cluster."""
+        """Return the nodes that can take part in forming the cluster."""
         fresh = [member for member in self.members.values() if self._detector.is_fresh(member.boot)]
         hidden = hidden_by_loopback(fresh)
         return [member for member in fresh if member.boot not in hidden] if hidden else fresh
 
     def eligible_members(self, on_probation: bool = False) -> list[Member]:
-        """The members that may be given shards. `on_probation`: whether to include those on probation.
+        """Return the members that may receive shards, including those on probation if `on_probation` is true.
 
-        Of two members with one name only the newer one counts: it replaces the other, whose death is not noticed yet.
+        Of two members with the same name only the newer one counts: it replaces the other, whose death has not been
+        detected yet.
         """
         for boot, until_ms in list(self._probation_ms.items()):
             if self.awake_ms >= until_ms:
@@ -556,11 +584,11 @@ class Roster:
         self._probation_ms.clear()
 
     def unreachable(self) -> list[dict[str, Any]]:
-        """Members that the manager hears and others cannot reach, with the reasons: see `UnreachableNodes.status`."""
+        """Return the members that the manager can hear but others cannot reach; see `UnreachableNodes.status`."""
         return self._unreachable.status(self.members.values(), self.is_silent, self.awake_ms)
 
     def separated_pairs(self) -> set[tuple[int, int]]:
-        """Pairs of members, the lower boot first, that should share no shard for now."""
+        """Return the pairs of members, lower boot id first, that should currently share no shard."""
         return self._peer_reports.separated_pairs(self.awake_ms)
 
     def _log_event(self, kind: str, member: Member, text: str, **data: Any) -> None:
@@ -568,31 +596,34 @@ class Roster:
 
 
 def _has_bound_same_port(joining: Member, other: Member) -> bool:
-    """Whether `joining` has bound the port that `other` had bound, which proves `other` dead (SAFETY 32). Both must
-    have bound it themselves, in one network stack, as two machines may have the same address."""
+    """Return whether `joining` has bound the port that `other` had bound, which proves that `other` is dead (SAFETY
+    32).
+
+    Both must have bound it themselves and in the same network stack, because two hosts can have the same address.
+    """
     return joining.owns_port and other.owns_port and joining.stack == other.stack != 0
 
 
 def label(member: Member) -> str:
-    """Name and boot id, for event texts."""
+    """Return a member's name and boot id, for messages."""
     return f"{member.name} ({member.boot:016x})"
 
 
 def _member_from(boot: int, request: Join) -> Member:
-    """The member that a JOIN describes. Raises `Refusal`."""
+    """Return the member that a JOIN describes. Raises `Refusal` if the description is invalid."""
     name, endpoint, zone, weight, bound, stack = request[:6]
     host = request.host or ""
     if not BOOT_ID_LOW <= boot <= BOOT_ID_HIGH:
-        raise Refusal(wire.BAD_REQUEST, f"{boot} is not a boot id")
+        raise Refusal(wire.BAD_REQUEST, f"invalid boot id: {boot}")
     if max(len(zone), len(host)) > ZONE_LIMIT:
-        raise Refusal(wire.BAD_REQUEST, f"a host's or a zone's name has at most {ZONE_LIMIT} characters")
+        raise Refusal(wire.BAD_REQUEST, f"host or zone name is too long: the limit is {ZONE_LIMIT} characters")
     try:
         NodeConfig(name=name, advertise=endpoint, zone=zone, host=host, weight=weight)
     except SettingError as error:
         raise Refusal(wire.BAD_REQUEST, str(error)) from error
     disk, formers = bool(request.disk), tuple(request.formers or ())
     if len(formers) > FORMERS_LIMIT:
-        raise Refusal(wire.BAD_REQUEST, f"a node has the data of at most {FORMERS_LIMIT} earlier starts")
+        raise Refusal(wire.BAD_REQUEST, f"JOIN lists too many earlier boot ids: the limit is {FORMERS_LIMIT}")
     return Member(
         boot,
         name,

@@ -1,8 +1,7 @@
-"""Lists nodes that others cannot reach, with reasons, for operators (pure).
+"""List, for operators, the nodes that others cannot reach and the reasons.
 
-The manager hears such a node like any other, as the node connects to the manager. `accusations` and `complaints` decide
-what follows from the reports of peers and clients, but soon give the node another chance. Operators need to see the
-reports for longer.
+The manager hears such a node like any other, because the node opens the connection. `peer_reports` and `client_reports`
+act on the reports, but soon readmit the node. This module keeps the reports visible for longer.
 """
 
 from __future__ import annotations
@@ -15,16 +14,17 @@ from zkv.core.settings import is_loopback
 from zkv.core.shardmap import DEAD, Member
 
 SHOWN_MS: Final = 60_000.0
-"""How long a report that a node was out of reach is shown."""
+"""How long a report of an unreachable node is shown."""
 CLIENTS: Final = "clients"
 PEERS: Final = "most of its peers"
-ADVICE: Final = "which only its own machine can reach: start it with --advertise tcp://ADDRESS:PORT"
+ADVICE: Final = "which is reachable only from its own host: start it with --advertise tcp://ADDRESS:PORT"
 
 
 def hidden_by_loopback(members: Iterable[Member]) -> set[int]:
-    """The members at loopback addresses that others of `members` cannot reach, as they are on other machines.
+    """Return the members that advertise a loopback address although other members are on other hosts.
 
-    Only others with real addresses count. If all have loopback addresses there may be tunnels between the machines.
+    Only other members with non-loopback addresses count. If all use loopback addresses, the hosts may be connected by
+    tunnels.
     """
     members = list(members)
     hidden = [one for one in members if one.stack and is_loopback(one.endpoint)]
@@ -35,30 +35,32 @@ def hidden_by_loopback(members: Iterable[Member]) -> set[int]:
 
 
 class UnreachableNodes:
-    """Nodes that others could not reach lately. Times are on the detector's awake clock."""
+    """The nodes that were recently reported as unreachable. Times are on the failure detector's awake clock."""
 
     def __init__(self) -> None:
         self._reports: dict[int, tuple[float, str]] = {}
-        """boot -> when it was out of reach, and for whom."""
+        """By boot id, when the node was last unreachable and from where."""
 
     def record(self, boot: int, by: str, awake_ms: float) -> None:
-        """Note that `by` cannot reach `boot`: `CLIENTS`, `PEERS` or a peer's name."""
+        """Record that `boot` is unreachable from `by`, which is `CLIENTS`, `PEERS` or the name of a peer."""
         self._reports[boot] = (awake_ms, by)
 
     def forget(self, boot: int) -> None:
-        """Forget `boot`."""
+        """Discard the report about `boot`."""
         self._reports.pop(boot, None)
 
     def status(
         self, members: Collection[Member], is_silent: Callable[[int], bool], awake_ms: float
     ) -> list[dict[str, Any]]:
-        """Members that the manager hears and others cannot reach, each {"name", "boot", "endpoint", "reason"}."""
+        """Return the name, boot id, endpoint and reason of each member that the manager can hear but others cannot
+        reach.
+        """
         living = [one for one in members if one.state != DEAD and not is_silent(one.boot)]
         hidden = hidden_by_loopback(living)
         found = []
         for one in living:
             if one.boot in hidden:
-                reason = f"{one.name} says that it is at {one.endpoint}, {ADVICE}"
+                reason = f"{one.name} advertises {one.endpoint}, {ADVICE}"
             else:
                 reason = self._describe(one, awake_ms)
             if reason:
@@ -67,7 +69,7 @@ class UnreachableNodes:
         return sorted(found, key=lambda one: natural_order(one["name"]))
 
     def _describe(self, member: Member, awake_ms: float) -> str:
-        """Who could not reach `member` lately, as a text; else empty."""
+        """Return a description of the recent report about `member`, or an empty string if there is none."""
         last_ms, by = self._reports.get(member.boot, (-SHOWN_MS, ""))
         if awake_ms - last_ms >= SHOWN_MS:
             return ""

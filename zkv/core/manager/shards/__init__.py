@@ -1,1 +1,10 @@
-"""The manager's decisions about the replicas of each shard."""
+"""The manager's decisions about the replicas of each shard.
+
+- `reconfigure`: the changes that must follow at once when members fail or return.
+- `scheduler`: the target placement, and the throttling of moves towards it.
+- `moves`: the next change of one shard towards its target.
+- `placement_source`: the operator's placement file, if one is in use.
+- `memory_pressure`: weight factors that move copies off nodes that are short of memory.
+- `lost_shards`: shards without a replica that is up, and their reset.
+- `disk_rejoin`: the recovery of lost shards from the disks of restarted nodes.
+"""

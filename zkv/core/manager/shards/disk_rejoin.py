@@ -1,13 +1,14 @@
-"""Members that come back with data from their disks, and the shards that they continue (pure; SAFETY 35-37).
+"""Restore lost shards from nodes that restart with data on their disks (SAFETY 35-37).
 
-If everybody who had a shard is gone, its entry in the map stays as it is, and says who had all of it. A node that
-starts with the data of one of them may take its place. The manager waits a short while for the others, and takes those
-that have come furthest. All others are filled from them, as any new member is.
+When all replicas of a shard are gone, its entry in the map stays unchanged and so records which processes held all of
+its data. A node that starts with the data of one of them may take that replica's place. The manager waits briefly for
+the others, and then chooses the nodes with the highest position. The rest are backfilled from them like any new
+replica.
 
-An incomplete copy (its WAL has gaps, or was not written to the end) is the last resort. It is used only when no holder
-can still come back with a complete one, and then only one of them: equal positions do not imply equal contents.
+An incomplete copy, whose WAL has gaps or was not written to the end, is the last resort. It is used only if no replica
+can still return with a complete copy. Only one such copy is used, because equal positions do not imply equal contents.
 
-As long as one member of a shard's set is up, nobody takes a place in it: what is on a disk is older.
+While any in-sync replica of a shard is up, no copy on disk is used, because it may be stale.
 """
 
 from __future__ import annotations
@@ -23,53 +24,54 @@ from zkv.core.protocol.messages import Join
 from zkv.core.shardmap import DEAD, UP, Member, Shard, ShardMap
 
 REJOIN_WAIT_MS: Final = 5000.0
-"""How long the first to come back with a shard waits for the others. They may have more, if a machine has lost its last
-moments, or know a newer map, if the manager has an old copy of its state."""
+"""How long to wait for the other replicas after the first has returned with a shard. They may have more data, if a host
+lost its last writes, or know a newer map, if the manager's state is stale.
+"""
 
 
 READING_TIMEOUT_MS: Final = 3000.0
-"""A node that reads its data says so several times a second."""
+"""A progress report expires after this time. A node that is replaying its WAL sends several per second."""
 
 
 class Claim(NamedTuple):
-    """What a node says that it has from its former starts."""
+    """The data that a node says it has from its earlier processes."""
 
     formers: frozenset[int]
     positions: Mapping[int, int]
-    """By shard."""
+    """By shard, the version of the newest write."""
     is_incomplete: bool
     """Whether the node knows that its copies may lack acknowledged writes."""
     since_ms: float
-    """When it was first made, on the awake clock."""
+    """When the claim was first made, on the awake clock."""
 
 
 class DiskRejoin:
-    """The nodes that came back with data."""
+    """The claims of the nodes that restarted with data on disk."""
 
     def __init__(self) -> None:
         self._claims: dict[int, Claim] = {}
         self._reading: dict[str, tuple[float, float]] = {}
-        """Node name -> (part of its data that it has read, when it said so, on the awake clock)."""
+        """By node name, the fraction of its WAL that it has replayed, and when it reported that on the awake clock."""
         self.incomplete: list[int] = []
-        """The shards that the last `regain` gave to incomplete copies."""
+        """The shards that the last call of `restore` assigned to incomplete copies."""
 
     def claim(self, boot: int, joining: Join, awake_ms: float) -> None:
-        """Note what a node offers with its JOIN."""
+        """Record the data that a node offers in its JOIN."""
         self._reading.pop(joining.name, None)
         if joining.formers and joining.shards and joining.positions is not None:
             positions = dict(reversed([*zip(joining.shards, joining.positions, strict=True)]))
-            is_incomplete = len(positions) < len(joining.shards)  # see `RecoveredShards.add_to_join`
+            is_incomplete = len(positions) < len(joining.shards)  # an incomplete WAL lists a shard twice
             since_ms = self._claims[boot].since_ms if boot in self._claims else awake_ms
             self._claims[boot] = Claim(frozenset(joining.formers), positions, is_incomplete, since_ms)
         else:
             self._claims.pop(boot, None)
 
     def record_reading(self, joining: Join, awake_ms: float) -> None:
-        """Note how far a node is that still reads its data."""
+        """Record the progress of a node that is still replaying its WAL."""
         self._reading[joining.name] = joining.reading or 0.0, awake_ms
 
     def reading(self, awake_ms: float) -> dict[str, float]:
-        """The nodes that still read their data, and which part each has read."""
+        """Return the fraction replayed so far by each node that is still replaying its WAL."""
         self._reading = {name: one for name, one in self._reading.items() if awake_ms - one[1] < READING_TIMEOUT_MS}
         return {name: part for name, (part, _) in self._reading.items()}
 
@@ -87,7 +89,9 @@ class DiskRejoin:
         version: int,
         awake_ms: float,
     ) -> dict[int, Shard]:
-        """New entries of `lost` shards for those that came back with them, in map `version`."""
+        """Return new entries, for map `version`, for those `lost` shards that can resume on nodes that returned with
+        their data.
+        """
         for boot in [boot for boot in self._claims if boot not in members or members[boot].state == DEAD]:
             del self._claims[boot]
         changes: dict[int, Shard] = {}
@@ -117,20 +121,25 @@ class DiskRejoin:
                 self.incomplete.append(number)
             load[chosen[0]] += 1
             entry = next_entry(shard, version, members, active[number], tuple(chosen))
-            # If this manager's state is old, versions may come from a later epoch than it knows.
+            # If the manager's state is stale, the data may come from a later epoch than the map shows.
             changes[number] = entry._replace(epoch=max(entry.epoch, wire.epoch_of(latest) + 1))
         return changes
 
     def _is_complete(self, boot: int, replicas: AbstractSet[int], members: Mapping[int, Member]) -> bool:
-        """Whether neither the node nor the map says that the WAL of its former start lacks writes (SAFETY 35)."""
+        """Return whether neither the node nor the map says that the WAL of its earlier process lacks writes (SAFETY
+        35).
+        """
         claim = self._claims[boot]
         return not claim.is_incomplete and all(members[former].disk for former in claim.formers & replicas)
 
     def _may_be_complete(
         self, replicas: AbstractSet[int], members: Mapping[int, Member], fresh: AbstractSet[int]
     ) -> bool:
-        """Whether some holder may still bring a complete copy: it is not proven dead, or it had a working disk and no
-        node has come back with its data or under its name."""
+        """Return whether a replica may still return with a complete copy.
+
+        That is possible if it had a working disk or is not proven dead, and no node has returned with its data or under
+        its name.
+        """
         names = {members[boot].name for boot in fresh}
         formers = {former for boot, claim in self._claims.items() if boot in fresh for former in claim.formers}
         return any(
@@ -139,14 +148,14 @@ class DiskRejoin:
         )
 
     def missing_replicas(self, shards: Iterable[Shard]) -> set[int]:
-        """The holders of these entries with whose data nobody has come back."""
+        """Return the replicas of `shards` whose data no node has returned with."""
         replicas = {boot for shard in shards for boot in shard.replicas}
         return replicas.difference(*(claim.formers for claim in self._claims.values()))
 
     def _may_resume(
         self, replicas: AbstractSet[int], returned: Iterable[int], members: Mapping[int, Member], awake_ms: float
     ) -> bool:
-        """Whether a shard may go on with those that are back."""
+        """Return whether a shard may resume on the nodes that have returned, without waiting for more."""
         if any(members[boot].state == UP for boot in replicas):
             return False
         missing = set(replicas).difference(*(self._claims[boot].formers for boot in returned))

@@ -1,24 +1,26 @@
-"""Relieves nodes that are short of memory: moves copies from them to others (pure).
+"""Move copies from nodes that are short of memory to nodes that have room.
 
-At its memory limit a primary refuses writes or evicts entries, but a backup takes whatever its primary accepted. So a
-node may exceed its limit, most likely if limits differ and weights do not match them. If it does, or if it refuses
-writes, copies move from it to nodes that have room. For this, the weight of each node in the placement is multiplied by
-a *factor*, which is 1 until a node is short of memory. `steering` makes the moves, so its guarantees hold: new copies
-are complete before old ones go, moves are throttled, and the map stops changing in the end.
+At its memory limit a primary refuses writes or evicts entries, but a backup must accept whatever its primary accepted.
+A node can therefore exceed its limit, most often when limits differ and weights do not match them. If a node exceeds
+its limit or refuses writes, this module shifts copies away from it by multiplying each node's weight by a *factor*,
+which is 1 until a shortage occurs. `scheduler` performs the moves, so its guarantees hold: new copies are complete
+before old ones are dropped, moves are throttled, and the map eventually stops changing.
 
-These rules keep shards from moving back and forth for ever:
+These rules prevent oscillation:
 
-- Nothing is decided while the map changes or a fill is in progress, nor before a node has been short of memory for a
-  while. So each decision sees the effect of the last one.
-- A node gives away so much that it is well below its limit (`GOAL`), and those that take it stay further below theirs
-  (`ROOM`). So only growth can cause the next shortage, not a fluctuation. Copies for which no other node has room stay.
-- A decision fixes the number of copies of each node, as factors, even if the amount of data changes. It is durable, so
-  that a restarted manager does not undo it.
-- The factors are dropped only when every node would have been far below its limit (`CALM`) without them for minutes.
+- No decision is made while the map is changing or a backfill is in progress, or before a shortage has persisted. Each
+  decision therefore sees the effect of the previous one.
+- A node sheds copies until it is well below its limit (`RELIEF_TARGET`), and the receivers stay further below theirs
+  (`RECEIVER_MAX`). Only growth, not fluctuation, can cause the next shortage. Copies for which no other node has room
+  stay where they are.
+- A decision fixes each node's number of copies, in the form of factors, even if the amount of data changes. It is
+  durable, so a restarted manager does not undo it.
+- The factors are dropped only after minutes in which every node would have been far below its limit without them
+  (`LOW_USAGE`).
 
-Nodes without a limit are never short of memory, and always have room. Zones may restrict the planner more than the
-calculation here assumes. So the resulting plan is computed first, and the factors are discarded if it makes another
-node short of memory.
+A node without a limit is never short of memory and always has room. Zones may constrain placement more than the
+calculation here assumes, so the resulting shares are computed first, and the factors are discarded if they would make
+another node short of memory.
 """
 
 from __future__ import annotations
@@ -37,48 +39,50 @@ from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Member, ShardMap
 
 RELIEF_TARGET: Final = 0.9
-"""A relieved node gives copies away down to this part of its limit."""
+"""An overloaded node sheds copies until its usage is down to this fraction of its limit."""
 RECEIVER_MAX: Final = 0.85
-"""A node takes copies from others up to this part of its limit."""
+"""A node receives copies until its usage is up to this fraction of its limit."""
 RECOVERED_BELOW: Final = 0.95
-"""A node is reported as below its limit again when it is down to this part of it."""
+"""A node is reported as below its limit again when its usage is down to this fraction of it."""
 LOW_USAGE: Final = 0.7
-"""The shortage is over when without factors all nodes would be below this part of their limits."""
+"""The shortage is over when, without the factors, all nodes would be below this fraction of their limits."""
 STABLE_MS: Final = 5000.0
-"""Nothing is decided until the map has not changed for this long."""
+"""No decision is made until the map has been unchanged for this long."""
 HOLD_MS: Final = 3000.0
-"""A node is relieved after a shortage of this duration."""
+"""A shortage must last this long before copies are moved."""
 REFUSED_MS: Final = 10_000.0
-"""After refusing a write a node counts as short of memory for this long."""
+"""A node counts as short of memory for this long after it refuses a write."""
 LOW_USAGE_MS: Final = 120_000.0
-"""Factors are dropped after this long below `CALM`."""
+"""The factors are dropped after this long below `LOW_USAGE`."""
 
 
 class MemoryPressure:
-    """The nodes that are short of memory, and the factors. Times are on the manager's awake clock."""
+    """Track the nodes that are short of memory, and choose the weight factors. Times are on the manager's awake
+    clock.
+    """
 
     def __init__(
         self, settings: ClusterSettings, log: EventLog, factors: Mapping[str, float], events: Iterable[Event]
     ) -> None:
-        """`factors`, `events`: from the stored state."""
+        """Resume with the `factors` and `events` of the stored state."""
         self._settings = settings
         self._log = log
         self.factors: dict[str, float] = dict(factors)
-        """Node name -> factor of its weight; 1 if missing. Durable."""
+        """Weight factors by node name; the default is 1. They are part of the stored state."""
         reported = {str(event.data["node"]): event.data["over"] for event in events if event.kind == "memory"}
         self._reported = {name for name, over in reported.items() if over}
-        """Names of nodes that were reported to be over their limit."""
+        """Names of the nodes that the event log shows as over their limit."""
         self._refused: dict[int, tuple[int, float]] = {}
-        """boot -> (writes refused for lack of memory, when that number last grew)"""
+        """By boot id, the number of writes refused for lack of memory, and when it last grew."""
         self._short_ms: dict[int, float] = {}
-        """boot -> since when it is short of memory."""
+        """By boot id, when the node became short of memory."""
         self._stable: tuple[int, float] = (-1, 0.0)
-        """The map's version, and since when it is unchanged."""
+        """The map's version, and when the map last changed or shards were last moving."""
         self._low_usage_ms: float | None = None
-        """Since when no node would need the factors."""
+        """Since when no node has needed the factors."""
 
     def weighted(self, members: Iterable[Member]) -> list[Member]:
-        """`members`, with their weights multiplied by the factors."""
+        """Return `members` with their weights multiplied by the factors."""
         if not self.factors:
             return list(members)
         return [one._replace(weight=one.weight * self.factors.get(one.name, 1.0)) for one in members]
@@ -86,10 +90,10 @@ class MemoryPressure:
     def update(
         self, map: ShardMap, nodes: Sequence[Member], load: Mapping[int, Load], busy: bool, now_ms: float
     ) -> bool:
-        """Called once per heartbeat. Returns whether the factors have changed.
+        """Update the factors, and return whether they changed. Call this once per tick.
 
-        `holders`: members that may be given shards, with their own weights; `load`: boot -> what its last heartbeat
-        said; `busy`: whether shards are moving, or an operator places them.
+        `nodes` are the members that may receive shards, with their configured weights. `load` holds their last reported
+        load by boot id. `busy` says whether shards are moving or a placement file is in use.
         """
         self._log_changes(nodes, load)
         if map.version != self._stable[0] or busy:
@@ -112,7 +116,7 @@ class MemoryPressure:
         return bool(overloaded) and self._relieve(distribution, overloaded, now_ms)
 
     def _track_shortages(self, nodes: Sequence[Member], load: Mapping[int, Load], now_ms: float) -> None:
-        """Note which nodes are over their limit or refused writes lately."""
+        """Record which nodes are over their limit or have recently refused writes."""
         short = []
         known, self._refused = self._refused, {}
         for one in nodes:
@@ -122,7 +126,7 @@ class MemoryPressure:
             count, at_ms = known.get(one.boot, (held.refused, float("-inf")))
             self._refused[one.boot] = (held.refused, now_ms if held.refused > count else at_ms)
             at_ms = self._refused[one.boot][1]
-            # Refusals before the last moves ended do not count: these may have helped.
+            # Ignore refusals from before the last moves finished, because those moves may have helped.
             if is_over_limit(held) or (now_ms - at_ms < REFUSED_MS and at_ms >= self._stable[1]):
                 short.append(one.boot)
         self._short_ms = {boot: self._short_ms.get(boot, now_ms) for boot in short}
@@ -131,7 +135,7 @@ class MemoryPressure:
         if self._low_usage_ms is None or now_ms - self._low_usage_ms < LOW_USAGE_MS:
             return False
         self.factors, self._low_usage_ms = {}, None
-        self._log.add("move", "no memory is short any more: shards are placed by the nodes' own weights again")
+        self._log.add("move", "the memory shortage is over: placement uses the configured node weights again")
         return True
 
     def _log_changes(self, nodes: Sequence[Member], load: Mapping[int, Load]) -> None:
@@ -148,7 +152,7 @@ class MemoryPressure:
                 self._log.add("memory", text, over=False, **data)
             elif one.name in self._reported and one.boot in load and not held.limit_bytes:
                 self._reported.discard(one.name)
-                self._log.add("memory", f"{one.name} has no memory limit any more", over=False, **data)
+                self._log.add("memory", f"{one.name} no longer has a memory limit", over=False, **data)
 
     def _relieve(self, distribution: _Distribution, overloaded: Sequence[int], now_ms: float) -> bool:
         shed = distribution.shed(overloaded)
@@ -157,13 +161,13 @@ class MemoryPressure:
         self.factors, moved = shed
         self._stable = (-1, now_ms)
         names = ", ".join(sorted(moved, key=natural_order))
-        text = f"{sum(moved.values())} copies are to leave {names}, short of memory, for nodes that have room"
+        text = f"moving {sum(moved.values())} copies from {names} (short of memory) to nodes that have room"
         self._log.add("move", text, nodes=moved)
         return True
 
 
 class _Distribution:
-    """How many copies each node holds, their size, and how many it should hold."""
+    """The number and size of the copies on each node, from which new factors are computed."""
 
     def __init__(self, map: ShardMap, nodes: Sequence[Member], load: Mapping[int, Load], replicas: int) -> None:
         self._nodes = sorted(nodes, key=lambda one: natural_order(one.name))
@@ -176,10 +180,10 @@ class _Distribution:
         self._mean_bytes = sum(load[one.boot].bytes for one in nodes) / total if total else 0.0
         """The average size of a copy."""
         self.is_complete = total == sum(counts.values()) == self._shards * self._replicas
-        """Whether the holders have all copies that there should be, and other nodes have none."""
+        """Whether every shard has all its copies, and all of them are on `nodes`."""
 
     def is_usage_low(self) -> bool:
-        """Whether every node would be far below its limit without factors."""
+        """Return whether every node would be far below its limit without the factors."""
         plain = self._placed({one.boot: one.weight for one in self._nodes})
         return all(
             plain[one.boot] * self._mean_bytes <= LOW_USAGE * limit
@@ -188,10 +192,11 @@ class _Distribution:
         )
 
     def shed(self, overloaded: Sequence[int]) -> tuple[dict[str, float], dict[str, int]] | None:
-        """Factors that give the nodes of `pressed` fewer copies, and how many fewer; None if nothing helps.
+        """Return factors that take copies from the `overloaded` nodes, and how many each loses; or None if no move
+        would help.
 
-        First all other nodes may take these copies. If the zones do not allow that, only nodes in the same zones may;
-        if the hosts do not, only nodes on the same hosts.
+        At first any other node may receive the copies. If zone limits prevent that, only nodes in the same zones are
+        considered, and if host limits do, only nodes on the same hosts.
         """
         zones = {one.zone for one in self._nodes if one.boot in overloaded}
         hosts = {one.host for one in self._nodes if one.boot in overloaded}
@@ -209,14 +214,16 @@ class _Distribution:
         return None
 
     def _wanted(self, overloaded: Sequence[int], receivers: Sequence[Member]) -> dict[int, int]:
-        """Copies by node. One by one they go from the fullest node to the one with the fewest for its weight."""
+        """Return the desired number of copies per node. Copies move one at a time from the fullest node to the receiver
+        with the fewest for its weight.
+        """
         wanted = dict(self._copies)
         load = self._load
         own = {boot: load[boot].bytes / max(1, self._copies[boot]) for boot in overloaded}
         goal = {boot: RELIEF_TARGET * min(1.0, load[boot].bytes / load[boot].limit_bytes) for boot in overloaded}
 
         def filled(boot: int) -> float:
-            """Which part of its limit a pressed node would hold."""
+            """Return the fraction of its limit that an overloaded node would use."""
             left = load[boot].bytes - (self._copies[boot] - wanted[boot]) * own[boot]
             return left / load[boot].limit_bytes
 
@@ -230,13 +237,15 @@ class _Distribution:
         return wanted
 
     def _has_room(self, boot: int, copies: float) -> bool:
-        """Whether a node has room for `copies` copies in total."""
+        """Return whether a node has room for `copies` copies in total."""
         held = self._load[boot]
         after = held.bytes + (copies - self._copies[boot]) * self._mean_bytes
         return copies <= self._shards and (not held.limit_bytes or after <= RECEIVER_MAX * held.limit_bytes)
 
     def _causes_no_shortage(self, made: Mapping[int, float], overloaded: Sequence[int]) -> bool:
-        """Whether nodes that get more copies have room for them, rounding aside, and `pressed` nodes get no more."""
+        """Return whether every node that gains copies has room for them, ignoring rounding, and no `overloaded` node
+        gains any.
+        """
         return all(
             count <= self._copies[boot]
             or (boot not in overloaded and (count < self._copies[boot] + 1 or self._has_room(boot, int(count))))
@@ -244,15 +253,17 @@ class _Distribution:
         )
 
     def _placed(self, weights: Mapping[int, float]) -> dict[int, float]:
-        """How many copies the planner gives to each node, before rounding."""
+        """Return how many copies placement would give each node with these weights, before rounding."""
         nodes = [Candidate(one.name, one.boot, one.zone, weights[one.boot], one.host) for one in self._nodes]
         parts = shares(nodes, self._replicas)
         return {node.boot: float(part) * self._shards for node, part in zip(nodes, parts, strict=True)}
 
     def _factors(self, wanted: Mapping[int, int]) -> dict[str, float]:
-        """Factors that make the weights proportional to `wanted`, with the same average, so that a new node gets its
-        usual part."""
-        # The scale has few bits, so that products are exact. A rounding error could give a node one copy more.
+        """Return factors that make the weights proportional to `wanted`. The average weight is preserved, so that a new
+        node gets its usual share.
+        """
+        # Use a scale with few significant bits so that products are exact. A rounding error could give a node an extra
+        # copy.
         mantissa, exponent = math.frexp(sum(one.weight for one in self._nodes) / sum(wanted.values()))
         scale = math.ldexp(round(mantissa * 1024), exponent - 10)
         return {one.name: max(wanted[one.boot], 1) * scale / one.weight for one in self._nodes}

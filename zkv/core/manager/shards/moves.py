@@ -1,12 +1,11 @@
-"""Computes the next step of one shard towards its target (pure).
+"""Compute the next change that brings one shard closer to its target.
 
-A copy moves in two steps, each with a new epoch. First the new holder becomes a learner. Once it is filled it joins the
-set; in the same step members that are not wanted any more leave, and the primary changes if necessary
-(SAFETY 1, 20, 22). So no step reduces the in-sync copies below the wanted number.
+A copy moves in two changes, each with a new epoch. First the new node becomes a learner. Once it is backfilled, it
+joins the in-sync replicas; in the same change, replicas that are no longer wanted leave, and the primary changes if
+necessary (SAFETY 1, 20, 22). No change therefore reduces the number of in-sync replicas below the wanted number.
 
-Each new epoch interrupts the shard for a moment, and starts all its fills again from empty. Therefore nothing changes
-while a learner that is still wanted is being filled; all ready learners join together; and the order of backups is left
-as it is.
+Each new epoch interrupts the shard briefly and restarts its backfills. For that reason nothing changes while a wanted
+learner is being backfilled, all learners that are ready are promoted together, and backups are never merely reordered.
 """
 
 from __future__ import annotations
@@ -20,17 +19,17 @@ from zkv.core.shardmap import Shard
 
 
 class MoveKind(Enum):
-    """Why a shard changes."""
+    """The reason for a change of a shard."""
 
-    REPAIR = "learners for copies that are lacking"
-    MOVE = "learners for copies that are to be elsewhere"
-    PROMOTION = "filled learners join"
-    TRIM = "whoever is not wanted leaves"
-    HANDOVER = "another member becomes primary"
+    REPAIR = "add learners for missing copies"
+    MOVE = "add learners for copies that should move"
+    PROMOTION = "promote backfilled learners"
+    TRIM = "remove unwanted replicas or learners"
+    HANDOVER = "make another replica the primary"
 
 
 class MoveStep(NamedTuple):
-    """The members of the next entry."""
+    """The replicas and learners of a shard's next entry."""
 
     kind: MoveKind
     replicas: tuple[int, ...]
@@ -38,24 +37,24 @@ class MoveStep(NamedTuple):
 
 
 class SpecialMembers(NamedTuple):
-    """Members that are treated differently."""
+    """Members whose copies need special treatment."""
 
     on_probation: AbstractSet[int] = frozenset()
-    """They are on probation: they keep their copies and get no new ones."""
+    """These keep their copies but receive no new ones."""
     draining: AbstractSet[int] = frozenset()
-    """They are drained, and leave first."""
+    """These are the first to be removed from a shard."""
     forced: AbstractSet[int] = frozenset()
-    """They leave even if a copy is lost with them."""
+    """These are removed even if no other node takes over their copy."""
 
 
 def next_step(
     shard: Shard, target: tuple[int, ...], wanted: int, backfilled: AbstractSet[int], special: SpecialMembers
 ) -> MoveStep | None:
-    """The next change; None if there is none before a fill ends.
+    """Return the next change of `shard`, or None if none is needed or a backfill must finish first.
 
-    `target`: the members that should hold the shard, the primary first; fewer than `wanted` if not enough are up.
-    `wanted`: how many copies it should have. `filled`: learners reported filled under the present epoch. The shard must
-    be active, with all replicas up.
+    `target` lists the nodes that should hold the shard, primary first. It is shorter than `wanted`, the desired number
+    of copies, if too few nodes are up. `backfilled` holds the learners reported as backfilled in the current epoch. The
+    shard must be active, with all replicas up.
     """
     if not target:
         return None
@@ -81,12 +80,12 @@ def next_step(
 def _after_backfills(
     shard: Shard, target: tuple[int, ...], wanted: int, backfilled: AbstractSet[int], special: SpecialMembers
 ) -> MoveStep | None:
-    """The step after the fills; None while a learner that is still wanted is not filled."""
+    """Return the next change of a shard with learners, or None while a wanted learner is still being backfilled."""
     if any(boot in target and boot not in backfilled for boot in shard.learners):
         return None
     ready = tuple(boot for boot in shard.learners if boot in backfilled)
     if not ready and not any(boot in target for boot in shard.learners):
-        return MoveStep(MoveKind.TRIM, shard.replicas)  # no learner is wanted any more
+        return MoveStep(MoveKind.TRIM, shard.replicas)  # none of the learners is still wanted
     best = _best_replicas(shard.replicas + ready, target, wanted, special)
     held = any(boot in special.on_probation and boot not in target for boot in best)
     missing = () if held else tuple(boot for boot in target if boot not in best)
@@ -96,7 +95,7 @@ def _after_backfills(
 def _best_replicas(
     in_sync: Sequence[int], target: tuple[int, ...], wanted: int, special: SpecialMembers
 ) -> tuple[int, ...]:
-    """The best set that `in_sync` allows: members of `target`, and others up to `wanted`."""
+    """Choose the replicas from `in_sync`: those in `target` first, and then others until there are `wanted`."""
     chosen = [boot for boot in target if boot in in_sync]
     others = [boot for boot in in_sync if boot not in target and boot not in special.forced]
     others.sort(key=lambda boot: (boot in special.draining, boot not in special.on_probation))

@@ -1,8 +1,8 @@
-"""Decides whether the manager or an operator's file places the shards.
+"""Track whether shards are placed automatically or by an operator's placement file.
 
-The host hands over the file's text whenever it has changed. A text that is invalid, or names unknown nodes, is refused
-as a whole. Then the last valid one stays in force, also after a restart, and the refused one is checked again when
-another node joins. Before the cluster has formed, the manager waits for unknown nodes.
+The runtime passes in the text of the file whenever it changes. A text that is invalid or names unknown nodes is
+rejected as a whole. The last valid text then stays in effect, even across a restart, and the rejected text is checked
+again when another node joins. Before the cluster has formed, the manager waits for unknown nodes instead.
 """
 
 from __future__ import annotations
@@ -16,14 +16,16 @@ from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import Member, Shard
 
 SHOWN = 10
-"""Shard numbers that a text lists."""
+"""Maximum number of shard numbers in a warning."""
 
 
 class PlacementSource:
-    """The operator's placement, if there is one."""
+    """The state of the placement file. `layout` is None while placement is automatic."""
 
     def __init__(self, file: str | None, stored: str, settings: ClusterSettings, log: EventLog) -> None:
-        """`file`: its name, None if the manager places the shards; `stored`: the text that was accepted last."""
+        """`file` is the name of the placement file, or None if there is none. `stored` is the text that was last
+        accepted.
+        """
         self.layout: Layout | None = None
         self._file = file
         self._settings = settings
@@ -33,29 +35,29 @@ class PlacementSource:
         self._refused: str | None = None
         self._accepted_ms = 0
         self.read_error = ""
-        """Why the file cannot be read at present; set by the host."""
+        """Why the file currently cannot be read. The runtime sets this."""
         self._known: frozenset[str] = frozenset()
-        """Names of members when the offered text was last checked."""
+        """The names of the members when the offered text was last checked."""
         self._new = False
         if file is not None and stored:
             self.layout = parse(stored)
 
     @property
     def text(self) -> str:
-        """The text that was offered last, or else accepted."""
+        """The text that is waiting to be accepted, or else the accepted text."""
         return self._offered or self._text
 
     def offer(self, text: str) -> None:
-        """Note the file's new text."""
+        """Record the new text of the file."""
         self._offered, self._new = text, True
 
     def apply_offer(self, members: Collection[Member], formed: bool, wall_ms: int) -> str | None:
-        """Decide about the offered text. Returns the text to make durable, or None if it stays the same."""
+        """Accept or reject the offered text. Return the text to store, or None if the stored text stays the same."""
         if self._file is None:
             if not self._text:
                 return None
             self._text = ""
-            self._log.add("layout", "no placement is given any more: the manager places the shards itself")
+            self._log.add("layout", "no placement file is configured: switching to automatic placement")
             return ""
         if self._offered is None or (not self._new and _names(members) == self._known):
             return None
@@ -64,7 +66,7 @@ class PlacementSource:
             layout = self._checked(self._offered, formed)
         except LayoutError as error:
             if not is_recheck:
-                self._log.add("layout_refused", f"{self._file} is refused: {error}", reason=str(error))
+                self._log.add("layout_refused", f"rejected placement file {self._file}: {error}", reason=str(error))
             self._refused = str(error)
             return None
         text, self._offered, self._refused = self._offered, None, None
@@ -72,22 +74,24 @@ class PlacementSource:
             return None
         self.layout, self._text, self._accepted_ms = layout, text, wall_ms
         warnings = self._warnings()
-        self._log.add("layout", "; ".join([f"the placement of {self._file} holds", *warnings]), warnings=warnings)
+        self._log.add("layout", "; ".join([f"applied placement file {self._file}", *warnings]), warnings=warnings)
         return text
 
     def _checked(self, text: str, formed: bool) -> Layout:
         layout = parse(text)
         shards = self._settings.shards
         if len(layout.shards) != shards:
-            raise LayoutError(f"it places {len(layout.shards)} shards, the cluster has {shards} for ever")
+            raise LayoutError(
+                f"the file lists {len(layout.shards)} shards, but the cluster has a fixed number of {shards}"
+            )
         before = self.layout.nodes if self.layout else ()
         unknown = [name for name in layout.nodes if name not in self._known and name not in before]
         if formed and unknown:
-            raise LayoutError(f"{unknown[0]} is not a node of this cluster: start it first, or take it out")
+            raise LayoutError(f"{unknown[0]} is not a node of this cluster: start it first, or remove it from the file")
         return layout
 
     def initial_entries(self, candidates: Sequence[Member], epoch: int) -> dict[int, Shard]:
-        """The first entries of all shards; none until all nodes that should hold shards have joined."""
+        """Return the first entries of all shards, or none until every node that should hold a shard has joined."""
         assert self.layout is not None
         boots = {member.name: member.boot for member in candidates}
         needed = sorted({name for names in self.layout.shards for name in names})
@@ -102,7 +106,7 @@ class PlacementSource:
         }
 
     def status(self) -> dict[str, Any] | None:
-        """The "layout" of a STATUS."""
+        """Return the "layout" field of STATUS."""
         if self._file is None:
             return None
         return {
@@ -116,11 +120,11 @@ class PlacementSource:
         empty = self.layout.empty if self.layout else []
         warnings = []
         if self.read_error:
-            warnings.append(f"{self._file} cannot be read ({self.read_error}): the last good placement holds")
+            warnings.append(f"cannot read {self._file} ({self.read_error}): the last valid placement stays in effect")
         if empty:
             shown = ", ".join(map(str, empty[:SHOWN])) + (", …" if len(empty) > SHOWN else "")
-            what = f"{len(empty)} shards have no holder ({shown})"
-            warnings.append(f"{what}: their requests fail, and their data is kept")
+            what = f"{len(empty)} shards are assigned to no node ({shown})"
+            warnings.append(f"{what}: requests for them fail, but their data is kept")
         return warnings
 
 

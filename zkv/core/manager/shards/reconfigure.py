@@ -1,18 +1,20 @@
-"""Computes how shards change when members fail or come back: pure functions from a map to its next version.
+"""Compute how shard entries must change when members fail or return.
 
-The functions keep no state. `reconfigure` looks at the states of the members and says which sets must change; called
-again with the same states it changes nothing. So the manager decides the same whether failures come one by one or
-together, before its restart or after. How sets become complete and balanced again is decided in `moves`.
+These functions keep no state. `reconfigure` derives the changes from the members' states alone, and is idempotent. The
+manager therefore decides in the same way whether failures occur one by one or together, and before or after its
+restart. `scheduler` later restores the number of copies and the balance.
 
-The rules (SAFETY 1, 22, 31, 32):
+The rules are (SAFETY 1, 22, 31, 32):
 
-- A set goes on with members that were in it. If it changes anyway, learners reported filled under the present epoch
-  join it, as they would have to start again under the next one. If no member is left, they are the new set.
-- A set whose members are all gone stays as it is, and so records who has the data. The members that come back first
-  continue it.
-- No set is left to suspects while there may be a better choice: members that are only *silent* leave a set when one
-  with fresh heartbeats remains. Members *proven dead* leave as soon as any member remains.
-- Learners that are gone leave, as those reported filled hold up commits. The others stay learners.
+- A shard continues with nodes that were among its in-sync replicas. If its entry changes anyway, learners reported as
+  backfilled in the current epoch are promoted, because the next epoch would restart their backfill. If no replica is
+  left, these learners become the replicas.
+- If all replicas are gone, the entry stays unchanged and so records which nodes have the data. The replicas that return
+  first continue the shard.
+- A shard is not left to suspected nodes while there may be a better choice. A replica that is merely *silent* is
+  removed only if one with fresh heartbeats remains. A replica that is *proven dead* is removed if any replica remains.
+- Failed learners are removed, because a learner that was reported as backfilled blocks commits. The others remain
+  learners.
 """
 
 from __future__ import annotations
@@ -28,30 +30,30 @@ from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, DOWN, UP, Member, Shard, ShardMap
 
 EPOCH_STEP = 1000
-"""More changes of a shard than a manager makes without a member hearing of one."""
+"""Exceeds the number of times that a manager can change a shard without any member learning of it."""
 LAST_CHOICE_PENALTY = 1 << 32
-"""Added to the number of primaries of a reluctant member, so that it is chosen last."""
+"""Added to the primary count of a member that should be chosen as primary only as a last resort."""
 
 
 class Reconfiguration(NamedTuple):
-    """The entries that change, and whether a change was postponed until a suspect is heard or counts as down."""
+    """The entries that change, and whether a change was postponed until a suspected node is heard or marked down."""
 
     shards: dict[int, Shard]
     postponed: bool
 
 
 class Survivors(NamedTuple):
-    """The remaining members of a shard."""
+    """The replicas and learners that remain in a shard."""
 
     replicas: tuple[int, ...]
-    """In sync, in the order of the old set, with promoted learners last."""
+    """The in-sync replicas in their previous order, followed by promoted learners."""
     learners: tuple[int, ...]
     postponed: bool = False
-    """Whether more members should leave, but none with fresh heartbeats remains."""
+    """Whether more replicas should be removed, but none with fresh heartbeats would remain."""
 
 
 def initial_entries(candidates: Iterable[Member], settings: ClusterSettings, epoch: int) -> dict[int, Shard]:
-    """The first entries of all shards: version 1, this epoch, spread over `candidates`."""
+    """Return the entries of all shards for map version 1, placed on `candidates`."""
     nodes = [Candidate(member.name, member.boot, member.zone, member.weight, member.host) for member in candidates]
     sets = initial_placement(nodes, settings.shards, settings.replicas, settings.scatter_width)
     return {number: Shard(epoch, 1, replicas, created_epoch=epoch) for number, replicas in enumerate(sets)}
@@ -68,12 +70,15 @@ def reconfigure(
     last_choice: AbstractSet[int] = frozenset(),
     exhausted: AbstractSet[int] = frozenset(),
 ) -> Reconfiguration:
-    """The shards of `old` that have to change, given the members as they are now.
+    """Return the entries of `old` that must change in map `version`, given the current states of the members.
 
-    `fresh`: members that are up with fresh heartbeats; `drops`: pairs (primary, backup) that cannot work together;
-    `active`: by shard, the newest epoch whose primary reported its activation; `version`: of the next map; `filled`: by
-    shard, the learners reported filled under its present epoch; `reluctant`: members that become primary only if no
-    other can; `worn`: primaries that need new epochs for all their shards, as their versions are nearly used up.
+    - `fresh`: the members that are up with fresh heartbeats.
+    - `drops`: pairs (primary, backup) that cannot reach each other.
+    - `active`: by shard, the newest epoch that its primary has reported as active.
+    - `backfilled`: by shard, the learners reported as backfilled in its current epoch.
+    - `last_choice`: members that become primary only if no other can.
+    - `exhausted`: primaries that need new epochs for all their shards because their version counters are nearly used
+      up.
     """
     backfilled = backfilled or {}
     kept: dict[tuple[int, ...], Survivors] = {}
@@ -110,7 +115,7 @@ def survivors(
     drops: AbstractSet[tuple[int, int]],
     backfilled: AbstractSet[int],
 ) -> Survivors:
-    """Which members of a shard stay."""
+    """Return the replicas and learners that remain in `shard`."""
     replicas = shard.replicas
     unchanged = Survivors(replicas, shard.learners)
     stay = tuple(boot for boot in replicas if members[boot].state == UP)
@@ -141,9 +146,9 @@ def next_entry(
     *,
     withheld: bool | None = None,
 ) -> Shard:
-    """The entry that follows on `shard`, in map `version`, with these members and nothing else changed.
+    """Return the entry that follows `shard` in map `version`, with a new epoch and the given replicas and learners.
 
-    `active`: the newest epoch reported active.
+    `active` is the newest epoch reported as active.
     """
     wait = wait_list(shard, replicas, members, active == shard.epoch)
     hidden = shard.withheld if withheld is None else withheld
@@ -153,11 +158,11 @@ def next_entry(
 def with_raised_epochs(
     old: ShardMap, changes: Mapping[int, Shard], version: int, members: Mapping[int, Member], active: Sequence[int]
 ) -> dict[int, Shard]:
-    """`changes`, and all other shards unchanged, under epochs far above those of `old`. A former manager may have given
-    out epochs that no member heard so far knows of.
+    """Return `changes` and the entries of all other shards, with epochs far above those of `old`.
 
-    The entry of a shard stays as it is if its primary is gone. A learner may have the last copy of the data, and a new
-    epoch would make it start from empty.
+    A previous manager may have issued epochs that none of the members heard so far knows. An unchanged shard whose
+    primary is not up keeps its epoch, because a learner may hold the last copy of its data, and a new epoch would make
+    that learner discard it.
     """
     raised = {}
     for number, before in enumerate(old.shards):
@@ -172,18 +177,20 @@ def with_raised_epochs(
 def reset_entry(
     shard: Shard, version: int, members: Mapping[int, Member], replicas: tuple[int, ...], least: int = 0
 ) -> Shard:
-    """The entry that creates a lost shard empty on `replicas`, under epoch `least` or a later one. Only for shards with
-    `is_proven_lost` (SAFETY 33)."""
+    """Return the entry that re-creates a lost shard, empty, on `replicas`, with an epoch of at least `least`.
+
+    Use this only if `is_proven_lost` holds for the shard (SAFETY 33).
+    """
     wait, epoch = wait_list(shard, replicas, members, activated=False), max(shard.epoch + 1, least)
     return Shard(epoch, version, replicas, (), wait, epoch)
 
 
 def wait_list(shard: Shard, keep: Collection[int], members: Mapping[int, Member], activated: bool) -> tuple[int, ...]:
-    """The members that may still hold a lease on `shard` from an earlier set: a new primary has to wait for them
-    (SAFETY 1, 15).
+    """Return the former replicas that may still hold a lease on `shard`, and for which a new primary must wait (SAFETY
+    1, 15).
 
-    Learners grant leases and never hold one. Nodes that have left the table of members hold none either: they stay in
-    it until the shard is known to be active without them (`referenced`).
+    Learners grant leases but never hold one. Nodes that have left the roster hold none either, because they stay in it
+    until the shard is known to be active without them (see `referenced`).
     """
     held = shard.replicas if activated else (*shard.wait_list, *shard.replicas)
     waiting = [boot for boot in held if boot not in keep and boot in members and members[boot].state != DEAD]
@@ -191,43 +198,45 @@ def wait_list(shard: Shard, keep: Collection[int], members: Mapping[int, Member]
 
 
 def is_proven_lost(shard: Shard, members: Mapping[int, Member], backfilled: AbstractSet[int]) -> bool:
-    """Whether everyone who had all of the shard's data is proven dead; being silent is not enough (SAFETY 33)."""
+    """Return whether every node that held all of the shard's data is proven dead. Silence is not enough (SAFETY 33)."""
     return all(members[boot].state == DEAD for boot in (*shard.replicas, *sorted(backfilled)))
 
 
 def subset_violation(old: Shard, new: Shard, members: Mapping[int, Member] = MappingProxyType({})) -> str | None:
-    """What is wrong with the step from `old` to `new`, the next entry of the same shard; None if nothing is. `members`:
-    those that may have come back with the data of others."""
+    """Return why `new` may not follow `old` as the entry of a shard, or None if it may.
+
+    `members` is used to recognize nodes that have returned with the data of earlier processes.
+    """
     if new.epoch == old.epoch:
-        return None if new == old else "changed without a new epoch"
+        return None if new == old else "the entry changed without a new epoch"
     if new.epoch < old.epoch:
-        return f"the epoch went back from {old.epoch} to {new.epoch}"
+        return f"the epoch decreased from {old.epoch} to {new.epoch}"
     if not set(new.learners).isdisjoint(new.replicas):
-        return f"a member is to learn what it holds, at epoch {new.epoch}"
+        return f"a member is both a replica and a learner in epoch {new.epoch}"
     if new.withheld and new.learners:
-        return f"withheld, and yet filled, at epoch {new.epoch}"
+        return f"a withheld shard has learners in epoch {new.epoch}"
     if new.epoch > old.epoch + 1:
         return None
     if new.created_epoch != old.created_epoch:
         return (
             None
             if new.created_epoch == new.epoch and not new.learners
-            else f"born at {new.created_epoch}, in epoch {new.epoch}"
+            else f"invalid reset in epoch {new.epoch} (born={new.born})"
         )
     had = {*old.replicas, *old.learners}
     newcomers = [boot for boot in new.replicas if boot not in had]
     if any(boot not in members or had.isdisjoint(members[boot].former_boots) for boot in newcomers):
-        return f"members that were not in sync joined the set at epoch {new.epoch}"
+        return f"members that were not in sync became replicas in epoch {new.epoch}"
     return None
 
 
 def neighbours(map: ShardMap) -> dict[int, set[int]]:
-    """Member -> those it shares shards with."""
+    """Return, for each member, the other members that share a shard with it."""
     pairs: dict[int, set[int]] = {}
     for replicas, learners in {(shard.replicas, shard.learners) for shard in map.shards}:
         for boot in replicas:
             pairs.setdefault(boot, set()).update(replicas)
-        # Learners only deal with the primary.
+        # Learners communicate only with the primary.
         for boot in learners:
             pairs.setdefault(boot, set()).add(replicas[0])
             pairs[replicas[0]].add(boot)
@@ -237,15 +246,18 @@ def neighbours(map: ShardMap) -> dict[int, set[int]]:
 
 
 def leaves_a_primary(map: ShardMap, up: AbstractSet[int], excluded: AbstractSet[int]) -> bool:
-    """Whether each shard with an in-sync member that is up has one that is not shunned."""
+    """Return whether every shard with a replica that is up has such a replica outside `excluded`."""
     rest = up - excluded
     sets = {shard.replicas for shard in map.shards}
     return all(up.isdisjoint(replicas) or not rest.isdisjoint(replicas) for replicas in sets)
 
 
 def referenced(map: ShardMap, active: Sequence[int]) -> set[int]:
-    """The members that some shard names. `active`: by shard, the newest epoch reported active. Wait lists of active
-    shards do not count: nobody waits any more."""
+    """Return the members that some shard refers to.
+
+    `active` gives the newest epoch reported as active for each shard. The wait list of an active shard does not count,
+    because its primary has finished waiting.
+    """
     boots: set[int] = set()
     for replicas, learners in {(shard.replicas, shard.learners) for shard in map.shards}:
         boots.update(replicas, learners)

@@ -1,12 +1,13 @@
-"""Decides which nodes should hold each shard, and moves shards there in steps.
+"""Decide which nodes should hold each shard, and move the shards there gradually.
 
-After failures `reconfigure` leaves each shard to its surviving members. Then the manager steers: it keeps a *target*,
-one set per shard, and changes shards step by step (`moves`) until all have reached it. The target is computed from the
-nodes that may hold shards (or from the operator's placement) and from where the copies are or are about to be. It is
-computed anew only when these nodes or the placement change. So the map stops changing when nothing else does.
+After a failure, `reconfigure` leaves each shard with its surviving replicas. The scheduler keeps a *target*, a list of
+nodes for each shard, and changes the shards one move at a time (see `moves`) until all have reached it. The target is
+computed from the eligible nodes, or from the placement file, and from where the copies are or are about to be. It is
+recomputed only when those nodes or the file change, so the map stops changing when nothing else does.
 
-Missing copies are all made at once, as the next failure may come at any moment. Moves that only improve the balance are
-throttled. A large cluster plans a slice at each heartbeat, as a manager that is away for long is taken for lost.
+All missing copies are created at once, because the next failure may occur at any moment. Moves that only improve the
+balance are throttled. In a large cluster the target is computed one slice per tick, because nodes treat a manager that
+blocks for long as failed.
 """
 
 from __future__ import annotations
@@ -26,39 +27,40 @@ from zkv.core.shardmap import UP, Member, Shard, ShardMap, is_large
 
 MIN_CONCURRENT_MOVES: Final = 8
 CONCURRENT_MOVES_DIVISOR: Final = 16
-"""One in this many shards may move for balance at once, but always `MIN_CONCURRENT_MOVES`."""
+"""One in this many shards may move for balance at a time, but never fewer than `MIN_CONCURRENT_MOVES`."""
 REBALANCE_TICKS: Final = 3
-"""Shards that have all their copies change at every third heartbeat at most. Each change of the map delays the requests
-in progress by some milliseconds. With this limit that affects less than one call in a hundred."""
+"""Shards that have all their copies change at most once in this many ticks. Each change of the map delays the requests
+in flight by a few milliseconds; this limit keeps that below one call in a hundred.
+"""
 
 
 class Changes(NamedTuple):
-    """What one step of steering decided."""
+    """The scheduler's decisions in one tick."""
 
     shards: dict[int, Shard]
     kinds: Counter[MoveKind]
     promoted: dict[int, list[int]]
-    """learner -> shards whose set it joins."""
+    """By learner, the shards of which it becomes a replica."""
     graceful: set[int]
-    """Shards that had all their copies before, and still have them."""
+    """Changed shards that had all their copies before and still do."""
 
 
 class ClusterView(NamedTuple):
-    """The present state, as input for the steering."""
+    """The state of the cluster that the scheduler takes as input."""
 
     map: ShardMap
     members: Mapping[int, Member]
     fresh: AbstractSet[int]
     """Members that are up with fresh heartbeats."""
     active: Sequence[int]
-    """By shard, the newest epoch reported active."""
+    """By shard, the newest epoch reported as active."""
     backfilled: Mapping[int, AbstractSet[int]]
-    """By shard, the learners reported filled under its present epoch."""
+    """By shard, the learners reported as backfilled in its current epoch."""
     eligible: Sequence[Member]
-    """Members that may be given shards."""
+    """Members that may receive shards."""
     special: SpecialMembers
     excluded: AbstractSet[int]
-    """Members that should not be primary where another can."""
+    """Members that should not be primary if another replica can be."""
     separated: AbstractSet[tuple[int, int]]
     """Pairs of members that should share no shard."""
 
@@ -69,34 +71,37 @@ class Scheduler:
     def __init__(self, settings: ClusterSettings) -> None:
         self._settings = settings
         self.layout: Layout | None = None
-        """The operator's placement, if there is one."""
+        """The contents of the placement file, if one is in use."""
         self.target: list[tuple[int, ...]] = []
-        """By shard, the members that should hold it, the primary first; fewer if not enough are up."""
+        """By shard, the nodes that should hold it, primary first. A list is short if too few nodes are up."""
         self._base_target: list[tuple[int, ...]] = []
-        """The target without regard to shunned members."""
+        """The target before excluded members are moved out of the primary position."""
         self._inputs: object = None
         self._slices: Iterator[Arrangement | None] = iter(())
         self.is_planning = False
         self._is_outdated = False
-        """Whether the target is still that for other nodes."""
+        """Whether the target was computed for inputs that have since changed."""
         self._excluded: AbstractSet[int] = frozenset()
         self._pending: set[int] = set()
         self._ticks = 0
 
     def wanted(self, shard: int) -> int:
-        """How many copies a shard should have."""
+        """Return the number of copies that a shard should have."""
         return len(self.layout.shards[shard]) if self.layout else self._settings.replicas
 
     def mark_changed(self, shards: Iterable[int]) -> None:
-        """Note that `shards` have changed, so that `steps` checks them."""
+        """Record that `shards` have changed, so that `next_changes` examines them."""
         self._pending.update(shards)
 
     def reset_target(self) -> None:
-        """Forget the target, so that the next one is computed from where the copies are."""
+        """Discard the target, so that the next one is computed from the current copies."""
         self._inputs, self._base_target = None, []
 
     def update_target(self, view: ClusterView, *, at_once: bool = False) -> None:
-        """Compute the target anew if its inputs have changed, or go on with that. `at_once`: until there is one."""
+        """Recompute the target if its inputs have changed, or continue a computation in progress.
+
+        With `at_once`, do not return until there is a usable target.
+        """
         eligible = sorted(view.eligible, key=lambda member: natural_order(member.name))
         inputs = ([(one.boot, one.zone, one.weight) for one in eligible], self.layout, view.separated)
         if inputs != self._inputs:
@@ -128,7 +133,9 @@ class Scheduler:
         return rearrange_in_slices(candidates(eligible), current, self._settings.replicas, self._settings.scatter_width)
 
     def _expected_replicas(self, map: ShardMap, boots: frozenset[int]) -> list[tuple[int, ...]]:
-        """Where the copies are, or are about to be. Fills in progress count as done, moves not begun as cancelled."""
+        """Return where the copies are or are about to be. Backfills in progress count as finished, and moves that have
+        not begun as cancelled.
+        """
         expected = []
         for number, shard in enumerate(map.shards):
             there = shard.replicas
@@ -142,11 +149,11 @@ class Scheduler:
         return expected
 
     def _excluded_last(self, replicas: tuple[int, ...]) -> tuple[int, ...]:
-        """The same set, if possible with a primary that is not shunned."""
+        """Return `replicas` with excluded members last, so that the primary is not excluded if that can be avoided."""
         return tuple(sorted(replicas, key=self._excluded.__contains__)) if self._excluded else replicas
 
     def next_changes(self, view: ClusterView) -> Changes:
-        """The shards to change now. Called once per heartbeat, after `aim`."""
+        """Return the changes to make now. Call this once per tick, after `update_target`."""
         map = view.map
         changes = Changes({}, Counter(), defaultdict(list), set())
         if self._is_outdated:
@@ -161,7 +168,7 @@ class Scheduler:
             for n in self._pending
             if (shards[n].learners or active[n] != shards[n].epoch)
             and not shards[n].withheld
-            and up.issuperset(shards[n].replicas)  # else it is stuck, nobody knows for how long
+            and up.issuperset(shards[n].replicas)  # a move that is stuck on a failed node does not count
         )
         for number in sorted(self._pending):
             shard, target = shards[number], self.target[number]
@@ -202,37 +209,44 @@ class Scheduler:
         return changes
 
     def _toggle_withheld(self, number: int, view: ClusterView) -> Shard | None:
-        """The next entry of a shard that is to be withheld, or no longer; else None. Its last holders keep the data
-        until it is served again."""
+        """Return the next entry of a shard that must become withheld or stop being withheld, and otherwise None.
+
+        The last replicas of a withheld shard keep its data until it is served again.
+        """
         shard, version = view.map.shards[number], view.map.version + 1
         wanted = self.wanted(number)
         if shard.withheld == (not wanted):
             return None
         keep = shard.replicas
         if wanted:
-            # Keep all holders. Those not wanted leave once others have replaced them.
+            # Keep all replicas. Unwanted ones are removed once others have replaced them.
             candidates = [boot for boot in (*self.target[number], *keep) if boot in keep and boot in view.fresh]
             keep = tuple(dict.fromkeys((*candidates[:1], *keep)))
         return next_entry(shard, version, view.members, view.active[number], keep, withheld=not wanted)
 
 
 def _is_safe(step: MoveStep, shard: Shard, fresh: AbstractSet[int]) -> bool:
-    """Whether no member is replaced by suspects, and no suspect becomes primary (SAFETY 31)."""
+    """Return whether the change neither replaces a replica with suspected nodes nor makes a suspected node primary
+    (SAFETY 31).
+    """
     if step.replicas[0] != shard.primary and step.replicas[0] not in fresh:
         return False
     return set(step.replicas).issuperset(shard.replicas) or set(step.replicas) <= fresh
 
 
 def candidates(members: Iterable[Member]) -> list[Candidate]:
-    """Members in the form that the planner takes."""
+    """Convert members to the input of the placement functions."""
     return [Candidate(member.name, member.boot, member.zone, member.weight, member.host) for member in members]
 
 
 def _separate_pairs(
     target: list[tuple[int, ...]], map: ShardMap, eligible: Sequence[Member], separated: AbstractSet[tuple[int, int]]
 ) -> None:
-    """Of each pair that cannot work together, replace one by the node with the fewest copies, if possible on a free
-    host and in a free zone."""
+    """Change `target` so that no shard has both nodes of a separated pair.
+
+    One of the two is replaced by the node with the fewest copies, if possible on a host and in a zone that the shard
+    does not use yet.
+    """
     zones = {member.boot: member.zone for member in eligible}
     hosts = {member.boot: member.host for member in eligible}
     copies = Counter(boot for replicas in target for boot in replicas)
@@ -240,7 +254,7 @@ def _separate_pairs(
         for one, other in sorted(separated):
             if one not in replicas or other not in replicas:
                 continue
-            # Replace the one that is not in sync, else the later one.
+            # Replace the node that is not in sync, or else the one that is listed later.
             replaced = max(
                 (one, other), key=lambda boot: (boot not in map.shards[number].replicas, replicas.index(boot))
             )

@@ -1,1 +1,7 @@
-"""The manager's durable state, and leader election among managers."""
+"""The manager's durable state, and leader election among managers.
+
+- `pages`: the encoding of the durable state for the state store.
+- `map_recovery`: when a restarted manager may be sure that it has the newest map.
+- `election`: leader election by compare-and-swap on the state store.
+- `leadership`: runs a `Manager` while this process leads, and redirects peers while it does not.
+"""

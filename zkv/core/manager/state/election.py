@@ -1,14 +1,16 @@
-"""Decides which of several managers leads, by nothing but reads and swaps of one register (pure; SAFETY 39, 40).
+"""Elect a leader among managers, using only reads and compare-and-swap on the state store (SAFETY 39, 40).
 
-The register has a version, and a swap replaces pages only if that is still the version which its sender knows. One
-page, the *head*, names the leader. A manager claims the lead by a swap on the version at which it has read everything.
-So it begins with all that its predecessors have written, and their later swaps fail. No clock has a part in this.
+The state store has a version, and a swap replaces pages only if the version is still the one that the sender knows. One
+page, the *head*, names the leader. A manager claims leadership with a swap on the version at which it read all pages.
+It therefore starts with everything that its predecessors wrote, and their later swaps fail. Safety does not depend on
+any clock.
 
-Clocks only say when to claim. The leader swaps a few times a second, also without a change. A standby that sees the
-same head for a while, by its own clock, takes over (as Patroni does).
+Clocks decide only when to claim leadership. The leader swaps a few times per second, even if nothing has changed. A
+standby takes over when it has seen the same head for a while by its own clock, as in Patroni.
 
-A swap without an answer may have been done, or may yet be. So the head is read again: its serial number says which.
-Until it shows that swap the same pages are sent again, and of all these tries one at most can succeed.
+A swap that gets no reply may have been applied, or may be applied later. The leader therefore reads the head again,
+whose serial number shows whether it was. Until the head shows the swap, the leader resends the same pages; at most one
+of these attempts can succeed.
 """
 
 from __future__ import annotations
@@ -25,13 +27,17 @@ from zkv.core.protocol.codegen import Flag, Number, Texts, as_array
 HEAD: Final = "head"
 RENEWALS_PER_TIMEOUT: Final = 4
 POLLS_PER_TIMEOUT: Final = 10
-"""Swaps of the leader, and reads of a standby, within the time after which that takes over."""
+"""Number of swaps by the leader, and of reads by a standby, within one takeover timeout."""
 LEADERLESS_FRACTION: Final = 0.7
-"""Part of that time after which it does so if most nodes look for a leader. They have waited before they began to."""
+"""Fraction of the takeover timeout that a standby waits once most nodes are looking for a leader. The nodes have
+already waited before they began to look.
+"""
 NEW_LEADER_GRACE: Final = 3
-"""So many times as long a new leader has to be found. Else, far apart, each would be deposed before it is."""
+"""Multiple of the takeover timeout that nodes get to find a new leader. Without it, on a slow network each leader would
+be replaced before it is found.
+"""
 REREAD_MS: Final = 2000.0
-"""A standby reads a state that keeps changing no more often."""
+"""Minimum interval at which a standby rereads all pages of a state that keeps changing."""
 
 
 class Head(NamedTuple):
@@ -39,59 +45,61 @@ class Head(NamedTuple):
 
     leader: Number = 0
     serial: Number = 0
-    """Counts the swaps of leaders."""
+    """Incremented with each swap by a leader."""
     changed: Number = 0
-    """That of the last one which changed other pages."""
+    """The serial number of the last swap that changed other pages."""
     managers: Texts = ()
-    """Where managers listen, the one that came last first."""
+    """The endpoints of the managers, most recently registered first."""
     is_sure: Flag = False
-    """Whether the leader knew that no member has a newer map than the register."""
+    """Whether the leader knew that no member has a newer map than the state store."""
 
 
 _FORM: Final = as_array(Head)
 
 
 class Read(NamedTuple):
-    """Read the head, or all pages, as they are at one moment."""
+    """A request for a consistent read of the head, or of all pages if `whole` is true."""
 
     whole: bool
 
 
 class Swap(NamedTuple):
-    """Replace these pages if the register has this version."""
+    """A request to replace `pages` if the state store still has `version`."""
 
     version: int
     pages: Pages
 
 
 class StoreReply(NamedTuple):
-    """What came of a `Read` or a `Swap`."""
+    """The result of a `Read` or a `Swap`."""
 
     version: int | None = None
-    """The register's version then; None: the swap was refused, or nothing is known."""
+    """The version of the state store afterwards; None if the swap was rejected or the outcome is unknown."""
     pages: Pages = {}  # noqa: RUF012  # never changed
     trouble: str = ""
-    """Why nothing is known."""
+    """The error, if the outcome is unknown."""
 
 
 class _Write(NamedTuple):
     head: Head
     pages: Pages
     writes: int
-    """So many calls of `write` are durable with it."""
+    """Number of calls of `Election.write` that are durable once this swap succeeds."""
     began_ms: float
 
 
 def head_of(pages: Pages) -> Head:
-    """Raises Damaged."""
+    """Return the head in `pages`. Raises DamagedState if it cannot be parsed."""
     try:
         return _FORM.decode(wire.unpack(pages[HEAD])) if HEAD in pages else Head()
     except wire.UNPARSABLE as error:
-        raise DamagedState(f"its head does not parse ({error!r})") from error
+        raise DamagedState(f"cannot parse its head page ({error!r})") from error
 
 
 class Election:
-    """One manager's part. The host carries out each `request`, and brings one `answer` for it, before the next."""
+    """One manager's side of the election. The runtime executes each `request` and calls `on_reply` once before the
+    next.
+    """
 
     def __init__(self, boot: int, endpoint: str, takeover_ms: float) -> None:
         self._boot = boot
@@ -100,48 +108,53 @@ class Election:
         self.leads = False
         self.head = Head()
         self.pages: Pages = {}
-        """As they were last read as a whole. A new leader begins with these."""
+        """The result of the last read of all pages. A new leader starts from these."""
         self.trouble = ""
-        """Why the register did not answer the last request."""
+        """Why the last request to the state store failed; empty if it did not."""
         self.is_sure = False
-        """As in `Head`. A standby is if it has seen such a leader write, and the register without a break since: so
-        that was not restored from a backup meanwhile."""
+        """See `Head.is_sure`. A standby is sure if it has seen a sure leader write and has polled the state store
+        without a gap since, which rules out a restore from a backup.
+        """
         self._seen_ms = -inf
         self.writes = self.durable = 0
-        """Calls of `write`, and how many of them the register has."""
+        """Number of calls of `write`, and how many of them are durable."""
         self._version: int | None = None
-        """None: to be read before the next swap."""
+        """The version of the state store, or None if it must be read before the next swap."""
         self._in_flight: Read | Swap | None = None
         self._due_ms = -inf
         self._waiting: dict[str, bytes] = {}
         self._writing: _Write | None = None
         self._confirmed_ms = -inf
-        """When the last swap that has succeeded was first sent."""
+        """When the last successful swap was first sent."""
         self._same_head_ms = self._same_leader_ms = inf
-        """Since when all reads have shown this head, and this leader."""
+        """Since when all reads have returned this head, and this leader."""
         self._requested_ms = self._whole_ms = -inf
         self._is_whole = False
-        """Whether `pages` are those of `_version`."""
+        """Whether `pages` belongs to `_version`."""
         self._has_registered = False
 
     @property
     def next_wake_ms(self) -> float:
-        """When `request` has another one."""
+        """When `request` should next be called."""
         return inf if self._in_flight is not None else self._due_ms
 
     def is_confirmed(self, now_ms: float) -> bool:
-        """Whether it leads, and has pulsed so lately that no standby has lost patience."""
+        """Return whether this manager leads, and has renewed its leadership so recently that no standby has timed
+        out.
+        """
         return self.leads and now_ms - self._confirmed_ms < self.takeover_ms
 
     def write(self, pages: Pages) -> None:
-        """Have these pages replaced. Only while it leads."""
+        """Queue `pages` for the next swap. Only the leader may call this."""
         self._waiting |= pages
         self.writes += 1
         if not self.trouble:
             self._due_ms = -inf
 
     def request(self, now_ms: float, leaderless_ms: float = inf) -> Read | Swap | None:
-        """What to ask the register now. `missed_ms`: since when most nodes have looked for a leader."""
+        """Return the request to send to the state store now, if any. `leaderless_ms` says since when most nodes have
+        been looking for a leader.
+        """
         if now_ms < self.next_wake_ms:
             return None
         self._in_flight = self._as_leader(now_ms) if self.leads else self._as_standby(now_ms, leaderless_ms)
@@ -150,13 +163,13 @@ class Election:
         return self._in_flight
 
     def on_reply(self, reply: StoreReply, now_ms: float) -> None:
-        """Take the answer to the last request. Raises Damaged."""
+        """Handle the reply to the last request. Raises DamagedState."""
         request, self._in_flight = self._in_flight, None
         self._version, self.trouble, self._is_whole = reply.version, reply.trouble, False
         self._due_ms = now_ms
         if reply.trouble:
             self._seen_ms = -inf
-            self._same_head_ms = self._same_leader_ms = inf  # the leader may be as helpless
+            self._same_head_ms = self._same_leader_ms = inf  # the leader may be unable to reach it too
             self._due_ms = self._requested_ms + self.takeover_ms / POLLS_PER_TIMEOUT
         elif isinstance(request, Read):
             self._observe(head_of(reply.pages), now_ms)
@@ -210,7 +223,11 @@ class Election:
         return None
 
     def _is_vacant(self, leaderless_ms: float) -> bool:
-        """As of when the last read was sent: its answer may have waited while this process was stopped."""
+        """Return whether this standby may claim leadership.
+
+        The decision uses the time at which the last read was sent, because the reply may have waited while this process
+        was paused.
+        """
         return (
             self.head.leader in (0, self._boot)
             or self._requested_ms - self._same_head_ms >= self.takeover_ms

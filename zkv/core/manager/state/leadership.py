@@ -1,12 +1,12 @@
-"""One of several managers: runs a `Manager` while it leads, and tells everybody where to ask while it does not (pure).
+"""Run a `Manager` while this process is the elected leader, and redirect peers while it is not.
 
-A register answers milliseconds later, or never. The manager goes on meanwhile, but all that it says after a change is
-held until that change is durable, and dropped if another manager has taken over (SAFETY 1, 39). Each term has a new
-`Manager`, so to nodes a takeover looks like a restart.
+The state store replies after milliseconds, or never. The manager keeps stepping meanwhile, but all its output after a
+change is held until that change is durable, and is dropped if another manager takes over (SAFETY 1, 39). Each
+leadership term has a new `Manager`, so to the nodes a change of leader looks like a restart.
 
-A leader may reach the register and not its nodes. Then these keep asking the standbys who leads, which makes one of
-them take over. And while the register is away nobody can lead: then clients get the last map that is known, and find
-their nodes.
+A leader may be able to reach the state store but not its nodes. The nodes then keep asking the standbys for the leader,
+which makes one of them take over. While the state store is unavailable no manager can lead, but clients are given the
+last known map so that they can find their nodes.
 """
 
 from __future__ import annotations
@@ -31,14 +31,18 @@ from zkv.core.shardmap import UP, ShardMap
 from zkv.core.transport.token_bucket import TokenBuckets
 
 TAKEOVER_FACTOR: Final = 1.25
-"""A silent leader is replaced after this many times `dead_ms`."""
+"""A silent leader is replaced after this multiple of `dead_ms`."""
 ANNOUNCE_MS: Final = 1000.0
-"""How often the leader publishes where managers listen."""
+"""Interval at which the leader publishes the endpoints of all managers."""
 _PULL: Final = bytes((wire.LEADER_PULL,))
 
 
 class Leadership:
-    """`appoint(book, now_ms)` makes the manager of a term. `settings` hold until the register has some."""
+    """The state machine of one of several managers that share a state store.
+
+    `make_manager(pages, now_ms)` creates the `Manager` for a term. `settings` apply until the state store provides
+    some.
+    """
 
     def __init__(
         self, boot: int, endpoint: str, settings: ClusterSettings, make_manager: Callable[[StatePages, float], Manager]
@@ -51,18 +55,18 @@ class Leadership:
         self.rejections = Rejections()
         self._pages = StatePages({})
         self._map = ShardMap.empty()
-        """The newest that is known to be durable."""
+        """The newest map that is known to be durable."""
         self._held: deque[tuple[int, ShardMap, list[Effect]]] = deque()
-        """(writes that have to be durable first, the map then, effects)"""
+        """Held output: the number of writes that must be durable first, the map at that point, and the effects."""
         self._leader_requests: dict[int, tuple[float, float]] = {}
-        """Member -> since when it has looked for a leader, and when it asked last."""
+        """By member, when it began to look for a leader and when it last asked."""
         self._map_limiter = TokenBuckets(burst=3, every_ms=500.0)
         self._announce_ms = -inf
         self.next_wake_ms = -inf
 
     @property
     def has_seen_a_cluster(self) -> bool:
-        """Then a register without one has lost it."""
+        """Whether a formed cluster has been seen. If so, a state store without one has lost its contents."""
         return self._map.version > 0
 
     def step(
@@ -74,8 +78,11 @@ class Leadership:
         layout: str | None = None,
         reply: StoreReply | None = None,
     ) -> tuple[list[Effect], Read | Swap | None]:
-        """As `Manager.step`. Returns effects that may be carried out at once, and a request for the register, whose
-        `answer` a later step gets. Raises Damaged."""
+        """Take one step, like `Manager.step`. Raises DamagedState.
+
+        Return the effects that may be performed at once, and a request for the state store whose `reply` must be passed
+        to a later step.
+        """
         election = self.election
         if reply is not None:
             self._on_store_reply(reply, now_ms)
@@ -129,7 +136,7 @@ class Leadership:
         return free
 
     def _reply_directly(self, frames: Sequence[tuple[bytes, bytes]], now_ms: float, *, leads: bool) -> list[Effect]:
-        """Answer frames that are not for a `Manager`, once for each connection."""
+        """Reply to the frames that are not passed to a `Manager`, once per connection."""
         replies: dict[tuple[bytes, int], bytes] = {}
         map = self._map
         for route, frame in frames:
@@ -167,7 +174,9 @@ class Leadership:
         self._leader_requests[boot] = self._leader_requests.get(boot, (now_ms,))[0], now_ms
 
     def _leaderless_since_ms(self, now_ms: float) -> float:
-        """Since when more than half of the members that are up have looked for a leader without a break."""
+        """Return since when more than half of the members that are up have been looking for a leader without
+        interruption.
+        """
         if not self._leader_requests:
             return inf
         lately_ms = now_ms - 3 * max(POLL_MS, self._settings.heartbeat_ms)

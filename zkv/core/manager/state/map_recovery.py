@@ -1,16 +1,18 @@
-"""After a start of the manager: decides when it may change the map, as it knows the newest one (pure; SAFETY 1, 30).
+"""Decide when a restarted manager knows the newest map and may begin to change it (SAFETY 1, 30).
 
-The stored state may be an old copy that was restored, may lack its last change after a power failure, or may be lost.
-But each member has the map that it works by. So the manager first listens. If a member shows a newer map, `Manager`
-asks for it, waits for it, and replaces the stored one. The manager may change the map when every member that is up in
-the newest map has been heard or is proven dead. It waits for silent members until they count as down. Then it is enough
-that most members have been heard. If fewer have, the others might know a newer map: the manager changes nothing until
-an operator declares dead the members that are gone for good.
+The stored state may have been restored from an old backup, may lack its last change after a power failure, or may be
+lost. Each member has the map that it is using, however, so the manager listens first. If a member shows a newer map,
+the manager requests it, waits for it, and replaces the stored one.
 
-Frames can wait in links for long, so one sent before the manager started proves nothing. Therefore members name the
-boot id of the manager that they answer, and only answers to the present one count.
+The manager may change the map once every member that is up in the newest map has been heard or is proven dead. It waits
+for silent members until they are marked down; after that it is enough that most members have been heard. If fewer have,
+the others might know a newer map, and the manager changes nothing until an operator declares dead the members that are
+permanently gone.
 
-So a manager on a copy of the state, to which no member speaks, never changes anything.
+Frames can be delayed for a long time, so one that was sent before the manager started proves nothing. Members therefore
+address their frames to the manager's boot id, and only frames addressed to the current one count.
+
+As a result, a manager that runs on a copy of the state, and that no member contacts, never changes anything.
 """
 
 from __future__ import annotations
@@ -21,61 +23,66 @@ from zkv.core.manager.event_log import join_names
 from zkv.core.shardmap import DEAD, DOWN, UP, Member, ShardMap
 
 NO_MEMBERS_WAIT_MS = 10_000.0
-"""If no member of the stored map is up, the map may be old: others may have replaced them, or one may have come back.
-The manager waits this long to hear from anybody."""
+"""How long the manager listens if no member of the stored map is up. The map may be stale: other nodes may have
+replaced those members, or one of them may have returned.
+"""
 
 RESTART_WAIT_MS = 5000.0
-"""For so long, members that are dead and have their data on disk may be about to start again."""
+"""How long the manager waits for dead members with data on disk, which may be about to restart."""
 
 NEWER_MAP_SILENCE_MS = 1000.0
-"""A newer map is awaited for this long after its owner was last heard,"""
+"""A newer map is awaited for this long after the node that has it was last heard."""
 NEWER_MAP_WAIT_MS = 10_000.0
-"""and for this long after the first claim, whoever makes more: a forger must not stop the manager for good."""
+"""Limit on the total wait for newer maps, from the first report of one, so that forged reports cannot block the manager
+forever.
+"""
 
 
 class MapRecovery:
-    """The members heard since the manager started. `adopted`: whether the map came from members."""
+    """The members heard since the manager started. `adopted` says whether the map was obtained from a member."""
 
     def __init__(self, map: ShardMap, *, adopted: bool) -> None:
         self.adopted = adopted
         self.is_done = not map.version
-        """Whether the manager may change the map. If there is none yet it may at once."""
+        """Whether the manager may change the map. This is true from the start if there is no map yet."""
         self.is_sure = False
-        """Whether the stored map is known to be the newest (`election`). Then one member is enough."""
+        """Whether the stored map is known to be the newest (see `election`). Hearing one member is then enough."""
         self.heard_all = True
-        """Whether every member that may know a later change was heard."""
+        """Whether every member that may know of a later change was heard."""
         self._members = frozenset(map.members)
         self._expected = [boot for boot, member in map.members.items() if member.state == UP]
         self._heard: set[int] = set()
         self._ahead_ms: dict[int, float] = {}
-        """Process that has a newer map than ours -> when it last showed that."""
+        """By boot id, when a process last showed that it has a newer map."""
         self._awaits_until_ms = float("inf")
         self._replied: set[int] = set()
-        """Processes whose map has come, and could not take the place of ours."""
+        """Processes whose map has arrived but could not replace the manager's."""
         self._stuck = False
         self._awake_ms = 0.0
-        """When `judge` was last called."""
+        """When `try_finish` was last called."""
 
     def record_newer_map(self, boot: int, awake_ms: float) -> None:
-        """Note that `boot` has a newer map, for which it is asked."""
+        """Record that `boot` has a newer map, which the manager is requesting."""
         if self.is_done or boot in self._replied or awake_ms >= self._awaits_until_ms:
             return
         self._awaits_until_ms = min(self._awaits_until_ms, awake_ms + NEWER_MAP_WAIT_MS)
         self._ahead_ms[boot] = awake_ms
 
     def record_map_reply(self, boot: int) -> None:
-        """Note that the map of `boot` has come."""
+        """Record that the map of `boot` has arrived."""
         self._ahead_ms.pop(boot, None)
         self._replied.add(boot)
 
     def record_known_map(self, boot: int) -> None:
-        """Note that member `boot` works by a map that we know."""
+        """Record that member `boot` uses a map that the manager knows."""
         if not self.is_done and boot in self._members:
             self._heard.add(boot)
 
     def try_finish(self, members: Mapping[int, Member], awake_ms: float) -> bool:
-        """Whether the recovery is over now. `members`: those of the roster; `awake_ms`: how long the manager has
-        listened."""
+        """Finish the recovery if possible, and return whether it is finished.
+
+        `members` are those of the roster, and `awake_ms` is how long the manager has been listening.
+        """
         self._awake_ms = awake_ms
         missing = self._missing(members)
         self._stuck = False
@@ -90,7 +97,7 @@ class MapRecovery:
             if any(members[boot].state not in given_up for boot in missing):
                 return False
             heard = len(self._heard.intersection(self._expected))
-            # Half of them are enough if the map is our own, which they confirm. An adopted map takes a majority.
+            # Half of the members are enough to confirm the manager's own map. An adopted map needs a majority.
             self._stuck = not heard if self.is_sure else 2 * heard < heard + len(missing) + self.adopted
             if self._stuck:
                 return False
@@ -99,13 +106,19 @@ class MapRecovery:
         return True
 
     def _cluster_survived(self, members: Mapping[int, Member]) -> bool:
-        """Whether most members have outlived the former manager, or one if our map is sure. Then this was no full stop,
-        and a dead member's disk is awaited no more than a silent member."""
+        """Return whether most members outlived the previous manager, or at least one if the stored map is known to be
+        the newest.
+
+        If so, the cluster did not stop as a whole, and the manager waits no longer for a dead member's disk than for a
+        silent member.
+        """
         living = sum(boot in self._heard and boot in members and members[boot].state == UP for boot in self._expected)
         return 2 * living > (0 if self.is_sure else len(self._expected))
 
     def _missing(self, members: Mapping[int, Member]) -> list[int]:
-        """Members that were not heard, and may be: of the dead those that may come back with the map on their disks."""
+        """Return the members that have not been heard yet but still may be. This includes dead members that may restart
+        with a map on disk.
+        """
         returning = self._awake_ms < RESTART_WAIT_MS
         return [
             boot
@@ -117,23 +130,25 @@ class MapRecovery:
 
     @property
     def is_stuck(self) -> bool:
-        """Whether silent members have to come back or be declared dead."""
+        """Whether the recovery cannot finish until silent members return or are declared dead."""
         return self._stuck and not self.is_done
 
     def describe_wait(self, members: Mapping[int, Member]) -> str | None:
-        """Text for operators: what the manager waits for, and what they can do. None if it does not wait."""
+        """Return a message that tells operators what the manager is waiting for and what they can do, or None if it is
+        not waiting.
+        """
         if self.is_done:
             return None
         missing = self._missing(members)
         silent = join_names([members[boot].name for boot in missing])
-        heard = f"{len(self._heard.intersection(self._expected))} of {len(self._expected)} members have been heard"
+        heard = f"{len(self._heard.intersection(self._expected))} of {len(self._expected)} members have responded"
         if not missing:
-            return "all members that the manager knows are dead: it listens whether others have a newer map than it has"
+            return "all known members are dead: the manager is waiting in case another node has a newer map"
         if not self._stuck:
-            return f"the manager has started, and listens before it changes anything: {heard}, {silent} not yet"
+            return f"the manager has started and is waiting for {silent} before it changes the map ({heard})"
         return (
-            f"NOT CERTAIN which map is the newest: {heard} since the manager started. Nodes serve, and nothing is "
-            f"changed until {silent} can be heard. What is gone for good: zkv-admin declare-dead NAME"
+            f"the manager's map MAY BE STALE: only {heard} since it started. Nodes keep serving, but the map cannot "
+            f"change without a response from {silent}. If a node is permanently gone, run zkv-admin declare-dead NAME"
         )
 
 

@@ -1,12 +1,12 @@
-"""The manager's durable state as named pages of bytes, of which a change rewrites few (pure).
+"""Encode the manager's durable state as named pages of bytes, so that a change rewrites only a few of them.
 
-    cluster      its id and settings, the map's version, and what else is small
+    cluster      the cluster's id and settings, the map's version, and other small fields
     members      the table of members
-    shards/N     a range of shards
-    events/N     a ring: the newest page replaces the oldest
+    shards/N     a range of shard entries
+    events/N     a ring buffer of events, in which the newest page replaces the oldest
 
-A register (`zkv.runtime.manager.stores`) keeps them. Each change is checked before it is written: it must follow on the stored
-version, and no epoch may go back (SAFETY 30).
+A state store (`zkv.runtime.manager.stores`) holds the pages. Each change is validated before it is written: it must be
+based on the stored version, and no epoch may decrease (SAFETY 30).
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ FORMAT_WITHOUT_FEATURES: Final = 7
 PAGE_SHARDS: Final = 1024
 PAGE_EVENTS: Final = 200
 RING_PAGES: Final = EVENTS_KEPT // PAGE_EVENTS + 1
-"""With these the largest state has fewer than 128 pages, which is what etcd takes in one transaction."""
+"""With these sizes the largest state has fewer than 128 pages, which is etcd's limit for one transaction."""
 
 
 class DamagedState(UsageError):
-    """This is not the state of a manager. The members of the cluster still know what it held."""
+    """The stored data is not a valid manager state. The members of the cluster still know the map that it held."""
 
 
 class Identity(NamedTuple):
@@ -60,7 +60,10 @@ def identity_of(pages: Pages) -> Identity | None:
 
 
 class StatePages:
-    """The state, and which pages its changes make. Raises Damaged; UsageError for a newer format."""
+    """The stored state, which converts effects into changed pages.
+
+    The constructor raises DamagedState if the pages cannot be parsed, and UsageError if they have a newer format.
+    """
 
     def __init__(self, pages: Pages) -> None:
         try:
@@ -68,17 +71,19 @@ class StatePages:
         except UsageError:
             raise
         except _UNPARSABLE as error:
-            raise DamagedState(f"its pages do not parse ({error!r})") from error
+            raise DamagedState(f"cannot parse its pages ({error!r})") from error
         self._events = list(self.stored.events[-PAGE_EVENTS:]) if self.stored else []
-        """The newest, as far as their page may be written again."""
+        """The most recent events, which are needed to rewrite the last page."""
 
     def amend(self, settings: ClusterSettings) -> None:
-        """Take those of `settings` that may change. They are written with the next change."""
+        """Apply those of `settings` that may change in a running cluster. They are written with the next change."""
         if self.stored is not None:
             self.stored = replace(self.stored, settings=self.stored.settings.amended(settings))
 
     def write(self, effects: Iterable[Effect]) -> dict[str, bytes]:
-        """The pages that these effects change. Raises ZkvError if versions or epochs would not advance."""
+        """Apply `effects`, and return the pages that they change. Raises ZkvError if versions or epochs would not
+        advance.
+        """
         pages: dict[str, Any] = {}
         events = []
         for effect in effects:
@@ -96,7 +101,7 @@ class StatePages:
 
 
 def _apply_checked(before: StoredState | None, persist: Persist) -> StoredState:
-    refusal = "the manager's state does not take this change"
+    refusal = "invalid change of the manager's state"
     try:
         after = apply_persist(before, persist)
     except ValueError as error:
@@ -140,7 +145,9 @@ def _read(pages: Pages) -> StoredState:
 
     about = body("cluster")
     if about["format"] not in (FORMAT, FORMAT_WITHOUT_FEATURES):
-        raise UsageError(f"the manager's state has format {about['format']}, this version of zkv knows format {FORMAT}")
+        raise UsageError(
+            f"the manager's state has format {about['format']}, but this version of zkv supports format {FORMAT}"
+        )
     enabled, anchor = frozenset(about.get("features", ())), about.get("anchor")
     if unknown := enabled - features.SUPPORTED:
         raise UsageError(
