@@ -1,7 +1,7 @@
-"""Four traces against real clusters: each command as it would be typed, and what came back.
+"""Run example sessions against real clusters, and print each command with its output.
 
-`python launch/traces.py [NAME …]` runs all of them, or those named. What a trace expects is checked and printed as a
-comment; exit status 1 if something else came back.
+`python launch/traces.py [NAME …]` runs the named traces, or all of them. Each expectation is checked and printed as a
+comment. The exit status is 1 if a check fails.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ TIMEOUT_S = 60.0
 
 
 class Unexpected(Exception):
-    """A command or a check came out otherwise than the trace says."""
+    """A command or a check failed."""
 
 
 class Shell:
-    """Runs commands with a run directory of its own, so that they find only the cluster started here."""
+    """Runs commands with a private run directory, so that they find only the cluster started here."""
 
     def __init__(self) -> None:
         self._run_dir = tempfile.mkdtemp(prefix="zkv-trace-")
@@ -49,12 +49,12 @@ class Shell:
         done = self._execute(line)
         print(done.stdout, end="", flush=True)
         if done.returncode != 0:
-            raise Unexpected(f"`{line}` ended with status {done.returncode}")
+            raise Unexpected(f"`{line}` exited with status {done.returncode}")
         return done.stdout
 
     def _execute(self, line: str) -> subprocess.CompletedProcess[str]:
         program, *arguments = shlex.split(line)
-        # The module of the command, which need not be on the PATH.
+        # Run the command as a module, because its script may not be on the PATH.
         module = "zkv.cli." + program.removeprefix("zkv-")
         return subprocess.run(
             [sys.executable, "-P", "-m", module, *arguments],
@@ -68,20 +68,20 @@ class Shell:
         )
 
     def start(self, nodes: int, replicas: int) -> None:
-        """Start a cluster, and let the commands that follow talk to it."""
+        """Start the cluster that the following commands use."""
         self._tried = True
         self.run(f"zkv-launch start --nodes {nodes} --rep {replicas} --port 0 --detach")
         self._running = True
 
     def put(self, key: str, value: str) -> str:
-        """Put, and return the server that acknowledged it."""
+        """Put a key, and return the server that acknowledged it."""
         answer = self.run(f"zkv-client put {key} {value}").strip()
         word, _, server = answer.partition(", ")
         check(word == "OK" and server.startswith("server"), f"put {key} is acknowledged", quiet=True)
         return server
 
     def get(self, *keys: str) -> dict[str, tuple[str, str]]:
-        """Get one or several keys: {key: (value, the server that answered)}."""
+        """Get one or several keys, and return {key: (value, the server that replied)}."""
         command = "get" if len(keys) == 1 else "mget"
         lines = self.run(f"zkv-client {command} {' '.join(keys)}").splitlines()
         answers = {}
@@ -96,20 +96,20 @@ class Shell:
         if self._running:
             self.run("zkv-launch stop")
         elif self._tried:
-            self._execute("zkv-launch stop")  # a start that hung may have left something
+            self._execute("zkv-launch stop")  # a start that hung may have left processes
         shutil.rmtree(self._run_dir, ignore_errors=True)
 
 
 def check(holds: bool, what: str, *, quiet: bool = False) -> None:
     """Print what was checked, or raise Unexpected."""
     if not holds:
-        raise Unexpected(f"this does not hold: {what}")
+        raise Unexpected(f"check failed: {what}")
     if not quiet:
         print(f"# {what}", flush=True)
 
 
 def check_values(answers: dict[str, tuple[str, str]], latest: dict[str, str], dead: Iterable[str] = ()) -> None:
-    """Every key read has its latest value, and none was read from a server that is dead."""
+    """Check that every key has its latest value, and that none was read from a dead server."""
     values = {key: value for key, (value, _) in answers.items()}
     check(values == {key: latest[key] for key in answers}, "every key has its latest value")
     for name in dead:
@@ -117,10 +117,10 @@ def check_values(answers: dict[str, tuple[str, str]], latest: dict[str, str], de
 
 
 def same_trace(shell: Shell) -> tuple[dict[str, str], dict[str, str]]:
-    """Put, get, overwrite; returns who acknowledged each key's last put, and who answered its last get."""
+    """Put, get and overwrite keys. Return, by key, the server of its last put and the server of its last get."""
     put_by = {"key1": shell.put("key1", "value1")}
     got = shell.get("key1")["key1"]
-    check(got == ("value1", put_by["key1"]), "key1 holds value1, read from the server that took it")
+    check(got == ("value1", put_by["key1"]), "key1 holds value1, read from the server that acknowledged it")
     put_by["key1"] = shell.put("key1", "value2")
     put_by["key2"] = shell.put("key2", "value3")
     put_by["key3"] = shell.put("key3", "value4")
@@ -133,14 +133,14 @@ def same_trace(shell: Shell) -> tuple[dict[str, str], dict[str, str]]:
 
 
 def one_node(shell: Shell) -> None:
-    """One node, one replica: overwritten values are gone, and there is only one place to be."""
+    """One node, one replica: a put overwrites the previous value, and all keys are on the same server."""
     shell.start(1, 1)
     put_by, got_by = same_trace(shell)
-    check({*put_by.values(), *got_by.values()} == {"server1"}, "all of it on server1")
+    check({*put_by.values(), *got_by.values()} == {"server1"}, "all keys are on server1")
 
 
 def five_nodes(shell: Shell) -> None:
-    """Five nodes, three replicas: keys spread over the servers, and each stays where it is."""
+    """Five nodes, three replicas: keys are spread over the servers, and each key stays on its server."""
     shell.start(5, 3)
     put_by, got_by = same_trace(shell)
     for number in range(4, 9):
@@ -164,21 +164,21 @@ def three_nodes(shell: Shell) -> None:
         server_of[key] = shell.put(key, latest[key])
         name, keys = Counter(server_of.values()).most_common(1)[0]
         victim = name if keys == 3 else ""
-    check(True, f"three keys live on {victim}")
+    check(True, f"three keys are on {victim}")
     shell.run(f"zkv-launch kill {victim}")
     for key in latest:
         check_values(shell.get(key), latest, [victim])
 
 
 def _seven_nodes(shell: Shell) -> tuple[dict[str, str], list[str]]:
-    """Seven nodes, 20 keys of which three are overwritten: returns the latest values and the two servers to kill."""
+    """Start seven nodes, put 20 keys and overwrite three. Return the latest values and the two servers to kill."""
     shell.start(7, 3)
     latest = {f"key{number}": f"value{number}" for number in range(1, 21)}
     server_of = {key: shell.put(key, value) for key, value in latest.items()}
     check(len(set(server_of.values())) >= 4, f"20 keys are spread over {len(set(server_of.values()))} servers")
     for key in ("key3", "key11", "key20"):
         latest[key] = f"again{key.removeprefix('key')}"
-        check(shell.put(key, latest[key]) == server_of[key], f"{key} is overwritten where it is")
+        check(shell.put(key, latest[key]) == server_of[key], f"{key} is overwritten on the same server")
     check_values(shell.get(*latest), latest)
     busiest = [name for name, _ in Counter(sorted(server_of.values())).most_common(2)]
     return latest, busiest
@@ -188,7 +188,7 @@ def _overwrite_all(shell: Shell, latest: dict[str, str], dead: list[str]) -> Non
     latest = {key: f"last{key.removeprefix('key')}" for key in latest}
     shell.run("zkv-client mput " + " ".join(f"{key}={value}" for key, value in latest.items()))
     check_values(shell.get(*latest), latest, dead)
-    check(len(latest) == 20, "all 20 keys could be overwritten")
+    check(len(latest) == 20, "all 20 keys were overwritten")
 
 
 def seven_nodes_in_turn(shell: Shell) -> None:
@@ -201,7 +201,7 @@ def seven_nodes_in_turn(shell: Shell) -> None:
 
 
 def seven_nodes_at_once(shell: Shell) -> None:
-    """Seven nodes, three replicas: two servers are killed at the same instant."""
+    """Seven nodes, three replicas: two servers are killed simultaneously."""
     latest, victims = _seven_nodes(shell)
     shell.run(f"zkv-launch kill {' '.join(victims)}")
     check_values(shell.get(*latest), latest, victims)
@@ -218,7 +218,7 @@ TRACES: dict[str, Callable[[Shell], None]] = {
 
 
 def play(name: str) -> bool:
-    """Run one trace; returns whether all came out as expected."""
+    """Run one trace, and return whether all its checks passed."""
     trace = TRACES[name]
     print(f"## {name}: {(trace.__doc__ or '').splitlines()[0]}", flush=True)
     shell = Shell()
@@ -240,7 +240,7 @@ def main() -> int:
     names = parser.parse_args().names
     for name in names:
         if name not in TRACES:
-            parser.error(f"there is no trace {name!r}: there are {', '.join(TRACES)}")
+            parser.error(f"unknown trace {name!r}: choose from {', '.join(TRACES)}")
     good = True
     for number, name in enumerate(names or TRACES):
         if number:

@@ -1,4 +1,4 @@
-"""What the tests with real processes need: commands, waiting, and finding every process they started."""
+"""Helpers for tests with real processes: run commands, wait for conditions, and find leftover processes."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ from click.testing import CliRunner
 from zkv import LocalCluster
 from zkv.launcher.processes import child_environment
 
-# Inherited by every process that the tests start, however far down, also by those whose parent is gone.
-# (Not ZKV_…: those variables are settings, and a launcher does not hand them on.)
+# Every descendant of the test process inherits this variable, even one that has been orphaned. It does not start with
+# ZKV_, because those variables are settings, which a launcher does not pass on.
 MARK = f"ZKVTEST_{uuid.uuid4().hex}"
 os.environ[MARK] = "1"
 
 WAIT_S = 30.0
-"""Timeout for whatever a test waits for. Only a failing test takes that long."""
+"""Timeout of any wait in a test. Only a failing test waits this long."""
 
 
 def eventually(holds: Callable[[], Any], what: str) -> Any:
-    """Wait until `holds()` is true, and return what it returned; fails the test after `WAIT_S`."""
+    """Wait until `holds()` is true, and return its result. Fail the test after `WAIT_S`."""
     deadline = time.monotonic() + WAIT_S
     while not (result := holds()):
         assert time.monotonic() < deadline, f"never happened: {what}"
@@ -41,7 +41,7 @@ def eventually(holds: Callable[[], Any], what: str) -> Any:
 
 
 def gone(pid: int, timeout_s: float = WAIT_S) -> bool:
-    """Wait for the end of any process, child or not; whether it ended in time. A zombie has ended."""
+    """Wait for any process, child or not, to exit, and return whether it did in time. A zombie has exited."""
     try:
         pidfd = os.pidfd_open(pid)
     except ProcessLookupError:
@@ -53,14 +53,14 @@ def gone(pid: int, timeout_s: float = WAIT_S) -> bool:
 
 
 def is_up(pid: int) -> bool:
-    """Whether a process runs (a zombie does not)."""
+    """Return whether a process is running. A zombie is not."""
     return not gone(pid, 0)
 
 
 def marked_processes() -> dict[int, str]:
-    """All processes that the tests started and that still run: pid -> command line."""
+    """Return the command line of each running process that the tests started, by pid."""
     found = {}
-    own = os.getpid(), vars(resource_tracker._resource_tracker)["_pid"]  # that ends with this process
+    own = os.getpid(), vars(resource_tracker._resource_tracker)["_pid"]  # the tracker exits with this process
     for directory in Path("/proc").glob("[0-9]*"):
         pid = int(directory.name)
         try:
@@ -74,7 +74,7 @@ def marked_processes() -> dict[int, str]:
 
 
 def own_listeners() -> set[str]:
-    """The inodes of this process's own listening sockets."""
+    """Return the inodes of this process's listening sockets."""
     inodes = set()
     for table in ("tcp", "tcp6"):
         try:
@@ -93,7 +93,7 @@ def own_listeners() -> set[str]:
 
 @contextmanager
 def sleeper() -> Iterator[subprocess.Popen[bytes]]:
-    """A process that does nothing, and is gone at the end however the test goes."""
+    """Yield an idle process, and kill it when the block exits."""
     with subprocess.Popen([sys.executable, "-c", "import time; time.sleep(1000)"]) as process:
         try:
             yield process
@@ -102,23 +102,24 @@ def sleeper() -> Iterator[subprocess.Popen[bytes]]:
 
 
 def command(name: str, *arguments: str) -> list[str]:
-    """The command line of `zkv-NAME`, found also where it is not installed."""
+    """Return the command line of `zkv-NAME`. It works even if the scripts are not installed."""
     return [sys.executable, "-P", "-m", f"zkv.cli.{name}", *arguments]
 
 
 def environment(**extra: str) -> dict[str, str]:
-    """The environment for commands: they run this checkout, with no ZKV_… settings but those in `extra`."""
+    """Return an environment in which commands run this checkout, with no ZKV_… settings except those in `extra`."""
     return {name: value for name, value in child_environment().items() if not name.startswith("ZKV_")} | extra
 
 
 SHORT = ("admin", "client")
-"""Commands that ask the cluster something and end. `run` calls them in this process: there are hundreds of calls, and a
-start takes 0.3 s. Tests of signals, pipes and child processes start real ones."""
+"""Short-lived commands, which `run` calls in this process, because there are hundreds of calls and starting a process
+takes 0.3 s. Tests of signals, pipes and child processes start real processes.
+"""
 
 
 def run(name: str, *arguments: str, **extra: str) -> subprocess.CompletedProcess[str]:
-    """Run `zkv-NAME`, and check that no traceback comes out of it."""
-    if name in SHORT and "lock" not in arguments:  # its command writes to the descriptors of a real process
+    """Run `zkv-NAME`, and check that it prints no traceback."""
+    if name in SHORT and "lock" not in arguments:  # the child of `lock` needs real file descriptors
         main = import_module(f"zkv.cli.{name}").main
         unset = dict.fromkeys(variable for variable in os.environ if variable.startswith("ZKV_"))
         result = CliRunner(env=unset | extra).invoke(main, arguments, prog_name=f"zkv-{name}")
@@ -140,7 +141,7 @@ def run(name: str, *arguments: str, **extra: str) -> subprocess.CompletedProcess
 
 
 def answering(answer: str, name: str, *arguments: str, **extra: str) -> subprocess.CompletedProcess[str]:
-    """Run `zkv-NAME` with a terminal as its standard input, on which somebody types `answer`."""
+    """Run `zkv-NAME` with a terminal as its standard input, and type `answer` on it."""
     controller, terminal = os.openpty()
     try:
         os.write(controller, f"{answer}\n".encode())
@@ -159,7 +160,7 @@ def answering(answer: str, name: str, *arguments: str, **extra: str) -> subproce
 
 
 def succeed(name: str, *arguments: str, **extra: str) -> str:
-    """Run `zkv-NAME`, which must succeed, and return what it printed."""
+    """Run `zkv-NAME`, check that it succeeds with nothing on stderr, and return its output."""
     done = run(name, *arguments, **extra)
     assert done.returncode == 0, done.stderr
     assert done.stderr == ""
@@ -168,7 +169,9 @@ def succeed(name: str, *arguments: str, **extra: str) -> str:
 
 @contextmanager
 def cluster_of_module(tmp_path_factory: pytest.TempPathFactory, **options: Any) -> Iterator[LocalCluster]:
-    """A cluster for all tests of a module, without the developer's ZKV_… settings. Checks that it leaves no file."""
+    """Yield a cluster for all tests of a module, without the developer's ZKV_… settings. Check that it leaves no
+    files.
+    """
     with pytest.MonkeyPatch.context() as patch:
         for name in [name for name in os.environ if name.startswith("ZKV_")]:
             patch.delenv(name)
@@ -180,7 +183,7 @@ def cluster_of_module(tmp_path_factory: pytest.TempPathFactory, **options: Any) 
 
 
 def own_network() -> list[str]:
-    """The prefix that runs a command in a network namespace of its own; empty if the system does not allow that."""
+    """Return the prefix that runs a command in a new network namespace, or [] if the system does not allow that."""
     command = ["unshare", "--user", "--map-root-user", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
     try:
         allowed = subprocess.run([*command, "true"], capture_output=True, check=False).returncode == 0

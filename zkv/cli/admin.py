@@ -1,4 +1,4 @@
-"""`zkv-admin`: shows an operator the state of a cluster, and changes, dumps and loads it."""
+"""`zkv-admin`: inspect and administer a cluster. The subcommands are defined in `zkv.cli.commands`."""
 
 from __future__ import annotations
 
@@ -41,35 +41,37 @@ if TYPE_CHECKING:
 EPILOG = """\
 Examples:
 
-  zkv-admin status                     health, and a line for each node
-  zkv-admin status --watch             the same, live, with progress bars and events
-  zkv-admin map                        which nodes hold which shards
-  zkv-admin events --follow            joins, deaths, takeovers, fills as they happen
-  zkv-admin drain server3              empty a node, then let it go
-  zkv-admin rebalance --dry-run        what would move, and how much of it
-  zkv-admin advise                     whether nodes should be added, or can go
-  zkv-admin declare-dead server3       a silent node has ended for good, which nobody can prove
-  zkv-admin dump backup.zkv            all keys into a file, from which any cluster can load them
-  zkv-admin secret new cluster.secret  the one file that closes a cluster
-  zkv-admin status --json              everything for programs
+  zkv-admin status                     show the cluster's health and its nodes
+  zkv-admin status --watch             show them live, with progress bars and events
+  zkv-admin map                        show which nodes hold which shards
+  zkv-admin events --follow            print joins, failures, takeovers and backfills as they happen
+  zkv-admin drain server3              move all data off a node and remove it
+  zkv-admin rebalance --dry-run        show what a rebalance would move
+  zkv-admin advise                     recommend whether to add or remove nodes
+  zkv-admin declare-dead server3       declare an unresponsive node permanently dead
+  zkv-admin dump backup.zkv            write all keys to a file that any cluster can load
+  zkv-admin secret new cluster.secret  create a secret for authentication and encryption
+  zkv-admin status --json              print the full status as JSON
   zkv-admin status --manager tcp://10.0.0.1:5550
 
-Each command has --help with examples of its own.
+Run `zkv-admin COMMAND --help` for the options and examples of a command.
 
-Exit status: 0 if the manager answered, whatever it said; 2 wrong usage, or something that the manager
-refuses; 3 no manager answered; 77 the secret is missing, wrong, or a client's; 130 interrupted.
+Exit status: 0 the manager replied, whatever the cluster's health; 2 usage error, or the manager refused the
+request; 3 no manager replied; 77 the secret is missing, wrong, or a client secret; 130 interrupted.
 """
 EVENTS_SHOWN: Final = 8
 """Number of events that `status --watch` shows on a terminal."""
 FOLLOW_INTERVAL_S: Final = 0.5
 CONNECT_RETRY_S: Final = 2.0
-"""How long to try if nothing listens at the manager's endpoint: it may be restarting. Else --timeout is the limit."""
+"""How long to retry while nothing listens at the manager's endpoint, in case the manager is restarting. Other failures
+are retried until --timeout.
+"""
 _SHARDS = re.compile(r"(\d{1,6})(?:-(\d{1,6}))?", re.ASCII)
 
 
 def _use_url_timeout(ctx: click.Context, _: click.Parameter, url: str | None) -> str | None:
     """Make `timeout_s` in the URL the default of --timeout."""
-    with suppress(SettingError):  # `resolve_manager` reports it, if the command needs a cluster
+    with suppress(SettingError):  # `resolve_manager` reports the error if the command needs a cluster
         if url and (timeout_s := parse_location(url).timeout_s) is not None:
             ctx.default_map = {"timeout": timeout_s}
     return url
@@ -86,7 +88,7 @@ def admin_options(command: Any, *, timeout_s: float = 5.0) -> Any:
             show_default=True,
             envvar="ZKV_TIMEOUT",
             show_envvar=True,
-            help="How long to wait for an answer.",
+            help="How long to wait for a reply.",
         ),
         click.option("--secret", **SECRET_OPTION),
         click.option(
@@ -104,13 +106,13 @@ def admin_options(command: Any, *, timeout_s: float = 5.0) -> Any:
 
 
 def slow_admin_options(command: Any) -> Any:
-    """`admin_options` with a longer default timeout, for commands that may take long."""
+    """Like `admin_options`, with a longer default timeout for commands whose requests can be slow."""
     return admin_options(command, timeout_s=30.0)
 
 
 def open_admin_link(manager: str | None, timeout_s: float) -> AdminLink:
     manager = resolve_manager(manager)
-    from zkv.runtime.client.admin_link import AdminLink  # after the check, which needs no ZeroMQ
+    from zkv.runtime.client.admin_link import AdminLink  # imported late: a usage error need not load ZeroMQ
 
     return AdminLink(manager, timeout_s=timeout_s, absent_s=CONNECT_RETRY_S)
 
@@ -118,7 +120,7 @@ def open_admin_link(manager: str | None, timeout_s: float) -> AdminLink:
 @click.group(cls=CommandGroup, epilog=EPILOG, context_settings=CONTEXT)
 @click.version_option(__version__, prog_name="zkv-admin")
 def main() -> None:
-    """Look at a zkv cluster, and change what it is made of."""
+    """Inspect and administer a zkv cluster."""
 
 
 # --- looking ------------------------------------------------------------------------------------------------------
@@ -126,24 +128,27 @@ def main() -> None:
 
 @main.command(
     epilog="""\
-Health: healthy; healing (copies or primaries are being replaced); degraded (too few copies, and no node
-that could take another; or a node's disk is full or has failed); unavailable (some shard has no copy that is
-up, or is withheld); forming.
+Health is one of:
 
-Where nodes have a memory limit, each node that holds more is named, and where all have one: whether all
-copies would still fit after the loss of the node that holds most ("fits_after_loss" in JSON, null where
-there is no telling).
+  healthy       every shard is served and has all its replicas
+  healing       replicas or primaries are being replaced
+  degraded      replicas are missing and no node can take them, or a node's disk is full or has failed
+  unavailable   a shard has no replica that is up, or is withheld by the shard map file
+  forming       the cluster is waiting for its nodes to join
+
+The status lists the nodes that exceed their memory limit. If every node has a limit, it also says whether all
+replicas would still fit after the loss of the largest node ("fits_after_loss" in JSON; null if unknown).
 
 Examples:
 
-  zkv-admin status                       once
-  zkv-admin status --watch               live, until Ctrl-C
-  zkv-admin status --watch --json        one JSON object a line, each second
+  zkv-admin status                       print the status once
+  zkv-admin status --watch               update it until Ctrl-C
+  zkv-admin status --watch --json        print one JSON object per second
   zkv-admin status --json | jq .health
-  zkv-admin status --json | jq .memory   bytes, limits, who is over, fits_after_loss
+  zkv-admin status --json | jq .memory   usage, limits, nodes over their limit, and fits_after_loss
 """
 )
-@click.option("--watch", is_flag=True, help="Look again and again, until Ctrl-C.")
+@click.option("--watch", is_flag=True, help="Refresh the status until Ctrl-C.")
 @click.option(
     "--interval",
     "interval_s",
@@ -151,7 +156,7 @@ Examples:
     default=1.0,
     show_default=True,
     metavar="SECONDS",
-    help="With --watch: how often.",
+    help="Refresh interval of --watch.",
 )
 @admin_options
 def status(manager: str | None, timeout: float, json_: bool, watch: bool, interval_s: float) -> None:
@@ -171,13 +176,17 @@ def status(manager: str | None, timeout: float, json_: bool, watch: bool, interv
 
 
 @main.command(
-    epilog="Example:\n\n  until zkv-admin ready server3; do sleep 1; done     before the next machine is rebooted\n"
+    epilog="Example:\n\n  until zkv-admin ready server3; do sleep 1; done     wait before rebooting the next machine\n"
 )
 @admin_options
 @click.argument("name", required=False)
-@click.option("--ignore-disks", is_flag=True, help="Succeed if full or failed disks are the cluster's only trouble.")
+@click.option("--ignore-disks", is_flag=True, help="Succeed if the only problem is a full or failed disk.")
 def ready(manager: str | None, timeout: float, json_: bool, name: str | None, ignore_disks: bool) -> None:
-    """For probes: succeed if the cluster is healthy, and the node NAME is up and stays; else exit status 3."""
+    """Check that the cluster is healthy.
+
+    If NAME is given, also check that this node is up and not being drained. The exit status is 3 if a check fails, so
+    the command can serve as a readiness probe.
+    """
     with open_admin_link(manager, timeout) as link:
         found = link.status()
     only_disks = found["health"] == "degraded" and not found["short_shards"]
@@ -190,8 +199,8 @@ def ready(manager: str | None, timeout: float, json_: bool, name: str | None, ig
 
 @main.command(
     epilog="""\
-A request has waited for its turn, for a takeover or for the disk. The rest of its time went into the work, and for
-a write into its commit.
+"waited ms" is the time that the request spent queued, or waiting for a takeover or for the disk. The rest of
+"took ms" is execution and, for a write, the commit.
 
 Examples:
 
@@ -200,15 +209,24 @@ Examples:
 """
 )
 @admin_options
-@click.option("--limit", type=click.IntRange(min=1), default=10, show_default=True, help="Each node knows ten.")
+@click.option(
+    "--limit",
+    type=click.IntRange(min=1),
+    default=10,
+    show_default=True,
+    help="Number of requests to print. Each node keeps its ten slowest.",
+)
 def slow(manager: str | None, timeout: float, json_: bool, limit: int) -> None:
-    """Print the slowest requests of the last five minutes, as the nodes have timed them."""
+    """Print the slowest recent requests.
+
+    The list covers the last five minutes, and times are measured at the nodes.
+    """
     with open_admin_link(manager, timeout) as link:
         found = link.status()
         reports = link.timings(found)
     names = {node["boot"]: node["name"] for node in found["nodes"] if node["state"] == "up"}
     for boot in names.keys() - reports:
-        echo(f"Warning: {names[boot]} does not answer", err=True)
+        echo(f"Warning: {names[boot]} did not reply", err=True)
     known = [{"node": names[boot], **one} for boot, report in reports.items() for one in report["slow"]]
     slowest = sorted(known, key=lambda one: -one["took_ms"])[:limit]
     rows = [
@@ -224,31 +242,40 @@ def slow(manager: str | None, timeout: float, json_: bool, limit: int) -> None:
         for one in slowest
     ]
     text = table(("took ms", "waited ms", "s ago", "node", "op", "keys", "first key"), rows)
-    nothing = "no node has answered a request in five minutes" if reports else "no node could be asked"
+    nothing = "no requests in the last five minutes" if reports else "no node replied"
     echo(as_json(slowest) if json_ else text if rows else nothing)
 
 
 @main.command(
     epilog="""\
-It strikes through the launcher, and brings the node back afterwards; with --by that is up to whatever runs your
-nodes. Its load has keys of its own, zkv:canary:…, and deletes them. Exit status 1 if a write failed or was lost.
+The drill injects the fault through the launcher and restores the node afterwards. With --by, restoring it is left
+to the system that runs your nodes. The test load uses its own keys, zkv:canary:…, and deletes them afterwards.
+
+Exit status: 1 if a write failed, was lost or was applied twice.
 
 Examples:
 
-  zkv-admin drill                        kills the node that leads most shards
+  zkv-admin drill                        kill the node that is primary of the most shards
   zkv-admin drill server2 --fault pause
   zkv-admin drill --by 'kubectl delete pod --force --grace-period 0 {name}'
 """
 )
 @slow_admin_options
 @click.argument("name", required=False)
-@click.option("--fault", type=click.Choice(("kill", "pause")), default="kill", show_default=True, help="What it does.")
-@click.option("--by", metavar="COMMAND", help="Run this instead, with the node's {name} and {host} put in.")
+@click.option(
+    "--fault", type=click.Choice(("kill", "pause")), default="kill", show_default=True, help="The fault to inject."
+)
+@click.option(
+    "--by", metavar="COMMAND", help="Inject the fault with this shell command; {name} and {host} are substituted."
+)
 @yes_option
 def drill(
     manager: str | None, timeout: float, json_: bool, name: str | None, fault: str, by: str | None, yes: bool
 ) -> None:
-    """Kill or pause the node NAME under a small load, and print what that has cost."""
+    """Test failover by killing or pausing a node.
+
+    The drill runs a small write load during the failure of the node NAME, and reports the impact on that load.
+    """
     from zkv.cli.commands.drill import DrillProgress, choose_target, format_result, run_drill
 
     manager = resolve_manager(manager)
@@ -256,10 +283,10 @@ def drill(
         node = choose_target(link.status(), name, by)
         what = f"{fault} {node['name']} of the cluster at {manager}"
         if not (yes or sys.stdin.isatty()):
-            raise click.UsageError(f"this would {what}: say --yes")
-        confirm_or_exit(f"Really {what}? Writes of others wait for a moment, too.", yes=yes)
+            raise click.UsageError(f"this would {what}: pass --yes to confirm")
+        confirm_or_exit(f"Really {what}? Writes of other clients will stall briefly.", yes=yes)
         if not json_:
-            echo(f"drill: {what}, and wait until it has healed")
+            echo(f"drill: {what}, then wait for the cluster to heal")
         steps = DrillProgress(node["name"])
         with report_on_failure(steps.report, json=json_, about=[{"node": node["name"]}]):
             receipt = run_drill(link, manager, node, fault, by, steps)
@@ -280,14 +307,14 @@ def _watch(link: AdminLink, interval_s: float, json_: bool) -> None:
                 try:
                     show()
                 except ManagerUnreachable as error:  # the manager may be restarting
-                    echo(f"{error}; still trying", err=True)
+                    echo(f"{error}; retrying", err=True)
                 time.sleep(interval_s)
     except KeyboardInterrupt:
         return
 
 
 def _status_printer(link: AdminLink, screen: Screen | None, json_: bool) -> Callable[[], None]:
-    """Return a function that asks for the status once, and shows it."""
+    """Return a function that fetches the status once and displays it."""
     from zkv.cli.common.progress_bars import ProgressTracker
     from zkv.text.cluster import local_time, status_text
 
@@ -303,7 +330,7 @@ def _status_printer(link: AdminLink, screen: Screen | None, json_: bool) -> Call
         else:
             last = link.events(limit=0)[1]
             shown = events[-1]["number"] if events else 0
-            if last < shown:  # the log of another cluster
+            if last < shown:  # another cluster now uses this endpoint
                 events.clear()
                 shown = 0
             events.extend(link.events(max(shown, last - EVENTS_SHOWN))[0])
@@ -315,8 +342,8 @@ def _status_printer(link: AdminLink, screen: Screen | None, json_: bool) -> Call
 @main.command(
     "map",
     epilog="""\
-Shards with the same holders and epoch share a line. A node that is being filled is no holder yet; a shard
-that is withheld is kept by its last holders, and served by nobody.
+Consecutive shards with the same replicas and epoch share a line. A node marked "backfilling" is not an in-sync
+replica yet. A withheld shard stays on its last replicas but is not served.
 
 Examples:
 
@@ -326,7 +353,7 @@ Examples:
 )
 @admin_options
 def map_(manager: str | None, timeout: float, json_: bool) -> None:
-    """Print which nodes hold which shards, the primary first."""
+    """Print the replicas of each shard, primary first."""
     with open_admin_link(manager, timeout) as link:
         current = link.map()
     from zkv.text.cluster import map_json, map_text
@@ -336,34 +363,37 @@ def map_(manager: str | None, timeout: float, json_: bool) -> None:
 
 @main.command(
     epilog="""\
-The log is durable: it outlives the manager. Each event has a number, so that a program can go on where it
-stopped. Kinds: formed, join, suspect, down, back, death, takeover, fill, healed, drain, drained, move,
-handover, memory, reset, lost, layout, layout_refused, manager, doubt, isolated, pardoned, shunned.
+The event log survives restarts of the manager. Events are numbered, so a script can resume where it stopped.
+Kinds: formed, join, suspect, down, back, death, takeover, fill, healed, drain, drained, move, handover, memory,
+reset, lost, layout, layout_refused, manager, doubt, isolated, pardoned, shunned.
 
 Examples:
 
-  zkv-admin events                       the last 50
-  zkv-admin events --limit 1000          the last 1000
-  zkv-admin events --after 120           from number 121 on
-  zkv-admin events --follow              the last ones, and more as they come, until Ctrl-C
+  zkv-admin events                       print the last 50 events
+  zkv-admin events --limit 1000          print the last 1000
+  zkv-admin events --after 120           start at event 121
+  zkv-admin events --follow              print recent events, then new ones until Ctrl-C
   zkv-admin events --json | jq 'select(.kind == "takeover") | .duration_ms'
 """
 )
-@click.option("--after", type=click.IntRange(min=0), metavar="NUMBER", help="Those after this one, the oldest first.")
+@click.option(
+    "--after", type=click.IntRange(min=0), metavar="NUMBER", help="Print the events after this one, oldest first."
+)
 @click.option(
     "--limit",
     type=click.IntRange(min=1),
     default=50,
     show_default=True,
     metavar="N",
-    help="How many; with --follow, how many of those that are there already.",
+    help="Maximum number of events to print; with --follow, of past events.",
 )
-@click.option("--follow", is_flag=True, help="Go on with what happens, until Ctrl-C.")
+@click.option("--follow", is_flag=True, help="Keep printing new events until Ctrl-C.")
 @admin_options
 def events(manager: str | None, timeout: float, json_: bool, after: int | None, limit: int, follow: bool) -> None:
-    """Print what happened: joins, deaths with their evidence, takeovers, fills, resets.
+    """Print the cluster's event log.
 
-    With --json one object a line.
+    It records joins, node failures with their evidence, takeovers, backfills and resets. With --json, each event is one
+    object on a line.
     """
     with open_admin_link(manager, timeout) as link:
         try:
@@ -374,19 +404,19 @@ def events(manager: str | None, timeout: float, json_: bool, after: int | None, 
                 try:
                     newest = _print_events(link, newest, sys.maxsize, json_, follow=True)
                 except ManagerUnreachable as error:  # the manager may be restarting
-                    echo(f"{error}; still trying", err=True)
+                    echo(f"{error}; retrying", err=True)
         except KeyboardInterrupt:
             if not follow:
                 raise
 
 
 def _print_events(link: AdminLink, after: int, limit: int, json_: bool, *, follow: bool) -> int:
-    """Print up to `limit` events after number `after`; returns the number of the last one."""
+    """Print up to `limit` events after number `after`, and return the number of the last one printed."""
     from zkv.text.cluster import event_line
 
     while limit > 0:
         found, last = link.events(after, min(limit, 1000))
-        if last < after and follow:  # another cluster has this endpoint now
+        if last < after and follow:  # another cluster now uses this endpoint
             after = 0
             continue
         for event in found:
@@ -402,46 +432,48 @@ def _print_events(link: AdminLink, after: int, limit: int, json_: bool, *, follo
 
 @main.command(
     epilog="""\
-Each copy that the node holds is first made elsewhere; then the node leaves, and its process ends. Clients
-notice nothing. Refused if fewer nodes would remain than each shard is to have copies, or if this drain and
-those in progress would fill a node beyond 85 % of its memory limit. With --force, shards keep as many
-copies as there are nodes, and nodes may exceed their limits.
+Each replica on the node is first copied to another node. The node then leaves the cluster and its process exits.
+Clients are not affected.
+
+The drain is refused if fewer nodes would remain than a shard has replicas, or if it and the drains in progress
+would take a node beyond 85 % of its memory limit. With --force, shards keep one replica per remaining node, and
+nodes may exceed their limits.
 
 Examples:
 
-  zkv-admin drain server3                returns when server3 has left
-  zkv-admin drain server3 --no-wait      returns at once
-  zkv-admin join server3                 takes it back
+  zkv-admin drain server3                return when server3 has left
+  zkv-admin drain server3 --no-wait      return immediately
+  zkv-admin join server3                 cancel the drain
 """
 )
 @click.argument("name")
-@click.option("--force", is_flag=True, help="Even if too few nodes or too little memory remain.")
-@click.option("--wait/--no-wait", default=True, show_default=True, help="Return when the node has left.")
+@click.option("--force", is_flag=True, help="Drain even if too few nodes or too little memory would remain.")
+@click.option("--wait/--no-wait", default=True, show_default=True, help="Wait until the node has left.")
 @admin_options
 def drain(manager: str | None, timeout: float, json_: bool, name: str, force: bool, wait: bool) -> None:
-    """Empty the node NAME, then let it go."""
+    """Move all data off the node NAME and remove it."""
     manager = resolve_manager(manager)
     tally = Tally(1)
 
     def report() -> Report:
-        text, fields = describe_tally(tally, "drain", "begun")
+        text, fields = describe_tally(tally, "drain", "started")
         if tally.counts.done:
-            text = f"the drain of {name} has begun: `zkv-admin status --watch` shows it"
-            text += f", and `zkv-admin join {name}` cancels it"
+            text = f"the drain of {name} has started: follow it with `zkv-admin status --watch`"
+            text += f", or cancel it with `zkv-admin join {name}`"
         return Report(text, fields)
 
     with report_on_failure(report, json=json_, about=[{"name": name}]), open_admin_link(manager, timeout) as link:
         with tally.atomically(1):
             reply = link.drain(name, force=force)
         if not json_:
-            held = f"{counted(reply['shards'], 'copy', 'copies')}, {byte_count(reply['bytes'])}"
-            echo(f"{name} of the cluster at {manager} is being drained: it holds {held}")
+            held = f"{counted(reply['shards'], 'replica')}, {byte_count(reply['bytes'])}"
+            echo(f"draining {name} of the cluster at {manager}: it holds {held}")
         if wait:
             _wait_for_drain(link, name, reply["boot"], reply["shards"], quiet=json_)
     if json_:
         print_result(as_json({**reply, "drained": wait}))
     elif wait:
-        print_result(f"{name} has left")
+        print_result(f"{name} has left the cluster")
 
 
 def _wait_for_drain(link: AdminLink, name: str, boot: str | None, total: int, *, quiet: bool) -> None:
@@ -451,7 +483,7 @@ def _wait_for_drain(link: AdminLink, name: str, boot: str | None, total: int, *,
     if quiet:
         deque(poll_until_drained(link, name, boot), maxlen=0)
         return
-    with progress(f"{name} emptied", "copies") as show:
+    with progress(f"draining {name}", "replicas") as show:
         for left in poll_until_drained(link, name, boot):
             show(max(0, total - left), total)
         show(total, total)
@@ -460,12 +492,12 @@ def _wait_for_drain(link: AdminLink, name: str, boot: str | None, total: int, *,
 @main.command(
     "prepare-stop",
     epilog="""\
-Begins to drain the node, and returns as soon as each of its shards has all copies but one (and at least
-min_in_sync) on nodes that are not draining. For one node of a healthy cluster that is at once. If several
-nodes stop together, it waits for the copies that have to move first. Stop the node afterwards, or cancel
-the drain with `zkv-admin join`. The node's next start is not drained.
+The command starts a drain and returns as soon as each of the node's shards has all but one of its replicas (and
+at least min_in_sync) on nodes that are not draining. For a single node of a healthy cluster, it returns
+immediately. If several nodes stop together, it waits for the replicas that must move first. Afterwards, stop the
+node or cancel the drain with `zkv-admin join`. The drain does not apply to the node's next start.
 
-Exit status: 0 if the node can be stopped; 2 if the drain is refused; 3 if it cannot finish, or not in time.
+Exit status: 0 the node can be stopped; 2 the drain was refused; 3 it cannot finish, or --max-wait has passed.
 
 Examples:
 
@@ -480,7 +512,7 @@ Examples:
     default=600.0,
     show_default=True,
     metavar="SECONDS",
-    help="How long to wait for copies to move.",
+    help="How long to wait for replicas to move.",
 )
 @admin_options
 def prepare_stop(manager: str | None, timeout: float, json_: bool, name: str, max_wait_s: float) -> None:
@@ -492,17 +524,17 @@ def prepare_stop(manager: str | None, timeout: float, json_: bool, name: str, ma
         for shard_count in poll_until_stoppable(link, name):
             if time.monotonic() >= deadline_s:
                 raise Unavailable(
-                    f"{name} is still needed by {counted(shard_count, 'shard')} after {max_wait_s:g} s. Its drain goes on: "
-                    f"repeat this command, or cancel the drain with `zkv-admin join {name}`"
+                    f"{name} is still needed by {counted(shard_count, 'shard')} after {max_wait_s:g} s. The drain "
+                    f"continues: repeat this command, or cancel the drain with `zkv-admin join {name}`"
                 )
     print_result(as_json({"name": name, "can_stop": True}) if json_ else f"{name} can be stopped")
 
 
 @contextmanager
 def reporting_change(number: int, noun: str, verb: str, json_: bool) -> Iterator[None]:
-    """Report the outcome if the block, which changes `number` things with one request, ends early."""
+    """Wrap a single request that changes `number` things, and report its outcome if it fails or is interrupted."""
     tally = Tally(number)
-    report = partial(describe_tally, tally, noun, verb, "`zkv-admin events` shows what happened")
+    report = partial(describe_tally, tally, noun, verb, "check the outcome with `zkv-admin events`")
     with report_on_failure(report, json=json_), tally.atomically(number):
         yield
 
@@ -511,38 +543,39 @@ def reporting_change(number: int, noun: str, verb: str, json_: bool) -> Iterator
     epilog="""\
 Examples:
 
-  zkv-admin join server3                 server3 stays, and is given its share again
+  zkv-admin join server3                 keep server3 and move its share of the shards back to it
 
-A new node joins by itself: zkv-launch add, or zkv-node --name NAME --manager ENDPOINT on any machine.
+New nodes do not need this command. They join when started with `zkv-launch add`, or on any machine with
+`zkv-node --name NAME --manager ENDPOINT`.
 """
 )
 @click.argument("name")
 @admin_options
 def join(manager: str | None, timeout: float, json_: bool, name: str) -> None:
-    """Take the drain of the node NAME back."""
+    """Cancel the drain of the node NAME."""
     with open_admin_link(manager, timeout) as link, reporting_change(1, "drain", "cancelled", json_):
         reply = link.join(name)
-    print_result(as_json(reply) if json_ else f"{name} stays")
+    print_result(as_json(reply) if json_ else f"the drain of {name} is cancelled")
 
 
 @main.command(
     epilog="""\
-The manager rebalances by itself when nodes come and go. This places everything anew from where it is now,
-and does not wait for nodes that came back a short while ago to prove that they are steady.
+The manager rebalances automatically when nodes join or leave. This command recomputes the placement from the
+current one, and does not wait for nodes that have recently returned to prove stable.
 
 Examples:
 
-  zkv-admin rebalance --dry-run          what would move from whom to whom, and how many bytes
-  zkv-admin rebalance                    do it; zkv-admin status --watch shows it
+  zkv-admin rebalance --dry-run          show which replicas would move, and their size
+  zkv-admin rebalance                    start moving them; follow with zkv-admin status --watch
 """
 )
-@click.option("--dry-run", is_flag=True, help="Only say what would move.")
+@click.option("--dry-run", is_flag=True, help="Show what would move, without moving it.")
 @slow_admin_options
 def rebalance(manager: str | None, timeout: float, json_: bool, dry_run: bool) -> None:
     """Move shards until each node has its share."""
     with (
         open_admin_link(manager, timeout) as link,
-        nullcontext() if dry_run else reporting_change(1, "rebalance", "begun", json_),
+        nullcontext() if dry_run else reporting_change(1, "rebalance", "started", json_),
     ):
         reply = link.plan() if dry_run else link.rebalance()
     show = echo if dry_run else print_result
@@ -556,18 +589,18 @@ def rebalance(manager: str | None, timeout: float, json_: bool, dry_run: bool) -
 
 @main.command(
     epilog="""\
-From how busy the nodes are, and from their memory. Nothing is done about it: zkv-launch add, zkv-admin
-drain, or zkv-launch start --autoscale MIN:MAX, which follows the advice by itself.
+The advice is based on the load and memory use of the nodes. The command changes nothing. To act on the advice, use
+`zkv-launch add` or `zkv-admin drain`; `zkv-launch start --autoscale MIN:MAX` follows it automatically.
 
 Examples:
 
   zkv-admin advise
-  zkv-admin advise --json | jq -r .advice      add, drain or none
+  zkv-admin advise --json | jq -r .advice      prints add, drain or none
 """
 )
 @admin_options
 def advise(manager: str | None, timeout: float, json_: bool) -> None:
-    """Say whether nodes should be added, or can be drained."""
+    """Recommend whether to add or drain nodes."""
     with open_admin_link(manager, timeout) as link:
         reply = link.advise()
     if json_:
@@ -581,28 +614,31 @@ def advise(manager: str | None, timeout: float, json_: bool) -> None:
 @main.command(
     "reset-shards",
     epilog="""\
-A shard is lost when no copy of it is up. Its requests fail, and its data is awaited: a node that was only
-paused or cut off may bring it back. To create it anew, empty, is refused as long as anyone who held all of
-it is not proven dead; the refusal names him, and what to do. Who is silent while a new process has his name and
-address counts as dead by this. Caches may want --on-loss reset, which does it by itself.
+A shard is lost when none of its replicas is up. Requests for it fail while the manager waits, because a node that
+was only paused or partitioned may return with the data. The reset is refused until every node that had a complete
+replica is proven dead; the error names the node and says what to do. For this purpose, an unresponsive node counts
+as dead if a new process has its name and address. For a cache, --on-loss reset does the reset automatically.
 
 Examples:
 
-  zkv-admin reset-shards --all-lost      shows what is lost, and asks
-  zkv-admin reset-shards 17 20-23        these
+  zkv-admin reset-shards --all-lost      list the lost shards and ask for confirmation
+  zkv-admin reset-shards 17 20-23        reset only these shards
   zkv-admin reset-shards --all-lost --yes
 """,
 )
 @click.argument("shards", nargs=-1, metavar="[SHARD...]")
-@click.option("--all-lost", is_flag=True, help="All shards that are lost at present.")
+@click.option("--all-lost", is_flag=True, help="Reset all shards that are currently lost.")
 @yes_option
 @admin_options
 def reset_shards(
     manager: str | None, timeout: float, json_: bool, shards: tuple[str, ...], all_lost: bool, yes: bool
 ) -> None:
-    """Create lost shards anew, empty. Their data is given up for ever."""
+    """Recreate lost shards as empty shards.
+
+    Their data is discarded permanently.
+    """
     if bool(shards) == all_lost:
-        raise UsageError("name the shards (17, 20-23), or say --all-lost")
+        raise UsageError("pass either shard numbers (17 20-23) or --all-lost")
     from zkv.text.cluster import loss_text, lost_shards, spans
 
     manager = resolve_manager(manager)
@@ -612,7 +648,7 @@ def reset_shards(
         numbers = lost_shards(current) if all_lost else _parse_shards(shards)
         out_of_range = [number for number in numbers if number >= len(current.shards)]
         if out_of_range:
-            raise UsageError(f"there is no shard {out_of_range[0]}: there are 0 to {len(current.shards) - 1}")
+            raise UsageError(f"shard {out_of_range[0]} does not exist: the cluster has 0 to {len(current.shards) - 1}")
         if not numbers:
             raise UsageError("no shard is lost")
         served = sorted(set(numbers).difference(lost_shards(current)))
@@ -621,24 +657,24 @@ def reset_shards(
         if not json_:
             echo(loss_text(current, numbers))
         if not yes and (json_ or not sys.stdin.isatty()):
-            raise UsageError(f"nobody can be asked here: repeat it with --yes to give up this data of {where}")
-        confirm_or_exit(f"Give up this data of {where}?", yes=yes)
-        # Only the shards that were shown, not those lost since then.
+            raise UsageError(f"cannot ask for confirmation: pass --yes to discard this data of {where}")
+        confirm_or_exit(f"Discard this data of {where}?", yes=yes)
+        # Reset only the shards that were shown, not any that have been lost since.
         with reporting_change(len(numbers), "shard", "reset", json_):
             done = link.reset(numbers)
     if json_:
         print_result(as_json({"reset": done}))
     else:
-        print_result(f"{counted(len(done), 'shard')} created anew, empty: {spans(done)}")
+        print_result(f"{counted(len(done), 'shard')} reset to empty: {spans(done)}")
 
 
 def _parse_shards(words: tuple[str, ...]) -> list[int]:
-    """`17 20-23` -> [17, 20, 21, 22, 23]. Raises UsageError."""
+    """Parse shard numbers and ranges: `17 20-23` gives [17, 20, 21, 22, 23]. Raises UsageError."""
     found: set[int] = set()
     for word in words:
         match = _SHARDS.fullmatch(word)
         if match is None or int(match[1]) > int(match[2] or match[1]):
-            raise UsageError(f"{word!r} is neither a shard number nor a range like 4-7")
+            raise UsageError(f"invalid shard {word!r}: use a number, or a range such as 4-7")
         found.update(range(int(match[1]), int(match[2] or match[1]) + 1))
     return sorted(found)
 
@@ -646,26 +682,27 @@ def _parse_shards(words: tuple[str, ...]) -> list[int]:
 @main.command(
     "declare-dead",
     epilog="""\
-The manager knows by itself that a process has ended where a launcher started it, or where both are on one machine
-and the node listens there itself. Of all others it knows only that they are silent, and waits for the data that they
-alone had. Say so if such a process has ended for good: its machine is gone, or its container was started anew. What
-is lost with it can then be created anew: zkv-admin reset-shards, or --on-loss reset.
+The manager can prove that a process has exited if a launcher started it, or if the node listens directly on the
+manager's machine. Of any other node it knows only that it does not respond, so it waits for data that only this
+node had. Use this command if such a process is gone for good, for example because its machine was removed or its
+container was replaced. Shards that were lost with it can then be recreated with `zkv-admin reset-shards` or by
+--on-loss reset.
 
-If it still runs somewhere it may answer clients with old data, and what it alone holds is given up with the shards.
-So one that has spoken to the manager a moment ago is refused.
+A node that is in fact still running may serve stale data, and data that only it holds is discarded when the shards
+are reset. The manager therefore refuses the command for a node that it has heard from recently.
 
 Examples:
 
-  zkv-admin declare-dead server3              shows whom that means, and asks
+  zkv-admin declare-dead server3              show the process and ask for confirmation
   zkv-admin declare-dead server1 server2 --yes
-  zkv-admin declare-dead 01b8d77bef21cf0d     by boot id, as zkv-admin status --json and events show it
+  zkv-admin declare-dead 01b8d77bef21cf0d     use a boot id from zkv-admin status --json or events
 """,
 )
 @click.argument("nodes", nargs=-1, required=True, metavar="NAME|BOOT...")
 @yes_option
 @admin_options
 def declare_dead(manager: str | None, timeout: float, json_: bool, nodes: tuple[str, ...], yes: bool) -> None:
-    """Say that silent nodes have ended for good."""
+    """Declare unresponsive nodes permanently dead."""
     from zkv.text.cluster import declare_dead_text, resolve_members
 
     manager = resolve_manager(manager)
@@ -676,8 +713,8 @@ def declare_dead(manager: str | None, timeout: float, json_: bool, nodes: tuple[
         if not json_:
             echo(declare_dead_text(current, members))
         if not yes and (json_ or not sys.stdin.isatty()):
-            raise UsageError(f"nobody can be asked here: repeat it with --yes to declare this dead in {where}")
-        confirm_or_exit(f"Have these processes ended for good, in {where}?", yes=yes)
+            raise UsageError(f"cannot ask for confirmation: pass --yes to declare these nodes dead in {where}")
+        confirm_or_exit(f"Declare these nodes permanently dead in {where}?", yes=yes)
         with reporting_change(len(members), "node", "declared dead", json_):
             reply = link.declare_dead([member.boot for member in members])
     if json_:

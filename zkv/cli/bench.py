@@ -1,7 +1,7 @@
-"""`zkv-bench`: measures throughput and latency of a running cluster under a load that the options describe.
+"""`zkv-bench`: measure the throughput and latency of a running cluster.
 
-The load itself is in `zkv.bench`; here are the options, the progress and the table. `zkv.cli.commands.chaos` has
-`zkv-bench campaign`.
+This module has the options, the progress display and the result table. The load generator is in `zkv.bench`, and the
+subcommand `zkv-bench campaign` is in `zkv.cli.commands.chaos`.
 """
 
 from __future__ import annotations
@@ -37,39 +37,46 @@ KEYS_LIMIT: Final = 10_000_000
 EPILOG = """\
 Examples:
 
-  zkv-bench                                      10 s, one client, one operation at a time, half of them reads
-  zkv-bench --mode batch --clients 2             how much goes through, 1024 operations a call
-  zkv-bench --mode asyncio --batch 64            64 operations under way at once, each a call of its own
-  zkv-bench --rate 2000 --clients 4              how long operations take at 2000 a second
-  zkv-bench --reads 95 --zipf 1.0 --read any     mostly reads, few keys most of the time, from any replica
+  zkv-bench                                      10 s, one client, one operation at a time, 50 % reads
+  zkv-bench --mode batch --clients 2             throughput with 1024 operations per call
+  zkv-bench --mode asyncio --batch 64            64 single-operation calls in flight
+  zkv-bench --rate 2000 --clients 4              latency at 2000 operations per second
+  zkv-bench --reads 95 --zipf 1.0 --read any     mostly reads of a few hot keys, from any replica
   zkv-bench --operations 200000 --mode pipeline --value-bytes 1000
   zkv-bench --json | jq '.kinds.get.p99_ms'
   ZKV_MANAGER=tcp://10.0.0.1:5550 zkv-bench
-  zkv-bench campaign --minutes 10                torment clusters of its own, and check what their clients saw
+  zkv-bench campaign --minutes 10                run a chaos test on temporary clusters
 
-Keys are put before (not measured) and deleted afterwards, unless --keep is given. They all begin with --prefix;
-whatever else is in the cluster is left alone.
+The keys are written before the measurement and deleted afterwards, unless --keep is given. They all start with
+--prefix; other keys in the cluster are not touched.
 
-Without --rate the loop is closed: a client asks again when it has been answered. That shows how much goes
-through; but while the cluster stands still it is asked nothing, so long waits are counted once instead of as
-often as users would meet them. With --rate the loop is open: operations are due at that rate, and latency
-counts from when they were due, so nothing is left out. Choose a rate well below what the closed loop shows.
+Without --rate, the load is a closed loop: a client sends its next request when it has the previous reply. This
+measures throughput, but understates latency, because no requests are sent while the cluster stalls (coordinated
+omission). With --rate, the load is an open loop: operations are scheduled at that rate, and latency is measured
+from the scheduled time. Choose a rate well below the closed-loop throughput.
 
-Latencies are those of operations that succeeded; one that travels in a batch takes as long as its batch. What
-failed is counted by kind of error. Clients take processor time, too: on the machine of the cluster they compete
-with it.
+Latencies cover successful operations only, and an operation in a batch has the latency of its batch. Failures are
+counted by error type. Clients that run on the cluster's machine compete with it for CPU time.
 
-Exit status: 0 it was measured, also where some operations failed; 2 wrong usage; 3 no manager, or no operation
-succeeded; 4 all of them ran into their deadline; 130 interrupted, 143 by SIGTERM (the keys are deleted then, too).
+Exit status: 0 the measurement completed, even if some operations failed; 2 usage error; 3 no manager, or no
+operation succeeded; 4 all operations timed out; 130 interrupted, 143 SIGTERM (the keys are still deleted).
 """
 
 
 @click.group(cls=CommandGroup, invoke_without_command=True, epilog=EPILOG, context_settings=CONTEXT)
-@click.option("--clients", type=click.IntRange(1, 8), default=1, show_default=True, help="Client processes.")
+@click.option("--clients", type=click.IntRange(1, 8), default=1, show_default=True, help="Number of client processes.")
 @click.option(
-    "--seconds", type=click.FloatRange(0.1, 86400), metavar="SECONDS", help=f"How long.  [default: {DEFAULT_SECONDS:g}]"
+    "--seconds",
+    type=click.FloatRange(0.1, 86400),
+    metavar="SECONDS",
+    help=f"Duration of the measurement.  [default: {DEFAULT_SECONDS:g}]",
 )
-@click.option("--operations", type=click.IntRange(min=1), metavar="N", help="How many operations, instead of how long.")
+@click.option(
+    "--operations",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Run this many operations instead of for a fixed time.",
+)
 @click.option(
     "--mode",
     type=click.Choice(["one", "pipeline", "batch", "asyncio"]),
@@ -82,7 +89,7 @@ succeeded; 4 all of them ran into their deadline; 130 interrupted, 143 by SIGTER
     "--batch",
     type=click.IntRange(1, 100_000),
     metavar="N",
-    help="Operations of a pipeline or batch; with asyncio: under way at once.  [default: 128, 1024, 256]",
+    help="Operations per pipeline or batch; with asyncio, operations in flight.  [default: 128, 1024, 256]",
 )
 @click.option(
     "--reads",
@@ -91,9 +98,11 @@ succeeded; 4 all of them ran into their deadline; 130 interrupted, 143 by SIGTER
     default=50.0,
     show_default=True,
     metavar="PERCENT",
-    help="How many of the operations are gets; the others are puts.",
+    help="Percentage of operations that are gets; the rest are puts.",
 )
-@click.option("--keys", type=click.IntRange(1, KEYS_LIMIT), default=10_000, show_default=True, help="Different keys.")
+@click.option(
+    "--keys", type=click.IntRange(1, KEYS_LIMIT), default=10_000, show_default=True, help="Number of distinct keys."
+)
 @click.option(
     "--value-bytes",
     type=click.IntRange(0, VALUE_LIMIT),
@@ -107,7 +116,7 @@ succeeded; 4 all of them ran into their deadline; 130 interrupted, 143 by SIGTER
     "per_s",
     type=click.FloatRange(min=0, min_open=True),
     metavar="PER_SECOND",
-    help="Open loop: so many operations a second of all clients together.  [default: a closed loop]",
+    help="Run an open loop at this total rate, in operations per second.  [default: a closed loop]",
 )
 @read_option
 @click.option(
@@ -115,11 +124,11 @@ succeeded; 4 all of them ran into their deadline; 130 interrupted, 143 by SIGTER
     type=click.FloatRange(0, 5),
     default=0.0,
     metavar="EXPONENT",
-    help="Ask for the n-th key in proportion to 1/n^EXPONENT.  [default: for all alike]",
+    help="Choose the n-th key with probability proportional to 1/n^EXPONENT.  [default: uniform]",
 )
-@click.option("--prefix", default="zkv-bench:", show_default=True, help="What all keys begin with.")
-@click.option("--keep", is_flag=True, help="Leave the keys where they are.")
-@click.option("--seed", type=int, default=1, show_default=True, help="Decides which keys are asked for, and how.")
+@click.option("--prefix", default="zkv-bench:", show_default=True, help="Prefix of all keys.")
+@click.option("--keep", is_flag=True, help="Do not delete the keys afterwards.")
+@click.option("--seed", type=int, default=1, show_default=True, help="Seed for the sequence of keys and operations.")
 @click.version_option(__version__, prog_name="zkv-bench")
 @click.pass_context
 def main(
@@ -141,24 +150,24 @@ def main(
     seed: int,
     **options: Any,
 ) -> None:
-    """Load a running cluster, and show how many operations a second it does, and how long they take."""
+    """Measure the throughput and latency of a running cluster."""
     if ctx.invoked_subcommand is not None:
         given = [one for one in ctx.params if ctx.get_parameter_source(one) is click.core.ParameterSource.COMMANDLINE]
         if given:
-            raise click.UsageError(f"options of `{ctx.invoked_subcommand}` go behind its name")
+            raise click.UsageError(f"options must follow the name of the subcommand `{ctx.invoked_subcommand}`")
         return
     if seconds is not None and operations is not None:
-        raise click.UsageError("choose one of --seconds and --operations")
+        raise click.UsageError("--seconds and --operations cannot be used together")
     if mode == "one" and batch not in (None, 1):
-        raise click.UsageError("--mode one has one operation a call: --batch goes with pipeline, batch and asyncio")
+        raise click.UsageError("--batch cannot be used with --mode one: use --mode pipeline, batch or asyncio")
     if mode == "pipeline" and read not in (None, "primary"):
-        raise click.UsageError(f"pipelines read at primaries: --read {read} goes with the other modes")
+        raise click.UsageError(f"--read {read} cannot be used with --mode pipeline, which reads from primaries")
     if not prefix:
-        raise click.UsageError("--prefix is empty: the keys would not be told from those of others")
+        raise click.UsageError("--prefix must not be empty: it separates the benchmark's keys from other keys")
     if operations is not None and operations < clients:
-        raise click.UsageError(f"--operations {operations} is less than one for each of {clients} clients")
+        raise click.UsageError(f"--operations {operations} is too small: each of {clients} clients needs at least one")
     context = ClientContext(ctx, options)
-    # Imported only now, so that --help and usage errors are fast.
+    # Imported late to keep --help and usage errors fast.
     from zkv.bench.clients import MODES, Plan, fill, run
     from zkv.bench.workload import Workload
 
@@ -178,7 +187,7 @@ def main(
     with exit_on_signal(), _multi_write_errors(), context.client() as kv:
         kv.mget([workload.key(0)])  # fails if the cluster cannot be reached
         try:
-            with _progress_bar("filling", "keys", context.json) as show:
+            with _progress_bar("writing", "keys", context.json) as show:
                 fill(kv, workload, show)
             with _progress_bar("measuring", "operations" if operations else "s", context.json) as show:
                 tally = run(plan, _run_progress(plan, show))
@@ -193,8 +202,7 @@ def main(
         names = {name for errors in tally.errors.values() for name in errors}
         timed_out = bool(names) and all(name.startswith("TimedOut") for name in names)
         raise Failure(
-            "no operation succeeded: `zkv-admin status` shows what is missing",
-            EXIT_TIMED_OUT if timed_out else EXIT_UNAVAILABLE,
+            "no operation succeeded: check `zkv-admin status`", EXIT_TIMED_OUT if timed_out else EXIT_UNAVAILABLE
         )
 
 
@@ -202,12 +210,12 @@ main.params += common_options()
 main.add_command(campaign)
 
 
-# --- progress and cleaning up ----------------------------------------------------------------------------------------
+# --- progress and cleanup ---------------------------------------------------------------------------------------------
 
 
 @contextmanager
 def _multi_write_errors() -> Iterator[None]:
-    """Report a refused value without the claim that nothing was changed: other keys may have been written."""
+    """Report a refused value without the usual "nothing was changed", because other keys may have been written."""
     try:
         yield
     except (TooLarge, WrongType) as error:
@@ -216,7 +224,7 @@ def _multi_write_errors() -> Iterator[None]:
 
 @contextmanager
 def _progress_bar(label: str, unit: str, quiet: bool) -> Iterator[Show]:
-    """A progress bar, or nothing if `quiet`."""
+    """Yield `show(done, total)`, which updates a progress bar unless `quiet` is set."""
     if quiet:
         yield lambda done, total: None
         return
@@ -237,24 +245,24 @@ def _run_progress(plan: Plan, show: Show) -> Show:
 
 
 def _delete_keys(kv: Client, workload: Workload, quiet: bool) -> None:
-    """Delete the keys. If that fails, only a message says so, and the results are shown all the same."""
+    """Delete the benchmark's keys. A failure only prints a warning, so that the results are still shown."""
     from zkv.bench.clients import clear
 
     try:
         with _progress_bar("deleting", "keys", quiet) as show:
             clear(kv, workload, show)
     except AccessDenied:
-        pass  # so none was written
+        pass  # no key can have been written either
     except ZkvError as error:
         prefix = shlex.quote(workload.prefix) + (f" --namespace {kv.namespace}" if kv.namespace else "")
-        echo(f"keys are left, `zkv-client flush {prefix}` deletes them: {error}", err=True)
+        echo(f"could not delete the benchmark's keys; remove them with `zkv-client flush {prefix}`: {error}", err=True)
 
 
 # --- the result ------------------------------------------------------------------------------------------------------
 
 
 def _settings(plan: Plan) -> dict[str, Any]:
-    """The options of the load, for --json."""
+    """Return the load's parameters as JSON fields."""
     work = plan.workload
     return {
         "mode": plan.mode,
@@ -275,34 +283,36 @@ _MODE_TEXT: Final = {
     "one": "one operation at a time",
     "pipeline": "pipelines of {:,} operations",
     "batch": "calls of {:,} operations",
-    "asyncio": "{:,} operations under way at once each",
+    "asyncio": "{:,} operations in flight per client",
 }
 
 
 def _format_result(plan: Plan, tally: Tally) -> str:
-    """The result as text: the load, the table, and notes on them."""
+    """Format the result as text: the load's parameters, the table and notes."""
     from zkv.bench.tally import table_of
 
     figures, work = tally.figures(), plan.workload
-    loop = f"open loop at {plan.per_s:,g} operations a second" if plan.per_s else "closed loop"
+    loop = f"open loop at {plan.per_s:,g} operations per second" if plan.per_s else "closed loop"
     lines = [
         f"{counted(plan.clients, 'client')}, {_MODE_TEXT[plan.mode].format(plan.batch)}, {loop}, {tally.seconds:.1f} s",
-        f"{work.reads_percent:g} % gets (--read {plan.read}), {work.keys:,} keys"
-        f"{f' by Zipf ({work.zipf:g})' if work.zipf else ''}, values of {work.value_bytes:,} bytes",
+        (
+            f"{work.reads_percent:g} % gets (--read {plan.read}), {work.keys:,} keys"
+            f"{f' (Zipf exponent {work.zipf:g})' if work.zipf else ''}, values of {work.value_bytes:,} bytes"
+        ),
         "",
         table_of(figures["kinds"]),
     ]
     notes = [f"{kind}: {number:,} x {name}" for kind, errors in tally.errors.items() for name, number in errors.items()]
     if tally.missed:
-        notes.append(f"{tally.missed:,} gets found no value, though all keys had been put: evicted, or deleted?")
+        notes.append(f"{tally.missed:,} gets found no value: their keys were evicted or deleted during the run.")
     if tally.skipped:
-        notes.append(f"{tally.skipped:,} operations were due and given up, which would have taken longest: the rate is")
-        notes.append("more than goes through.")
+        notes.append(f"{tally.skipped:,} scheduled operations were skipped because the rate exceeds the throughput.")
+        notes.append("They would have been the slowest, so the latencies above are too low.")
     if plan.per_s:
-        notes.append("Latency counts from when an operation was due.")
+        notes.append("Latency is measured from the time at which an operation was scheduled.")
     else:
-        notes.append("Latency counts from when an operation was sent: a closed loop sends none while it waits, so what")
-        notes.append("others would have waited is not in it. --rate PER_SECOND counts from when operations are due.")
+        notes.append("Latency is measured from the time at which an operation was sent. A closed loop sends nothing")
+        notes.append("during a stall, so it understates latency. Use --rate PER_SECOND for an open loop.")
     return "\n".join([*lines, "", *notes])
 
 

@@ -1,8 +1,8 @@
-"""`zkv-client`: single operations from a shell.
+"""`zkv-client`: read and write keys from a shell.
 
-Each operation is a new process. So only what it needs is imported, and only operations that may last long subscribe to
-the shard map. The operations on named keys are in `zkv.cli.commands.keys`, those on all keys with a prefix in
-`zkv.cli.commands.scans`; `wait` and `lock` are here.
+Each operation runs in a new process. To keep that cheap, a command imports only what it needs, and only long-running
+commands subscribe to the shard map. Operations on named keys are in `zkv.cli.commands.keys`, operations on a prefix are
+in `zkv.cli.commands.scans`, and `wait` and `lock` are here.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Any, Final
 import click
 
 from zkv import __version__
-from zkv.cli.commands import keys as keycommands
+from zkv.cli.commands import keys as key_commands
 from zkv.cli.commands import scans
 from zkv.cli.common.client_context import (
     REQUEST_LIMIT_S,
@@ -33,28 +33,28 @@ Examples:
   zkv-client put key1 value1                     OK, server1
   zkv-client get key1                            key1, value1, server1
   zkv-client get key1 --json                     {"key": "key1", "found": true, "value": "value1", ...}
-  zkv-client get key1 --raw                      value1, and nothing else: for scripts
-  zkv-client put photo - < photo.png             standard input
-  zkv-client mput a=1 b=2                        one line for each
-  zkv-client put visits 5 --type int             values are strings unless --type says otherwise
+  zkv-client get key1 --raw                      print only the value, for scripts
+  zkv-client put photo - < photo.png             read the value from standard input
+  zkv-client mput a=1 b=2                        store several keys
+  zkv-client put visits 5 --type int             values are strings unless --type is given
   zkv-client incr visits                         visits, 6
-  zkv-client put leader host1 --if-absent        exit status 5 if there is one already
-  zkv-client put session:7 ada --ttl 60          gone after a minute
-  zkv-client count user:                         how many keys begin with user:
-  zkv-client scan user:                          them and their values
-  zkv-client watch user:                         what happens to them, as it happens
-  zkv-client lock nightly -- make report         one at a time, on whatever machine
-  zkv-client --namespace shop keys               the keys of one application
+  zkv-client put leader host1 --if-absent        exit status 5 if the key exists
+  zkv-client put session:7 ada --ttl 60          expire the key after a minute
+  zkv-client count user:                         count the keys that start with user:
+  zkv-client scan user:                          print those keys and their values
+  zkv-client watch user:                         print changes to those keys as they happen
+  zkv-client lock nightly -- make report         run a command under a cluster-wide lock
+  zkv-client --namespace shop keys               list the keys of one namespace
   ZKV_MANAGER=zkv://10.0.0.1:5550/shop zkv-client get key1
 
-The server named is the one that answered. Each command has --help with examples of its own.
-One line is one key: line ends and other control characters are escaped, except by --raw into a pipe or file.
+The output names the server that replied. Each key takes one line: line breaks and other control characters are
+escaped, except by --raw into a pipe or file. Run `zkv-client COMMAND --help` for more examples.
 
-Exit status: 0 done; 1 the key does not exist; 2 wrong usage; 3 no manager, no server for the key,
-or no room there; 4 the deadline passed (a write may or may not have been done); 5 the condition did not
-hold, nothing was changed; 6 the stored value is of the wrong type, or would become too large, and that key
-was not changed; 130 interrupted; 141 nobody reads the output any more. `lock` has the exit status of its command,
-and those that its --help names. When mput, mdelete or flush fails, it says how many keys it has changed.
+Exit status: 0 success; 1 the key does not exist; 2 usage error; 3 no manager, no server for the key, or the server
+is out of space; 4 timed out (a write may or may not have been applied); 5 the condition was not met and nothing was
+changed; 6 the stored value has the wrong type or would become too large, and the key was not changed; 130
+interrupted; 141 the output pipe was closed. `lock` exits with the status of its command, or one that its --help
+lists. If mput, mdelete or flush fails, it reports how many keys it changed.
 """
 
 
@@ -62,13 +62,13 @@ _REDIS_NAMES: Final = {"set": "put KEY VALUE [--ttl SECONDS]", "expire": "touch 
 
 
 class _Operations(CommandGroup):
-    """Points from the names of Redis commands to those of zkv."""
+    """A command group that suggests the zkv equivalent of a Redis command."""
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if (usage := _REDIS_NAMES.get(args[0].lower())) and not ctx.resilient_parsing:
-            ctx.fail(f"there is no command {args[0]!r}: use `zkv-client {usage}`")
+            ctx.fail(f"no such command {args[0]!r}: use `zkv-client {usage}`")
         return super().resolve_command(ctx, args)
 
 
@@ -76,18 +76,18 @@ class _Operations(CommandGroup):
 @click.version_option(__version__, prog_name="zkv-client")
 @click.pass_context
 def main(ctx: click.Context, /, **options: Any) -> None:
-    """Read and write single keys of a zkv cluster, list, count, flush and watch them, wait for them, hold locks."""
+    """Read, write, list and watch the keys of a zkv cluster, and run commands under locks."""
     ctx.obj = options
 
 
 @operation("""\
-  zkv-client wait ready:1 ready:2 && echo both are there
-  zkv-client wait config --timeout 60            exit status 4 if it does not appear in time
+  zkv-client wait ready:1 ready:2 && echo both exist
+  zkv-client wait config --timeout 60            exit status 4 if the key does not appear in time
   zkv-client wait config --timeout inf
 """)
 @click.argument("keys", nargs=-1, required=True, metavar="KEY...")
 def wait(ctx: click.Context, /, keys: tuple[str, ...], **options: Any) -> None:
-    """Wait until all KEYs exist; prints OK as soon as the last of them is put."""
+    """Wait until all KEYs exist, then print OK."""
     context, names = ClientContext(ctx, options), list(map(decode_argument, keys))
     with context.client(limit_s=REQUEST_LIMIT_S, subscribe=True, keys=names) as kv:
         kv.wait(names, timeout_s=context.timeout_s)
@@ -95,20 +95,20 @@ def wait(ctx: click.Context, /, keys: tuple[str, ...], **options: Any) -> None:
 
 
 @operation("""\
-  zkv-client lock nightly -- make report         waits for the lock as long as --timeout says
+  zkv-client lock nightly -- make report         wait for the lock for up to --timeout
   zkv-client lock nightly --wait 0 -- make report
-                                                 exit status 75 if somebody else holds it
+                                                 exit status 75 if the lock is held
   zkv-client lock import --ttl 30 --wait inf -- sh -c 'psql -v token=$ZKV_LOCK_TOKEN -f import.sql'
 
-The lock is renewed while COMMAND runs. It is lost if that does not succeed for --ttl seconds: when this
-machine was suspended, or the cluster could not be reached. COMMAND is sent SIGTERM then; but it may have gone
-on for a moment while somebody else held the lock, or longer if this process was killed. What COMMAND changes
-should therefore refuse tokens less than the greatest that it has seen: ZKV_LOCK_TOKEN grows from holder to
-holder. A --ttl below two seconds may run out while a server is replaced. With a namespace, COMMAND gets a
-ZKV_MANAGER that names the same cluster and namespace.
+The lock is renewed while COMMAND runs. It is lost if no renewal succeeds for --ttl seconds, for example because
+this machine was suspended or the cluster was unreachable. COMMAND then receives SIGTERM, but it may keep running
+briefly after another client has acquired the lock, or for longer if zkv-client was killed. ZKV_LOCK_TOKEN is a
+fencing token that increases with each holder: a resource that COMMAND changes should reject tokens lower than the
+highest it has seen. A --ttl below two seconds may expire during a failover. If a namespace is in use, COMMAND
+receives a ZKV_MANAGER that names the same cluster and namespace.
 
-Exit status: that of COMMAND (128 + N if signal N ended it; 126 or 127 if it cannot be run or found);
-2 wrong usage; 75 the lock could not be taken, and COMMAND was not run; 76 the lock was lost meanwhile.
+Exit status: that of COMMAND (128 + N if it was killed by signal N; 126 if it cannot be run; 127 if it is not
+found); 2 usage error; 75 the lock was not acquired and COMMAND was not run; 76 the lock was lost.
 """)
 @click.argument("name")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED, metavar="-- COMMAND...")
@@ -119,14 +119,14 @@ Exit status: that of COMMAND (128 + N if signal N ended it; 126 or 127 if it can
     default=10.0,
     show_default=True,
     metavar="SECONDS",
-    help="If the holder dies, the lock is free this long after its last renewal.",
+    help="The lock expires this long after its last renewal.",
 )
 @click.option(
     "--wait",
     "wait_s",
     type=click.FloatRange(min=0),
     metavar="SECONDS",
-    help="How long to wait for the lock; 0: not at all; inf: for ever.  [default: as --timeout]",
+    help="How long to wait for the lock; 0 does not wait, inf waits forever.  [default: --timeout]",
 )
 def lock(
     ctx: click.Context, /, name: str, command: tuple[str, ...], ttl_s: float, wait_s: float | None, **options: Any
@@ -139,20 +139,22 @@ def lock(
         held = kv.lock(name, ttl_s)
         try:
             held.acquire(context.timeout_s if wait_s is None else wait_s)
-            if not held.held:  # the answer took longer than the lock's lifetime
+            if not held.held:  # the reply took longer than the lock's TTL
                 held.renew()
         except ZkvError as error:
             if isinstance(error, UsageError) and not isinstance(error, TooLarge):
                 raise
             context.show_error(error, lock=name, ran=False)
-            caveat = f"; the lock may have been taken, and then expires in {ttl_s:g} s" if error.outcome_unknown else ""
+            caveat = (
+                f"; the lock may have been acquired, and will expire in {ttl_s:g} s" if error.outcome_unknown else ""
+            )
             raise Failure(f"{error}: the command was not run{caveat}", EXIT_NOT_LOCKED) from None
         except KeyboardInterrupt as error:
             if context.json:
                 echo(as_json({"lock": name, **error_fields(error), "outcome_unknown": True, "ran": False}))
             echo("interrupted: the command was not run", err=True)
             raise
-        from zkv.cli.commands.lock import run_locked  # only now: a command that does not get the lock should end fast
+        from zkv.cli.commands.lock import run_locked  # imported late: only needed once the lock is held
 
         try:
             outcome = run_locked(kv, held, command, context.environment())
@@ -169,7 +171,7 @@ def lock(
 
 
 main.params[:0] = common_options()
-for _command in (*keycommands.COMMANDS, *scans.COMMANDS, wait, lock):
+for _command in (*key_commands.COMMANDS, *scans.COMMANDS, wait, lock):
     main.add_command(_command)
 
 if __name__ == "__main__":

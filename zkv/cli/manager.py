@@ -1,4 +1,4 @@
-"""`zkv-manager`: runs the manager of one cluster until SIGTERM."""
+"""`zkv-manager`: run the manager of a cluster until SIGTERM."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ EPILOG = """\
 Examples:
 
   zkv-manager --state-dir state --nodes 5 --replicas 3
-      A durable manager on tcp://127.0.0.1:5550 for five nodes, three copies each.
+      Run a manager with durable state on tcp://127.0.0.1:5550, for five nodes and three replicas.
   zkv-manager --state-dir state --bind tcp://0.0.0.0:5550 --secret cluster.secret
-      For nodes and clients on other machines, at any address of this one.
+      Listen on all addresses, for nodes and clients on other machines.
   zkv-manager --state etcd://e1:2379,e2:2379,e3:2379/shop --bind tcp://0.0.0.0:5550 --secret cluster.secret
-      The same on several machines: one of them leads, and another takes over when it fails. ETCDCTL_USER,
-      ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY mean what they do to etcdctl. Some setups need the
-      extra zkv[etcd]: see docs/ETCD.md.
+      Run this on several machines: one manager leads, and a standby takes over if it fails. ETCDCTL_USER,
+      ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY work as in etcdctl. Some setups need the extra zkv[etcd]:
+      see docs/ETCD.md.
   zkv-manager --in-memory --nodes 1 --replicas 1 --bind tcp://127.0.0.1:0
-      For an experiment, on any free port; the log says which.
+      Run a temporary manager on a free port, which the log shows.
 
-Started again with the same --state-dir it goes on with the cluster that it finds there, and with that
-cluster's settings. A local cluster in one command: zkv-launch start --nodes 5 --rep 3
+When restarted with the same --state-dir, the manager resumes the stored cluster with its stored settings. To start
+a complete local cluster with one command, use: zkv-launch start --nodes 5 --rep 3
 
-Exit status: 0 after SIGTERM or SIGINT; 2 for wrong settings, a port that is taken, a state directory
-that another manager holds, or a cluster that managers with another NAME in the same etcd run.
+Exit status: 0 after SIGTERM or SIGINT; 2 if a setting is invalid, the port is in use, another manager holds the
+state directory, or the cluster is run by managers with another NAME in the same etcd.
 """
 
 
@@ -38,14 +38,14 @@ that another manager holds, or a cluster that managers with another NAME in the 
 @setting_options(ClusterSettings)
 @click.version_option(__version__, prog_name="zkv-manager")
 def main(**options: Any) -> None:
-    """Run the manager: it decides which node holds which shard.
+    """Run the manager, which assigns shards to nodes.
 
-    It is not on the path of a read or write: a cluster goes on without its manager until a node fails.
+    Reads and writes do not pass through the manager. A cluster keeps serving without it until a node fails.
     """
     cluster = ClusterSettings(**select_settings(ClusterSettings, options))
     config = ManagerConfig(**select_settings(ManagerConfig, options), cluster=cluster)
 
-    from zkv.runtime.manager.server import run  # after the checks: `--help` and usage errors need no ZeroMQ
+    from zkv.runtime.manager.server import run  # imported late: --help and usage errors need not load ZeroMQ
 
     start_logging()
     run(config)

@@ -1,11 +1,11 @@
-"""`zkv-node`: runs one storage node until SIGTERM."""
+"""`zkv-node`: run one storage node until SIGTERM."""
 
 # ruff: noqa: E402
 from __future__ import annotations
 
 from zkv.runtime.signals import exit_on_signals_as_pid_1
 
-exit_on_signals_as_pid_1()  # before the other imports, which take most of the time until the node handles signals
+exit_on_signals_as_pid_1()  # before the other imports, which take most of the start-up time
 
 import os
 from typing import Any
@@ -29,20 +29,20 @@ EPILOG = """\
 Examples:
 
   zkv-node --name server1
-      Joins the manager on tcp://127.0.0.1:5550, listens on any free port.
+      Join the manager at tcp://127.0.0.1:5550, and listen on a free port.
   zkv-node --name server2 --manager tcp://10.0.0.1:5550 --secret cluster.secret --zone rack2
-      On another machine, at the address by which that reaches the manager; copies of a shard are kept in
-      different zones.
+      Join from another machine, and listen on the address from which it reaches the manager. The replicas of a
+      shard are placed in different zones.
   zkv-node --name server2 --manager tcp://10.0.0.1:5550 --bind tcp://0.0.0.0:5560 --advertise tcp://10.0.0.2:7000
-      In a container whose port 5560 others know as port 7000 of its host (with ZKV_SECRET_FILE).
+      Run in a container whose port 5560 is published as port 7000 of its host (with ZKV_SECRET_FILE set).
   zkv-node --name server3 --memory-limit 4GiB
-      Its entries may take so much, whatever the cluster's settings say of the others.
+      Override the cluster's memory limit for this node.
 
-A node keeps its data in memory and starts empty, as a new member. With --data-dir it also writes them down, and
-its next start has them again.
+By default, a node keeps its data in memory only and starts empty, as a new member. With --data-dir it also writes
+a write-ahead log (WAL), from which it recovers the data at its next start.
 
-Exit status: 0 after SIGTERM or SIGINT, and when it was drained; 2 for wrong settings or a port that is taken;
-3 if the manager does not let it in, as where another node has its name; 77 for a missing or wrong secret.
+Exit status: 0 after SIGTERM, SIGINT or a drain; 2 if a setting is invalid or the port is in use; 3 if the manager
+refuses the node, for example because its name is in use; 77 if the secret is missing or wrong.
 """
 
 
@@ -63,7 +63,7 @@ def main(**options: Any) -> None:
         options["secret"] = os.path.expanduser(location.secret)
     config = NodeConfig(**select_settings(NodeConfig, options))
 
-    from zkv.runtime.node.server import run  # after the checks: `--help` and usage errors need no ZeroMQ
+    from zkv.runtime.node.server import run  # imported late: --help and usage errors need not load ZeroMQ
 
     start_logging()
     run(config)

@@ -1,4 +1,4 @@
-"""`zkv-web`: serves a live page of a cluster, and its metrics."""
+"""`zkv-web`: serve a live page and Prometheus metrics for a cluster."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from zkv.web import PORT, check_installed
 EPILOG = """\
 Examples:
 
-  zkv-web                                  the cluster of zkv-launch, on http://127.0.0.1:8550
-  zkv-web --allow-faults                   with buttons that kill and pause its nodes
+  zkv-web                                  show the cluster of zkv-launch at http://127.0.0.1:8550
+  zkv-web --allow-faults                   add buttons that kill and pause nodes
   zkv-web --manager tcp://m1:5550 --secret cluster.secret --host 0.0.0.0
 
-The page of a closed cluster needs the token in the address that is printed; /metrics does not. It is plain HTTP: on
-a network that you don't trust use `ssh -L 8550:localhost:8550`, or a proxy with TLS.
+If the cluster has a secret, the page requires the token in the printed URL; /metrics does not. The server uses
+plain HTTP. On an untrusted network, use `ssh -L 8550:localhost:8550` or a TLS proxy.
 
-Exit status: 0 after SIGTERM or SIGINT; 2 for wrong settings or a port that is taken.
+Exit status: 0 after SIGTERM or SIGINT; 2 if a setting is invalid or the port is in use.
 """
 
 
@@ -37,11 +37,17 @@ Exit status: 0 after SIGTERM or SIGINT; 2 for wrong settings or a port that is t
 @click.option("--manager", metavar="ENDPOINT", envvar="ZKV_MANAGER", show_envvar=True, help=MANAGER_HELP)
 @click.option("--secret", **SECRET_OPTION)
 @click.option("--host", default="127.0.0.1", show_default=True, help="The address to listen on.")
-@click.option("--port", type=click.IntRange(0, 65535), default=PORT, show_default=True, help="0 takes any free one.")
-@click.option("--insecure", is_flag=True, help="Show an open cluster beyond loopback, to whoever gets there.")
+@click.option(
+    "--port",
+    type=click.IntRange(0, 65535),
+    default=PORT,
+    show_default=True,
+    help="The port to listen on; 0 picks a free port.",
+)
+@click.option("--insecure", is_flag=True, help="Allow unauthenticated access on an address other than loopback.")
 @click.option("--allow-changes", is_flag=True, help="Let visitors edit and delete keys.")
 @click.option(
-    "--allow-faults", is_flag=True, help="Let visitors kill, pause, cut off, add and drain nodes of a launcher."
+    "--allow-faults", is_flag=True, help="Let visitors kill, pause, partition, add and drain the nodes of a launcher."
 )
 @click.option("--listen-fd", type=int, hidden=True)
 @click.option("--ready-fd", type=int, hidden=True)
@@ -67,14 +73,18 @@ def main(
     secret = find_secret(manager)
     token = derive_token(secret)
     if not (token or insecure or is_loopback(join_endpoint(host, port))):
-        raise SettingError(f"whoever reaches {host} could read every key: close the cluster, or say --insecure")
+        raise SettingError(
+            f"anyone who can reach {host} could read every key: use a cluster secret, or pass --insecure"
+        )
     if allow_faults and not is_launched(manager):
-        raise SettingError(f"--allow-faults needs this cluster's launcher, and finds none in {run_dir} (ZKV_RUN_DIR)")
+        raise SettingError(
+            f"--allow-faults needs this cluster's launcher, which was not found in {run_dir}: set ZKV_RUN_DIR"
+        )
     listener = _listen(host, port) if listen_fd is None else socket.socket(fileno=listen_fd)
     address = page_url(socket.gethostname() if host in WILDCARDS else host, listener.getsockname()[1], token)
-    echo(f"The cluster at {manager} is shown at {address}")
+    echo(f"Serving the page of the cluster at {manager} on {address}")
     if location.namespace is not None:
-        echo(f"Only keys of the namespace {location.namespace} are listed; all else shows the whole cluster.")
+        echo(f"Only keys of the namespace {location.namespace} are listed; the other sections show the whole cluster.")
     if ready_fd is not None:
         os.write(ready_fd, f"{address}\n".encode())
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -110,7 +120,7 @@ def _listen(host: str, port: int) -> socket.socket:
         return socket.create_server((address, port), family=socket.AF_INET6 if ":" in address else socket.AF_INET)
     except OSError as error:
         why = str(error.strerror).partition(" (while")[0]
-        raise SettingError(f"cannot listen on {host}:{port} ({why}): name another --host or --port") from None
+        raise SettingError(f"cannot listen on {host}:{port} ({why}): choose another --host or --port") from None
 
 
 if __name__ == "__main__":

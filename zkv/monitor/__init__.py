@@ -1,7 +1,8 @@
-"""Looks at a running cluster from outside, for `zkv-web` and `zkv-admin`. None of this needs the extra `web`.
+"""External monitoring of a running cluster, for `zkv-web` and `zkv-admin`. Nothing here needs the extra `web`.
 
-observer    follows the manager and the nodes, and remembers the last minutes
-rates       operations a second and percentiles, from two reports of a node
-stories     the state and the events in plain words
-canary      a small load that notices each lost write, and each pause
+observer       polls the manager and the nodes, and keeps a few minutes of history
+rates          throughput and latency percentiles from two reports of a node
+summaries      a one-line summary of the cluster's state, and a timeline of its events
+canary         a small write load that detects lost writes, duplicated writes and stalls
+fault_guards   safety checks before a fault is injected on purpose
 """

@@ -1,6 +1,7 @@
-"""A small load that tells what a fault has cost: it counts up a few keys on every node, and checks each answer.
+"""A small write load that measures the impact of a fault.
 
-A counter that answers too little has lost an acknowledged write; one that answers too much has done one twice.
+The canary increments a few counters on every node and checks each result. A result that is too low means that an
+acknowledged write was lost. A result that is too high means that a write was applied twice.
 """
 
 from __future__ import annotations
@@ -19,18 +20,22 @@ PAUSE_S: Final = 0.01
 KEYS_PER_NODE: Final = 2
 CANDIDATE_KEYS: Final = 2048
 INITIAL_VALUE: Final = 10**9
-"""So that a key which is gone can be told from one that has fallen back."""
+"""Counters start high, so that a missing key, which restarts at 0, can be told from one that has lost writes."""
 
 
 class Canary:
-    """Runs in a thread until `stop`, for `most_s` at most. Its keys expire soon after. Raises ZkvError."""
+    """Runs the load in a thread until `stop` is called or `max_s` has passed.
+
+    The keys are deleted at the end, and have a TTL in case that fails. The constructor raises ZkvError if it cannot
+    write them.
+    """
 
     def __init__(self, kv: Client, max_s: float) -> None:
         self.written = self.errors = self.lost = self.doubled = 0
         self.vanished = 0
-        """Keys that were flushed, evicted, or lost with all copies."""
+        """Number of keys that were flushed, evicted, or lost with all replicas."""
         self.longest_ms = 0.0
-        """For which a write has waited. May be set back."""
+        """The longest time that a write has waited. The caller may reset it."""
         self._kv, self._until_s = kv, now_ms() / 1000 + max_s
         by_node: dict[str, list[str]] = {}
         own = f"{PREFIX}{secrets.token_hex(3)}:"
@@ -38,7 +43,7 @@ class Canary:
             by_node.setdefault(kv.locate(key), []).append(key)
         self._last_values = {key: INITIAL_VALUE for keys in by_node.values() for key in keys[:KEYS_PER_NODE]}
         self._unknown_writes = dict.fromkeys(self._last_values, 0)
-        """Increments that may have been done, or may yet be."""
+        """By key, the number of increments with an unknown outcome, which may have been applied or may still be."""
         try:
             kv.mput(self._last_values, ttl_s=max_s + 600)
         except OutOfMemory:

@@ -1,4 +1,4 @@
-"""What those who strike a node on purpose see to first, so that trying it out costs no key."""
+"""Checks that `zkv-admin drill` and the web page make before they inject a fault, so that it cannot lose keys."""
 
 from __future__ import annotations
 
@@ -15,10 +15,13 @@ LOCK_TTL_S: Final = 150.0
 
 @contextmanager
 def fault_lock(kv: Client) -> Iterator[None]:
-    """Two that each find a healthy cluster could take both copies of a shard. So look and strike in this block, within
-    `LOCK_TTL_S`. Raises UsageError if another is in it."""
+    """Hold the cluster-wide lock for fault injection. Raises UsageError if another client holds it.
+
+    Without the lock, two callers could each find the cluster healthy and then take down both replicas of a shard. The
+    caller must check the cluster and inject the fault inside the block, within `LOCK_TTL_S`.
+    """
     if not (lock := kv.put(LOCK_KEY, "", if_absent=True, ttl_s=LOCK_TTL_S)):
-        raise UsageError(f"another drill is striking a node: wait for it, {LOCK_TTL_S:g} s at most")
+        raise UsageError(f"another drill is in progress: wait for it to finish (at most {LOCK_TTL_S:g} s)")
     try:
         yield
     finally:
@@ -27,7 +30,7 @@ def fault_lock(kv: Client) -> Iterator[None]:
 
 
 def check_spare_memory(status: Mapping[str, Any]) -> None:
-    """Raises UsageError if the healing would evict keys, or have writes refused."""
+    """Raise UsageError if re-replication after the loss of a node could evict keys or cause writes to be refused."""
     if status["memory"]["fits_after_loss"] is False:
         cost = "writes would be refused" if status["eviction"] == "none" else "keys would be evicted"
-        raise UsageError(f"the other nodes may have no room for its copies, and {cost}: add a node first")
+        raise UsageError(f"the other nodes may lack the memory for this node's replicas, and {cost}: add a node first")

@@ -1,6 +1,7 @@
-"""Follows a cluster: asks its manager and each node once a second, and remembers the last minutes.
+"""Poll a cluster's manager and nodes once per second, and keep a few minutes of history.
 
-However many people look, the cluster is asked once. Each look makes a new `View`, which any thread may read.
+One observer serves all visitors, so the load on the cluster does not depend on their number. Each poll publishes a new
+immutable `View`, which any thread may read.
 """
 
 from __future__ import annotations
@@ -19,15 +20,15 @@ from zkv.runtime.clock import now_ms
 
 POLL_S: Final = 1.0
 FAST_POLL_S: Final = 0.25
-"""Instead, for the manager, while something happens."""
+"""Poll interval for the manager while the cluster is healing or moving shards, or a change is expected."""
 NODE_TIMEOUT_S: Final = 0.25
-"""How long a look waits for nodes."""
+"""How long a poll waits for the nodes' reports."""
 SAMPLES: Final = 180
 ALL: Final = "all"
 
 
 class Source(Protocol):
-    """As `zkv.runtime.client.admin_link.AdminLink`."""
+    """The methods of `zkv.runtime.client.admin_link.AdminLink` that the observer uses."""
 
     def status(self) -> dict[str, Any]: ...
     def map(self) -> ShardMap: ...
@@ -47,32 +48,32 @@ class Speed(NamedTuple):
 
 
 class Sample(NamedTuple):
-    """One second."""
+    """Throughput and latency during one poll interval."""
 
     time_ms: int
     speeds: Mapping[tuple[str, str], Speed]
-    """By node and kind of operation, each of which may be `ALL`."""
+    """By node name and operation name. Either may be `ALL`."""
 
 
 @dataclass(frozen=True)
 class View:
-    """All that is known."""
+    """A snapshot of everything that the observer knows about the cluster."""
 
-    summary: str = "looking for the cluster"
+    summary: str = "connecting to the cluster"
     is_fresh: bool = False
-    """Whether the manager has answered. If not, what it has said is old."""
+    """Whether the manager replied to the last poll. If not, the status, map and timeline are stale."""
     status: dict[str, Any] = field(default_factory=dict)
     map: ShardMap = field(default_factory=ShardMap.empty)
     reports: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
-    """Boot id -> the last report of that node."""
+    """The latest report of each node, by boot id."""
     samples: Sequence[Sample] = ()
     timeline: Sequence[TimelineEntry] = ()
     counts: Mapping[str, int] = field(default_factory=dict)
-    """Events by kind, since this process follows the cluster."""
+    """Number of events of each kind since this process started to observe the cluster."""
 
 
 class Observer:
-    """Of the cluster behind `source`."""
+    """Polls the cluster behind `source`, and publishes the result as `view`."""
 
     def __init__(self, source: Source) -> None:
         self._source = source
@@ -83,7 +84,7 @@ class Observer:
         self._fast_until_s = 0.0
 
     def run(self) -> None:
-        """Look until the process ends."""
+        """Poll until the process exits."""
         while True:
             self.poll(time.time_ns() // 1_000_000)
             status = self.view.status
@@ -92,7 +93,7 @@ class Observer:
             self._wakeup.clear()
 
     def expect_change(self) -> None:
-        """Something is about to happen."""
+        """Poll now, and more often for the next few seconds, because the cluster is about to change."""
         self._fast_until_s = now_ms() / 1000 + 3 * POLL_S
         self._wakeup.set()
 
@@ -112,11 +113,11 @@ class Observer:
             events, newest = self._source.events(self._last_event)
             for event in events:
                 self._summarizer.add_event(event)
-            self._last_event = events[-1]["number"] if events else newest  # lower, if the manager has lost its state
+            self._last_event = events[-1]["number"] if events else newest  # decreases if the manager has lost its state
             if self._last_event >= newest:
                 break
         if not view.status:
-            self._summarizer.counts.clear()  # or each start of this process would look like a storm
+            self._summarizer.counts.clear()  # otherwise each start of this process would look like a burst of events
         return replace(
             view,
             summary=self._summarizer.summarize(status, now_ms),

@@ -1,4 +1,4 @@
-"""What a node has done between two of its reports (`zkv.core.node.latency_stats`)."""
+"""Compute throughput and latency from two cumulative reports of a node (see `zkv.core.node.latency_stats`)."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from zkv.core.node.latency_stats import BOUNDS_MS, histogram
 
 
 class Rate(NamedTuple):
-    """Of one kind of operation, or of several."""
+    """The throughput and latencies of one kind of operation, or of several combined."""
 
     per_s: float
     requests: Sequence[float]
-    """A histogram."""
+    """Latency histogram: the count of each bucket, followed by the total time in milliseconds."""
 
     def percentile_ms(self, fraction: float) -> float | None:
-        """As if times were spread evenly between two bounds; None without requests."""
+        """Return the latency at `fraction`, interpolated linearly within its bucket, or None without requests."""
         left = fraction * sum(self.requests[:-1])
         for low, high, count in zip((0, *BOUNDS_MS), (*BOUNDS_MS, BOUNDS_MS[-1]), self.requests, strict=False):
             if 0 < left <= count:
@@ -26,7 +26,7 @@ class Rate(NamedTuple):
 
 
 def rates_between(before: Mapping[str, Any], after: Mapping[str, Any]) -> dict[str, Rate]:
-    """By kind of operation, of those that there were."""
+    """Return the rate of each kind of operation that occurred between two reports."""
     rates, seconds = {}, max(1.0, after["clock_ms"] - before["clock_ms"]) / 1000
     for op in after["operations"] | after["requests"]:
         count = after["operations"].get(op, 0) - before["operations"].get(op, 0)

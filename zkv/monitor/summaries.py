@@ -1,4 +1,4 @@
-"""Says in plain words how a cluster is, and what has happened to it (pure)."""
+"""Turn the manager's status and events into a one-line summary and a timeline. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -11,24 +11,33 @@ from zkv.core.manager.membership.disk_reports import describe
 from zkv.text.render import counted
 
 TIMELINE_LENGTH: Final = 200
-_FAILURES: Final = {"death": "died", "down": "fell silent", "isolated": "was cut off"}
+_FAILURES: Final = {"death": "crashed", "down": "stopped responding", "isolated": "was partitioned"}
 _MOVE_KINDS: Final = ("move", "fill", "handover")
-"""Come by the dozen, and are told as one."""
-_COPIES: Final = ("no copy", "one copy", "two copies", "three copies", "four copies", "five copies")
+"""Kinds of events that occur in large numbers. Consecutive ones are merged into one timeline entry."""
+_REPLICA_COUNTS: Final = (
+    "no replicas",
+    "one replica",
+    "two replicas",
+    "three replicas",
+    "four replicas",
+    "five replicas",
+)
 SUSPICION_WINDOW_MS: Final = 1500
-"""A node that has died so long after a silence began has spoken in between, or it had been taken for down."""
+"""A death later than this after a suspected node was last heard is unrelated to the suspicion: the node must have
+responded in between, or it would have been marked down.
+"""
 CAUSE_WINDOW_MS: Final = 10_000
-"""An older failure has nothing to do with a takeover."""
+"""A failure that is older than this is not considered the cause of a takeover."""
 
 
 class TimelineEntry(NamedTuple):
-    """An event of the manager, or several."""
+    """One event of the manager, or several merged events."""
 
     time_ms: int
     kind: str
     text: str
-    write_impact: str = "writes went on"
-    """What writes have noticed of it."""
+    write_impact: str = "writes unaffected"
+    """How the event affected writes."""
     node: str = ""
 
 
@@ -40,20 +49,20 @@ def format_duration(time_ms: float) -> str:
 
 
 class Summarizer:
-    """That of one cluster. Tell it each event once, in order."""
+    """Builds the timeline and the summary of one cluster. Pass each event to `add_event` once, in order."""
 
     def __init__(self) -> None:
         self.timeline: deque[TimelineEntry] = deque(maxlen=TIMELINE_LENGTH)
         self.counts: Counter[str] = Counter()
         self._failures: dict[str, TimelineEntry] = {}
-        """Node -> how it has failed, since the cluster was last healthy."""
+        """By node name, its failure since the cluster was last healthy."""
         self._last_heard_ms: dict[str, int] = {}
-        """Node that was suspected -> when it was heard last."""
+        """By name of a suspected node, when it was last heard."""
         self._unserved: dict[TimelineEntry, int] = {}
-        """Failure -> since when writes wait for it."""
+        """For each failure that no takeover has resolved yet, the time since which writes have been waiting."""
         self._move_counts: Counter[str] = Counter()
         self._healing = 0, 0.0, 0
-        """The most shards that lacked a copy, when that was seen, and the keys that had been sent by then."""
+        """The peak number of under-replicated shards, the time of the peak, and the keys backfilled until then."""
 
     def add_event(self, event: Mapping[str, Any]) -> None:
         kind, time_ms, node = event["kind"], event["time_ms"], event.get("node", "")
@@ -62,21 +71,23 @@ class Summarizer:
         self.counts[kind] += 1
         if kind == "suspect":
             self._last_heard_ms[node] = time_ms - event["silence_ms"]
-            one = one._replace(write_impact="its writes may have waited")
+            one = one._replace(write_impact="writes to it may have been delayed")
         elif kind in _FAILURES and node not in self._failures:
-            self._failures[node] = one = one._replace(write_impact="no takeover has followed")
+            self._failures[node] = one = one._replace(write_impact="no takeover followed")
             heard_ms = self._last_heard_ms.pop(node, 0)
             was_silent = heard_ms and (kind == "down" or time_ms - heard_ms < SUSPICION_WINDOW_MS)
             self._unserved[one] = heard_ms if was_silent else time_ms
         elif kind == "takeover":
             one = one._replace(write_impact=self._record_takeover(time_ms, time_ms - event["duration_ms"]))
         elif kind in ("lost", "reset"):
-            one = one._replace(write_impact="their writes fail" if kind == "lost" else "their keys are gone")
+            one = one._replace(
+                write_impact="writes to these shards fail" if kind == "lost" else "the keys of these shards are lost"
+            )
         elif kind in ("back", "join"):
             self._failures.pop(node, None)
         elif kind == "formed":
-            self.timeline.clear()  # only joins
-            one = one._replace(write_impact="writes began")
+            self.timeline.clear()  # it holds only the initial joins
+            one = one._replace(write_impact="writes are accepted")
         elif kind == "healed":
             self._failures.clear()
             self._unserved.clear()
@@ -85,7 +96,7 @@ class Summarizer:
         self.timeline.append(one)
 
     def _record_takeover(self, time_ms: int, decided_ms: float) -> str:
-        """Note at the failures that a takeover has ended how long they lasted."""
+        """Record how long writes were interrupted on the failures that a takeover resolved, and return that text."""
         causes = {one: since for one, since in self._unserved.items() if decided_ms - one.time_ms < CAUSE_WINDOW_MS}
         about = "about" if causes and all(one.kind != "isolated" for one in causes) else "at least"
         writes = f"writes interrupted for {about} {format_duration(time_ms - min([decided_ms, *causes.values()]))}"
@@ -101,32 +112,33 @@ class Summarizer:
         else:
             self._move_counts.clear()
         self._move_counts[one.kind] += shards
-        done = [f"{counted(self._move_counts['fill'], 'copy', 'copies')} made"] * bool(self._move_counts["fill"])
+        done = [f"{counted(self._move_counts['fill'], 'replica')} backfilled"] * bool(self._move_counts["fill"])
         done += [f"{counted(self._move_counts['handover'], 'shard')} handed over"] * bool(self._move_counts["handover"])
-        return TimelineEntry(one.time_ms, "fill", ", ".join(done) or "copies begin to move")
+        return TimelineEntry(one.time_ms, "fill", ", ".join(done) or "replicas started to move")
 
     def summarize(self, status: Mapping[str, Any], now_ms: float) -> str:
-        """Is it well? To be called with each status."""
-        health, copies, lost = status["health"], status["replicas"], status["lost_shards"]
+        """Return a one-line summary of the cluster's state. Call this with every status, because it tracks progress."""
+        health, replicas, lost = status["health"], status["replicas"], status["lost_shards"]
         progress = self._healing_progress(status, now_ms)
         if health == "forming":
             return f"forming: {len(status['nodes'])} of {status['expected_nodes']} nodes have joined"
         if health == "healthy":
-            parts = [f"healthy: {_COPIES[copies] if copies < len(_COPIES) else f'{copies} copies'} of everything"]
+            count = _REPLICA_COUNTS[replicas] if replicas < len(_REPLICA_COUNTS) else f"{replicas} replicas"
+            parts = [f"healthy: {count} of every key"]
             parts += [f"{name} is being drained" for name in status["draining"][:3]]
             full = [
                 one["name"]
                 for one in status["nodes"]
                 if one["bytes"] - one["loose_bytes"] >= 0.95 * one["limit_bytes"] > 0
             ]
-            parts += [f"but {', '.join(full[:3])} out of memory"] * bool(full and status["eviction"] == "none")
-            return "; ".join(parts + ["copies move for balance"] * bool(status["moving"]["shards"] and len(parts) == 1))
+            parts += [f"out of memory: {', '.join(full[:3])}"] * bool(full and status["eviction"] == "none")
+            return "; ".join(parts + ["rebalancing"] * bool(status["moving"]["shards"] and len(parts) == 1))
         failed = [*self._failures.values()]
         parts = [
             f"{one.node} {_FAILURES[one.kind]} {format_duration(max(1000, now_ms - one.time_ms))} ago"
             for one in failed[-2:]
         ]
-        parts += [f"{len(failed) - 2} more failed before"] * (len(failed) > 2)
+        parts += [f"{len(failed) - 2} more failed earlier"] * (len(failed) > 2)
         if unserved := lost + status["withheld_shards"]:
             parts.insert(0, f"{unserved} of {status['shards']} shards are NOT served")
         elif status["recovery"]:
@@ -134,11 +146,11 @@ class Summarizer:
         else:
             whose = "all" if not failed else "its" if len(failed) == 1 else "their"
             parts.append(
-                "others are taking over" if self._unserved and status["inactive_shards"] else f"{whose} keys are served"
+                "takeover in progress" if self._unserved and status["inactive_shards"] else f"{whose} keys are served"
             )
         parts += [describe(one["name"], one["disk_trouble"]) for one in status["nodes"] if one.get("disk_trouble")][:2]
         if health == "degraded" and status["short_shards"]:
-            parts.append(f"{counted(status['short_shards'], 'shard lacks', 'shards lack')} a copy until you add a node")
+            parts.append(f"{counted(status['short_shards'], 'shard')} under-replicated until a node is added")
             parts += ["only ONE node is left"] * (sum(one["state"] == "up" for one in status["nodes"]) == 1)
         elif progress:
             parts.append(progress)
@@ -153,4 +165,4 @@ class Summarizer:
             return ""
         done, left = (moving["fill_keys"] - sent, moving["left_keys"]) if moving["left_keys"] else (most - short, short)
         rest = f", about {format_duration(max(1000, (now_ms - began_ms) * left / done))} left" if done > 0 else ""
-        return f"{most - short} of {most} copies made anew{rest}"
+        return f"{most - short} of {most} replicas restored{rest}"

@@ -1,1 +1,7 @@
-"""Formatting of values and cluster status, shared by the commands, notebooks and the web page."""
+"""Text formatting shared by the commands, notebooks and the web page.
+
+render          values as text or JSON; tables, sizes and counts
+cluster         the manager's replies: status, shard map, rebalances, advice and events
+key_lines       keys as single lines that can be parsed back
+opaque_values   display of values whose classes or codecs are not available
+"""

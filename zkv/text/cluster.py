@@ -1,4 +1,4 @@
-"""Formats the manager's answers as text, for `zkv-admin` and `zkv-launch`. Pure functions."""
+"""Format the manager's replies as text, for `zkv-admin`, `zkv-launch` and the web page. The functions do no I/O."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ if TYPE_CHECKING:
     from zkv.core.shardmap import Member, ShardMap
 
 SHARDS_SHOWN: Final = 12
-"""A line lists at most so many shard numbers or ranges."""
+"""Maximum number of shard numbers or ranges on one line."""
 REASONS_SHOWN: Final = 20
 _DURABILITY_TEXT: Final = {
-    "disk": "a power cut of all machines at once",
-    "process": "the end of all processes, and a second later a power cut",
+    "disk": "survives a power failure of all machines",
+    "process": "survives process crashes; a power failure can lose the last second",
 }
-"""By the durability of the nodes."""
+"""What each durability level guarantees for acknowledged writes."""
 
 
 # --- status -------------------------------------------------------------------------------------------------------
 
 
 def status_text(status: Mapping[str, Any]) -> str:
-    """What `zkv-admin status` prints."""
+    """Format the output of `zkv-admin status`."""
     lines = [headline(status), *remarks(status)]
     if status["nodes"]:
         lines += ["", table(*node_table(status))]
@@ -36,7 +36,7 @@ def status_text(status: Mapping[str, Any]) -> str:
 
 
 def headline(status: Mapping[str, Any]) -> str:
-    """One line: health, shards, replicas, map version, and the manager's version of zkv."""
+    """Return the first line of the status: health, shards, replicas, map version, and the manager's version of zkv."""
     version = f", zkv {as_text(status['version'])}" if "version" in status else ""
     return (
         f"{status['health']}: {status['shards']} shards, {status['replicas']} replicas, "
@@ -45,15 +45,15 @@ def headline(status: Mapping[str, Any]) -> str:
 
 
 def remarks(status: Mapping[str, Any]) -> list[str]:
-    """What is unusual about the cluster, a line for each."""
+    """Return the lines between the headline and the node table: problems, work in progress, and configuration."""
     return list(map(one_line, _remarks(status)))
 
 
 def _remarks(status: Mapping[str, Any]) -> list[str]:
     lines = [status[name] for name in ("recovery", "doubt") if status.get(name)]
     if "leader" in status:
-        lines.append(f"the manager at {status['leader']} leads")
-    problems = [f"{name} reads its data: {100 * part:.0f} % so far" for name, part in sorted(status["reading"].items())]
+        lines.append(f"leading manager: {status['leader']}")
+    problems = [f"{name} is replaying its WAL: {100 * part:.0f} %" for name, part in sorted(status["reading"].items())]
     problems += [one["reason"] for one in status["unreachable"][:REASONS_SHOWN]]
     problems += _foreign_nodes(status) + _other_protocols(status) + _disk_troubles(status)
     if status["health"] == "forming":
@@ -61,21 +61,21 @@ def _remarks(status: Mapping[str, Any]) -> list[str]:
     lost, withheld, moving = status["lost_shards"], status["withheld_shards"], status["moving"]
     inactive, short = status["inactive_shards"] - lost, status["short_shards"] - lost
     if lost:
-        lines.append(f"{_shards(lost)} LOST: no copy is up (zkv-admin map shows who held them)")
+        lines.append(f"{_shards(lost)} LOST: no replica is up (zkv-admin map shows the last replicas)")
         lines += _lost_shard_advice(status)
     if withheld and not (status["layout"] and status["layout"]["warnings"]):
-        lines.append(f"{_shards(withheld)} withheld: the shard map file names no holder")
-    if inactive > 0 and status["health"] != "healthy":  # else they have just moved, with all their copies
-        lines.append(f"{_shards(inactive)} not served at present")
+        lines.append(f"{_shards(withheld)} withheld: the shard map file assigns no node")
+    if inactive > 0 and status["health"] != "healthy":  # in a healthy cluster they are only being handed over
+        lines.append(f"{_shards(inactive)} currently not served")
     if short > 0:
-        lines.append(f"{counted(short, 'shard has', 'shards have')} fewer copies than wanted")
+        lines.append(f"{_shards(short)} under-replicated")
     if moving["shards"]:
-        lines.append(f"{_shards(moving['shards'])} given new copies, {moving['left_keys']} keys left to send")
+        lines.append(f"{_shards(moving['shards'])} being backfilled: {moving['left_keys']} keys left to send")
     lines += problems
     copies = {node["name"]: node["primaries"] + node["backups"] for node in status["nodes"] if node["draining"]}
-    lines += [f"{name} is being drained: {counted(left, 'copy', 'copies')} left" for name, left in copies.items()]
+    lines += [f"{name} is being drained: {counted(left, 'replica')} left" for name, left in copies.items()]
     if status["resets"]:
-        lines.append(f"{_shards(status['resets'])} created anew, empty, since the cluster formed")
+        lines.append(f"{counted(status['resets'], 'shard')} reset to empty since the cluster formed")
     lines += _failure_impact("host", status["stakes"]["hosts"]) + _failure_impact("zone", status["stakes"]["zones"])
     lines += _memory(status) + _disk(status) + _access(status) + _versions(status)
     if status["layout"]:
@@ -84,14 +84,14 @@ def _remarks(status: Mapping[str, Any]) -> list[str]:
 
 
 def _foreign_nodes(status: Mapping[str, Any]) -> list[str]:
-    """Nodes of other clusters that wait at this endpoint for their own manager, a line for each cluster."""
+    """Return a line for each other cluster whose nodes are waiting at this endpoint for their own manager."""
     from zkv.core.manager.event_log import join_names
 
     names: dict[str, list[str]] = {}
     for one in status["visitors"]:
         names.setdefault(one["cluster"], []).append(as_text(one["name"]))
     return [
-        f"not of this cluster, and waiting here for the manager of theirs, {cluster}: {join_names(waiting)}"
+        f"nodes of another cluster ({cluster}) are waiting here for their manager: {join_names(waiting)}"
         for cluster, waiting in names.items()
     ]
 
@@ -136,7 +136,7 @@ def _versions(status: Mapping[str, Any]) -> list[str]:
 
 
 def _lost_shard_advice(status: Mapping[str, Any]) -> list[str]:
-    """What can be done about lost shards; no lines while the manager still finds out who has them."""
+    """Return advice on recovering lost shards, or nothing while the manager is still locating their data."""
     from zkv.core.manager.shards.lost_shards import describe_awaited
 
     if status["awaited"]:
@@ -146,15 +146,17 @@ def _lost_shard_advice(status: Mapping[str, Any]) -> list[str]:
     held = [node for node in status["nodes"] if node["state"] == "dead" and node["primaries"] + node["backups"]]
     if names := sorted({node["name"] for node in held if node["disk"]}):
         return [
-            f"they were on the disks of {', '.join(names)}: start these again (zkv-launch restart NAME); if one runs "
-            "already, its log says why it has not used its data",
-            "only if that is gone for good: zkv-admin reset-shards --all-lost creates them anew, empty",
+            (
+                f"their data is on the disks of {', '.join(names)}: restart these nodes (zkv-launch restart NAME); "
+                "if one is already running, its log says why it did not use its data"
+            ),
+            "only if those disks are lost for good: zkv-admin reset-shards --all-lost recreates the shards empty",
         ]
-    return ["all that held them are dead: zkv-admin reset-shards --all-lost creates them anew, empty"]
+    return ["all their replicas are dead: zkv-admin reset-shards --all-lost recreates the shards empty"]
 
 
 def _failure_impact(kind: str, stakes: Sequence[Mapping[str, Any]]) -> list[str]:
-    """What the loss of a host or a zone would cost at worst; nothing if there is only one."""
+    """Describe the worst-case impact of losing one host or zone. Return nothing if there is only one."""
     if len(stakes) < 2:
         return []
     worst, fatal = stakes[0], sum(one["lost_shards"] > 0 for one in stakes)
@@ -164,13 +166,13 @@ def _failure_impact(kind: str, stakes: Sequence[Mapping[str, Any]]) -> list[str]
     )
     name = worst["name"] or "-"
     if not fatal:
-        return [f"any one of {len(stakes)} {kind}s may fail: at worst ({name}) {short} left with fewer copies"]
-    cost = f"{lost} would be lost, {short} left with fewer copies"
-    return [f"{fatal} of {len(stakes)} {kind}s must NOT fail: at worst ({name}) {cost}"]
+        return [f"any one of {len(stakes)} {kind}s can fail safely; worst case ({name}): {short} under-replicated"]
+    cost = f"{lost} lost, {short} under-replicated"
+    return [f"{fatal} of {len(stakes)} {kind}s must NOT fail; worst case ({name}): {cost}"]
 
 
 def _memory(status: Mapping[str, Any]) -> list[str]:
-    """Which nodes exceed their memory limit; if all have one, also whether all copies would fit without the largest."""
+    """List the nodes over their memory limit. If all have a limit, add whether the data fits without the largest."""
     memory = status["memory"]
     held = {node["name"]: node for node in status["nodes"] if node["state"] == "up"}
     lines = [f"{name} is OVER its memory limit: {_memory_usage(held[name])}" for name in memory["over"] if name in held]
@@ -179,37 +181,35 @@ def _memory(status: Mapping[str, Any]) -> list[str]:
         if memory["fits_after_loss"] is None:
             lines.append(used)
         elif memory["fits_after_loss"]:
-            lines.append(f"{used}; all copies would still fit after the loss of the largest node, {memory['largest']}")
+            lines.append(f"{used}; all replicas would fit after the loss of the largest node, {memory['largest']}")
         else:
-            lines.append(f"{used}; after the loss of the largest node, {memory['largest']}, NOT all copies would fit")
+            lines.append(f"{used}; the replicas would NOT fit after the loss of the largest node, {memory['largest']}")
     return lines
 
 
 def _disk(status: Mapping[str, Any]) -> list[str]:
-    """What is on the disks, and what that is good for."""
+    """Describe the weakest durability among the nodes that are up, and their disk usage."""
     nodes = [node for node in status["nodes"] if node["state"] == "up"]
     kept = {node["durability"] for node in nodes}
     if not kept or kept == {"none"}:
         return []
     size, spilled = (sum(node[name] for node in nodes) for name in ("log_bytes", "away_bytes"))
     weakest = "process" if "process" in kept else "disk"
-    line = f"on disk: {byte_count(size)}; "
-    line += (
-        "some nodes keep NOTHING there"
-        if "none" in kept
-        else f"acknowledged writes survive {_DURABILITY_TEXT[weakest]}"
+    usage = f"; {byte_count(size)} on disk"
+    line = (
+        "durability: NONE on some nodes" if "none" in kept else f"durability: {weakest} ({_DURABILITY_TEXT[weakest]})"
     )
-    return [line + (f"; {byte_count(spilled)} of values are only there, not in memory" if spilled else "")]
+    return [line + usage + (f"; {byte_count(spilled)} of values spilled to disk" if spilled else "")]
 
 
 def _access(status: Mapping[str, Any]) -> list[str]:
-    """Whether the cluster is closed, and what its running processes have rejected."""
+    """Describe the state of encryption, and the frames that the running processes have rejected."""
     lines = []
     if status["secrets"]:
         ours, living = status["secrets"], [node for node in status["nodes"] if node["state"] != "dead"]
         others = ", ".join(node["name"] for node in living if node["secrets"] != ours)
-        lacking = f"the manager has the secrets {ours:08x}, and has NOT heard that of {others}"
-        lines.append(f"closed; {lacking}" if others else f"closed; all have the secrets {ours:08x}")
+        lacking = f"secret {ours:08x} on the manager, NOT confirmed on {others}"
+        lines.append(f"encryption: on ({lacking})" if others else f"encryption: on (secret {ours:08x} on all nodes)")
     if rejected := _rejected(status):
         lines.append("rejected: " + ", ".join(f"{as_text(kind)} {count}" for kind, count in rejected.most_common(8)))
     return lines
@@ -226,10 +226,10 @@ def _memory_usage(node: Mapping[str, Any]) -> str:
 
 
 def _placement_file(layout: Mapping[str, Any]) -> list[str]:
-    since = f", since {local_time(layout['accepted_ms'])}" if layout["accepted_ms"] else ""
-    lines = [f"{layout['file']} places the shards{since}"]
+    since = f" since {local_time(layout['accepted_ms'])}" if layout["accepted_ms"] else ""
+    lines = [f"shards are placed by {layout['file']}{since}"]
     if layout["refused"]:
-        lines.append(f"its last edit is REFUSED, the map stays: {layout['refused']}")
+        lines.append(f"the last change to that file was REFUSED, and the map is unchanged: {layout['refused']}")
     return lines + list(layout["warnings"])
 
 
@@ -238,7 +238,7 @@ def _shards(count: int) -> str:
 
 
 def node_table(status: Mapping[str, Any]) -> tuple[tuple[str, ...], list[tuple[object, ...]]]:
-    """Head and rows of the table of nodes. Some columns appear only if a node has something to show in them."""
+    """Return the header and rows of the node table. Optional columns appear only if some node has a value for them."""
     nodes = status["nodes"]
     weights = any(node["weight"] != 1 for node in nodes)
     backfilling = any(node["fill_left_keys"] for node in nodes)
@@ -267,7 +267,7 @@ def _limit(node: Mapping[str, Any]) -> str:
 
 
 def target_copies(status: Mapping[str, Any]) -> dict[str, float]:
-    """Roughly how many copies each node should hold, by weight: those that are up and not being drained."""
+    """Return roughly how many replicas each node should hold by weight, for nodes that are up and not draining."""
     staying = [node for node in status["nodes"] if node["state"] == "up" and not node["draining"]]
     weights = sum(node["placed_weight"] for node in staying)
     copies = status["shards"] * min(status["replicas"], len(staying))
@@ -278,7 +278,7 @@ def target_copies(status: Mapping[str, Any]) -> dict[str, float]:
 
 
 def map_json(map: ShardMap) -> dict[str, Any]:
-    """What `zkv-admin map --json` prints."""
+    """Return the output of `zkv-admin map --json`."""
     shards = [
         {
             "shard": number,
@@ -293,7 +293,7 @@ def map_json(map: ShardMap) -> dict[str, Any]:
 
 
 def map_text(map: ShardMap) -> str:
-    """What `zkv-admin map` prints: neighbouring shards with the same holders and epoch share a line."""
+    """Format the output of `zkv-admin map`. Consecutive shards with the same replicas and epoch share a line."""
     lines = [f"map version {map.version}, {len(map.shards)} shards"]
     rows: list[tuple[str, int, str]] = []
     first = 0
@@ -311,12 +311,12 @@ def _replica_names(map: ShardMap, number: int) -> str:
     shard = map.shards[number]
     names = [_name_with_state(map, boot) for boot in shard.replicas]
     if shard.withheld:
-        return f"nobody (withheld; kept by {', '.join(names)})"
-    return ", ".join([*names, *(f"{map.name_of(boot)} (filling)" for boot in shard.learners)])
+        return f"none (withheld; data kept on {', '.join(names)})"
+    return ", ".join([*names, *(f"{map.name_of(boot)} (backfilling)" for boot in shard.learners)])
 
 
 def _name_with_state(map: ShardMap, boot: int) -> str:
-    """A holder's name, with its state unless it is up."""
+    """Return a member's name, followed by its state unless it is up."""
     from zkv.core.shardmap import DEAD, STATE_NAMES, UP
 
     member = map.members.get(boot)
@@ -325,7 +325,7 @@ def _name_with_state(map: ShardMap, boot: int) -> str:
 
 
 def lost_shards(map: ShardMap) -> list[int]:
-    """Numbers of the shards of which no copy is up."""
+    """Return the numbers of the shards that have no replica that is up."""
     from zkv.core.shardmap import UP
 
     up = {boot for boot, member in map.members.items() if member.state == UP}
@@ -333,8 +333,10 @@ def lost_shards(map: ShardMap) -> list[int]:
 
 
 def resolve_members(map: ShardMap, words: Sequence[str]) -> list[Member]:
-    """The members that an operator declares dead by these names or boot ids. If a live node has taken over a name, its
-    earlier holders are meant. Raises UsageError."""
+    """Return the members that the arguments of `zkv-admin declare-dead`, names or boot ids, refer to.
+
+    If a node that is up has taken over a name, the name refers to the earlier members that had it. Raises UsageError.
+    """
     from zkv.core.manager.event_log import join_names
     from zkv.core.shardmap import DEAD, UP
 
@@ -344,14 +346,14 @@ def resolve_members(map: ShardMap, words: Sequence[str]) -> list[Member]:
         named = named or [one for one in map.members.values() if one.name == word and one.state != DEAD]
         if not named:
             known = sorted({one.name for one in map.members.values() if one.state != DEAD})
-            raise UsageError(f"no node that might live is called {word}: there are {join_names(known)}")
+            raise UsageError(f"no node named {word} is up or down: choose one of {join_names(known)}")
         named = [one for one in named if one.state != UP] or named
         found.update((one.boot, one) for one in named)
     return list(found.values())
 
 
 def declare_dead_text(map: ShardMap, members: Sequence[Member]) -> str:
-    """Which members are about to be declared dead, with a warning."""
+    """List the members that are about to be declared dead, with a warning."""
     from zkv.core.shardmap import STATE_NAMES
 
     copies = Counter(boot for shard in map.shards for boot in shard.replicas)
@@ -360,25 +362,25 @@ def declare_dead_text(map: ShardMap, members: Sequence[Member]) -> str:
         f"holds {counted(copies[one.boot], 'shard')}"
         for one in members
     ]
-    what = "Be sure that these have ended: one that lives may answer clients with old data, and will lose its own."
+    what = "Make sure that these processes have exited. One that still runs may serve stale data and will lose its own."
     return "\n".join([what, *lines])
 
 
 def loss_text(map: ShardMap, shards: Sequence[int]) -> str:
-    """What is lost if these shards are created anew."""
+    """Describe the data that is lost if these shards are reset."""
     by_replicas: dict[str, list[int]] = {}
     for number in shards:
         by_replicas.setdefault(_replica_names(map, number), []).append(number)
     lines = [f"  {spans(numbers)}: held by {names}" for names, numbers in by_replicas.items()]
     part = 100 * len(shards) / len(map.shards)
-    what = f"All keys of {counted(len(shards), 'shard')} ({part:.3g} % of all keys) will be lost for ever:"
+    what = f"All keys of {counted(len(shards), 'shard')} ({part:.3g} % of all keys) will be lost permanently:"
     if any(map.members[boot].disk for number in shards for boot in map.shards[number].replicas):
-        lines.append("If a disk still has them, start its node again instead.")
+        lines.append("If the data is still on a node's disk, restart that node instead.")
     return "\n".join([what, *lines])
 
 
 def spans(numbers: Sequence[int], shown: int = SHARDS_SHOWN) -> str:
-    """1, 2, 3, 7 -> '1-3, 7'."""
+    """Format numbers as ranges: 1, 2, 3, 7 gives '1-3, 7'."""
     found: list[list[int]] = []
     for number in sorted(numbers):
         if found and number == found[-1][1] + 1:
@@ -397,27 +399,27 @@ def _span(first: int, last: int) -> str:
 
 
 def rebalance_text(plan: Mapping[str, Any], *, begun: bool) -> str:
-    """What a rebalance moves, or would move."""
+    """Describe what a rebalance moves or, unless `begun` is set, would move."""
     if plan["balanced"]:
-        lines = ["Nothing to move: every copy is where it should be."]
+        lines = ["Nothing to move: the cluster is balanced."]
     else:
-        copies = counted(plan["copies"], "copy", "copies")
+        copies = counted(plan["copies"], "replica")
         what = f"{copies} ({plan['keys']} keys, {byte_count(plan['bytes'])})"
         primaries = counted(plan["primaries"], "primary", "primaries")
         lines = [f"Moving {what}, changing {primaries}." if begun else f"Would move {what}, and change {primaries}."]
     rows = list(_moves(plan["moves"]))
     if rows:
-        lines += ["", table(("from", "to", "copies", "keys", "size"), rows)]
+        lines += ["", table(("from", "to", "replicas", "keys", "size"), rows)]
         if len(plan["moves"]) < plan["copies"]:
             lines.append(f"(the first {len(plan['moves'])} moves)")
     if plan["bound"].get("primaries", 0) >= 1:
         off = plan["bound"]["primaries"]
-        lines.append(f"No placement brings every node nearer to its share than {off:g} primaries.")
+        lines.append(f"The best possible placement still leaves a node {off:g} primaries away from its share.")
     return "\n".join(lines)
 
 
 def _moves(moves: Sequence[Mapping[str, Any]]) -> Iterator[tuple[str, str, int, int, str]]:
-    """Rows of the table of moves, by giver and taker of copies. A missing copy that is made anew has no giver: "-"."""
+    """Yield a table row for each pair of source and target node. A replica that is only added has the source "-"."""
     total: dict[tuple[str, str], Counter[str]] = {}
     for move in moves:
         sources, targets = list(move["from"]), list(move["to"])
@@ -434,7 +436,7 @@ def _moves(moves: Sequence[Mapping[str, Any]]) -> Iterator[tuple[str, str, int, 
 
 
 def advice_text(reply: Mapping[str, Any]) -> str:
-    """What the manager advises, and why."""
+    """Format the manager's scaling advice and its reason."""
     advice = {"add": "add a node", "drain": f"drain {reply['node']}"}.get(reply["advice"], "nothing to change")
     figures = reply["figures"]
     lines = [f"{advice}: {reply['reason']}"]
@@ -445,11 +447,11 @@ def advice_text(reply: Mapping[str, Any]) -> str:
 
 
 def event_line(event: Mapping[str, Any]) -> str:
-    """One event as a line."""
+    """Format an event as one line."""
     return one_line(f"{event['number']:5}  {local_time(event['time_ms'])}  {event['kind']:14}  {event['text']}")
 
 
 def local_time(unix_ms: int) -> str:
-    """2025-11-21 07:21:33.123"""
+    """Format a Unix time in the local time zone, as in 2025-11-21 07:21:33.123."""
     seconds, ms = divmod(int(unix_ms), 1000)
     return f"{time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(seconds))}.{ms:03d}"

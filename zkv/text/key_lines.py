@@ -1,8 +1,8 @@
-r"""Formats keys for line-oriented output, and reads such lines back.
+r"""Format keys for line-oriented output, and parse such lines.
 
-Invariant: `parse_key(key_text(key)) == key` for every string key, and the text has no line end of any kind. A plain key
-is printed as it is. Any other string is quoted as in bash, `$'a\nb'`, and any other bytes key as in Python, `b'\xff'`.
-Spaces and quotes within the quotes are escaped, so that `xargs` never splits a quoted key.
+Invariant: `parse_key(key_text(key)) == key` for every string key, and the text contains no line break of any kind. A
+plain key is printed unchanged. Any other string is quoted as in bash, `$'a\nb'`, and any other bytes key as in Python,
+`b'\xff'`. Spaces and quotes within the quotes are escaped, so that `xargs` never splits a quoted key.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _SHORT_ESCAPES: Final = {"\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t"}
 
 
 def key_text(key: str | bytes) -> str:
-    """Return the key as one line that no other key of its type has."""
+    """Return the key as one line. Different keys of the same type give different lines."""
     encoding = encoding_of(sys.stdout)
     text = key if isinstance(key, str) else key.decode(errors="surrogateescape")
     if text and text == text.strip() and _is_visible(text, encoding) and not _QUOTED.fullmatch(text):
@@ -52,14 +52,14 @@ def parse_key(line: str) -> str | bytes:
 
 
 def is_quoted(text: str) -> bool:
-    """Whether the text looks like a key that `key_text` has quoted."""
+    """Return whether the text looks like a key that `key_text` has quoted."""
     return ("\\" in text or text[1:] == "''") and _QUOTED.fullmatch(text) is not None
 
 
 def keys_in(data: bytes, *, is_json: bool) -> list[str | bytes]:
-    """Return the keys in the output of `zkv-client keys`, without empty lines. Raises UsageError."""
+    """Parse the output of `zkv-client keys`, skipping empty lines. Raises UsageError."""
     try:
-        encoding = encoding_of(sys.stdin)  # `keys` has written in the same one
+        encoding = encoding_of(sys.stdin)  # `keys` writes in the same encoding
         text = decode_text(data) if encoding in ("utf-8", "ascii") else data.decode(encoding)
     except UnicodeDecodeError as error:
         raise UsageError(f"standard input is not valid text at byte {error.start}: save it as UTF-8") from None
@@ -71,7 +71,7 @@ def keys_in(data: bytes, *, is_json: bool) -> list[str | bytes]:
         except (ValueError, TypeError, KeyError, RecursionError):
             source = "zkv-client keys" + " --json" * is_json
             raise UsageError(
-                f"line {number} of standard input, {line[:60]!r}, names no key: give lines as `{source}` prints them"
+                f"invalid key on line {number} of standard input, {line[:60]!r}: use the format of `{source}`"
             ) from None
     return keys
 

@@ -1,4 +1,8 @@
-"""How the command line shows values whose classes or codecs it does not have: it never imports a user's program."""
+"""Decode values for display without their classes or codecs.
+
+The commands and the web page never import a user's code. They show an object by its fields, an Enum member by its name,
+and the output of a codec as bytes.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ class _Member(str):
 
 
 class _Encoded:
-    """Replaces any codec: returns the bytes that it made."""
+    """A stand-in for any codec. Decoding returns the encoded bytes."""
 
     def encode(self, value: Any, /) -> bytes:
         raise TypeError("the command line has no codec")
@@ -45,9 +49,9 @@ def _member_from(text: str) -> Any:
 
 
 def _stub_class(name: str, base: type) -> type:
-    """A subclass of `base` with the name of the missing class."""
+    """Return a subclass of `base` that has the name of the missing class."""
     return type(name.rpartition(":")[2], (base,), {})
 
 
 DISPLAY_ENCODING: Final = encoding_of(Typed(_Encoded(), _record_from, _member_from))
-"""The encoding by which `zkv-client` reads values."""
+"""The encoding with which `zkv-client` and the web page read values."""

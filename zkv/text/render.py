@@ -1,5 +1,7 @@
-"""Formats values as text for people and as JSON for programs; also tables and amounts. Which fields a result of
-`zkv-client` has is said in `keycommands`."""
+"""Format values as text or JSON, and format tables, sizes and counts.
+
+The JSON fields of each `zkv-client` result are chosen by its command in `zkv.cli.commands`.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,7 @@ def encoding_of(stream: object) -> str:
 
 
 def as_text(value: object) -> str:
-    """Return a value as one printable line. Bytes that are text read as text, others as b'…'."""
+    """Return a value as one printable line. Bytes are shown as text if they are printable UTF-8, otherwise as b'…'."""
     if type(value) is bytes:
         text = value.decode(errors="surrogateescape")
         return text if text.isprintable() else repr(value)
@@ -42,12 +44,12 @@ def as_text(value: object) -> str:
 
 
 def _plain_text(value: Any) -> str:
-    """A date as ISO 8601 has it, a Decimal or UUID without its type."""
+    """Return a date in ISO 8601 format, or a Decimal or UUID without its type name."""
     return str(value.isoformat() if hasattr(value, "isoformat") else value)
 
 
 def as_raw(value: object) -> bytes:
-    """The value itself: text and bytes untouched, numbers as digits, anything else as JSON."""
+    """Return the output of `--raw`: text and bytes unchanged, numbers as digits, and anything else as JSON."""
     if isinstance(value, bytes):
         return value
     if isinstance(value, float) or (isinstance(value, int) and not isinstance(value, bool)):
@@ -56,9 +58,12 @@ def as_raw(value: object) -> bytes:
 
 
 def as_json(fields: object) -> str:
-    """JSON on one line. Bytes are {"base64": "…"}; a tuple or set is a list, an array is nested lists, an object is its
-    fields, a length of time is seconds; dates and other types are text. An integer with too many digits is
-    {"hex": "0x…"}, and a dictionary with two keys that read the same, such as 1 and "1", is a list of pairs."""
+    """Return JSON on one line.
+
+    Bytes become {"base64": "…"}, tuples and sets become lists, arrays become nested lists, objects become their fields,
+    and durations become seconds. Dates and other types become text. An integer with too many digits becomes {"hex":
+    "0x…"}. A dictionary with two keys that have the same text, such as 1 and "1", becomes a list of pairs.
+    """
     import json
 
     text = json.dumps(_jsonable(fields), ensure_ascii=encoding_of(sys.stdout) != "utf-8")
@@ -90,7 +95,7 @@ def _jsonable(value: Any) -> Any:
 
 
 def table(head: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
-    """Aligned columns: numbers to the right, words to the left."""
+    """Format a table, with numeric columns aligned right and the others left."""
     cells = [[one_line(str(cell)) for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(head, *cells, strict=True)]
     right = [bool(rows) and all(isinstance(row[at], int | float) for row in rows) for at in range(len(head))]
@@ -105,7 +110,7 @@ def table(head: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
 
 
 def byte_count(count: int) -> str:
-    """1536 -> '1.5 KiB'."""
+    """Format a size: 1536 gives '1.5 KiB'."""
     size = float(count)
     for unit in ("B", "KiB", "MiB", "GiB"):
         if size < 1024 or unit == "GiB":
@@ -115,5 +120,5 @@ def byte_count(count: int) -> str:
 
 
 def counted(number: int, one: str, many: str = "") -> str:
-    """1, "shard" -> '1 shard'; 2, "copy", "copies" -> '2 copies'."""
+    """Format a count with its noun: '1 shard', '2 shards'. `many` is the plural if it is irregular."""
     return f"{number} {one if number == 1 else many or one + 's'}"

@@ -1,12 +1,13 @@
-"""`zkv-web`: a live page and /metrics, beside a cluster. It shows what `zkv.monitor` knows, and needs the extra `web`.
+"""The live page and /metrics endpoint of `zkv-web`. They display data from `zkv.monitor`, and need the extra `web`.
 
-server     the process
-access     who may see it
-page       the page, and its clock
-pictures   nodes and events as HTML, speeds as a chart (pure)
-keys       what is in it?
-faults     what if?
-metrics    the same for Prometheus
+server    the web server and the observer thread
+access    token authentication, and protection against other sites
+page      the layout of the page, and its refresh timer
+charts    nodes and events as HTML, and throughput and latency as a chart
+keys      the key browser and editor
+faults    the fault injection controls
+metrics   the Prometheus collector
+widgets   UI elements that the sections share
 """
 
 from __future__ import annotations
@@ -20,6 +21,6 @@ PORT: Final = 8550
 
 
 def check_installed() -> None:
-    """Raises SettingError."""
+    """Raise SettingError unless the packages of the extra `web` are installed."""
     if not all(map(find_spec, ("nicegui", "prometheus_client"))):
-        raise SettingError("the web page needs zkv's extra of that name: pip install '.[web]' in its clone")
+        raise SettingError("the web page needs the extra `web`: run pip install '.[web]' in a clone of zkv")

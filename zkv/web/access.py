@@ -1,7 +1,8 @@
-"""Keeps the page as closed as its cluster, and keeps other sites in the same browser out of it.
+"""Access control for the page: token authentication, and protection against other sites in the same browser.
 
-With a secret the address carries a token that follows from it, as with Jupyter, and a cookie keeps that. Without one
-the page answers to loopback names only, or a site could point its own name here and read it (DNS rebinding).
+If the cluster has a secret, the URL carries a token derived from it, as in Jupyter, and a cookie then stores the token.
+Without a secret, the page accepts only loopback host names. Otherwise a site could point its own name at this server
+and read the page (DNS rebinding).
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ from zkv.runtime.transport.secret import read_secrets
 
 App = Callable[[Any, Any, Any], Awaitable[None]]
 METRICS_PATH: Final = "/metrics"
-"""Needs no token: it shows neither keys nor values."""
+"""This path needs no token, because metrics expose neither keys nor values."""
 
 
 def derive_token(secret: str) -> str:
-    """For the secret in this file; "" for none. Raises SettingError."""
+    """Return the access token for the secret file `secret`, or "" without a secret. Raises SettingError."""
     return secret and hmac.digest(read_secrets(secret, of_member=True)[0].content, b"zkv web", "sha256").hex()[:32]
 
 
@@ -29,11 +30,11 @@ def page_url(host: str, port: int, token: str) -> str:
 
 
 def with_access_control(app: App, token: str, *, any_name: bool) -> App:
-    """`app`, for those who may."""
+    """Wrap an ASGI application with the access checks. `any_name` also allows host names other than loopback."""
     from starlette.requests import HTTPConnection
     from starlette.responses import PlainTextResponse, RedirectResponse
 
-    cookie = f"zkv-{token[:4]}"  # cookies do not tell ports apart
+    cookie = f"zkv-{token[:4]}"  # cookies are shared by all ports of a host
 
     def fits(shown: str) -> bool:
         return hmac.compare_digest(shown.encode(), token.encode())
@@ -43,11 +44,11 @@ def with_access_control(app: App, token: str, *, any_name: bool) -> App:
         site, use = (request.headers.get(f"sec-fetch-{what}") for what in ("site", "dest"))
         is_embedded = site in ("cross-site", "same-site") and use != "document"
         if is_embedded or request.headers.get("origin", f"//{host}").partition("//")[2] != host:
-            return "other sites may not use this page"
+            return "cross-site requests are not allowed"
         if not (any_name or is_loopback(join_endpoint(urlsplit(f"//{host}").hostname or "", 0))):
-            return "this page answers to localhost only: `zkv-web --help` says how to open it to others"
+            return "this page is only served on localhost: see `zkv-web --help` for remote access"
         if token and request.scope["path"] != METRICS_PATH and not fits(request.cookies.get(cookie, "")):
-            return "this cluster is closed: open the address with ?token=… that zkv-web or `zkv-launch status` prints"
+            return "a token is required: open the URL with ?token=… that zkv-web or `zkv-launch status` prints"
         return ""
 
     async def guard(scope: Any, receive: Any, send: Any) -> None:

@@ -1,4 +1,7 @@
-"""Draws a `View` (pure). Whatever has a colour also has a shape or a word."""
+"""Render a `View` as HTML and chart options. The functions do no I/O.
+
+For accessibility, colour is never the only cue: each coloured element also has a shape or a label.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ from zkv.monitor.summaries import TimelineEntry
 from zkv.text.render import byte_count
 
 MANY_NODES: Final = 16
-"""More than these are small tiles."""
+"""A cluster with more nodes than this is drawn as compact tiles."""
 HEIGHTS: Final = {"primary": 12, "backup": 5, "learner": 9}
 ICONS: Final = {
     **dict.fromkeys(("healthy", "healed", "up", "formed", "regained"), ("✓", "good")),
@@ -41,7 +44,7 @@ def headline(view: View) -> str:
 
 
 def shard_strips(map: ShardMap) -> dict[str, str]:
-    """By boot id, a picture of all shards from left to right, with a bar for each that the node has."""
+    """Return an SVG strip for each member, by boot id. It spans all shards, with a bar for each one on the member."""
     width = min(len(map.shards), 1024 if len(map.living) <= MANY_NODES else 64)
     columns: defaultdict[tuple[int, str], set[int]] = defaultdict(set)
     for number, shard in enumerate(map.shards):
@@ -62,10 +65,10 @@ def shard_strips(map: ShardMap) -> dict[str, str]:
 
 
 def nodes(status: Mapping[str, Any], strips: Mapping[str, str]) -> str:
-    """`drawn`: of `strips`."""
+    """Render the list of nodes, grouped by zone. `strips` is the result of `shard_strips`."""
     known = sorted(status.get("nodes", ()), key=lambda node: (node["zone"], natural_order(node["name"])))
     is_small, has_hosts = len(known) > MANY_NODES, len({node["host"] for node in known}) > 1
-    parts = ["<small>primaries + copies · memory</small>"] * is_small
+    parts = ["<small>primaries + backups · memory</small>"] * is_small
     for zone, members in groupby(known, lambda node: node["zone"]):
         rows = "".join(
             _node(one, strips.get(one["boot"], ""), is_small=is_small, has_host=has_hosts) for one in members
@@ -78,7 +81,7 @@ def nodes(status: Mapping[str, Any], strips: Mapping[str, str]) -> str:
 
 def _node(node: Mapping[str, Any], strip: str, *, is_small: bool, has_host: bool) -> str:
     state, limit = "draining" if node["draining"] and node["state"] == "up" else node["state"], node["limit_bytes"]
-    facts = [f"on {escape(node['host'])}"] * has_host + [f"leads {node['primaries']}, copies {node['backups']}"]
+    facts = [f"on {escape(node['host'])}"] * has_host + [f"{node['primaries']} primary, {node['backups']} backup"]
     memory = byte_count(node["bytes"])
     if node["state"] == "up":
         facts.append(f"memory {memory}" + f" of {byte_count(limit)}" * bool(limit))
@@ -110,15 +113,15 @@ def timeline(entries: Sequence[TimelineEntry]) -> str:
 
 
 def figures(view: View, node: str, op: str) -> str:
-    """The last second."""
+    """Render the throughput and latency of the latest sample."""
     speed = view.samples[-1].speeds.get((node, op), Speed()) if view.samples else Speed()
     shown = [f"{speed.per_s:,}", *("–" if ms is None else f"{ms:.{2 if ms < 10 else 0}f} ms" for ms in speed[1:])]
-    names = ("operations a second", "p50 at the node", "p99 at the node")
+    names = ("operations per second", "p50 at the node", "p99 at the node")
     return "".join(f"<div><b>{value}</b><small>{name}</small></div>" for value, name in zip(shown, names, strict=True))
 
 
 def chart(view: View, node: str, op: str) -> dict[str, Any]:
-    """Options of ECharts: operations above and times below, on one axis with what has happened."""
+    """Return the ECharts options: throughput above and latency below, on a shared time axis with event markers."""
     samples, last_ms = view.samples, view.samples[-1].time_ms if view.samples else 0
     first_ms = min(samples[0].time_ms, last_ms - 30_000) if samples else 0
     totals: defaultdict[str, int] = defaultdict(int)
@@ -135,7 +138,7 @@ def chart(view: View, node: str, op: str) -> dict[str, Any]:
         return {"name": name, "type": "line", "data": points, "xAxisIndex": axis, "yAxisIndex": axis, **look}
 
     busiest = sorted(totals, key=totals.__getitem__)[-4:]
-    kinds = [kind for kind in totals if kind in busiest] or [op]  # by age: a newcomer takes nobody's colour
+    kinds = [kind for kind in totals if kind in busiest] or [op]  # oldest first, so that colours are stable
     series = [line(kind, kind, 0, *look) for kind, *look in zip(kinds, LINES, cycle(("solid", "dashed", "dotted")))]
     series += [line("p50", op, 1, LINES[-1], "solid"), line("p99", op, 2, LINES[-2], "dashed")]
     marks = [

@@ -1,6 +1,7 @@
-"""What if? Kills, pauses, cuts off, adds and drains nodes of a launcher, while a canary says what that costs.
+"""Fault injection from the page: kill, pause, partition, add and drain a launcher's nodes.
 
-It never takes away the last copy of a shard: people should dare to click.
+A canary load measures the impact. An action that would take down the last replica of a shard is refused, so the
+controls are safe to try.
 """
 
 from __future__ import annotations
@@ -26,15 +27,15 @@ LOAD_S: Final = 600.0
 KILL, PAUSE, PARTITION, DRAIN, ADD, RESTORE = ACTIONS = (
     "Kill",
     "Pause",
-    "Cut off",
+    "Partition",
     "Drain",
     "Add a node",
-    "Bring all back",
+    "Restore all",
 )
 
 
 class FaultInjector:
-    """Does it, for all visitors together. Its methods block, and raise ZkvError."""
+    """Performs the actions, one at a time, for all visitors. Its methods block, and raise ZkvError."""
 
     def __init__(self, run_dir: RunDir, kv: Client, secret: str, observer: Observer) -> None:
         self._run_dir, self._kv, self._secret, self._observer = run_dir, kv, secret, observer
@@ -49,7 +50,7 @@ class FaultInjector:
         with self._lock:
             if on and not self.is_loading:
                 self.canary = Canary(self._kv, LOAD_S)
-                time.sleep(0.1)  # so that there are writes to lose
+                time.sleep(0.1)  # let some writes complete, so that a fault could lose them
             elif self.canary is not None and not on:
                 self.canary.stop()
 
@@ -73,9 +74,9 @@ class FaultInjector:
             reachable = [one for one in found["status"]["nodes"] if one["up"] and found["heard"][one["name"]]]
             others = {int(one["boot"], 16) for one in reachable if one["name"] != name}
             if action != DRAIN and any(others.isdisjoint(shard.replicas) for shard in shard_map.shards):
-                raise UsageError(f"Without {name} some keys would have no copy: let it heal, or add a node.")
+                raise UsageError(f"Without {name}, some keys would have no replica: wait for healing, or add a node.")
             if action == PARTITION and "managers" in found["status"]:
-                raise UsageError("Only nodes on the launcher's own machine can be cut off. A pause looks the same.")
+                raise UsageError("Only nodes on the launcher's machine can be partitioned. Pause the node instead.")
             self.set_load(True)
             assert self.canary is not None
             self.canary.longest_ms = 0.0
@@ -98,12 +99,12 @@ class FaultInjector:
 
 
 class FaultsSection:
-    """The section, for one visitor."""
+    """The fault injection section of one visitor's page."""
 
     def __init__(self, injector: FaultInjector) -> None:
         self._injector = injector
-        with section("What if?", "footer") as heading, heading:
-            self._node = choice("Victim", [])
+        with section("Fault injection", "footer") as heading, heading:
+            self._node = choice("Target", [])
             for action in ACTIONS:
                 button(action, partial(self._perform, action))
             self._load = button("", lambda: run_blocking(injector.set_load, not injector.is_loading))
@@ -119,6 +120,6 @@ class FaultsSection:
         if (canary := self._injector.canary) is not None:
             parts = [f"<b>{canary.lost} lost</b> of {canary.written:,} writes", f"{canary.errors} errors"]
             parts += [f"longest wait since the fault <b>{format_duration(canary.longest_ms)}</b>"]
-            parts += [f"{canary.doubled} done twice"] * bool(canary.doubled)
-            parts += [f"{canary.vanished} keys gone (flushed, evicted or lost)"] * bool(canary.vanished)
+            parts += [f"{canary.doubled} applied twice"] * bool(canary.doubled)
+            parts += [f"{canary.vanished} keys missing (flushed, evicted or lost)"] * bool(canary.vanished)
             self._result.content = " · ".join(parts)

@@ -1,6 +1,7 @@
-"""What is in it? Keys by prefix, a page at a time, and one key as it changes.
+"""The key browser: list keys by prefix in pages, follow one key as it changes, and optionally edit it.
 
-Nothing is asked before somebody wants it, and no code of a value runs here: objects are shown by their fields.
+Keys are read only when a visitor requests them. Decoding a value never runs user code: objects are shown by their
+fields.
 """
 
 from __future__ import annotations
@@ -32,28 +33,28 @@ from zkv.web.widgets import button, html, line, run_blocking, section
 
 PAGE_KEYS: Final = 18
 SHOWN_BYTES: Final = 10_000
-"""A longer value is shown in part, and cannot be edited."""
+"""A larger value is shown truncated, and the editor starts empty."""
 DECODED_BYTES: Final = 2**18
-"""A longer one could take a hundred times its size as objects."""
+"""A larger value is not decoded, because its objects could take a hundred times its size."""
 WATCH_S: Final = 0.5
 BYTES_PER_S: Final = 1e6
-"""A long value is read again more rarely."""
+"""Read rate for the selected key: a large value is polled less often."""
 HISTORY_LENGTH: Final = 5
 
 
 class KeyDetails(NamedTuple):
-    """An entry, for people."""
+    """An entry, formatted for display."""
 
     version: int = 0
     text: str = ""
-    metadata: str = "there is no such key"
+    metadata: str = "no such key"
     size: int = 0
     is_literal: bool = True
-    """Whether `text` gives the value back."""
+    """Whether `text` is a Python literal that evaluates to the stored value."""
 
 
 def without_decoding(kv: Client) -> Client:
-    """Have a client return values as they are stored."""
+    """Make the client return values in their stored form, and return it."""
     kv._codec = DISPLAY_ENCODING._replace(decode=lambda stored, default=None: stored)
     return kv
 
@@ -62,7 +63,9 @@ def _parse_literal(text: str) -> Any:
     try:
         return ast.literal_eval(text.strip())
     except (ValueError, TypeError, SyntaxError, RecursionError, MemoryError):
-        raise UsageError("write it as in Python: 42, 'a text in quotes', [1, 2], {'name': 'Ada'}") from None
+        raise UsageError(
+            "invalid value: use a Python literal, such as 42, 'quoted text', [1, 2] or {'name': 'Ada'}"
+        ) from None
 
 
 def _display_name(key: Key, most: int = 2000) -> str:
@@ -73,9 +76,12 @@ def _display_name(key: Key, most: int = 2000) -> str:
 
 
 def _format_value(stored: Any, size: int) -> tuple[str, str, bool]:
-    """Its type, its text, and whether that gives it back. Raises ZkvError, ValueError, RecursionError."""
+    """Return a value's type name, its text, and whether that text is a literal for it.
+
+    Raises ZkvError, ValueError, RecursionError.
+    """
     if size > DECODED_BYTES and not isinstance(stored, str | bytes):
-        raise ValueError("it is too long to be shown here")
+        raise ValueError("the value is too large to display")
     value = DISPLAY_ENCODING.decode(stored)
     if size > SHOWN_BYTES:
         brief = reprlib.Repr()
@@ -89,7 +95,7 @@ def _format_value(stored: Any, size: int) -> tuple[str, str, bool]:
 
 
 class KeysSection:
-    """The section, for one visitor. `kv`: of `undecoding`."""
+    """The key browser of one visitor's page. `kv` must come from `without_decoding`."""
 
     def __init__(self, kv: Client, observer: Observer, *, allow_changes: bool) -> None:
         self._kv, self._observer = kv, observer
@@ -100,14 +106,14 @@ class KeysSection:
         self._key: Key = ""
         self._details = KeyDetails()
         self._watch: asyncio.Task[None] | None = None
-        with section("What is in it?") as heading:
+        with section("Keys") as heading:
             with heading:
-                self._prefix = ui.input("Keys that begin with").props("dense outlined").on("keydown.enter", self._list)
+                self._prefix = ui.input("Key prefix").props("dense outlined").on("keydown.enter", self._list)
                 button("List", self._list)
             self._listed = ui.element().classes("keys")
             with line():
-                hint = " To make a key, list its name." * allow_changes
-                self._position = html("List keys, and choose one to watch it change." + hint, "small").classes("grow")
+                hint = " To create a key, list its full name." * allow_changes
+                self._position = html("List keys, then select one to follow its value." + hint, "small").classes("grow")
                 self._previous, self._next = (
                     button("Previous", partial(self._change_page, -1)),
                     button("Next", partial(self._change_page, 1)),
@@ -121,7 +127,7 @@ class KeysSection:
         self._previous.visible = self._next.visible = self._edit.visible = False
 
     def _scan(self, prefix: str) -> Iterator[Key]:
-        """Yield the stored keys that begin with the prefix: first those without a namespace, then those with one."""
+        """Yield the stored keys that start with the prefix: first those without a namespace, then those with one."""
         for start, wanted in (
             (prefix, prefix),
             (prefix.encode(), prefix.encode()),
@@ -140,7 +146,7 @@ class KeysSection:
         if namespace is None:
             yield self._kv, key
             return
-        # It shares the connection of the page's client.
+        # The new client shares the connection of the page's client.
         with Client(self._kv.manager, secret=self._kv._secret, namespace=namespace) as kv:
             yield without_decoding(kv), key
 
@@ -164,7 +170,7 @@ class KeysSection:
                     "flat dense align=left", remove="outline"
                 )
         where = f"keys {first + 1} to {first + len(shown)}" if shown else "no keys"
-        self._position.content = "the list is not complete: try again" if more is None else where
+        self._position.content = "the list is incomplete: try again" if more is None else where
         self._previous.visible = self._next.visible = len(self._keys) > PAGE_KEYS
         self._previous.enabled, self._next.enabled = first > 0, len(self._keys) > last
 
@@ -182,7 +188,7 @@ class KeysSection:
         expiry = (
             "does not expire" if ttl_s in (None, float("inf")) else f"expires in {format_duration(1000 * (ttl_s or 0))}"
         )
-        where = f"shard {shard} on {primary}" + f", copies on {', '.join(backups)}" * bool(backups)
+        where = f"shard {shard} on {primary}" + f", backups on {', '.join(backups)}" * bool(backups)
         return KeyDetails(
             entry.version,
             text,
@@ -213,7 +219,7 @@ class KeysSection:
             await asyncio.sleep(WATCH_S + found.size / BYTES_PER_S)
 
     def _open_editor(self) -> None:
-        """It changes the version that it shows, and no other."""
+        """Open the edit dialog. Its writes are conditional on the version that it shows."""
         stored, found = self._key, self._details
 
         def delete(kv: Client, key: Key) -> bool:
@@ -233,13 +239,19 @@ class KeysSection:
             if done := await run_blocking(partial(perform, how)):
                 self._editor.close()
             elif done is not None:
-                ui.notify("Somebody has changed it meanwhile. Nothing was done.", type="warning", position="center")
+                ui.notify(
+                    "The key has changed since the editor was opened. Nothing was written.",
+                    type="warning",
+                    position="center",
+                )
 
         with self._editor.clear(), ui.card().style("width: 560px; align-items: stretch"):
             ui.label(_display_name(stored))
-            text = ui.textarea("Value, as in Python", value=found.text * found.is_literal).props("outlined autofocus")
+            text = ui.textarea("Value (Python literal)", value=found.text * found.is_literal).props(
+                "outlined autofocus"
+            )
             if not found.is_literal:
-                html("The present value cannot be written that way. Saving replaces it.", "small")
+                html("The current value cannot be written as a Python literal. Saving replaces it.", "small")
             with line():
                 button("Save", partial(change, save))
                 if found.version:

@@ -1,5 +1,8 @@
-"""The page of one visitor. It answers in this order: is it well, where is what, how fast, what happened, what is in it,
-what if. Only what has changed is sent."""
+"""The page of one visitor.
+
+Its sections are, in order: health, nodes and shards, performance, events, keys, and fault injection. A timer compares
+the observer's view with the previous one, and only the changed parts are sent to the browser.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +26,9 @@ from zkv.web.widgets import choice, html, section, set_choices
 TICK_S: Final = 0.2
 _STYLE: Final = Path(__file__).with_suffix(".css").read_text(encoding="utf-8")
 _ROLES: Final = (
-    '<b class="primary">█</b> primary &ensp;<b class="backup">▃</b> copy &ensp;<b class="learner">▆</b> being filled'
+    '<b class="primary">█</b> primary &ensp;<b class="backup">▃</b> backup &ensp;<b class="learner">▆</b> backfilling'
 )
-_MARKS: Final = {"death": "failure", "takeover": "takeover", "fill": "copies made", "join": "join"}
+_MARKS: Final = {"death": "failure", "takeover": "takeover", "fill": "backfill", "join": "join"}
 
 
 class Page:
@@ -39,17 +42,19 @@ class Page:
             self._headline = html().classes("headline").props("role=status")
             self._pulse = html()
             self._about = html(tag="small")
-        with section("Where is what?") as heading:
+        with section("Nodes and shards") as heading:
             with heading:
                 html(_ROLES, "small")
             self._nodes, self._remarks = html(), html(tag="small")
-        with section("How fast?") as heading:
+        with section("Performance") as heading:
             with heading:
-                self._node, self._op = (choice(name, [ALL]).on_value_change(self._plot) for name in ("Node", "Kind"))
+                self._node, self._op = (
+                    choice(name, [ALL]).on_value_change(self._plot) for name in ("Node", "Operation")
+                )
             self._figures = html().classes("figures")
             self._chart = ui.echart(charts.chart(observer.view, ALL, ALL), renderer="svg").classes("chart")
             html(" &ensp;".join(f"{charts.icon(kind)} {name}" for kind, name in _MARKS.items()), "small")
-        with section("What happened?"):
+        with section("Events"):
             self._timeline = html().classes("scroll").props("tabindex=0")
         KeysSection(kv, observer, allow_changes=allow_changes)
         self._faults = None if injector is None else FaultsSection(injector)
@@ -57,8 +62,9 @@ class Page:
         ui.timer(TICK_S, self._show)
 
     def _show(self) -> None:
-        # Each second a new one, which the style sheet shows once it is old: a page that hears nothing says so.
-        self._pulse.content = f'<p class="silence" data-s="{time.time():.0f}">zkv-web does not answer: this is old</p>'
+        # This warning is replaced every second, and the style sheet reveals it only after a delay. So it appears
+        # exactly when updates stop.
+        self._pulse.content = f'<p class="silence" data-s="{time.time():.0f}">Stale data: zkv-web is not responding</p>'
         previous, view = self._view, self._observer.view
         if view is previous:
             return
@@ -72,7 +78,7 @@ class Page:
             self._health = health
             ui.page_title(f"{health} · zkv")
         up = sum(node["state"] == "up" for node in status["nodes"])
-        about = f"{counted(up, 'node')} up · {status['shards']:,} shards" if view.is_fresh else "as it was last seen"
+        about = f"{counted(up, 'node')} up · {status['shards']:,} shards" if view.is_fresh else "last known state"
         self._about.content = f"zkv cluster {status['cluster'][:8]} · {about}"
         if view.map is not previous.map:
             self._strips = charts.shard_strips(view.map)

@@ -1,4 +1,4 @@
-"""The process: a thread that follows the cluster, and a web server that shows what it knows."""
+"""The `zkv-web` process: a thread that observes the cluster, and a web server for the page and the metrics."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def serve(
     any_name: bool = False,
     allow_changes: bool = False,
 ) -> None:
-    """Until SIGTERM or SIGINT."""
+    """Serve the page and the metrics on `listener` until SIGTERM or SIGINT."""
     app = FastAPI(openapi_url=None)
 
     @app.get(METRICS_PATH)
@@ -70,7 +70,7 @@ def serve(
 
 
 def _run_observer(observer: Observer) -> None:
-    """No page is better than one that says "healthy" for ever."""
+    """Run the observer, and exit the process if it fails. Otherwise the page could show "healthy" forever."""
     try:
         observer.run()
     finally:

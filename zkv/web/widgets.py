@@ -1,4 +1,4 @@
-"""What the parts of the page have in common."""
+"""UI elements and helpers that the sections of the page share."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 
 def html(content: str = "", tag: str = "div") -> ui.html:
-    """For what `pictures` has drawn, and has escaped."""
+    """Create an HTML element without sanitizing it. The caller must escape untrusted text, as `zkv.web.charts` does."""
     return ui.html(content, sanitize=False, tag=tag)
 
 
@@ -25,7 +25,7 @@ def line() -> ui.element:
 
 @contextmanager
 def section(title: str, tag: str = "section") -> Iterator[ui.element]:
-    """The block gets the line of the heading."""
+    """Create a titled section. Yield its heading row, to which the caller can add controls."""
     with ui.element(tag).props(f'aria-label="{title}"').classes("faults" if tag == "footer" else ""):
         with line() as heading:
             html(title, "h2")
@@ -41,13 +41,13 @@ def choice(label: str, options: list[str]) -> ui.select:
 
 
 def set_choices(select: ui.select, options: list[str]) -> None:
-    """Change what can be chosen, and keep the choice if possible."""
+    """Replace the options of a select, and keep the selected one if it is still available."""
     if options != select.options:
         select.set_options(options, value=select.value if select.value in options else next(iter(options), None))
 
 
 async def run_blocking(work: Callable[..., T], *arguments: Any) -> T | None:
-    """Do what blocks in a thread. An error is shown, and gives None."""
+    """Run a blocking function in a thread. If it raises ZkvError, show the error and return None."""
     try:
         return await asyncio.to_thread(work, *arguments)
     except ZkvError as error:

@@ -1,6 +1,6 @@
-"""`zkv-bench campaign`: torments clusters of its own under load, checks what their clients saw, and prints a report.
+"""`zkv-bench campaign`: run a chaos test on temporary clusters and print a report.
 
-`zkv.bench.chaos` does the work. Here are the options, the progress and the report.
+This module has the options, the progress display and the report. The test itself is in `zkv.bench.chaos`.
 """
 
 from __future__ import annotations
@@ -22,50 +22,52 @@ from zkv.text.render import as_json
 
 Bar = Callable[[str, str], AbstractContextManager[Callable[[int, int], None]]]
 DEFAULT_PER_S: Final = 450.0
-"""Calls a second, unless the user says otherwise."""
+"""Default load, in calls per second."""
 VIOLATIONS_SHOWN: Final = 5
-"""How many violations are told."""
+"""Maximum number of violations that the text report prints."""
 
 EPILOG = """\
 Examples:
 
-  zkv-bench campaign                                ten minutes
-  zkv-bench campaign --minutes 60 --seed 7          the seed decides what is done, and to whom, but not exactly when
+  zkv-bench campaign                                run for ten minutes
+  zkv-bench campaign --minutes 60 --seed 7          the seed fixes the faults and their targets, not their timing
   zkv-bench campaign --minutes 1 --history ops.jsonl
   zkv-bench campaign --json | jq .violations
 
-It starts three clusters on this machine, with ten nodes, and needs neither root nor a network. Ctrl-C or SIGTERM ends
-it early; what there is by then is checked and reported all the same. (Another one ends it at once.)
+The test starts three clusters with ten nodes in total on this machine. It needs neither root nor a network. Ctrl-C
+or SIGTERM stops it early, and the history so far is still checked and reported. A second signal aborts it.
 
---history writes one line of JSON for each operation on the main cluster, for other programs to check:
-client, kind, key, value, begin_ms, end_ms, outcome, version and more. docs/BENCH.md describes them.
+--history writes one line of JSON per operation on the main cluster, for external checkers. The fields (client,
+kind, key, value, begin_ms, end_ms, outcome, version and others) are described in docs/BENCH.md.
 
-Exit status: 0 every promise was kept, for as long as it ran; 1 one was broken, and the report says which, and where the
-records and the logs are; 2 wrong usage; 3 the history could not be written; 130 ended at once, 143 by SIGTERM.
+Exit status: 0 no guarantee was violated; 1 a guarantee was violated, and the report says which one and where the
+records and logs are; 2 usage error; 3 the history could not be written; 130 aborted by Ctrl-C, 143 by SIGTERM.
 """
 
 
 @click.command("campaign", cls=Command, epilog=EPILOG)
-@click.option("--minutes", type=FiniteRange(min=0, min_open=True), default=10.0, show_default=True, help="How long.")
-@click.option("--seed", type=int, help="Decides what is done.  [default: a random one]")
+@click.option(
+    "--minutes", type=FiniteRange(min=0, min_open=True), default=10.0, show_default=True, help="Duration of the test."
+)
+@click.option("--seed", type=int, help="Seed for the faults and the load.  [default: random]")
 @click.option(
     "--per-s",
     type=FiniteRange(min=10),
     default=DEFAULT_PER_S,
     show_default=True,
     metavar="CALLS",
-    help="Calls a second; many are of several keys.",
+    help="Calls per second; many calls cover several keys.",
 )
 @click.option(
     "--history", type=UserPath(dir_okay=False, writable=True, path_type=Path), help="Write all operations to a file."
 )
-@click.option("--keep", is_flag=True, help="Keep the records and the logs, whatever comes out.")
+@click.option("--keep", is_flag=True, help="Keep the records and logs even if the test passes.")
 @click.option("--json", "json_", is_flag=True, help="Print the report as JSON.")
 def campaign(minutes: float, seed: int | None, per_s: float, history: Path | None, keep: bool, json_: bool) -> None:
-    """Kill, pause and cut off processes under load for as long as you like, and check every promise.
+    """Run a chaos test: kill, pause and partition processes under load, and check all guarantees.
 
-    The report says how many operations and faults there were, how many acknowledged writes were lost or done twice, how
-    many reads were stale, and for how long clients had to wait.
+    The report counts operations, faults, acknowledged writes that were lost or applied twice, and stale reads. It also
+    shows how long clients had to wait.
     """
     figures = run_chaos_test(minutes, seed, per_s, history=history, keep=keep, quiet=json_)
     echo(as_json(figures) if json_ else format_report(figures))
@@ -83,11 +85,11 @@ def run_chaos_test(
     keep: bool = False,
     quiet: bool = False,
 ) -> dict[str, Any]:
-    """Run a campaign, and return its figures. `quiet`: show no progress.
+    """Run a chaos test and return its results. If `quiet` is set, show no progress.
 
-    The records are kept if that is asked, if a promise was broken, and if the history could not be written.
+    The records are kept if `keep` is set, if a guarantee was violated, or if the history could not be written.
     """
-    # Imported only now, so that --help and usage errors are fast.
+    # Imported late to keep --help and usage errors fast.
     from zkv.bench.chaos.run import ChaosTest
     from zkv.cli.common.live import progress
     from zkv.dump.atomic_file import AtomicFile
@@ -97,11 +99,11 @@ def run_chaos_test(
     kept = keep
     try:
         with (
-            nullcontext() if history is None else AtomicFile(history) as file,  # fails now, and not in an hour
+            nullcontext() if history is None else AtomicFile(history) as file,  # fail before the run
             stop_on_signal(lambda: f"the records are in {directory}" if kept else "") as should_stop,
         ):
             run = ChaosTest(directory, 60 * minutes, secrets.randbelow(2**31) if seed is None else seed, per_s)
-            with bar(f"tormenting (seed {run.seed})", "s") as show:
+            with bar(f"injecting faults (seed {run.seed})", "s") as show:
                 run.run(show, should_stop)
             figures = run.figures(bar)
             kept = kept or bool(figures["violations"])
@@ -125,7 +127,7 @@ def run_chaos_test(
 
 
 def format_report(figures: Mapping[str, Any]) -> str:
-    """The figures for people."""
+    """Format the results of `run_chaos_test` as text."""
     lines = [
         "",
         f"{figures['seconds'] / 60:.1f} minutes, seed {figures['seed']}",
@@ -133,17 +135,17 @@ def format_report(figures: Mapping[str, Any]) -> str:
         "",
         f"{figures['lost']:>8,}  acknowledged writes lost",
         f"{figures['stale']:>8,}  stale reads",
-        f"{figures['doubled']:>8,}  writes done twice",
-        f"{figures['other']:>8,}  other broken promises",
-        f"{figures['unknown']:>8,}  writes whose outcome is unknown: the client was told so",
+        f"{figures['doubled']:>8,}  writes applied twice",
+        f"{figures['other']:>8,}  other violations",
+        f"{figures['unknown']:>8,}  writes reported to the client as having an unknown outcome",
         "",
         _outage_table(figures["outages"]),
         "",
-        "How long clients waited: the longest call for a few keys that a fault met, or a second later. Of each kind",
-        "those faults are counted that came alone. Clients and nodes share this machine's processors: see `no fault`.",
+        "Client wait per fault: the longest small call during the fault or the following second. Only faults that",
+        "overlapped no other are counted. Clients and nodes share this machine's CPUs: `no fault` is the baseline.",
     ]
     if figures["cache_kills"]:
-        lines.append(f"Besides, nodes of the cache were killed {figures['cache_kills']:,} times.")
+        lines.append(f"In addition, nodes of the cache cluster were killed {figures['cache_kills']:,} times.")
     if "records" in figures:
         lines.append(f"Records and logs: {figures['records']}")
     for text in figures["violations"][:VIOLATIONS_SHOWN]:

@@ -22,15 +22,15 @@ _json_option: Final = click.option("--json", "json_", is_flag=True, help="Print 
     cls=Command,
     context_settings=CONTEXT,
     epilog="""\
-PATH is a dump file, a run directory, a cluster's data directory or the directory of one node. Every checksum is
-checked. For a cluster, the result also says whether every shard has a complete copy. No cluster is contacted.
+PATH is a dump file, a run directory, a cluster's data directory or the directory of one node. The command verifies
+every checksum. For a cluster, it also checks that every shard has a complete replica. It contacts no cluster.
 
 Examples:
 
   zkv-admin verify backup.zkv
   zkv-admin verify /backups/data --json
 
-Exit status: 0 if there is no fault; 1 if there is one; 2 if PATH does not exist or is a directory without zkv data.
+Exit status: 0 no fault was found; 1 a fault was found; 2 PATH does not exist or is a directory without zkv data.
 """,
 )
 @click.argument("path", type=_PATH)
@@ -40,7 +40,7 @@ def verify(path: Path, json_: bool) -> None:
     result = _check_directory(path) if path.is_dir() else _check_dump(path)
     lines = _describe(result)
     if result["faults"] and result["kind"] != "dump":
-        lines.append(f"To use what is readable: zkv-admin recover {shlex.quote(str(path))}")
+        lines.append(f"To recover the readable data: zkv-admin recover {shlex.quote(str(path))}")
     echo(as_json(result) if json_ else "\n".join(lines))
     if result["faults"]:
         raise click.exceptions.Exit(EXIT_FAULTS)
@@ -52,29 +52,29 @@ def verify(path: Path, json_: bool) -> None:
     epilog="""\
 PATH is a run directory, a cluster's data directory or the directory of one node. Its nodes must be stopped.
 
-A file copy is adopted: its nodes take the place of the originals, which must not run any more. A WAL with gaps
-is marked so that its node reads past them. Such a node serves a shard only if no node has a complete copy; keys
-may then be missing or have older values, and deleted keys may be back. No segment is deleted.
+A copied directory is adopted: its nodes replace the originals, which must not run again. A WAL with gaps is marked
+so that its node replays past them. Such a node serves a shard only if no node has a complete replica; keys may
+then be missing or have older values, and deleted keys may reappear. No WAL segment is deleted.
 
 Examples:
 
   zkv-admin recover ~/.zkv/default
   zkv-admin recover /var/lib/zkv/server1
 
-Exit status: 0 if every directory opens and every shard has a copy; 1 otherwise; 2 if a node is running on PATH,
-or PATH holds no zkv data.
+Exit status: 0 every directory can be opened and every shard has a replica; 1 otherwise; 2 a node is running on
+PATH, or PATH holds no zkv data.
 """,
 )
 @click.argument("path", type=_PATH)
 @_json_option
 def recover(path: Path, json_: bool) -> None:
-    """Make a copied or damaged data directory start with all that is readable."""
+    """Make a copied or damaged data directory usable, keeping all readable data."""
     from zkv.runtime.wal import node_directory
     from zkv.runtime.wal.segments import read_format
     from zkv.runtime.wal.verify import node_directories
 
     if not path.is_dir():
-        raise UsageError(f"{path} is not a directory: a dump is restored with `zkv-admin load`")
+        raise UsageError(f"{path} is not a directory: to restore a dump, use `zkv-admin load`")
     directories = node_directories(path)
     for directory in directories:  # refuse before anything is changed
         read_format(directory)
@@ -173,11 +173,11 @@ def _check_directory(path: Path) -> dict[str, Any]:
         if found.absent:
             faults.append(f"there is no usable data of {', '.join(found.absent)}")
         if found.missing:
-            faults.append(f"no usable copy of {len(found.missing)} of {found.shards} shards: their keys are missing")
+            faults.append(f"no usable replica of {len(found.missing)} of {found.shards} shards: their keys are missing")
         if found.incomplete:
             faults.append(
-                f"only incomplete copies of {len(found.incomplete)} of {found.shards} shards: "
-                "keys may be missing or have older values, and deleted keys may be back"
+                f"only incomplete replicas of {len(found.incomplete)} of {found.shards} shards: "
+                "keys may be missing or have older values, and deleted keys may reappear"
             )
     return result | {"ok": not faults, "faults": faults}
 
@@ -186,13 +186,13 @@ def _describe(result: dict[str, Any]) -> list[str]:
     lines = []
     for node in result.get("nodes", ()):
         held = f"{counted(node['keys'], 'key')} in {counted(node['shards'], 'shard')}, {byte_count(node['bytes'])}"
-        lines.append(f"{node['path']}: {'does not open' if node['problem'] else held}{' (a copy)' * node['copy']}")
+        lines.append(f"{node['path']}: {'cannot be opened' if node['problem'] else held}{' (a copy)' * node['copy']}")
         if node["ends_early"] and not node["incomplete"]:
             lines.append("  later writes are missing: normal for a copy of a running node, but not of a stopped one")
         lines += [f"  an earlier WAL is set aside in {aside}" for aside in node["set_aside"]]
     lines += [f"Fault: {fault}" for fault in result["faults"]]
     if result.get("complete") or (result["kind"] == "dump" and result["ok"]):
-        lines.append(f"Every shard has a complete copy: {counted(result['keys'], 'key')}.")
+        lines.append(f"Every shard has a complete replica: {counted(result['keys'], 'key')}.")
     elif result["ok"]:
         lines.append("No fault was found.")
     return lines

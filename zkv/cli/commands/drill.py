@@ -1,4 +1,7 @@
-"""What `zkv-admin drill` does: strikes one node under a small load, and writes a receipt."""
+"""The implementation of `zkv-admin drill`: inject a fault into one node under a canary load, and measure the impact.
+
+The command imports this module only when it runs, because it needs the client and the launcher.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ HEAL_TIMEOUT_S: Final = 3600.0
 
 
 class DrillProgress:
-    """How far a drill has got. For each step, None means that it was attempted and its outcome is unknown."""
+    """Which steps of a drill are done. None means that a step was attempted and its outcome is unknown."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -42,38 +45,41 @@ class DrillProgress:
         text = f"the fault was not applied to {self.name}"
         if self.struck is not False:
             text = f"the fault {'was' if self.struck else 'may have been'} applied to {self.name}, and the drill "
-            text += {True: "has", False: "has not", None: "may not have"}[self.restored] + " brought the node back"
-            text += ": see `zkv-admin status`"
+            text += {True: "has", False: "has not", None: "may not have"}[self.restored] + " restored the node"
+            text += ": check `zkv-admin status`"
         unknown = None in (self.struck, self.restored)
         return Report(text, {"outcome_unknown": unknown, "struck": self.struck, "restored": self.restored})
 
 
 def choose_target(status: dict[str, Any], name: str | None, by: str | None) -> dict[str, Any]:
-    """The node to strike. Raises unless the cluster should bear that, and there is a way to do it."""
+    """Return the status of the node to inject the fault into.
+
+    Raises Unavailable or UsageError unless the cluster can tolerate the fault and there is a way to inject it.
+    """
     if status["health"] != "healthy":
-        raise Unavailable(f"the cluster is {status['health']}, and a drill needs a healthy one")
+        raise Unavailable(f"cannot run a drill while the cluster is {status['health']}")
     check_spare_memory(status)
     if unknown := re.search(r"(?<!\$)\{(?!name\}|host\})\w+\}", by or ""):
-        raise UsageError(f"--by knows {{name}} and {{host}}, but not {unknown[0]}")
+        raise UsageError(f"unknown placeholder {unknown[0]} in --by: use {{name}} or {{host}}")
     up = {node["name"]: node for node in status["nodes"] if node["state"] == "up"}
     if name is not None and name not in up:
-        raise UsageError(f"no node {name} is up: there are {', '.join(up)}")
+        raise UsageError(f"no node named {name} is up: choose one of {', '.join(up)}")
     node: dict[str, Any] = up[name] if name else max(up.values(), key=lambda one: one["primaries"])
     if by is None:
         with suppress(LaunchError):
             if any(one["boot"] == node["boot"] for one in _call_launcher(do="status")["status"]["nodes"]):
                 return node
         raise UsageError(
-            f"the launcher in {default_run_dir()} has not started {node['name']}: name its directory in ZKV_RUN_DIR, or "
-            "say how a node is killed: --by 'ssh {host} systemctl kill -s KILL zkv-node'"
+            f"the launcher in {default_run_dir()} did not start {node['name']}: set ZKV_RUN_DIR to its run "
+            "directory, or pass a command that kills a node: --by 'ssh {host} systemctl kill -s KILL zkv-node'"
         )
     return node
 
 
 def _check_not_last_copy(link: AdminLink, node: dict[str, Any]) -> None:
-    """Raises UsageError if something would be lost with it."""
+    """Raise UsageError if the node holds the only replica of a shard."""
     if any(shard.replicas == (int(node["boot"], 16),) for shard in link.map().shards):
-        raise UsageError(f"{node['name']} has the only copy of some keys, and a drill would lose them")
+        raise UsageError(f"{node['name']} has the only replica of some keys, and a drill would lose them")
 
 
 def _call_launcher(**request: Any) -> dict[str, Any]:
@@ -82,12 +88,12 @@ def _call_launcher(**request: Any) -> dict[str, Any]:
 
 @contextmanager
 def _inject_fault(node: dict[str, Any], fault: str, by: str | None, progress: DrillProgress) -> Iterator[None]:
-    """The node is away during the block."""
+    """Inject the fault on entry. On exit, restore the node, unless the command `by` injected the fault."""
     name, progress.struck = node["name"], None
     if by is not None:
         command = by.replace("{name}", shlex.quote(name)).replace("{host}", shlex.quote(node["host"]))
         if status := subprocess.call(command, shell=True, stdout=2):
-            raise UsageError(f"`{command}` has ended with status {status}")
+            raise UsageError(f"`{command}` exited with status {status}")
         progress.struck = True
         yield
         return
@@ -97,7 +103,7 @@ def _inject_fault(node: dict[str, Any], fault: str, by: str | None, progress: Dr
         yield
     finally:
         progress.restored = None
-        with suppress(LaunchError):  # the launcher may have replaced it by itself
+        with suppress(LaunchError):  # the launcher may have respawned it already
             if fault == "kill":
                 _call_launcher(do="restart", name=name)
             else:
@@ -124,7 +130,7 @@ def run_drill(
     by: str | None,
     progress: DrillProgress | None = None,
 ) -> dict[str, Any]:
-    """Run the drill, record its progress in `steps`, and return the receipt."""
+    """Run the drill, record each step in `progress`, and return the result."""
 
     def is_missed(status: dict[str, Any]) -> bool:
         return not any((one["boot"], one["state"]) == (node["boot"], "up") for one in status["nodes"])
@@ -136,14 +142,17 @@ def run_drill(
         baseline_ms, canary.longest_ms, started_s = canary.longest_ms, 0.0, time.monotonic()
         with ExitStack() as fault_scope:
             with fault_lock(kv):
-                node = choose_target(link.status(), node["name"], by)  # much may have happened since it was chosen
+                node = choose_target(link.status(), node["name"], by)  # check again under the lock
                 _check_not_last_copy(link, node)
                 fault_scope.enter_context(_inject_fault(node, fault, by, progress or DrillProgress(node["name"])))
                 if by is not None:
-                    echo(f"waiting {DETECT_TIMEOUT_S:g} s at most until {node['name']} is missed", err=True)
+                    echo(
+                        f"waiting up to {DETECT_TIMEOUT_S:g} s for the failure of {node['name']} to be detected",
+                        err=True,
+                    )
                 _wait_for_status(link, is_missed, DETECT_TIMEOUT_S, f"{node['name']} is still up")
             status = _wait_for_status(
-                link, lambda status: status["health"] != "healing", HEAL_TIMEOUT_S, "it has not healed"
+                link, lambda status: status["health"] != "healing", HEAL_TIMEOUT_S, "the cluster has not healed"
             )
             healed_s = time.monotonic()
         if needed_node := status["health"] != "healthy":
@@ -151,9 +160,11 @@ def run_drill(
                 link,
                 lambda status: status["health"] in ("healing", "healthy"),
                 DETECT_TIMEOUT_S,
-                "no node has come back",
+                "no node has returned",
             )
-            _wait_for_status(link, lambda status: status["health"] == "healthy", HEAL_TIMEOUT_S, "it has not healed")
+            _wait_for_status(
+                link, lambda status: status["health"] == "healthy", HEAL_TIMEOUT_S, "the cluster has not healed"
+            )
             healed_s = time.monotonic()
         time.sleep(BASELINE_S)
     return {
@@ -168,14 +179,14 @@ def run_drill(
 
 
 def format_result(result: dict[str, Any]) -> str:
-    how = "when it was back: no other node could take them" if result["needed_the_node"] else "without it"
+    how = "once the node returned (no spare node)" if result["needed_the_node"] else "without the node"
     rows = {
-        "interrupted": f"{result['interrupted_ms']} ms (the slowest write before: {result['longest_before_ms']} ms)",
+        "interrupted": f"{result['interrupted_ms']} ms (slowest write before: {result['longest_before_ms']} ms)",
         "errors": result["errors"],
         "lost writes": f"{result['lost']} of {result['written']:,}",
-        "done twice": result["doubled"],
-        "all copies": f"after {format_duration(result['replicated_ms'])}, {how}",
+        "duplicates": result["doubled"],
+        "all replicas": f"after {format_duration(result['replicated_ms'])}, {how}",
     }
     if result["vanished"]:
-        rows["keys gone"] = f"{result['vanished']}: flushed, evicted, or lost with all copies"
+        rows["keys missing"] = f"{result['vanished']} (flushed, evicted, or lost with all replicas)"
     return "\n".join(f"  {name:<14}{value}" for name, value in rows.items())

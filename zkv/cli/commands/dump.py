@@ -42,32 +42,33 @@ if TYPE_CHECKING:
     from zkv.dump.loading import Contents, Loaded
 
 STDIO: Final = "-"
-"""The FILE that means standard output, or input."""
+"""The FILE argument that means standard output or standard input."""
 MANAGER_TIMEOUT_S: Final = 5.0
-"""Longest wait for the manager to tell the cluster time."""
+"""Upper limit on the timeout of a request to the manager."""
 
 
 @click.command(
     cls=Command,
     context_settings=CONTEXT,
     epilog="""\
-Each shard is written as it was at one moment, values with their types, times to live included; shards differ
-in their moments by as long as the dump takes. The cluster serves meanwhile. FILE appears, and replaces a
-former one, when everything is in it and on the disk: whatever ends the command early leaves FILE as it was.
-Until then FILE.partial grows beside it. Who can read FILE can read all keys and values: its mode is 0600.
+The dump has a snapshot of each shard, including value types and TTLs. The snapshots of different shards are taken
+at different times during the dump. The cluster keeps serving requests.
+
+The dump is written to FILE.partial, which replaces FILE once it is complete and synced to disk. If the command
+fails or is interrupted, FILE is unchanged. FILE exposes all keys and values, so it is created with mode 0600.
 
 Examples:
 
-  zkv-admin dump backup.zkv                          all keys into a file
-  zkv-admin dump - | zstd > backup.zkv.zst           compressed
-  zkv-admin dump - | zkv-admin load - --manager tcp://10.0.0.2:5550     from one cluster into another
+  zkv-admin dump backup.zkv                          write all keys to a file
+  zkv-admin dump - | zstd > backup.zkv.zst           compress the dump
+  zkv-admin dump - | zkv-admin load - --manager tcp://10.0.0.2:5550     copy one cluster into another
   zkv-admin dump backup.zkv --json | jq .keys
-  zkv-admin load backup.zkv --dry-run                check what was written
+  zkv-admin load backup.zkv --dry-run                verify the dump
 """,
 )
 @click.argument("file", type=UserPath(allow_dash=True))
 def dump(file: str, manager: str | None, timeout: float, json_: bool) -> None:
-    """Write all keys of the cluster into FILE, or to standard output (-)."""
+    """Write all keys to FILE, or to standard output (-)."""
     manager = resolve_manager(manager)
     from zkv.dump.atomic_file import AtomicFile
 
@@ -76,7 +77,7 @@ def dump(file: str, manager: str | None, timeout: float, json_: bool) -> None:
         if file == STDIO:
             stack.enter_context(exit_on_signal())
             if sys.stdout.isatty():
-                raise UsageError("a dump is no text: name a file, or send standard output to one")
+                raise UsageError("refusing to write a binary dump to a terminal: name a file, or redirect the output")
             done = _dump(sys.stdout.buffer, manager, timeout, json_)
             sys.stdout.buffer.flush()
         else:
@@ -94,9 +95,9 @@ def dump(file: str, manager: str | None, timeout: float, json_: bool) -> None:
         "begun_anew": done.restarts,
         "seconds": round(seconds, 3),
     }
-    again = f"; the pictures of {counted(done.restarts, 'shard')} were begun anew" if done.restarts else ""
+    restarts = f"; {counted(done.restarts, 'snapshot')} restarted" if done.restarts else ""
     text = f"{counted(done.keys, 'key')} of {counted(done.shards, 'shard')} dumped to {file}: "
-    text += f"{byte_count(done.bytes)} within {seconds:.1f} s{again}"
+    text += f"{byte_count(done.bytes)} in {seconds:.1f} s{restarts}"
     summary = as_json(fields) if json_ else text
     if file == STDIO:
         echo(summary, err=True)
@@ -106,8 +107,8 @@ def dump(file: str, manager: str | None, timeout: float, json_: bool) -> None:
 
 def _describe_target_file(file: str, target: AtomicFile) -> str:
     if target.committed:
-        return f"{file} is there, whole"
-    return f"the former {file} is untouched" if os.path.exists(file) else f"nothing is left of {file}"
+        return f"{file} is complete"
+    return f"the existing {file} is unchanged" if os.path.exists(file) else f"{file} was not created"
 
 
 def _dump(sink: Sink, manager: str, timeout_s: float, quiet: bool) -> Dumped:
@@ -130,35 +131,42 @@ def _dump(sink: Sink, manager: str, timeout_s: float, quiet: bool) -> Dumped:
     cls=Command,
     context_settings=CONTEXT,
     epilog="""\
-The file is first read to its end: from one that is damaged, or was cut short, nothing is loaded. (What comes
-from a pipe is kept in a temporary file until then.) Keys that exist are overwritten, others stay; on a terminal
-it asks first where there are any. Times to live go on: what has expired since the dump is not loaded. To load
-again, after an error or an interruption, ends in the same state. Keys and values are compared with the cluster's
-size limits before the first write. A load that ends early says how many keys were loaded, were not, or may have been.
+The whole file is verified first, and nothing is loaded from a damaged or truncated one. Input from a pipe is
+spooled to a temporary file for this. Keys and values are also checked against the cluster's size limits before the
+first write.
+
+Keys in the dump overwrite existing keys; other keys are kept. On a terminal, the command asks for confirmation if
+the cluster is not empty. Expiry times are preserved, so keys that have expired since the dump are skipped.
+
+Loading is idempotent and can be repeated after an error or an interruption. A load that stops early reports how
+many keys were loaded, were not loaded, or have an unknown outcome.
 
 Examples:
 
-  zkv-admin load backup.zkv                          all of it
-  zkv-admin load backup.zkv --dry-run                is it whole, and what is in it? Needs no cluster
-  zkv-admin load backup.zkv --if-absent              only what is missing
-  zkv-admin load backup.zkv --prefix user:           only keys that begin with user:
+  zkv-admin load backup.zkv                          load all keys
+  zkv-admin load backup.zkv --dry-run                verify and summarize the file; needs no cluster
+  zkv-admin load backup.zkv --if-absent              load only keys that do not exist
+  zkv-admin load backup.zkv --prefix user:           load only keys that start with user:
   zstd -dc backup.zkv.zst | zkv-admin load -
 """,
 )
 @click.argument("file", type=UserPath(allow_dash=True))
-@click.option("--if-absent", is_flag=True, help="Leave keys that exist as they are.")
+@click.option("--if-absent", is_flag=True, help="Do not overwrite existing keys.")
 @click.option(
     "--prefix",
     default="",
     metavar="PREFIX",
-    help="Only str and bytes keys without a namespace that begin with this. If empty, all keys of all namespaces.",
+    help=(
+        "Load only str and bytes keys that have this prefix and no namespace. If empty, load all keys of all "
+        "namespaces."
+    ),
 )
-@click.option("--dry-run", is_flag=True, help="Only check the file, and count.")
+@click.option("--dry-run", is_flag=True, help="Verify the file and count its keys, without loading them.")
 @yes_option
 def load(
     file: str, if_absent: bool, prefix: str, dry_run: bool, yes: bool, manager: str | None, timeout: float, json_: bool
 ) -> None:
-    """Put the keys in FILE, or standard input (-), into the cluster."""
+    """Load the keys in FILE, or standard input (-), into the cluster."""
     from zkv.client.arguments import warn_if_pattern
     from zkv.dump.loading import Spool, check_limits, count, verify
 
@@ -185,12 +193,12 @@ def load(
             tally.total = None if start else contents.keys
             settings, cluster_ms = _settings(to, timeout), _wait_for_cluster_time(to, timeout, contents)
             source.seek(begin)
-            with _key_bar("compared with the limits", json_) as show:
+            with _key_bar("checked against the limits", json_) as show:
                 tally.total = check_limits(source, contents, settings, cluster_ms, prefix=start, show=show)
         should_confirm = not (dry_run or if_absent or yes or json_) and sys.stdin.isatty()
         if should_confirm and (held := describe_key_count(to)):
             what = f"{counted(contents.keys, 'key')} into the cluster at {to}, which holds {held}"
-            confirm_or_exit(f"Load {what}? Those that exist are overwritten.", yes=yes)
+            confirm_or_exit(f"Load {what}? Existing keys will be overwritten.", yes=yes)
         source.seek(begin)
         with _key_bar("counted" if dry_run else "loaded", json_) as show:
             if dry_run:
@@ -210,7 +218,7 @@ def load(
 
 
 TIME_POLL_S: Final = 0.1
-"""Interval at which a manager that was just started is asked for the cluster's time."""
+"""Interval at which a newly started manager is polled for the cluster time."""
 
 
 def _load(source: Any, contents: Contents, manager: str, timeout_s: float, **options: Any) -> Loaded:
@@ -224,12 +232,12 @@ def _load(source: Any, contents: Contents, manager: str, timeout_s: float, **opt
 
 
 def _wait_for_cluster_time(manager: str, timeout_s: float, contents: Contents) -> int:
-    """Return the cluster's time. If the dump has expiries, wait until the manager knows it."""
+    """Return the cluster time. If the dump has keys with a TTL, wait until the manager knows the time."""
     deadline_ms = now_ms() + 1000 * timeout_s
     while not (cluster_ms := _cluster_ms(manager, timeout_s)) and contents.expiring:
         if now_ms() >= deadline_ms:
-            why = "`zkv-admin status` shows what is missing"
-            raise Unavailable(f"the manager at {manager} has not learned the cluster's time in {timeout_s:g} s: {why}")
+            why = "check `zkv-admin status`"
+            raise Unavailable(f"the manager at {manager} has not learned the cluster time in {timeout_s:g} s: {why}")
         time.sleep(TIME_POLL_S)
     return cluster_ms
 
@@ -243,7 +251,7 @@ def _settings(manager: str, timeout_s: float) -> ClusterSettings:
 
 @contextmanager
 def _key_bar(label: str, quiet: bool) -> Iterator[Callable[[int, int], None]]:
-    """A progress bar that counts keys: the body calls `show(done, total)`."""
+    """Yield `show(done, total)`, which updates a progress bar that counts keys."""
     with _bar(label, quiet) as bar:
         yield lambda done, total: bar(done, total, f"of {counted(total, 'key')}")
 
@@ -268,32 +276,32 @@ def _dump_fields(contents: Contents) -> dict[str, Any]:
 
 
 def _format_load_result(file: str, contents: Contents, done: Loaded, dry_run: bool, seconds: float) -> str:
-    """The summary for people."""
+    """Format the summary of a load or a dry run as text."""
     skipped = [
         f"{number} {what}"
         for number, what in (
-            (done.expired, "had expired"),
-            (done.kept, "were there already"),
-            (done.left_out, "have other prefixes"),
+            (done.expired, "expired"),
+            (done.kept, "already present"),
+            (done.left_out, "outside the prefix"),
         )
         if number
     ]
-    others = f"; of the others {', '.join(skipped)}" if skipped else ""
+    others = f"; skipped: {', '.join(skipped)}" if skipped else ""
     if not dry_run:
         what = f"{counted(done.keys, 'key')} loaded from {file} ({byte_count(contents.bytes)})"
-        return f"{what} within {seconds:.1f} s{others}"
+        return f"{what} in {seconds:.1f} s{others}"
     from zkv.text.cluster import local_time
 
     head = contents.head
-    when = f", of {local_time(head.cluster_ms)}" if head.cluster_ms else ""
+    when = f", dumped at {local_time(head.cluster_ms)}" if head.cluster_ms else ""
     return (
-        f"{file} is whole: {counted(contents.keys, 'key')} of {counted(head.shards, 'shard')}, {contents.expiring} "
-        f"with a time to live, {byte_count(contents.bytes)}{when}, written by {head.writer}\n"
+        f"{file} is valid: {counted(contents.keys, 'key')} in {counted(head.shards, 'shard')}, {contents.expiring} "
+        f"with a TTL, {byte_count(contents.bytes)}{when}, written by {head.writer}\n"
         f"{counted(done.keys, 'key')} would be loaded{others}"
     )
 
 
-# --- what both need -----------------------------------------------------------------------------------------------
+# --- shared by dump and load ------------------------------------------------------------------------------------------
 
 
 def _cluster_ms(manager: str, timeout_s: float) -> int:
@@ -305,7 +313,7 @@ def _cluster_ms(manager: str, timeout_s: float) -> int:
 
 @contextmanager
 def _bar(label: str, quiet: bool) -> Iterator[Callable[[int, int, str], None]]:
-    """A progress bar on standard error, if that is a terminal: the body calls `show(done, total, about)`."""
+    """Yield `show(done, total, about)`, which updates a progress bar on stderr if that is a terminal."""
     if quiet or not sys.stderr.isatty():
         yield lambda done, total, about: None
         return

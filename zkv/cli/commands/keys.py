@@ -1,4 +1,4 @@
-"""The operations of `zkv-client` on keys that are named: one command each."""
+"""The `zkv-client` commands that operate on named keys. There is one command for each operation."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ if TYPE_CHECKING:
 
 _MISSING: Final = object()
 
-_verbose_option = click.option("-v", "--verbose", is_flag=True, help="Add the value's type and its version.")
+_verbose_option = click.option("-v", "--verbose", is_flag=True, help="Also print the value's type and version.")
 
 
-_put_ttl_option = ttl_option(help="Have it expire after so long.  [default: never]")
+_put_ttl_option = ttl_option(help="Expire the key after this time.  [default: never]")
 
 
 class _Number(click.ParamType):  # type: ignore[type-arg]  # generic only since click 8.4
@@ -51,7 +51,7 @@ class _Number(click.ParamType):  # type: ignore[type-arg]  # generic only since 
         try:
             return float(value)
         except ValueError:
-            self.fail(f"{truncated_repr(value)} is no number", param, ctx)
+            self.fail(f"{truncated_repr(value)} is not a number", param, ctx)
 
 
 # --- one key ------------------------------------------------------------------------------------------------------
@@ -59,20 +59,20 @@ class _Number(click.ParamType):  # type: ignore[type-arg]  # generic only since 
 
 @operation("""\
   zkv-client put key1 value1
-  zkv-client put visits 5 --type int             a number, for incr
+  zkv-client put visits 5 --type int             store a number, which incr can change
   zkv-client put user:42 '{"name": "Ada"}' --type json
-  zkv-client put leader host1 --if-absent        exit status 5 if there is one already
+  zkv-client put leader host1 --if-absent        exit status 5 if the key exists
   zkv-client put key1 new --if-version 567453553048682497
-  zkv-client put session:7 ada --ttl 60          gone after a minute; without --ttl it stays
-  zkv-client put photo - < photo.png             what standard input has, to its last byte
+  zkv-client put session:7 ada --ttl 60          expire the key after a minute
+  zkv-client put photo - < photo.png             store standard input, byte for byte
   make report | zkv-client put report -
-  zkv-client put key1 -- --value                 a value that begins with a dash
+  zkv-client put key1 -- --value                 store a value that starts with a dash
 """)
 @click.argument("key")
 @click.argument("value")
-@click.option("--if-absent", is_flag=True, help="Only if the key does not exist.")
-@click.option("--if-present", is_flag=True, help="Only if the key exists.")
-@version_option("--if-version", help="Only if the key has this version; 0: if it never existed or was deleted.")
+@click.option("--if-absent", is_flag=True, help="Write only if the key does not exist.")
+@click.option("--if-present", is_flag=True, help="Write only if the key exists.")
+@version_option("--if-version", help="Write only if the key has this version; 0 means that it must not exist.")
 @_put_ttl_option
 @type_option()
 @ack_option
@@ -89,9 +89,12 @@ def put(
     ack: str | None,
     **options: Any,
 ) -> None:
-    """Store VALUE, or with - standard input, under KEY; prints OK and the server."""
+    """Store VALUE under KEY.
+
+    If VALUE is -, it is read from standard input. The command prints OK and the server.
+    """
     if if_absent + if_present + (if_version is not None) > 1:
-        raise click.UsageError("choose one of --if-absent, --if-present and --if-version")
+        raise click.UsageError("only one of --if-absent, --if-present and --if-version can be used")
     context, name = ClientContext(ctx, options), decode_argument(key)
     with context.client(key=name) as kv:
         result = kv.put(
@@ -105,7 +108,7 @@ def put(
         )
     if result is None:
         if if_absent:
-            context.exit_condition_failed(name, "if_absent", "the key exists already")
+            context.exit_condition_failed(name, "if_absent", "the key already exists")
         if if_present:
             context.exit_condition_failed(name, "if_present", "no such key")
         context.exit_condition_failed(name, "if_version", _version_mismatch(if_version))
@@ -138,7 +141,7 @@ def cas(
     ack: str | None,
     **options: Any,
 ) -> None:
-    """Compare and set: store VALUE if KEY has a certain version."""
+    """Compare-and-swap: store VALUE if KEY has the given version."""
     context, name = ClientContext(ctx, options), decode_argument(key)
     with context.client(key=name) as kv:
         result = kv.cas(name, read_value(value, kind), version=if_version, ttl_s=ttl_s, ack=ack)
@@ -152,15 +155,15 @@ def _show_written(context: ClientContext, key: str | bytes, result: PutResult) -
 
 
 def _version_mismatch(version: int | None) -> str:
-    return f"its version is not {version}" if version else "the key exists already"
+    return f"its version is not {version}" if version else "the key already exists"
 
 
 @operation("""\
   zkv-client get key1                            key1, value1, server1
   zkv-client get key1 --verbose                  key1, value1, server1, str, version 567453553048682497
-  zkv-client get key1 --read any                 from any in-sync copy
-  zkv-client get photo --raw > photo.png         the value alone, to its last byte
-  if color=$(zkv-client get color --raw); then   exit status 1 if there is no such key
+  zkv-client get key1 --read any                 read from any in-sync replica
+  zkv-client get photo --raw > photo.png         print only the value, byte for byte
+  if color=$(zkv-client get color --raw); then   exit status 1 if the key does not exist
 """)
 @click.argument("key")
 @_verbose_option
@@ -170,14 +173,14 @@ def get(ctx: click.Context, /, key: str, verbose: bool, read: str | None, **opti
     """Print KEY, its value, and the server."""
     context = ClientContext(ctx, options)
     if context.raw and verbose:
-        raise click.UsageError("choose one of --raw and --verbose")
+        raise click.UsageError("--raw and --verbose cannot be used together")
     _get(context, [decode_argument(key)], verbose, read)
 
 
 @operation("""\
   zkv-client getset shift night                  shift, day
-  zkv-client getset turn 2 --type int
-  former=$(zkv-client getset shift day --raw)    the former value alone; nothing if there was none
+  zkv-client getset round 2 --type int
+  old=$(zkv-client getset shift day --raw)       print only the previous value, if there was one
 """)
 @click.argument("key")
 @click.argument("value")
@@ -188,7 +191,7 @@ def get(ctx: click.Context, /, key: str, verbose: bool, read: str | None, **opti
 def getset(
     ctx: click.Context, /, key: str, value: str, ttl_s: float | None, kind: str, ack: str | None, **options: Any
 ) -> None:
-    """Store VALUE under KEY; prints the former value."""
+    """Store VALUE under KEY and print the previous value."""
     context, name = ClientContext(ctx, options), decode_argument(key)
     with context.client(key=name) as kv:
         previous = kv.getset(name, read_value(value, kind), _MISSING, ttl_s=ttl_s, ack=ack)
@@ -197,7 +200,7 @@ def getset(
         return
     if context.json:
         context.show("", key=name, ok=True, found=False)
-    echo(f"{key_text(name)}: there was no value", err=True)
+    echo(f"{key_text(name)}: no previous value", err=True)
 
 
 @operation("""\
@@ -205,14 +208,14 @@ def getset(
   zkv-client incr visits 10                      visits, 11
   zkv-client incr visits -1                      visits, 10
   zkv-client incr balance 0.5
-  zkv-client incr logins:ada --ttl 60            a counter that ends a minute after its first increment
-  zkv-client incr stock -1 --if-present          exit status 5 if there is no such key
-  number=$(zkv-client incr visits --raw)         the sum alone
+  zkv-client incr logins:ada --ttl 60            the counter expires a minute after its first increment
+  zkv-client incr stock -1 --if-present          exit status 5 if the key does not exist
+  number=$(zkv-client incr visits --raw)         print only the new value
 """)
 @click.argument("key")
 @click.argument("by", type=_Number(), default=1)
-@ttl_option(help="If this creates the key, have it expire after so long.  [default: never]")
-@click.option("--if-present", is_flag=True, help="Only if the key exists.")
+@ttl_option(help="If this creates the key, expire it after this time.  [default: never]")
+@click.option("--if-present", is_flag=True, help="Increment only if the key exists.")
 @raw_option
 @ack_option
 def incr(
@@ -225,16 +228,16 @@ def incr(
     ack: str | None,
     **options: Any,
 ) -> None:
-    """Add BY to the number under KEY; prints the sum.
+    """Add BY to the number under KEY and print the result.
 
-    BY is 1 if it is not given. A missing key counts from 0. An existing key keeps its expiry.
+    BY defaults to 1. A missing key is treated as 0. An existing key keeps its expiry time.
     """
     context, name = ClientContext(ctx, options), decode_argument(key)
     with context.client(key=name) as kv:
         try:
             total = kv.incr(name, by, ttl_s=ttl_s, if_present=if_present, ack=ack)
         except WrongType as error:
-            error.args = (f"{error} (put --type int, --type float)",)
+            error.args = (f"{error} (store numbers with put --type int or --type float)",)
             raise
     if total is None:
         context.exit_condition_failed(name, "if_present", "no such key")
@@ -251,9 +254,10 @@ def incr(
 @type_option("str", "bytes")
 @ack_option
 def append(ctx: click.Context, /, key: str, piece: str, kind: str, ack: str | None, **options: Any) -> None:
-    """Append PIECE, or with - standard input, to the text under KEY; prints the new length.
+    """Append PIECE to the value of KEY and print the new length.
 
-    A missing key becomes the piece. Strings are appended to strings, bytes to bytes.
+    If PIECE is -, it is read from standard input. A missing key is created. The type of PIECE, str or bytes, must match
+    that of the stored value.
     """
     context, name = ClientContext(ctx, options), decode_argument(key)
     with context.client(key=name) as kv:
@@ -261,20 +265,20 @@ def append(ctx: click.Context, /, key: str, piece: str, kind: str, ack: str | No
         try:
             length = kv.append(name, end, ack=ack)
         except WrongType as error:
-            error.args = (f"the value under {name!r} is no {type(end).__name__}, which is what would be appended",)
+            error.args = (f"cannot append {type(end).__name__} to {name!r}: its value has a different type",)
             raise
     context.show(f"{key_text(name)}, {length}", key=name, ok=True, length=length)
 
 
 @operation("""\
-  zkv-client delete key1                         exit status 1 if there is no such key
+  zkv-client delete key1                         exit status 1 if the key does not exist
   zkv-client delete key1 --if-version 567453553048682497
 """)
 @click.argument("key")
-@version_option("--if-version", help="Only if the key has this version.")
+@version_option("--if-version", help="Delete only if the key has this version.")
 @ack_option
 def delete(ctx: click.Context, /, key: str, if_version: int | None, ack: str | None, **options: Any) -> None:
-    """Delete KEY; prints OK and the server."""
+    """Delete KEY, and print OK and the server."""
     context, name = ClientContext(ctx, options), decode_argument(key)
     with context.client(key=name) as kv:
         result: DeleteResult | None
@@ -296,7 +300,7 @@ def delete(ctx: click.Context, /, key: str, if_version: int | None, ack: str | N
 """)
 @click.argument("key")
 def exists(ctx: click.Context, /, key: str, **options: Any) -> None:
-    """Print yes if KEY exists; the exit status says it too."""
+    """Print yes if KEY exists; otherwise exit with status 1."""
     context, name = ClientContext(ctx, options), decode_argument(key)
     with context.client(key=name) as kv:
         found = kv.exists(name)
@@ -306,17 +310,17 @@ def exists(ctx: click.Context, /, key: str, **options: Any) -> None:
     context.show("yes", key=name, found=True)
 
 
-# --- how long a key lives ------------------------------------------------------------------------------------------
+# --- expiry -----------------------------------------------------------------------------------------------------------
 
 
 @operation("""\
-  zkv-client touch session:7 --ttl 60            gone a minute from now, unless it is touched again
+  zkv-client touch session:7 --ttl 60            expire the key one minute from now
 """)
 @click.argument("key")
-@ttl_option(required=True, help="How long KEY lives from now.")
+@ttl_option(required=True, help="Expire the key this long from now.")
 @ack_option
 def touch(ctx: click.Context, /, key: str, ttl_s: float, ack: str | None, **options: Any) -> None:
-    """Give KEY a new time to live; prints OK and the server. Its value stays."""
+    """Set the time to live of KEY without changing its value."""
     context, name = ClientContext(ctx, options), decode_argument(key)
     with context.client(key=name) as kv:
         result = kv.touch(name, ttl_s, ack=ack)
@@ -327,12 +331,12 @@ def touch(ctx: click.Context, /, key: str, ttl_s: float, ack: str | None, **opti
 
 
 @operation("""\
-  zkv-client persist session:7                   it stays until somebody deletes it
+  zkv-client persist session:7                   keep the key until it is deleted
 """)
 @click.argument("key")
 @ack_option
 def persist(ctx: click.Context, /, key: str, ack: str | None, **options: Any) -> None:
-    """Have KEY never expire; prints OK and the server. Its value stays."""
+    """Remove the time to live of KEY without changing its value."""
     context, name = ClientContext(ctx, options), decode_argument(key)
     with context.client(key=name) as kv:
         result = kv.persist(name, ack=ack)
@@ -349,7 +353,7 @@ def persist(ctx: click.Context, /, key: str, ack: str | None, **options: Any) ->
 """)
 @click.argument("key")
 def ttl(ctx: click.Context, /, key: str, **options: Any) -> None:
-    """Print how long KEY still lives."""
+    """Print the remaining time to live of KEY."""
     context, name = ClientContext(ctx, options), decode_argument(key)
     with context.client(key=name) as kv:
         left_s = kv.ttl(name)
@@ -367,7 +371,7 @@ def ttl(ctx: click.Context, /, key: str, **options: Any) -> None:
 def _key_arguments(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the parameters that `_collect_keys` reads."""
     for parameter in (
-        click.option("--bytes", "of_bytes", is_flag=True, help="The keys are bytes, as those of `keys --bytes`."),
+        click.option("--bytes", "of_bytes", is_flag=True, help="Treat the keys as bytes, as listed by `keys --bytes`."),
         click.option("--stdin-json", is_flag=True, help="Read the output of `keys --json` or `scan --json`."),
         click.option("--stdin", is_flag=True, help="Read the keys from standard input, as `keys` prints them."),
         click.argument("keys", nargs=-1, metavar="KEY..."),
@@ -379,11 +383,11 @@ def _key_arguments(command: Callable[..., Any]) -> Callable[..., Any]:
 def _collect_keys(context: ClientContext, options: dict[str, Any]) -> list[str | bytes]:
     """Return the keys that are given as arguments or on standard input."""
     if bool(options["keys"]) + options["stdin"] + options["stdin_json"] != 1:
-        raise click.UsageError("give either KEY..., --stdin or --stdin-json")
+        raise click.UsageError("pass exactly one of KEY..., --stdin and --stdin-json")
     keys = list(map(decode_argument, options["keys"]))
     if not keys:
         try:
-            keys = keys_in(read_stdin("give fewer keys at a time"), is_json=options["stdin_json"])
+            keys = keys_in(read_stdin("pass fewer keys at a time"), is_json=options["stdin_json"])
         except ZkvError as error:
             context.show_error(error)
             raise
@@ -401,12 +405,12 @@ def _collect_keys(context: ClientContext, options: dict[str, Any]) -> list[str |
 def mput(
     ctx: click.Context, /, pairs: tuple[str, ...], ttl_s: float | None, kind: str, ack: str | None, **options: Any
 ) -> None:
-    """Store several values in one go; prints a line for each key."""
+    """Store several values, and print a line for each key."""
     values: dict[str | bytes, Any] = {}
     for pair in pairs:
         key, equals, value = pair.partition("=")
         if not equals:
-            raise click.UsageError(f"{pair!r} has no '=': write KEY=VALUE")
+            raise click.UsageError(f"invalid pair {pair!r}: use KEY=VALUE")
         values[decode_argument(key)] = parse_value(value, kind)
     context = ClientContext(ctx, options)
 
@@ -421,7 +425,7 @@ def mput(
 
 
 @operation("""\
-  zkv-client mget a b c                          a line for each: a, 1, server2
+  zkv-client mget a b c                          one line per key: a, 1, server2
   zkv-client mget a b c --json | jq .value
   zkv-client keys user: | zkv-client mget --stdin
 """)
@@ -439,12 +443,12 @@ def _get(context: ClientContext, keys: list[str | bytes], verbose: bool, read: s
     found_all = True
     with context.client(each=keys) as kv:
         if read in (None, "primary"):
-            # Not mget(): the server that answered is part of the output.
+            # mget() does not return the server that replied, which is part of the output.
             with kv.pipeline(return_exceptions=True) as pipeline:
                 for key in keys:
                     pipeline.entry(key)
             results = pipeline.results
-        else:  # a pipeline reads at primaries
+        else:  # pipelines can only read from primaries
             results = [kv.entry(key, read=read) for key in keys]
 
     def show(key: str | bytes, entry: Entry | None) -> None:
@@ -469,7 +473,7 @@ def _get(context: ClientContext, keys: list[str | bytes], verbose: bool, read: s
 
 
 @operation("""\
-  zkv-client mdelete a b c                       a line for each: a, OK, server2
+  zkv-client mdelete a b c                       one line per key: a, OK, server2
   zkv-client keys tmp: | grep 2026 | zkv-client mdelete --stdin
   zkv-client keys tmp: --bytes | zkv-client mdelete --stdin --bytes
   zkv-client scan job: --json | jq -c 'select(.value == "done")' | zkv-client mdelete --stdin-json
@@ -479,7 +483,7 @@ Do not pass keys through xargs: it splits them at spaces and removes quotes and 
 @_key_arguments
 @ack_option
 def mdelete(ctx: click.Context, /, ack: str | None, **options: Any) -> None:
-    """Delete several keys in one go; prints a line for each."""
+    """Delete several keys, and print a line for each key."""
     if quoted := next(filter(is_quoted, options["keys"]), None):  # taken literally, it would name another key
         raise click.UsageError(f"{quoted} is a quoted key from a listing: pipe the listing into `mdelete --stdin`")
     context = ClientContext(ctx, options)

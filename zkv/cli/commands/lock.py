@@ -1,7 +1,7 @@
-"""Runs a command while a lock is held: what `zkv-client lock` does once it has the lock.
+"""Run a command while holding a lock. `zkv-client lock` imports this module once it has acquired the lock.
 
-A thread renews the lock while the main thread waits for the command. A lock that could not be renewed before its
-lifetime ended, by this process's clock, counts as lost, even if nobody else has taken it.
+A background thread renews the lock while the main thread waits for the command. If no renewal succeeds within the TTL,
+measured by this process's clock, the lock counts as lost even if no other client has acquired it.
 """
 
 from __future__ import annotations
@@ -27,29 +27,29 @@ if TYPE_CHECKING:
 TOKEN_VARIABLE: Final = "ZKV_LOCK_TOKEN"
 EXIT_NOT_EXECUTABLE: Final = 126
 EXIT_NOT_FOUND: Final = 127
-"""Both as shells use them."""
+"""These two statuses follow the shell's convention."""
 RENEWALS_PER_TTL: Final = 3
-"""Renewals within a lock's lifetime: two may be slow, or fail."""
+"""Number of renewals per TTL, which leaves room for two to be slow or fail."""
 RETRIES_PER_TTL: Final = 20
-"""Tries within a lock's lifetime while renewals fail."""
+"""Number of attempts per TTL while renewals fail."""
 _FORWARDED: Final = (signal.SIGTERM, signal.SIGHUP)
 _HANDLED: Final = (*_FORWARDED, signal.SIGINT)
 
 
 class Outcome(NamedTuple):
-    """How a command under a lock ended."""
+    """The result of running a command under a lock."""
 
     status: int
-    """Exit status of the command, or 128 + number of the signal that ended it."""
+    """Exit status of the command, or 128 plus the number of the signal that killed it."""
     token: int
     lost: str
-    """Why the lock was lost before the command ended; empty if it was not."""
+    """Why the lock was lost before the command exited; empty if it was not lost."""
     released: bool
-    """Whether the cluster confirmed the release. If not, the lock was lost, or stays until it expires."""
+    """Whether the cluster confirmed the release. If not, the lock was lost or remains until it expires."""
 
 
 def run_locked(kv: Client, lock: Lock, command: Sequence[str], environment: Mapping[str, str]) -> Outcome:
-    """Run `command`, with `environment` added, while the held `lock` is renewed; then release the lock."""
+    """Run `command` with `environment` added, renewing the held `lock` meanwhile, and then release the lock."""
     token = lock.token
     assert token is not None
     with _SignalForwarder() as signals:
@@ -64,7 +64,7 @@ def run_locked(kv: Client, lock: Lock, command: Sequence[str], environment: Mapp
         renewer.start()
         status = child.wait()
         renewer.stop()
-        # Also if it counts as lost: if nobody else has taken it, the next one need not wait until its time is over.
+        # Release even a lock that counts as lost: if it is still ours, the next client need not wait for it to expire.
         released, lost_on_release = _release(lock) if lock.token is not None else (False, "")
     if lost_on_release and not renewer.lost:
         echo(lost_on_release, err=True)
@@ -72,19 +72,19 @@ def run_locked(kv: Client, lock: Lock, command: Sequence[str], environment: Mapp
 
 
 def _release(lock: Lock) -> tuple[bool, str]:
-    """Release the lock. Returns whether that succeeded, and why the lock had been lost, or an empty string."""
+    """Release the lock. Return whether that succeeded, and why the lock was lost (empty if it was not)."""
     try:
         lock.release()
     except LockLost as error:
         return False, str(error)
     except ZkvError as error:
-        echo(f"the lock could not be released, and stays for {lock.ttl_s:g} s: {error}", err=True)
+        echo(f"the lock could not be released, and will expire within {lock.ttl_s:g} s: {error}", err=True)
         return False, ""
     return True, ""
 
 
 class _LockRenewer:
-    """Renews a lock in a thread. If the lock is lost, the command gets a SIGTERM."""
+    """Renews a lock in a background thread, and sends SIGTERM to the command if the lock is lost."""
 
     def __init__(self, kv: Client, lock: Lock, child: subprocess.Popen[bytes]) -> None:
         self._kv = kv
@@ -99,18 +99,18 @@ class _LockRenewer:
         self._thread.start()
 
     def stop(self) -> None:
-        """Stop renewing; waits for a renewal that is under way."""
+        """Stop renewing, and wait for any renewal in flight."""
         self._stopped.set()
         self._thread.join()
         self._kv.timeout_s = self._timeout_s
 
     def _run(self) -> None:
-        signal.pthread_sigmask(signal.SIG_BLOCK, _HANDLED)  # they must wake the main thread, which handles them
+        signal.pthread_sigmask(signal.SIG_BLOCK, _HANDLED)  # signals must wake the main thread, which handles them
         ttl_s = self._lock.ttl_s
         until_s, pause_s = now_ms() / 1000 + ttl_s, ttl_s / RENEWALS_PER_TTL
         while not self._stopped.wait(pause_s):
             started_s = now_ms() / 1000
-            # An answer after the end of the lock's lifetime is of no use.
+            # A reply that arrives after the lock has expired is useless.
             self._kv.timeout_s = min(max(until_s - started_s, 0.01), TIMEOUT_LIMIT_S)
             try:
                 self._lock.renew()
@@ -122,16 +122,15 @@ class _LockRenewer:
                 if not self._lock.held:
                     self.lost = f"the lock {self._lock.name!r} could not be renewed within its {ttl_s:g} s: {error}"
             if self.lost:
-                echo(f"{self.lost}; the command is told to end", err=True)
+                echo(f"{self.lost}; sending SIGTERM to the command", err=True)
                 self._child.terminate()
                 return
 
 
 class _SignalForwarder:
-    """A context manager in which signals that would end this process are passed on to its child instead, so that it can
-    wait for the child to end.
+    """A context manager that forwards SIGTERM and SIGHUP to the child, so that this process can wait for it to exit.
 
-    SIGINT (Ctrl-C) is not passed on, because the terminal sends it to the child as well.
+    SIGINT (Ctrl-C) is caught but not forwarded, because the terminal also sends it to the child.
     """
 
     def __init__(self) -> None:
@@ -139,7 +138,7 @@ class _SignalForwarder:
         self._pending: list[int] = []
 
     def forward_to(self, child: subprocess.Popen[bytes]) -> None:
-        """Pass signals to `child`, and first those that came before it was started."""
+        """Start forwarding to `child`, beginning with the signals that arrived before it was started."""
         self._child = child
         for number in self._pending:
             child.send_signal(number)
@@ -153,7 +152,7 @@ class _SignalForwarder:
     def __enter__(self) -> Self:
         self._previous_handlers = {number: signal.getsignal(number) for number in _HANDLED}
         for number, handler in self._previous_handlers.items():
-            if handler is not signal.SIG_IGN:  # what nohup ignores stays ignored
+            if handler is not signal.SIG_IGN:  # ignored signals (nohup) stay ignored
                 signal.signal(number, self._on_signal)
         return self
 

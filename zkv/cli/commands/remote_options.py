@@ -1,4 +1,4 @@
-"""The options of `zkv-launch start` for other machines, and what they make of its plan."""
+"""The options of `zkv-launch start` for remote machines (ssh and Slurm), and their conversion into settings."""
 
 from __future__ import annotations
 
@@ -16,47 +16,53 @@ from zkv.errors import SettingError
 from zkv.launcher.spec import Remote
 
 DATA_FRACTION: Final = 0.6
-"""The largest part of --mem that is used for data. Slurm ends a job that takes more memory than it was granted."""
+"""Maximum fraction of --mem that is used for data. Slurm kills a job that exceeds its memory allocation."""
 RESERVED_BYTES: Final = 128 * 2**20
-"""Memory set aside for the keeper and the manager, which run in the same step as the node."""
+"""Memory reserved for the agent and the manager, which run in the same Slurm step as the node."""
 _SLURM_FLAGS: Final = {"cpus": "--cpus-per-task", "mem": "--mem", "time": "--time", "partition": "--partition"}
 _OPTIONS: Final = {
     "on": (
         "WHERE",
-        "On other machines. ssh:FILE with a host a line; slurm, which is asked for them; or allocation, those of the "
-        "Slurm job in which this runs.",
+        (
+            "Run on other machines: ssh:FILE (one host per line), slurm (submit Slurm jobs), or allocation (the "
+            "machines of the current Slurm job)."
+        ),
     ),
-    "python": ("PATH", "The Python with zkv there.  [default: at the same path as here, or one that is found]"),
+    "python": ("PATH", "Remote Python that has zkv installed.  [default: the same path as here, or else searched]"),
     "state": (
         "URL",
-        "etcd://HOST:PORT,HOST:PORT/NAME for the managers there.  [default: the launcher keeps their state]",
+        "State store of the managers: etcd://HOST:PORT,HOST:PORT/NAME.  [default: the launcher stores it]",
     ),
-    "cpus": ("N", "Slurm: processors on each machine."),
-    "mem": ("SIZE", "Slurm: memory on each machine, as 8G. --memory-limit is at most 60 % of it, unless given."),
-    "time": ("H:MM:SS", "Slurm: for how long."),
-    "partition": ("NAME", "Slurm: in which partition."),
-    "options": ("'...'", "Further options for ssh ('-i KEY'), or for Slurm's jobs ('--account=NAME')."),
+    "cpus": ("N", "Slurm: CPUs per machine."),
+    "mem": ("SIZE", "Slurm: memory per machine, such as 8G. --memory-limit defaults to at most 60 % of it."),
+    "time": ("H:MM:SS", "Slurm: time limit."),
+    "partition": ("NAME", "Slurm: partition to submit to."),
+    "options": ("'...'", "Extra options for ssh ('-i KEY') or for the Slurm jobs ('--account=NAME')."),
 }
 
 
 def remote_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add them all."""
+    """Add the options for remote machines to a command."""
     for name, (metavar, text) in reversed(_OPTIONS.items()):
         command = click.option(f"--{name}", metavar=metavar, help=text)(command)
     return command
 
 
 def check_options(given: Mapping[str, Any]) -> None:
-    """Raise for an option that would do nothing."""
+    """Raise click.UsageError for an option that has no effect with the given --on."""
     for name in _OPTIONS:
         if given[name] is not None and (given["on"] != "slurm" if name in _SLURM_FLAGS else not given["on"]):
-            raise click.UsageError(f"--{name} is for --on {'slurm' if name in _SLURM_FLAGS else 'ssh:FILE or slurm'}")
+            raise click.UsageError(f"--{name} requires --on {'slurm' if name in _SLURM_FLAGS else 'ssh:FILE or slurm'}")
 
 
 def build_remote(
     given: Mapping[str, Any], data_dir: str | None, durability: str | None, previous: Remote | None
 ) -> Remote:
-    """`durability`: if it was given. `former`: that of the cluster whose data this start has. Raises SettingError."""
+    """Return the remote settings that the options describe. Raises SettingError.
+
+    `durability` is None unless it was given explicitly. `previous` has the settings of the cluster whose data this
+    start reuses, if any.
+    """
     from zkv.launcher.remote.data_locations import HOME
     from zkv.runtime.manager.stores.etcd import Etcd
 
@@ -74,15 +80,15 @@ def build_remote(
         raise SettingError(f"--durability {durability} needs --data-dir, a directory that all machines share")
     if previous is not None and (directory, state) != (previous.directory, previous.state):
         raise SettingError(
-            f"the last cluster here has its data in {previous.directory or 'memory'}, and its managers' state in "
-            f"{previous.state or 'the launcher'}: leave that as it is, or begin anew with --fresh"
+            f"the previous cluster kept its data in {previous.directory or 'memory'} and its manager state in "
+            f"{previous.state or 'the launcher'}: use the same locations, or start empty with --fresh"
         )
     try:
         options = shlex.split(given["options"] or "")
     except ValueError as error:
-        raise SettingError(f"--options cannot be read: {error}") from None
+        raise SettingError(f"cannot parse --options: {error}") from None
     previous = previous or Remote(on)
-    # Each option that is not given stays as it was. An empty value turns it off.
+    # An option that is not given keeps its previous value. An empty value turns it off.
     flags = () if is_ssh else tuple(f"{flag}=" for flag in _SLURM_FLAGS.values())
     if given["options"] is None:
         options = [one for one in previous.options if not one.startswith(flags)]
@@ -107,5 +113,5 @@ def memory_limit_for(mem: str | None, history_bytes: int) -> dict[str, int]:
     limit = min(int(DATA_FRACTION * granted), largest_limit_bytes(granted - RESERVED_BYTES, history_bytes))
     if limit < MIB:
         least = math.ceil((RESERVED_BYTES + MIB + overhead_bytes(MIB, history_bytes) + 1) / MIB)
-        raise SettingError(f"--mem {mem} leaves no memory for data: ask for at least {least}M, or give --memory-limit")
+        raise SettingError(f"--mem {mem} leaves no memory for data: request at least {least}M, or pass --memory-limit")
     return {"memory_limit_bytes": limit}

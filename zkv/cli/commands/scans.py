@@ -1,6 +1,6 @@
-"""The operations of `zkv-client` on all keys with a prefix: to list, count, delete and watch them.
+"""The `zkv-client` commands that list, count, delete and watch all keys with a prefix.
 
-Keys are read, printed and deleted a page at a time, so that any number of them fits into memory.
+Keys are read, printed and deleted one page at a time, so memory use does not depend on their number.
 """
 
 from __future__ import annotations
@@ -28,36 +28,34 @@ if TYPE_CHECKING:
     from zkv.dump.tally import Tally
 
 _prefix_argument = click.argument("prefix", default="")
-_bytes_option = click.option(
-    "--bytes", "of_bytes", is_flag=True, help="The keys that are bytes, not those that are strings."
-)
+_bytes_option = click.option("--bytes", "of_bytes", is_flag=True, help="Use bytes keys instead of string keys.")
 
 
 def _parse_prefix(prefix: str, of_bytes: bool) -> str | bytes:
-    """The prefix that a word stands for, as a string or as bytes."""
+    """Return the PREFIX argument as a string, or as bytes if `of_bytes` is set."""
     start = decode_argument(prefix)
     return start.encode() if of_bytes and isinstance(start, str) else start
 
 
 @operation("""\
-  zkv-client keys                                all keys, one a line, in no order
-  zkv-client keys user:                          those that begin with user:
-  zkv-client keys user: --count                  how many
-  zkv-client keys --json                         one object for each key
+  zkv-client keys                                list all keys, one per line, in no particular order
+  zkv-client keys user:                          list the keys that start with user:
+  zkv-client keys user: --count                  count them
+  zkv-client keys --json                         print one object per key
   zkv-client keys tmp: | zkv-client mdelete --stdin
 
-One line is one key. A key that is empty, begins or ends with a space, has characters that cannot be
-printed, or looks quoted itself is quoted as in bash, $'a\\nb', or if it is bytes as in Python, b'\\xff'.
+Each key takes one line. A key is quoted if it is empty, starts or ends with a space, has unprintable characters,
+or looks quoted itself: a string as in bash, $'a\\nb', and bytes as in Python, b'\\xff'.
 `mget --stdin` and `mdelete --stdin` read these lines back exactly.
 """)
 @_prefix_argument
-@click.option("--count", "only_count", is_flag=True, help="Print how many there are.")
+@click.option("--count", "only_count", is_flag=True, help="Print only the number of keys.")
 @_bytes_option
 def keys(ctx: click.Context, /, prefix: str, only_count: bool, of_bytes: bool, **options: Any) -> None:
-    """List the keys that begin with PREFIX.
+    """List the keys that start with PREFIX.
 
-    A page at a time, however many there are. Keys that come or go meanwhile may be missed. A key is a string unless it
-    was put as bytes; this lists strings. --timeout is for each page.
+    Keys are fetched in pages, and --timeout applies to each page. Keys that are added or deleted during the scan may be
+    missed. Only string keys are listed, unless --bytes is given.
     """
     context, start = ClientContext(ctx, options), _parse_prefix(prefix, of_bytes)
     with context.client(prefix=start) as kv:
@@ -80,30 +78,31 @@ def _print_keys(context: ClientContext, kv: Client, start: str | bytes) -> None:
 
 
 def _note_bytes_keys(kv: Client, start: str | bytes) -> None:
-    """After a listing of string keys, say on stderr how many bytes keys have the same prefix."""
+    """After a listing of string keys, report on stderr how many bytes keys have the same prefix."""
     if isinstance(start, bytes):
         return
     with warnings.catch_warnings(action="ignore"):  # the listing has already warned of a * in the prefix
         left_out = kv.count(start.encode())
     if left_out:
-        echo(f"{counted(left_out, 'bytes key')} left out: repeat the command with --bytes to list them", err=True)
+        echo(f"{counted(left_out, 'bytes key')} not shown: repeat the command with --bytes to list them", err=True)
 
 
 @operation("""\
-  zkv-client scan                                all string keys: key, value on each line, in no order
-  zkv-client scan --bytes                        all bytes keys; without it stderr says how many there are
-  zkv-client scan user:                          keys that begin with user:
+  zkv-client scan                                print all string keys and values, in no particular order
+  zkv-client scan --bytes                        print the bytes keys; otherwise stderr has their number
+  zkv-client scan user:                          print the keys that start with user:
   zkv-client scan user: --json > users.jsonl     objects with key, value, version, version_str and server
-  zkv-client scan user: --keys-only              as `zkv-client keys`
+  zkv-client scan user: --keys-only              the same as `zkv-client keys`
 """)
 @_prefix_argument
-@click.option("--keys-only", is_flag=True, help="Leave the values where they are.")
+@click.option("--keys-only", is_flag=True, help="Do not fetch or print the values.")
 @_bytes_option
 def scan(ctx: click.Context, /, prefix: str, keys_only: bool, of_bytes: bool, **options: Any) -> None:
-    """Print the keys that begin with PREFIX, and their values.
+    """Print the keys that start with PREFIX, and their values.
 
-    A page at a time, however many there are. Every key that is there all the time is printed once, whatever fails or
-    moves meanwhile; what comes, goes or changes may be shown as it is or as it was. --timeout is for each page.
+    Keys are fetched in pages, and --timeout applies to each page. A key that exists throughout the scan is printed
+    exactly once, even if nodes fail or shards move. A key that is added, changed or deleted during the scan may be
+    shown in its old or its new state.
     """
     context, start = ClientContext(ctx, options), _parse_prefix(prefix, of_bytes)
     with context.client(prefix=start) as kv:
@@ -118,15 +117,15 @@ def scan(ctx: click.Context, /, prefix: str, keys_only: bool, of_bytes: bool, **
 
 
 @operation("""\
-  zkv-client count                               how many keys there are
-  zkv-client count user:                         how many begin with user:
+  zkv-client count                               count all keys
+  zkv-client count user:                         count the keys that start with user:
 """)
 @_prefix_argument
 @_bytes_option
 def count(ctx: click.Context, /, prefix: str, of_bytes: bool, **options: Any) -> None:
-    """Print how many keys begin with PREFIX.
+    """Print the number of keys that start with PREFIX.
 
-    They are counted where they are. A key is a string unless it was put as bytes; this counts strings.
+    The nodes count the keys without sending them. Only string keys are counted, unless --bytes is given.
     """
     context, start = ClientContext(ctx, options), _parse_prefix(prefix, of_bytes)
     with context.client(prefix=start) as kv:
@@ -138,24 +137,24 @@ def _show_count(context: ClientContext, prefix: str | bytes, number: int) -> Non
 
 
 @operation("""\
-  zkv-client flush tmp:                          says how many, asks, and deletes them
-  zkv-client flush tmp: --yes                    does not ask
-  zkv-client flush --all                         every key of the namespace, or every key without one
+  zkv-client flush tmp:                          count the keys, ask for confirmation, and delete them
+  zkv-client flush tmp: --yes                    delete them without asking
+  zkv-client flush --all                         delete all keys of the namespace, or all keys without one
 """)
 @_prefix_argument
 @click.option(
-    "--all", "everything", is_flag=True, help="Every key, strings and bytes. Other namespaces are not affected."
+    "--all", "everything", is_flag=True, help="Delete all keys, string and bytes. Other namespaces are not affected."
 )
 @yes_option
 @_bytes_option
 def flush(ctx: click.Context, /, prefix: str, everything: bool, yes: bool, of_bytes: bool, **options: Any) -> None:
-    """Delete the keys that begin with PREFIX; prints how many.
+    """Delete the keys that start with PREFIX, and print their number.
 
-    A page at a time; what others put meanwhile may stay. A flush that was interrupted can be repeated.
-    --all also deletes queues and locks, so a lock that is held becomes free.
+    Keys are deleted in pages, so keys that are written during the flush may remain. An interrupted flush can be
+    repeated. --all also deletes queues and locks, which frees any lock that is held.
     """
     if everything == bool(prefix):
-        raise click.UsageError("name a PREFIX, or say --all to delete every key" + " (not both)" * bool(prefix))
+        raise click.UsageError("pass a PREFIX, or --all to delete every key" + " (not both)" * bool(prefix))
     context, start = ClientContext(ctx, options), _parse_prefix(prefix, of_bytes)
     prefixes: list[str | bytes] = [start] if prefix or of_bytes else ["", b""]
     from zkv.cli.common.partial_work import describe_tally, report_on_failure
@@ -166,9 +165,9 @@ def flush(ctx: click.Context, /, prefix: str, everything: bool, yes: bool, of_by
     with report_on_failure(report, json=context.json, about=[{"prefix": start}]), context.open() as kv:
         where = f"from the cluster at {context.manager}"
         if not yes:
-            what = counted(sum(map(kv.count, prefixes)), "key") + f" that begin with {key_text(start)}" * bool(prefix)
+            what = counted(sum(map(kv.count, prefixes)), "key") + f" that start with {key_text(start)}" * bool(prefix)
             if context.json or not sys.stdin.isatty():
-                raise UsageError(f"nobody can be asked here: repeat it with --yes to delete {what} {where}")
+                raise UsageError(f"cannot ask for confirmation: pass --yes to delete {what} {where}")
             confirm_or_exit(f"Delete {what} {where}?", yes=yes)
         with counter("{:,} keys deleted") as show:
             for each in prefixes:
@@ -179,7 +178,7 @@ def flush(ctx: click.Context, /, prefix: str, everything: bool, yes: bool, of_by
 
 
 def _delete_all(kv: Client, prefix: str | bytes, tally: Tally, show: Callable[[int], None]) -> None:
-    """Delete the keys with a prefix. Unlike `Client.flush`, this also counts the keys of a page that fails in part."""
+    """Delete the keys with a prefix. Unlike `Client.flush`, also count the keys of a page that partly fails."""
     from zkv.client.scan import Scan
     from zkv.dump.tally import Counts, main_error
 
@@ -200,30 +199,30 @@ def _delete_all(kv: Client, prefix: str | bytes, tally: Tally, show: Callable[[i
 @operation("""\
   zkv-client watch                               put, key1, value1; delete, key1; expire, session:7; …
   zkv-client watch user: --json                  objects with event, key, value, version and version_str
-  zkv-client watch job: --count 1 && make        go on when something has happened
+  zkv-client watch job: --count 1 && make        continue after the first change
 """)
 @_prefix_argument
-@click.option("--count", "limit", type=click.IntRange(min=1), metavar="N", help="End after so many events.")
+@click.option("--count", "limit", type=click.IntRange(min=1), metavar="N", help="Exit after this many events.")
 @_bytes_option
 def watch(ctx: click.Context, /, prefix: str, limit: int | None, of_bytes: bool, **options: Any) -> None:
-    """Print what happens to the keys that begin with PREFIX, a line each, until Ctrl-C.
+    """Print changes to the keys that start with PREFIX, until Ctrl-C.
 
-    Puts, deletes, expiries and evictions, from now on: for each key in order, none missing and none twice, also when
-    servers fail meanwhile. A line on stderr says when it has begun. It waits as long as it takes; --timeout is for the
-    beginning.
+    Each put, delete, expiry and eviction from now on is printed on one line. The events of a key arrive in order and
+    exactly once, even if servers fail. A line on stderr reports when the watch is established; --timeout applies only
+    until then.
     """
     context, start = ClientContext(ctx, options), _parse_prefix(prefix, of_bytes)
     with context.client(limit_s=REQUEST_LIMIT_S, subscribe=True, prefix=start) as kv:
         try:
             with kv.watch(start) as events:
-                what = f"keys that begin with {key_text(start)}" if prefix else "all keys"
-                echo(f"watching {what}; Ctrl-C ends it", err=True)
+                what = f"keys that start with {key_text(start)}" if prefix else "all keys"
+                echo(f"watching {what}; press Ctrl-C to stop", err=True)
                 for number, event in enumerate(events, 1):
                     _show_event(context, event)
                     if number == limit:
                         break
         except KeyboardInterrupt:
-            pass  # the usual end of this command
+            pass  # the normal way to stop this command
 
 
 def _show_event(context: ClientContext, event: Event) -> None:

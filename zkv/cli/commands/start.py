@@ -1,4 +1,4 @@
-"""`zkv-launch start`: turns options into a plan, starts the launcher, and announces the cluster."""
+"""`zkv-launch start`: build a cluster spec from the options, start the launcher, and print how to use the cluster."""
 
 from __future__ import annotations
 
@@ -30,35 +30,37 @@ _LAST_START: Final = "last-start.json"
 @click.command(
     cls=Command,
     epilog="""\
-It starts a manager on --port, and server1 ... serverN on ports that the system chooses. It is ready when all
-nodes have joined and every shard is served. The data is kept in the run directory: after zkv-launch stop, or
-whatever ends the processes, the next start has it again. With --fresh it begins empty. Options that
-are not given stay as they were at the last start on this data. A copy or backup is started with --restore.
+The command starts a manager on --port, and server1 ... serverN on free ports. The cluster is ready when all nodes
+have joined and every shard is served.
 
-A manager that dies is started again on its port
-with its state. When a node dies the others take over, and make new copies of what it held; with --respawn a
-new node takes its name and its place. A node that was drained, or asked to end, stays away.
+Data is stored in the run directory, and the next start recovers it after `zkv-launch stop` or a crash. Options that
+are not given keep their values from the last start on this data. Use --fresh to start empty, and --restore to start
+from a copy or backup.
+
+A manager that crashes is restarted with the same port and state. When a node crashes, the other nodes take over its
+shards and re-replicate them; with --respawn, a new node replaces it under the same name. A node that was drained or
+stopped with SIGTERM is not replaced.
 
 Examples:
 
   zkv-launch start --nodes 7 --rep 3 --detach --respawn
-  zkv-launch start --nodes 6 --rep 3 --zones rack1,rack2,rack3      no two copies of a key in one rack
-  zkv-launch start --nodes 3 --rep 2 --autoscale 3:8                nodes come and go with the load
-  zkv-launch start --shard-map launch/shardmaps/three.json          the file says who holds what
-  zkv-launch start --web --allow-faults                             see it, and kill nodes by a click
-  zkv-launch start --restore --run-dir copy --port 0                a cluster from a copy of a run directory
-  zkv-launch start --secure                                         closed to other users of this machine
-  zkv-launch start --on-loss reset --loss-grace 5                   for a cache
-  zkv-launch start --memory-limit 256MiB --eviction lru             each node makes room by itself
-  zkv-launch start --memory-limit 256MiB --overflow disk            values beyond it are on the disk only
-  zkv-launch start --on ssh:hosts --detach                          a node on each host of that file
+  zkv-launch start --nodes 6 --rep 3 --zones rack1,rack2,rack3      keep the replicas of a key in different racks
+  zkv-launch start --nodes 3 --rep 2 --autoscale 3:8                add and drain nodes as the load changes
+  zkv-launch start --shard-map launch/shardmaps/three.json          place the shards as the file says
+  zkv-launch start --web --allow-faults                             serve a web page that can inject faults
+  zkv-launch start --restore --run-dir copy --port 0                start from a copy of a run directory
+  zkv-launch start --secure                                         keep out other users of this machine
+  zkv-launch start --on-loss reset --loss-grace 5                   recreate lost shards, for a cache
+  zkv-launch start --memory-limit 256MiB --eviction lru             evict keys at the memory limit
+  zkv-launch start --memory-limit 256MiB --overflow disk            spill values to disk at the memory limit
+  zkv-launch start --on ssh:hosts --detach                          run a node on each host in the file
   zkv-launch start --on slurm --nodes 12 --cpus 2 --mem 8G --time 2:00:00 --detach
-  zkv-launch start --on allocation --detach                         in a script of sbatch
+  zkv-launch start --on allocation --detach                         run inside an sbatch script
 
-On other machines a cluster is always closed by a secret, has three managers, and replaces nodes that die.
+A cluster on other machines always has a secret and three managers, and replaces crashed nodes.
 
-Ctrl-C, `zkv-launch stop` and even SIGKILL of the launcher end all of it. Only over ssh a cluster outlives a
-launcher that is killed, and the next start takes it up.
+Ctrl-C, `zkv-launch stop` and even SIGKILL of the launcher stop all processes. The exception is a cluster started
+over ssh: it keeps running if the launcher is killed, and the next start reattaches to it.
 """,
 )
 @click.option(
@@ -68,7 +70,7 @@ launcher that is killed, and the next start takes it up.
     envvar="ZKV_NODES",
     show_envvar=True,
     metavar="N",
-    help="Number of storage nodes.  [default: 5, one for each host, or as --shard-map says]",
+    help="Number of storage nodes.  [default: 5, one per host, or from --shard-map]",
 )
 @click.option(
     "--rep",
@@ -79,8 +81,10 @@ launcher that is killed, and the next start takes it up.
     envvar="ZKV_REPLICAS",
     show_envvar=True,
     metavar="K",
-    help="Copies of each key, at most N. With K copies, K - 1 nodes may die at once.  [default: 3, or as --shard-map "
-    "says]",
+    help=(
+        "Replicas of each key, at most N. K replicas survive K - 1 simultaneous node failures.  [default: 3, or from "
+        "--shard-map]"
+    ),
 )
 @click.option(
     "--port",
@@ -89,18 +93,18 @@ launcher that is killed, and the next start takes it up.
     show_default=True,
     envvar="ZKV_PORT",
     show_envvar=True,
-    help="The manager's port; 0 takes any free one.",
+    help="The manager's port; 0 picks a free port.",
 )
-@click.option("--detach", is_flag=True, help="Go to the background; return when the cluster is ready.")
+@click.option("--detach", is_flag=True, help="Run in the background, and return when the cluster is ready.")
 @click.option(
     "--manager-restart/--no-manager-restart",
     default=None,
-    help="Whether a manager that dies is started again.  [default: as at the last start, or yes]",
+    help="Restart the manager if it crashes.  [default: as at the last start, or yes]",
 )
 @click.option(
     "--respawn/--no-respawn",
     default=None,
-    help="Replace a node that dies by a new one under its name.  [default: as at the last start, or no]",
+    help="Replace a crashed node with a new one of the same name.  [default: as at the last start, or no]",
 )
 @click.option(
     "--zones",
@@ -108,7 +112,7 @@ launcher that is killed, and the next start takes it up.
     metavar="A,B,...",
     envvar="ZKV_ZONES",
     show_envvar=True,
-    help="What fails together: given to the nodes in turn. Copies of a key are kept in different zones.",
+    help="Failure domains, assigned to the nodes round-robin. The replicas of a key are placed in different zones.",
 )
 @click.option(
     "--weights",
@@ -116,14 +120,14 @@ launcher that is killed, and the next start takes it up.
     metavar="W,...",
     envvar="ZKV_WEIGHTS",
     show_envvar=True,
-    help="Given to the nodes in turn: one of weight 2 is given twice the share of one of weight 1.",
+    help="Weights, assigned to the nodes round-robin. A node's share of the shards is proportional to its weight.",
 )
 @click.option(
     "--autoscale",
     metavar="MIN:MAX",
     envvar="ZKV_AUTOSCALE",
     show_envvar=True,
-    help="Add and drain nodes as `zkv-admin advise` says, within these numbers of nodes.",
+    help="Add and drain nodes as `zkv-admin advise` recommends, keeping between MIN and MAX nodes.",
 )
 @click.option("--no-autoscale", is_flag=True, help="Turn off the --autoscale of the last start.")
 @click.option(
@@ -146,7 +150,7 @@ launcher that is killed, and the next start takes it up.
     metavar="SECONDS",
     envvar="ZKV_AUTOSCALE_COOLDOWN",
     show_envvar=True,
-    help="The pause after each such change.",
+    help="Minimum time between two autoscaling changes.",
 )
 @click.option(
     "--shard-map",
@@ -154,7 +158,7 @@ launcher that is killed, and the next start takes it up.
     metavar="FILE",
     envvar="ZKV_SHARD_MAP",
     show_envvar=True,
-    help="JSON file that says which nodes hold which shard, watched while the cluster runs.",
+    help="JSON file that assigns shards to nodes. Changes to it are applied while the cluster runs.",
 )
 @click.option("--no-shard-map", is_flag=True, help="Turn off the --shard-map of the last start.")
 @click.option(
@@ -163,8 +167,10 @@ launcher that is killed, and the next start takes it up.
     metavar="DIR",
     envvar="ZKV_DATA_DIR",
     show_envvar=True,
-    help="Where the data is kept when the cluster ends.  [default: data in the run directory; over ssh "
-    "~/.zkv/clusters on each host; on Slurm nowhere]",
+    help=(
+        "Directory for persistent data.  [default: data in the run directory; over ssh, ~/.zkv/clusters on each "
+        "host; on Slurm, none]"
+    ),
 )
 @click.option(
     "--durability",
@@ -173,23 +179,29 @@ launcher that is killed, and the next start takes it up.
     show_default=True,
     envvar="ZKV_DURABILITY",
     show_envvar=True,
-    help="What an acknowledged write survives. process: the end of all processes, and a second later a power cut. "
-    "disk: a power cut of everything at once. none: it is in memory only.",
+    help=(
+        "What acknowledged writes survive. process: process crashes; a power failure can lose the last second. "
+        "disk: a power failure of all machines at once. none: data is kept in memory only."
+    ),
 )
 @click.option(
     "--secure/--no-secure",
     default=None,
-    help="Encrypt all connections, and let in only those who have the cluster's secret, which is made for it.  "
-    "[default: as the last cluster in its data directory; without one, not]",
+    help=(
+        "Generate a secret, and use it to authenticate and encrypt all connections.  "
+        "[default: as the last cluster in the data directory, or no]"
+    ),
 )
 @click.option(
-    "--secret", metavar="FILE", envvar=SECRET_ENV, show_envvar=True, help="The same with a secret that you have made."
+    "--secret", metavar="FILE", envvar=SECRET_ENV, show_envvar=True, help="Like --secure, with an existing secret file."
 )
 @click.option("--fresh", is_flag=True, help="Delete the data of an earlier cluster and start empty.")
 @click.option("--restore", is_flag=True, help="Start from a copy or backup of a run or data directory.")
-@click.option("--web/--no-web", default=None, help="Also start zkv-web: a live page of the cluster, and its metrics.")
-@click.option("--allow-changes", is_flag=True, help="The same, and the page may edit keys.")
-@click.option("--allow-faults", is_flag=True, help="The same, and the page may kill, pause, add and drain nodes.")
+@click.option("--web/--no-web", default=None, help="Also start zkv-web, which serves a live page and metrics.")
+@click.option("--allow-changes", is_flag=True, help="Like --web, and allow the page to edit keys.")
+@click.option(
+    "--allow-faults", is_flag=True, help="Like --web, and allow the page to kill, pause, add and drain nodes."
+)
 @remote_options
 @run_dir_option
 @setting_options(ClusterSettings, skip=("nodes", "replicas"))
@@ -235,7 +247,7 @@ def start(
         ("web", allow_changes or allow_faults, web is False),
     ):
         if is_on and is_off:
-            raise click.UsageError(f"--no-{name} contradicts another option that was given: leave out one of them")
+            raise click.UsageError(f"--no-{name} conflicts with another option: remove one of them")
     default_port = DEFAULT_PORT
     # `data_dir` keeps its ~, which with --on means the home directory on each of the other machines.
     local_dir = str(Path(os.path.expanduser(data_dir or resolve_run_dir(run_dir).path / "data")).absolute())
@@ -245,18 +257,18 @@ def start(
     running_on = resolve_run_dir(run_dir).read().get("on") or ""
     if running_on.startswith("ssh:") and not (settings["on"] or "").startswith("ssh:"):
         raise Failure(
-            f"the cluster in {resolve_run_dir(run_dir)} still runs --on {running_on}: name another --run-dir", 2
+            f"the cluster in {resolve_run_dir(run_dir)} still runs --on {running_on}: use another --run-dir", 2
         )
     if on := settings["on"]:
         if secure is False or shard_map or manager_restart is False or respawn is False:
             raise click.UsageError(
-                "--no-secure, --shard-map, --no-respawn and --no-manager-restart are for one machine only"
+                "--no-secure, --shard-map, --no-respawn and --no-manager-restart cannot be used with --on"
             )
         kept = str(resolve_run_dir(run_dir).path / ("ssh" if on.startswith("ssh:") else "slurm"))
         given_durability = durability if was_given(context, "durability") else None
         remote, size, fresh = _resolve_remote(settings, kept, data_dir, given_durability, fresh=fresh)
         nodes, secure, respawn = size if nodes is None else nodes, True, True
-        default_port = DEFAULT_PORT if on.startswith("ssh:") else 0  # others share Slurm's machines
+        default_port = DEFAULT_PORT if on.startswith("ssh:") else 0  # Slurm machines are shared with other users
     previous = previous_cluster(kept or local_dir)
     saved = None if fresh or kept is None else previous
     if settings["mem"] and "memory_limit_bytes" not in given:
@@ -326,9 +338,10 @@ def start(
 
 
 def _note_data_dir(spec: ClusterSpec, *, was_chosen: bool) -> list[str]:
-    """Record an unusual data directory, and return a note if the last start had one that this start does not use.
+    """Record a non-default data directory, and return a note if the last start used one that this start does not.
 
-    It is not used again by itself, because a copy of the run directory would then use the data of the original.
+    The recorded directory is never reused automatically, because a copy of the run directory would then use the data of
+    the original.
     """
     if spec.remote is not None:
         return []
@@ -337,7 +350,7 @@ def _note_data_dir(spec: ClusterSpec, *, was_chosen: bool) -> list[str]:
         last = json.loads(file.read_bytes())["data_dir"]
         if last != spec.data_dir and not was_chosen:
             flag = "--durability none" if last is None else f"--data-dir {shlex.quote(last)}"
-            notes.append(f"Note: the last start here had {flag}. Neither that nor its other options are kept.")
+            notes.append(f"Note: the last start here used {flag}. That option and its other options are not kept.")
     with suppress(OSError):
         if spec.data_dir == str(Path(spec.run_dir, "data")):
             file.unlink(missing_ok=True)
@@ -356,15 +369,17 @@ def _resolve_remote(
 
     places = DataLocations.read(Path(kept))
     if places is None and not fresh and Path(kept, SPEC_FILE).exists():
-        raise SettingError(f"{kept}/{LOCATIONS_FILE} said where the data is, and is gone: restore it, or say --fresh")
+        raise SettingError(
+            f"{kept}/{LOCATIONS_FILE}, which records the data's location, is missing: restore it, or pass --fresh"
+        )
     if places is None or not places.hosts or not (places.remote.directory or places.remote.on.startswith("ssh:")):
-        fresh = True  # none has run, or it has left nothing
+        fresh = True  # no earlier cluster has left data
     remote = build_remote(given, data_dir, durability, places.remote if places and not fresh else None)
     size = create_backend(remote).size()
     return remote, size if fresh or previous_cluster(kept) is None else None, fresh
 
 
-_MISSING_DATA: Final = "But some shards are not served: their data is missing. `zkv-admin status` says what to do."
+_MISSING_DATA: Final = "Some shards are not served because their data is missing. `zkv-admin status` says what to do."
 
 
 def _names_other_cluster(named: str | None, manager: str) -> bool:
@@ -379,15 +394,15 @@ def _print_ready(
 ) -> None:
     directory = RunDir(Path(spec.run_dir))
     manager = status["manager"]["endpoint"]
-    # What other commands need to find this cluster, if they would choose another by default.
+    # The variables that other commands need if they would not find this cluster by default.
     exports = []
     if directory.path != resolve_run_dir(None).path:
         exports.append(f"  export ZKV_RUN_DIR={shlex.quote(str(directory.path))}")
     if _names_other_cluster(os.environ.get("ZKV_MANAGER"), manager):
         exports.append(f"  export ZKV_MANAGER={manager}")
-    copies = f"with {counted(spec.replicas, 'copy', 'copies')} of each key"
+    copies = f"with {counted(spec.replicas, 'replica')} of each key"
     if spec.shard_map is not None:
-        copies = f"with its shards where {spec.shard_map} says"
+        copies = f"with shards placed by {spec.shard_map}"
     lines = [
         f"A cluster of {counted(spec.nodes, 'node')} {copies} is ready.",
         *([_MISSING_DATA] if "lacks_data" in status else []),
@@ -406,40 +421,44 @@ def _print_ready(
         + _describe_data_dir(spec, has_old_data=has_old_data and "lacks_data" not in status),
     ]
     if spec.remote is not None:
-        kept = f"stays in {status['data']} on its machine" if status["data"] else "is in memory, and ends with it"
-        lines[-1] = f"Logs are in {directory}.\nWhat a node stores {kept}."
-        lines += ["Clients on other machines need this, and that file (`zkv-launch env` says it again):", ""]
+        kept = (
+            f"in {status['data']} on its own machine"
+            if status["data"]
+            else "in memory only, and loses it when it stops"
+        )
+        lines[-1] = f"Logs are in {directory}.\nEach node stores its data {kept}."
+        lines += ["Clients on other machines need the secret file and these variables (see `zkv-launch env`):", ""]
         lines += [f"  {line}" for line in export_lines(manager, status["client_secret"])]
     elif spec.secure:
         lines.append(
-            f"It is closed by {display_path(Path(spec.secret_file))}, which your own commands and programs find."
+            f"Encryption is on. Your commands and programs find the secret in {display_path(Path(spec.secret_file))}."
         )
-        lines.append("For others: zkv-admin secret client FILE")
+        lines.append("To give other users access: zkv-admin secret client FILE")
     if spec.remote is None and any(directory.path.glob("s*/plan.json")):
-        lines.append("This is not the cluster that ran on other machines from here: that one needs --on again.")
+        lines.append("Note: this is a local cluster. To start the earlier remote cluster of this directory, pass --on.")
     try:
         echo("\n".join(lines))
     except OSError:
-        pass  # nobody reads the output; the cluster runs all the same
+        pass  # the output is closed, which must not stop the cluster
 
 
 def _describe_data_dir(spec: ClusterSpec, *, has_old_data: bool) -> str:
-    """What becomes of the data."""
+    """Return the lines that say where the data is stored, each preceded by a line break."""
     from zkv.launcher.files.datadir import previous_cluster
 
     if spec.data_dir is None:
         before = Path(spec.run_dir, "data")
         return (
-            f"\nIt does not use the data in {display_path(before)}, which stays."
+            f"\nThe existing data in {display_path(before)} is neither used nor deleted."
             if previous_cluster(str(before))
             else ""
         )
-    had = "It has the data of the last time. " if has_old_data else ""
-    return f"\n{had}What you store stays in {display_path(Path(spec.data_dir))} for the next start."
+    had = "The data of the last run was recovered. " if has_old_data else ""
+    return f"\n{had}Data is stored in {display_path(Path(spec.data_dir))} and kept for the next start."
 
 
 def _parse_weights(text: str) -> tuple[float, ...]:
     try:
         return tuple(float(word) for word in text.split(",")) if text else ()
     except ValueError:
-        raise SettingError(f"weights is {text!r}, it must be numbers: 1,1,2") from None
+        raise SettingError(f"invalid --weights {text!r}: use numbers separated by commas, such as 1,1,2") from None

@@ -16,8 +16,8 @@ from zkv.errors import ZkvError
 from zkv.text.render import as_json
 
 EPILOG = """\
-Install the new version of zkv first, into the Python environment from which the cluster was started. The command
-stops at the first process after whose restart the cluster does not become healthy. Run it again to continue.
+First install the new version of zkv into the Python environment from which the cluster was started. If the cluster
+does not become healthy after a restart, the command stops. Run it again to continue.
 
 Examples:
 
@@ -40,7 +40,10 @@ Examples:
 @click.option("--json", "json_", is_flag=True, help="Print JSON.")
 @run_dir_option
 def upgrade(force: bool, timeout_s: float, json_: bool, run_dir: Path | None) -> None:
-    """Restart the processes one at a time with the installed version of zkv, while the cluster keeps serving."""
+    """Upgrade the cluster with a rolling restart.
+
+    The processes are restarted one at a time with the installed version of zkv, while the cluster keeps serving.
+    """
     from zkv.launcher.upgrade import RollingUpgrade
     from zkv.runtime.client.admin_link import AdminLink
 

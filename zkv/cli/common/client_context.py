@@ -1,7 +1,7 @@
-"""What the operations of `zkv-client` share: options, the client, typed words, and how results and errors are shown.
+"""Code shared by the `zkv-client` commands: options, argument parsing, the client, and output of results and errors.
 
-With --json each result is one object on stdout, and so is each failure: `"ok": false`, the error's name, and whether a
-write may have been done all the same. The line on stderr and the exit status are the same with and without it.
+With --json, each result is one object on stdout. So is each failure, with `"ok": false`, the error's name, and whether
+a write may nevertheless have been applied. The line on stderr and the exit status do not depend on --json.
 """
 
 from __future__ import annotations
@@ -33,24 +33,25 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound=Callable[..., Any])
 
 REQUEST_LIMIT_S: Final = 60.0
-"""Longest deadline of one request of an operation that consists of many."""
+"""Maximum timeout of a single request within a long-running operation."""
 TYPES: Final = ("str", "bytes", "int", "float", "json")
 NEGATIVE: Final = re.compile(r"-(\d+\.?\d*|\.\d+)(e[+-]?\d+)?", re.ASCII | re.IGNORECASE)
 
 
 class Operation(Command):
-    """A command that takes a word like -5 for a number, and other words with a dash for options."""
+    """A command that parses an argument such as -5 as a number rather than as an option."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if any(map(NEGATIVE.fullmatch, args)):
-            # click takes either all unknown options for arguments, or none. So first check that the others are known.
+            # click can only treat all unknown options as arguments, or none. So first check that the other options are
+            # valid.
             self.make_parser(ctx).parse_args(["0" if NEGATIVE.fullmatch(word) else word for word in args])
             ctx.ignore_unknown_options = True
         return super().parse_args(ctx, args)
 
 
 def operation(examples: str) -> Callable[[Callable[..., Any]], click.Command]:
-    """Decorator: an operation with the common options after its own; its --help ends with `examples`."""
+    """Return a decorator that defines a `zkv-client` command with the common options and `examples` in its help."""
 
     def decorate(function: Callable[..., Any]) -> click.Command:
         command = click.command(cls=Operation, epilog=f"Examples:\n\n{examples}")(click.pass_context(function))
@@ -61,7 +62,7 @@ def operation(examples: str) -> Callable[[Callable[..., Any]], click.Command]:
 
 
 def common_options() -> list[click.Parameter]:
-    """The options that may stand before or after the name of the operation."""
+    """Return the options that are accepted both before and after the name of the subcommand."""
     return [
         click.Option(["--manager"], metavar="ENDPOINT", envvar="ZKV_MANAGER", show_envvar=True, help=MANAGER_HELP),
         click.Option(
@@ -76,9 +77,9 @@ def common_options() -> list[click.Parameter]:
             metavar="SECONDS",
             envvar="ZKV_TIMEOUT",
             show_envvar=True,
-            help="How long to go on trying.  [default: 5]",
+            help="How long to keep retrying.  [default: 5]",
         ),
-        click.Option(["--json", "json_"], is_flag=True, default=None, help="Print JSON, one object a line."),
+        click.Option(["--json", "json_"], is_flag=True, default=None, help="Print JSON, one object per line."),
     ]
 
 
@@ -89,8 +90,10 @@ ack_option = click.option(
     metavar="LEVEL",
     envvar="ZKV_ACK",
     show_envvar=True,
-    help="When the write is acknowledged: `all` once every in-sync copy has it, `primary` once the primary has it, "
-    "whose crash may then lose it.  [default: as the cluster is set]",
+    help=(
+        "Acknowledge the write once `all` in-sync replicas have it, or once the `primary` has it, in which case a "
+        "crash of the primary can lose it.  [default: the cluster's setting]"
+    ),
 )
 read_option = click.option(
     "--read",
@@ -98,33 +101,37 @@ read_option = click.option(
     default=None,
     envvar="ZKV_READ",
     show_envvar=True,
-    help="Who may answer: the key's primary; `any` in-sync copy, which shows the newest value all the same; or any "
-    "copy, with a committed value that need not be the newest (`stale`).  [default: primary]",
+    help=(
+        "Which replica may serve the read: the `primary`; `any` in-sync replica, which also returns the latest value; "
+        "or `stale`, any replica, which returns a committed but possibly outdated value.  [default: primary]"
+    ),
 )
 
 
 raw_option = click.option(
     "--raw",
     is_flag=True,
-    help="Print the value alone, text and bytes untouched, lists and the like as JSON. On a terminal control "
-    "characters are escaped and a line end is added.",
+    help=(
+        "Print only the value: text and bytes unchanged, lists and other types as JSON. On a terminal, control "
+        "characters are escaped and a newline is added."
+    ),
 )
 
 
 def type_option(*types: str) -> Callable[[F], F]:
-    """`--type`: the type of values on the command line; one of `types`, by default of all."""
+    """Return the `--type` option, which accepts `types`, or all of `TYPES` if none are given."""
     return click.option(
         "--type",
         "kind",
         type=click.Choice(types or TYPES),
         default="str",
         show_default=True,
-        help="What the words given as values are." + ("" if types else " `json`: also lists, objects, null, true."),
+        help="Type of the values." + ("" if types else " `json` also allows lists, objects, null and booleans."),
     )
 
 
 def ttl_option(**extra: Any) -> Callable[[F], F]:
-    """A time to live."""
+    """Return the `--ttl` option."""
     kind = click.FloatRange(min=0.001)
     return click.option("--ttl", "ttl_s", type=kind, metavar="SECONDS", **extra)
 
@@ -145,13 +152,13 @@ def with_string_numbers(fields: dict[str, Any]) -> dict[str, Any]:
 
 
 def version_option(name: str, **extra: Any) -> Callable[[F], F]:
-    """A version as a condition."""
+    """Return an option that takes the version of a conditional write."""
     kind = _Version(0, 2**64 - 1)
     return click.option(name, "if_version", type=kind, metavar="N", **extra)
 
 
 def decode_argument(text: str) -> str | bytes:
-    """A word of the command line as a string, or as bytes if it is valid neither in the locale nor as UTF-8."""
+    """Return a command-line argument as a string, or as bytes if it is valid neither in the locale nor as UTF-8."""
     try:
         text.encode()
     except UnicodeEncodeError:
@@ -167,7 +174,7 @@ def _text_or_bytes(data: bytes) -> str | bytes:
 
 
 def parse_value(text: str, kind: str) -> Any:
-    """The value that a word of the command line stands for."""
+    """Convert text to a value of the `--type` `kind`. Raises click.UsageError."""
     try:
         if kind == "int":
             return int(text)
@@ -179,15 +186,15 @@ def parse_value(text: str, kind: str) -> Any:
             return json.loads(text.removeprefix("\ufeff"))
     except (ValueError, RecursionError) as error:
         why = f" ({error})" if kind == "json" else ""
-        raise click.UsageError(f"{truncated_repr(text)} is no {kind} value{why}") from None
+        raise click.UsageError(f"{truncated_repr(text)} is not a valid {kind} value{why}") from None
     return os.fsencode(text) if kind == "bytes" else decode_argument(text)
 
 
 def read_value(text: str, kind: str) -> Any:
-    """The value that an argument stands for; `-` is all of standard input, its last line end included."""
+    """Return the value of an argument. `-` means all of standard input, including a trailing newline."""
     if text != "-":
         return parse_value(text, kind)
-    given = read_stdin("no cluster takes a larger value; split it over several keys")
+    given = read_stdin("this is the largest value that a cluster can store; split it over several keys")
     if kind in ("bytes", "str"):
         return given if kind == "bytes" else _text_or_bytes(given)
     try:
@@ -200,7 +207,7 @@ def read_value(text: str, kind: str) -> Any:
 def read_stdin(advice: str) -> bytes:
     """Return all of standard input. Raises TooLarge, with `advice`, as soon as it exceeds the highest value limit."""
     if sys.stdin is None:
-        raise click.UsageError("standard input is closed: give the input through a pipe or a file")
+        raise click.UsageError("standard input is closed: provide the input through a pipe or a file")
     given = sys.stdin.buffer.read(MAX_VALUE_BYTES + 1)
     if len(given) > MAX_VALUE_BYTES:
         raise TooLarge(f"standard input has more than {exact_size(MAX_VALUE_BYTES)}: {advice}")
@@ -208,17 +215,17 @@ def read_stdin(advice: str) -> bytes:
 
 
 def truncated_repr(text: str) -> str:
-    """A word as an error message shows it."""
+    """Return the repr of an argument, truncated for use in an error message."""
     return repr(text if len(text) <= 60 else text[:59] + "…")
 
 
 class ClientContext:
-    """The common options of one command, and the client that they describe."""
+    """The common options of one `zkv-client` invocation. Opens the client and prints results and errors."""
 
     def __init__(self, ctx: click.Context, options: dict[str, Any]) -> None:
         outer: dict[str, Any] = ctx.obj or {}
-        # A flag after the operation's name counts most, then one before it, then the environment, which click
-        # has put into both.
+        # In order of precedence: a flag after the subcommand's name, a flag before it, and the environment, which click
+        # has applied at both levels.
         given = {
             name: value
             if outer.get(name) is None or ctx.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE
@@ -228,7 +235,7 @@ class ClientContext:
         self.json = bool(given["json_"])
         self.raw = bool(given.get("raw"))
         if self.raw and self.json:
-            raise click.UsageError("choose one of --raw and --json")
+            raise click.UsageError("--raw and --json cannot be used together")
         self._timeout_s: float | None = given["timeout"]
         self._namespace: str | None = given.get("namespace")
         self._manager_option: str | None = given["manager"]
@@ -259,7 +266,7 @@ class ClientContext:
         return timeout_s
 
     def environment(self) -> dict[str, str]:
-        """Return the variables with which another program uses the same namespace; none without a namespace."""
+        """Return the environment variables that give a child process the same namespace; empty without a namespace."""
         if self.location.namespace is None:
             return {}
         from urllib.parse import urlencode
@@ -272,11 +279,11 @@ class ClientContext:
     def client(
         self, *, limit_s: float | None = None, subscribe: bool = False, each: Sequence[Any] = (), **about: Any
     ) -> Iterator[Client]:
-        """Open the client. Errors in the block are also printed as JSON, if --json is given, with `about` (`key=…`).
+        """Open the client. With --json, also print errors in the block as JSON, with the fields `about` (`key=…`).
 
-        `limit_s`: longest deadline of one call, if the whole operation may take longer. `subscribe`: to the shard map,
-        for operations that may last long. `each`: the keys of an operation that prints one result for each key; an
-        error is then printed once for each of them.
+        `limit_s` caps the timeout of a single call, for operations that may take longer in total. `subscribe`
+        subscribes to the shard map, for long-running operations. `each` has the keys of an operation that prints one
+        result per key; an error is then printed once for each of them.
         """
         try:
             with self.open(limit_s=limit_s, subscribe=subscribe) as kv:
@@ -289,7 +296,7 @@ class ClientContext:
     def open(self, *, limit_s: float | None = None, subscribe: bool = False) -> Client:
         """Return a new client, for a command that prints its own errors. The arguments are those of `client`."""
         manager = self.manager
-        from zkv.client import Client  # after the check, which needs no ZeroMQ
+        from zkv.client import Client  # imported late: a usage error need not load ZeroMQ
         from zkv.text.opaque_values import DISPLAY_ENCODING
 
         timeout_s = self.timeout_s if limit_s is None else min(self.timeout_s, limit_s)
@@ -300,8 +307,11 @@ class ClientContext:
     def write_all(
         self, keys: Sequence[Any], verb: str, write: Callable[[Client], Sequence[Any]], show: Callable[[Any, Any], None]
     ) -> None:
-        """Run `write`, which returns a result or an error for each key, and show those. If the command does not
-        succeed, report how many keys were written; `verb` is the word for that, such as "stored"."""
+        """Call `write`, which returns a result or an error for each key, and print these with `show`.
+
+        If the command fails, report how many keys were written. `verb` is the word used in that report, such as
+        "stored".
+        """
         from zkv.cli.common.partial_work import describe_tally, report_on_failure
         from zkv.dump.tally import Tally, main_error
 
@@ -318,27 +328,27 @@ class ClientContext:
                 raise error
 
     def show(self, text: str, **fields: Any) -> None:
-        """A result on stdout, for people or for programs; with --raw its value alone."""
+        """Print a result: `text` by default, `fields` with --json, and only the value with --raw."""
         if self.raw:
             echo_raw(as_raw(fields["value"]))
         else:
             echo(as_json(with_string_numbers(fields)) if self.json else text)
 
     def show_error(self, error: ZkvError, **about: Any) -> None:
-        """Print an error as JSON, if --json is given. The exception itself becomes a line on stderr."""
+        """With --json, print an error as JSON. The caller re-raises the error, which produces the line on stderr."""
         if self.json:
             what = {"error": type(error).__name__, "message": str(error), "outcome_unknown": error.outcome_unknown}
             echo(as_json({**about, "ok": False, **what}))
 
     def show_all(self, keys: Sequence[Any], results: Sequence[Any], show: Callable[[Any, Any], None]) -> None:
-        """Show the results of several keys, in their order; then raise the first error, if there is one."""
+        """Print the results of several keys in order, then raise the first error among them, if any."""
         if errors := self._show_each(keys, results, show):
             raise errors[0]
 
     def _show_each(
         self, keys: Sequence[Any], results: Sequence[Any], show: Callable[[Any, Any], None], **totals: Any
     ) -> list[ZkvError]:
-        """Show the results of several keys, and return the errors among them. Errors in JSON also get `totals`."""
+        """Print the results of several keys, and return the errors among them. JSON errors also include `totals`."""
         failed = []
         for key, result in zip(keys, results, strict=True):
             if isinstance(result, ZkvError):
@@ -354,13 +364,13 @@ class ClientContext:
         return [error for _, error in failed]
 
     def show_missing(self, key: str | bytes) -> None:
-        """Say that a key does not exist."""
+        """Report that a key does not exist."""
         if self.json:
             echo(as_json({"key": key, "found": False}))
         echo(f"{key_text(key)}: no such key", err=True)
 
     def exit_condition_failed(self, key: str | bytes, condition: str, why: str) -> NoReturn:
-        """End, because a condition did not hold."""
+        """Report that the condition of a write was not met, and exit."""
         if self.json:
             echo(as_json({"key": key, "ok": False, "condition": condition}))
         echo(f"{key_text(key)}: {why}; nothing was changed", err=True)
@@ -368,5 +378,5 @@ class ClientContext:
 
 
 def exit_missing() -> NoReturn:
-    """End, because a key does not exist."""
+    """Exit with the status for a key that does not exist."""
     raise click.exceptions.Exit(EXIT_MISSING)

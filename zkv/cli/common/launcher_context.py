@@ -1,4 +1,4 @@
-"""What the commands of `zkv-launch` share: the run directory, requests to the launcher, and output."""
+"""Code shared by the `zkv-launch` commands: the run directory, requests to the launcher, and output."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def run_dir_option(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def resolve_run_dir(run_dir: Path | None) -> RunDir:
-    """Return the run directory that a command is meant for. Raises Failure if a newer release uses it."""
+    """Return the run directory that a command applies to. Raises Failure if a newer release uses it."""
     directory = RunDir(run_dir or Path(default_run_dir()))
     try:
         directory.read()
@@ -46,7 +46,7 @@ def launcher_secret(run_dir: Path | None) -> str:
 def call_launcher(
     run_dir: Path | None, *, until_gone: bool = False, timeout_s: float = 15.0, **request: Any
 ) -> dict[str, Any]:
-    """Send a request to the launcher and return its answer. Raises Failure."""
+    """Send a request to the launcher and return its reply. Raises Failure."""
     from zkv.launcher.control.channel import call
 
     try:
@@ -67,5 +67,5 @@ def process_table(status: dict[str, Any], *, with_state: bool) -> str:
     rows = [{"state": "up" if row["up"] else "dead"} | row for row in rows]
     where = [name for name in ("host", "job") if any(row.get(name) for row in rows)]
     head = ("name", *where, "pid", *["state"] * with_state, "endpoint")
-    page = f"\n\nSee it live: {status['web']['address']}" if "web" in status else ""
+    page = f"\n\nWeb page: {status['web']['address']}" if "web" in status else ""
     return table(head, [tuple(str(row[name] or "-") for name in head) for row in rows]) + page

@@ -1,6 +1,7 @@
-"""Live views on terminals: a cluster being watched, progress bars. If output is no terminal, progress is plain lines.
+"""Live terminal displays: the screen of `zkv-admin status --watch`, and progress bars.
 
-rich is imported inside the functions: most commands do not need it, and loading it takes longer than they run.
+If stdout is not a terminal, progress is printed as plain lines. rich is imported inside the functions, because most
+commands do not need it and take less time to run than it takes to import.
 """
 
 from __future__ import annotations
@@ -20,20 +21,20 @@ if TYPE_CHECKING:
     from rich.console import RenderableType
 
 COLOURS: Final = {"healthy": "green", "healing": "yellow", "degraded": "yellow", "forming": "yellow"}
-"""Colours of the cluster's health; red for any other."""
+"""Colour of each health state; any other state is red."""
 STATE_COLOURS: Final = {"up": "green", "draining": "yellow", "down": "red", "dead": "red"}
 _PLAIN_LINE_S: Final = 1.0
-"""Shortest time between two lines of progress, if output is no terminal."""
+"""Minimum interval between progress lines if stdout is not a terminal."""
 
 
 def is_terminal() -> bool:
-    """Whether standard output is one."""
+    """Return whether stdout is a terminal."""
     return sys.stdout.isatty()
 
 
 @contextmanager
 def progress(label: str, unit: str) -> Iterator[Callable[[int, int], None]]:
-    """A bar on a terminal, else a line now and then: the body calls `show(done, total)`."""
+    """Yield `show(done, total)`, which updates a progress bar on a terminal and otherwise prints occasional lines."""
     if not is_terminal():
         yield _plain_progress(label, unit)
         return
@@ -60,7 +61,7 @@ def _plain_progress(label: str, unit: str) -> Callable[[int, int], None]:
 
 
 class Screen:
-    """Shows one cluster on the terminal, updated in place. A context manager."""
+    """A context manager that displays a cluster's status on the terminal and updates it in place."""
 
     def __init__(self) -> None:
         from rich.live import Live
@@ -68,7 +69,7 @@ class Screen:
         self._live = Live(auto_refresh=False, vertical_overflow="crop")
 
     def show(self, status: dict[str, Any], bars: Sequence[Bar], events: Sequence[dict[str, Any]]) -> None:
-        """Replace what is shown."""
+        """Redraw the screen."""
         self._live.update(dashboard(status, bars, events), refresh=True)
 
     def __enter__(self) -> Screen:
@@ -80,7 +81,7 @@ class Screen:
 
 
 def dashboard(status: dict[str, Any], bars: Sequence[Bar], events: Sequence[dict[str, Any]]) -> RenderableType:
-    """What `Screen` shows: health, remarks, nodes, bars, the last events."""
+    """Render the contents of a `Screen`: health, remarks, nodes, progress bars and recent events."""
     from rich.console import Group
     from rich.text import Text
 

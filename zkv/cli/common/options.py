@@ -1,13 +1,24 @@
-"""What the commands share: options made from the settings, and errors that fit on one line.
+"""Base classes, shared options and error handling for all commands.
 
-An option's name, type, help, default and environment variable all come from `zkv.core.settings`.
-Users see no traceback: every exception, also from a bug in zkv, becomes one line on stderr and an exit
-status. With ZKV_DEBUG=1 the traceback is shown.
+Options for settings are generated from `zkv.core.settings`, which defines their name, type, help text, default and
+environment variable. Every exception, even one caused by a bug in zkv, becomes one line on stderr and an exit status.
+ZKV_DEBUG=1 shows the traceback instead.
 
-Exit statuses, the same for all commands: 0 done; 1 the key does not exist; 2 wrong usage; 3 nobody can serve
-this now; 4 the deadline passed; 5 a condition did not hold; 6 the stored value does not allow the operation; 70 a
-bug in zkv; 75 and 76 a lock could not be taken, or was lost; 77 the secret is missing, wrong, or does not allow this;
-130 interrupted; 141 nobody reads the output.
+All commands use the same exit statuses:
+
+    0     success
+    1     the key does not exist
+    2     usage error
+    3     the request cannot be served at present
+    4     timed out
+    5     a condition was not met
+    6     the stored value does not allow the operation
+    70    a bug in zkv
+    75    a lock was not acquired
+    76    a lock was lost
+    77    the secret is missing or wrong, or does not allow the operation
+    130   interrupted
+    141   the output pipe was closed
 """
 
 from __future__ import annotations
@@ -83,12 +94,12 @@ EXIT_LOCK_LOST: Final = 76
 EXIT_DENIED: Final = 77
 EXIT_INTERRUPTED: Final = 130
 EXIT_BROKEN_PIPE: Final = 141
-"""As if SIGPIPE had ended the process."""
+"""The status that a shell reports for a process killed by SIGPIPE."""
 
 CONTEXT: Final = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
 
 MANAGER_HELP: Final = (
-    "The cluster's manager, as zkv://HOST:PORT, tcp://HOST:PORT or HOST:PORT; several with commas.  "
+    "The cluster's manager, as zkv://HOST:PORT, tcp://HOST:PORT or HOST:PORT; separate several with commas.  "
     f"[default: that of the cluster in ZKV_RUN_DIR or ~/.zkv/default, else {DEFAULT_MANAGER}]"
 )
 
@@ -98,10 +109,10 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Failure(click.ClickException):
-    """One line on stderr and an exit status."""
+    """An error that is printed as one line on stderr and sets the exit status."""
 
     def __init__(self, message: str, status: int) -> None:
-        super().__init__(" ".join(message.split()))  # one line, whatever went into the message
+        super().__init__(" ".join(message.split()))  # the message may contain line breaks
         self.status = status
 
     @property
@@ -127,12 +138,12 @@ def _one_line_errors() -> Iterator[None]:
             yield
     except (click.ClickException, click.exceptions.Exit):
         raise
-    except click.Abort:  # Ctrl-C at a question
+    except click.Abort:  # Ctrl-C at a prompt
         echo(err=True)
         raise click.exceptions.Exit(EXIT_INTERRUPTED) from None
     except KeyboardInterrupt:
         raise click.exceptions.Exit(EXIT_INTERRUPTED) from None
-    except BrokenPipeError:  # nobody reads the output any more; 1 would mean that a key does not exist
+    except BrokenPipeError:  # click would exit with 1, which means that a key does not exist
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # the interpreter flushes the output when it exits
         raise click.exceptions.Exit(EXIT_BROKEN_PIPE) from None
     except Exception as error:
@@ -142,20 +153,20 @@ def _one_line_errors() -> Iterator[None]:
 
 
 def single_write_failure(error: Exception) -> Failure:
-    """Return the line and the status for an error of a command that makes at most one write."""
+    """Convert the error of a command that makes at most one write, and state whether the write was applied."""
     cause = to_failure(error)
     if isinstance(error, ZkvError) and error.outcome_unknown:
-        return Failure(f"{cause.message}: the write may or may not have been done", cause.status)
+        return Failure(f"{cause.message}: the write may or may not have been applied", cause.status)
     if isinstance(error, WrongType | TooLarge):
         return Failure(f"{cause.message}; nothing was changed", cause.status)
     return cause
 
 
 def to_failure(error: Exception) -> Failure:
-    """Return the line and the status for an error, without a statement about what was changed."""
+    """Convert an error to a message and an exit status, without stating what was changed."""
     if isinstance(error, ManagerUnreachable):
         text, advice, rest = str(error).partition(": start a cluster")
-        if advice:  # the same advice, with the flag that commands have
+        if advice:  # replace the library's advice with one that names the flag
             text += ": start a cluster with `zkv-launch start`, or name the manager of another with "
             text += "--manager or ZKV_MANAGER" + RESTART_ADVICE * rest.endswith(RESTART_ADVICE)
         return Failure(text, EXIT_UNAVAILABLE)
@@ -166,7 +177,7 @@ def to_failure(error: Exception) -> Failure:
     if isinstance(error, UsageError):
         return Failure(_use_flag_names(str(error)), EXIT_USAGE)
     if isinstance(error, Unavailable):
-        return Failure(f"{error}: `zkv-admin status` shows what is missing", EXIT_UNAVAILABLE)
+        return Failure(f"{error}: check `zkv-admin status`", EXIT_UNAVAILABLE)
     if isinstance(error, TimedOut):
         return Failure(str(error), EXIT_TIMED_OUT)
     if isinstance(error, LockLost):
@@ -176,19 +187,22 @@ def to_failure(error: Exception) -> Failure:
     if isinstance(error, OSError):
         return Failure(str(error), EXIT_UNAVAILABLE)
     return Failure(
-        f"a mistake in zkv: {type(error).__name__}: {error} (ZKV_DEBUG=1 shows where; please report it)", EXIT_INTERNAL
+        f"internal error: {type(error).__name__}: {error} (please report this bug; ZKV_DEBUG=1 shows the traceback)",
+        EXIT_INTERNAL,
     )
 
 
-# Names of settings in error messages: any word with underscores; other words only before a value or in a comparison.
-# A word behind a dash is part of a flag already.
+# Matches what may be the name of a setting in an error message: any word with underscores, and other words before "is"
+# or "must" or in a comparison. A word after a dash is already part of a flag.
 _SETTING_NAME: Final = re.compile(
     r"\b[a-z]+(?:_[a-z]+)+\b|(?<!-)\b(?!secret )[a-z]+(?= (?:is|must|[<>]=?) )|(?<=[<>]= )[a-z]+"
 )
 
 
 def _use_flag_names(message: str) -> str:
-    """Replace names of settings such as `lease_ms` by the flag `--lease-ms`, or by ZKV_LEASE_MS if that was used."""
+    """Replace a setting's name, such as `lease_ms`, with `--lease-ms`, or with ZKV_LEASE_MS if the value came from
+    there.
+    """
     ctx = click.get_current_context(silent=True)
     if ctx is None:
         return message
@@ -202,7 +216,7 @@ def _use_flag_names(message: str) -> str:
 
 
 def resolve_location(named: str | None) -> Location:
-    """Return the cluster that a command is meant for, and use the secret in its URL unless --secret is given.
+    """Return the location of the cluster that a command applies to. Use the secret in its URL unless --secret is given.
 
     Raises SettingError, ManagerUnreachable.
     """
@@ -218,27 +232,27 @@ def resolve_location(named: str | None) -> Location:
 
 
 def _is_flag(ctx: click.Context, name: str) -> bool:
-    """Whether the option is on the command line, before or after the name of the subcommand."""
+    """Return whether the option is on the command line, before or after the name of the subcommand."""
     return any(one and one.get_parameter_source(name) is ParameterSource.COMMANDLINE for one in (ctx, ctx.parent))
 
 
 def resolve_manager(named: str | None, *, changes_keys: bool = False) -> str:
-    """Return the managers for a command that concerns the whole cluster. Raises as `resolve_location`.
+    """Return the managers' endpoints for a command that applies to the whole cluster. Raises as `resolve_location`.
 
-    A namespace in --manager is an error. One in ZKV_MANAGER, which is often set for all programs on a machine, only
-    causes a warning, unless the command `changes_keys` outside that namespace.
+    A namespace in --manager is an error. A namespace in ZKV_MANAGER, which is often set for all programs on a machine,
+    only causes a warning, unless the command `changes_keys` outside that namespace.
     """
     location = resolve_location(named)
     if location.namespace is not None:
         problem = f"this command applies to the whole cluster, not only to the namespace {location.namespace!r}"
         if changes_keys or (named and named != os.environ.get("ZKV_MANAGER")):
-            raise Failure(f"{problem}: give --manager {location.managers}", EXIT_USAGE)
+            raise Failure(f"{problem}: pass --manager {location.managers}", EXIT_USAGE)
         echo(f"Warning: {problem} of ZKV_MANAGER", err=True)
     return location.managers
 
 
 def _export_secret(ctx: click.Context, _: click.Parameter | None, path: str | None) -> None:
-    """While the command runs the flag is in the environment, for all its clients and the processes that it starts."""
+    """Export --secret to the environment while the command runs, so that its clients and child processes use it."""
     if path is not None:
         previous = os.environ.get(SECRET_ENV)
         os.environ[SECRET_ENV] = path and os.path.abspath(os.path.expanduser(path))
@@ -253,11 +267,11 @@ SECRET_OPTION: Final[dict[str, Any]] = {
     "expose_value": False,
     "help": f"The cluster's secret.  [env var: {SECRET_ENV}; default: that of the cluster in the run directory]",
 }
-"""What `--secret` is, for commands that connect to a cluster."""
+"""The arguments of the `--secret` option, for commands that connect to a cluster."""
 
 
 class Command(click.Command):
-    """A command whose errors are one line each, and whose output no character can end."""
+    """A command that prints each error as one line and does not fail on characters that it cannot encode."""
 
     def main(self, *args: Any, **kwargs: Any) -> Any:
         with lenient_output():
@@ -272,13 +286,13 @@ class Command(click.Command):
             return super().invoke(ctx)
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Keep the lines of examples; click would fill them into paragraphs."""
+        """Print the epilog verbatim. click would reflow the examples into paragraphs."""
         if self.epilog:
             formatter.write("\n" + self.epilog.rstrip() + "\n")
 
 
 class CommandGroup(Command, click.Group):
-    """A group of such commands, listed in the order in which they are defined."""
+    """A group of `Command`s, which --help lists in the order in which they were added."""
 
     command_class = Command
 
@@ -302,22 +316,22 @@ def _expand_home(_: click.Context, __: click.Parameter, value: str | None) -> st
 
 
 class FiniteRange(click.FloatRange):
-    """A number in a range, which "nan" is not."""
+    """A `FloatRange` that also rejects NaN and infinity."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         found = super().convert(value, param, ctx)
         if not math.isfinite(found):
-            self.fail(f"{value} is no finite number", param, ctx)
+            self.fail(f"{value} is not a finite number", param, ctx)
         return found
 
 
 class Size(click.ParamType):  # type: ignore[type-arg]  # generic only since click 8.4
-    """An amount of memory: 512MiB, 2GB, or a number of bytes; a whole number for the command."""
+    """A size such as 512MiB, 2GB or a plain number of bytes. The command receives the number of bytes."""
 
     name = "size"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        """See `zkv.core.units.parse_size`; the same for flags and for the environment."""
+        """Parse the value of a flag or an environment variable with `zkv.core.units.parse_size`."""
         if isinstance(value, int):
             return value
         try:
@@ -327,14 +341,14 @@ class Size(click.ParamType):  # type: ignore[type-arg]  # generic only since cli
 
 
 def confirm_or_exit(question: str, *, yes: bool) -> None:
-    """On a terminal: end the command unless the user agrees. Scripts are not asked."""
+    """Ask for confirmation, and exit if the user declines. Do not ask if `yes` is set or stdin is not a terminal."""
     if not yes and sys.stdin.isatty() and not click.confirm(escape_controls(question)):
-        echo("Nothing was done.")
+        echo("Cancelled; nothing was changed.")
         raise click.exceptions.Exit(EXIT_INTERRUPTED)
 
 
 def describe_key_count(manager: str, secret: str | None = None) -> str:
-    """What the cluster of this manager holds, for the question of `confirm_or_exit`: "12 keys", or "" if there are none."""
+    """Return the number of keys in a cluster for a confirmation prompt, such as "12 keys"; "" if it is empty."""
     from zkv.client import Client
     from zkv.text.render import counted
 
@@ -342,21 +356,22 @@ def describe_key_count(manager: str, secret: str | None = None) -> str:
         with Client(manager, subscribe=False, secret=secret) as kv:
             keys = kv._count_all()
     except ZkvError:
-        return "an unknown number of keys"  # no node answers, but some may still hold keys
+        return "an unknown number of keys"  # unreachable nodes may still hold keys
     return counted(keys, "key") if keys else ""
 
 
 def yes_option(command: F) -> F:
-    """`--yes`, for commands that destroy data."""
-    return click.option("--yes", is_flag=True, help="Do not ask.")(command)
+    """Add the `--yes` option to a command that destroys data."""
+    return click.option("--yes", is_flag=True, help="Do not ask for confirmation.")(command)
 
 
 def setting_options(
     cls: type, *, skip: Collection[str] = (), changes: Mapping[str, Any] | None = None
 ) -> Callable[[F], F]:
-    """A decorator that adds one option for each setting of the dataclass `cls`, except those named in `skip`.
+    """Return a decorator that adds an option for each setting of the dataclass `cls`, except those in `skip`.
 
-    `changes` replaces defaults. The command gets each value under the setting's name; `chosen` collects them.
+    `changes` overrides defaults. The command receives each value under the setting's name, and `select_settings`
+    collects them.
     """
     made = [_option(setting, changes or {}) for setting in settings_of(cls) if setting.name not in skip]
 
@@ -369,12 +384,12 @@ def setting_options(
 
 
 def select_settings(cls: type, values: Mapping[str, Any]) -> dict[str, Any]:
-    """Those of `values` (a command's keyword arguments) that are settings of `cls`."""
+    """Return those of a command's keyword arguments, `values`, that are settings of `cls`."""
     return {setting.name: values[setting.name] for setting in settings_of(cls) if setting.name in values}
 
 
 def was_given(context: click.Context, name: str) -> bool:
-    """Whether a parameter of the command was given, as a flag or in the environment."""
+    """Return whether a parameter was given explicitly, as a flag or in the environment."""
     return context.get_parameter_source(name) not in (ParameterSource.DEFAULT, ParameterSource.DEFAULT_MAP)
 
 
@@ -388,7 +403,7 @@ def _option(setting: Setting, changes: Mapping[str, Any]) -> Callable[[F], F]:
     elif setting.unit == "bytes":
         extra["type"] = Size()
         if isinstance(default, int):
-            default = exact_size(default)  # as it is shown in --help
+            default = exact_size(default)  # --help shows it with a unit
     else:
         extra["type"] = setting.kind
         extra["metavar"] = setting.unit.upper() or None

@@ -1,7 +1,7 @@
-"""Writes the output of all commands.
+"""Terminal-safe output for all commands.
 
-Invariant: no control character other than the line feed, and no character that the stream cannot encode, is written as
-text. Only `--raw` into a pipe or file, dumps and progress displays do not go through `echo`.
+Invariant: text output contains no control character other than the line feed, and no character that the stream cannot
+encode. Everything goes through `echo`, except dumps, progress displays, and `--raw` into a pipe or file.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from zkv.text.render import DIGITS_LIMIT, encoding_of
 
 
 def echo(text: str = "", *, err: bool = False) -> None:
-    """Print text and a line end on stdout, or with `err` on stderr."""
+    """Print text and a newline to stdout, or to stderr if `err` is set."""
     encoding = encoding_of(sys.stderr if err else sys.stdout)
     click.echo(escape_controls(text).encode(encoding, "backslashreplace").decode(encoding), err=err)
 
 
 def echo_raw(data: bytes) -> None:
-    """Write bytes to stdout unchanged. A terminal gets them as escaped text, with a line end."""
+    """Write bytes to stdout unchanged. If stdout is a terminal, escape them and add a newline."""
     if sys.stdout.isatty():
         echo(data.decode(errors="backslashreplace"))
     else:
@@ -33,7 +33,10 @@ def echo_raw(data: bytes) -> None:
 
 @contextmanager
 def lenient_output() -> Iterator[None]:
-    """Keep encodings and the interpreter's limit on digits from ending a command, also if click or rich prints."""
+    """Prevent encoding errors and the interpreter's limit on integer digits from failing a command.
+
+    This also covers output that click or rich prints.
+    """
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")
@@ -46,7 +49,7 @@ def lenient_output() -> Iterator[None]:
 
 
 def start_logging() -> None:
-    """Send a server's log to stderr, one line for each message. Messages contain names that peers have chosen."""
+    """Send a server's log to stderr, one line per message. Messages are escaped because they contain peers' names."""
     import logging
 
     class OneLine(logging.Formatter):

@@ -1,4 +1,4 @@
-"""Reports how much a command has done when an error, a signal or a closed pipe ends it."""
+"""Report how much work a command completed before an error, a signal or a closed pipe stopped it."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ class Report(NamedTuple):
 
     text: str
     fields: dict[str, Any]
-    """For --json. They include `outcome_unknown`."""
+    """The same information as JSON fields, including `outcome_unknown`."""
 
 
 def describe_tally(tally: Tally, noun: str, verb: str, advice: str = "") -> Report:
-    """Describe a tally, as in "3 keys stored, 1 not stored, 0 unknown". `advice` is added if the work is incomplete."""
+    """Describe a tally, as in "3 keys stored, 0 unknown, 1 not stored". Append `advice` if the work is incomplete."""
     done, unknown, skipped = tally.counts
     fields = {"outcome_unknown": bool(unknown), "done": done, "not_done": tally.not_done, "unknown": unknown}
     if not done and not unknown:
@@ -47,13 +47,13 @@ def error_fields(error: BaseException) -> dict[str, Any]:
 def report_on_failure(
     report: Callable[[], Report], *, json: bool, about: Sequence[Mapping[str, Any]] = ({},)
 ) -> Iterator[None]:
-    """Add `report()` to the line on stderr if the block ends early. The exit status is that of the cause.
+    """If the block fails or is interrupted, append `report()` to the error line. The cause determines the exit status.
 
     With `json`, also print an error object on stdout for each item of `about`, with that item's fields.
     """
 
     def show_json(error: BaseException) -> None:
-        with suppress(BrokenPipeError):  # the cause and the report still belong on stderr
+        with suppress(BrokenPipeError):  # the error line must still reach stderr
             for fields in about if json else ():
                 echo(as_json({**fields, **error_fields(error), **report().fields}))
 
@@ -77,7 +77,7 @@ def report_on_failure(
 
 
 def print_result(text: str) -> None:
-    """Print the result of a change that has been made. If stdout is closed, print it on stderr instead."""
+    """Print the result of a completed change. If stdout is closed, print it on stderr so that it is not lost."""
     try:
         echo(text)
     except BrokenPipeError:

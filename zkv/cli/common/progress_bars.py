@@ -1,7 +1,7 @@
-"""Computes the progress bars of `zkv-admin status --watch` from one status after the other.
+"""Compute the progress bars of `zkv-admin status --watch` from successive statuses.
 
-The manager's status says how much is left to do, but not how much there was at the beginning. So the most that was seen
-is remembered here.
+A status says how much work remains, but not how much there was at the start. Each bar therefore uses the largest
+remaining amount seen so far as its total.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from zkv.text.render import counted
 
 
 class Bar(NamedTuple):
-    """One bar."""
+    """The state of one progress bar."""
 
     label: str
     done: int
@@ -22,42 +22,42 @@ class Bar(NamedTuple):
 
 
 class ProgressTracker:
-    """The bars for one cluster that is being watched."""
+    """Tracks the progress of re-replication, drains, joins and backfills in one cluster."""
 
     def __init__(self) -> None:
         self._totals: dict[str, int] = {}
-        """label -> the most that has been left to do since this bar appeared."""
+        """By label, the largest amount of remaining work since the bar appeared."""
         self._sent_before = 0
 
     def update(self, status: Mapping[str, Any]) -> list[Bar]:
-        """Return the bars for this status. To be called with every status."""
+        """Return the bars for this status. Call this with every status, in order."""
         left: dict[str, int] = {}
         if status["short_shards"] > status["lost_shards"]:
-            left["missing copies made (shards)"] = status["short_shards"] - status["lost_shards"]
+            left["re-replicating (shards)"] = status["short_shards"] - status["lost_shards"]
         for node in status["nodes"]:
             if node["draining"]:
-                left[f"{node['name']} emptied (copies)"] = node["primaries"] + node["backups"]
+                left[f"draining {node['name']} (replicas)"] = node["primaries"] + node["backups"]
         if status["moving"]["shards"] and not status["draining"] and not status["short_shards"]:
-            left |= _joining_nodes(status)  # else nodes that replace the copies of others would look new, too
+            left |= _joining_nodes(status)  # during a drain or repair, any node can look new
         self._totals = {label: max(count, self._totals.get(label, 0)) for label, count in left.items()}
         bars = [Bar(label, self._totals[label] - count, self._totals[label]) for label, count in left.items()]
         return [*bars, *self._backfill_bar(status["moving"])]
 
     def _backfill_bar(self, moving: Mapping[str, int]) -> list[Bar]:
-        """A bar for all fills under way: the entries sent since they began, and those still to be sent."""
+        """Return one bar for all backfills in progress, based on the entries sent and the entries left to send."""
         if not moving["shards"]:
             self._sent_before = moving["fill_keys"]
             return []
-        sent = max(0, moving["fill_keys"] - self._sent_before)  # less if a node that had sent some has left
-        return [Bar(f"{counted(moving['shards'], 'shard')} filled (keys)", sent, sent + moving["left_keys"])]
+        sent = max(0, moving["fill_keys"] - self._sent_before)  # the total drops when a sending node leaves
+        return [Bar(f"backfilling {counted(moving['shards'], 'shard')} (keys)", sent, sent + moving["left_keys"])]
 
 
 def _joining_nodes(status: Mapping[str, Any]) -> dict[str, int]:
-    """How many copies are missing at nodes that have much less than their share, and so seem to be new."""
+    """Return, by bar label, the missing replicas of nodes that are far below their share and so appear to be new."""
     share = target_copies(status)
     left = {}
     for node in status["nodes"]:
         lacking = round(share.get(node["name"], 0) - node["primaries"] - node["backups"])
         if lacking > share.get(node["name"], 0) / 10:
-            left[f"{node['name']} given its share (copies)"] = lacking
+            left[f"adding {node['name']} (replicas)"] = lacking
     return left

@@ -1,4 +1,4 @@
-"""Shows the progress of a long operation as one line on standard error, on terminals only. It is erased at the end."""
+"""A one-line progress counter on stderr. It is shown only on a terminal, and erased when the operation finishes."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ INTERVAL_S: Final = 0.2
 
 @contextmanager
 def counter(text: str, *, of_output: bool = False) -> Iterator[Callable[[int], None]]:
-    """Yield a function to which the body passes its count, as often as it likes. `text` formats it: "{:,} keys".
+    """Yield a function that displays a count, formatted by `text` ("{:,} keys"). Updates are rate-limited.
 
-    `of_output`: what is counted is printed to standard output. If that is a terminal, too, no counter is needed.
+    Set `of_output` if the counted items are printed to stdout. The counter is then omitted if stdout is also a
+    terminal.
     """
     if not sys.stderr.isatty() or (of_output and sys.stdout.isatty()):
         yield lambda number: None

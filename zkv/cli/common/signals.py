@@ -1,4 +1,4 @@
-"""Lets commands clean up when a signal ends them."""
+"""Signal handling that lets a command clean up and report before it exits."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _RESEND_DELAY_S: Final = 0.05
 
 
 class _Interrupted(KeyboardInterrupt):
-    """Raised when a signal ends the command."""
+    """Raised in the main thread by SIGINT, SIGTERM or SIGHUP."""
 
     def __init__(self, number: int) -> None:
         super().__init__()
@@ -28,9 +28,9 @@ class _Interrupted(KeyboardInterrupt):
 
 @contextmanager
 def exit_on_signal(remark: Callable[[], str] = str) -> Iterator[None]:
-    """SIGTERM and SIGHUP end the block by an exception, as Ctrl-C does. Further signals are ignored until it has ended.
+    """Raise an exception in the block on SIGINT, SIGTERM or SIGHUP, and ignore further signals while it unwinds.
 
-    Then the command prints "interrupted" and the remark, if there is one, and exits with 128 + the signal's number.
+    Then print "interrupted" and `remark()`, if that is not empty, and exit with 128 plus the signal's number.
     """
     if threading.current_thread() is not threading.main_thread():  # only the main thread can handle signals
         yield
@@ -42,7 +42,7 @@ def exit_on_signal(remark: Callable[[], str] = str) -> Iterator[None]:
         raise _Interrupted(number)
 
     def swallowed(unraisable: sys.UnraisableHookArgs) -> None:
-        """The signal has met a finalizer, from which no exception gets out: send it again when that is over."""
+        """Resend a signal that arrived during a finalizer, because Python discards exceptions raised there."""
         if not isinstance(unraisable.exc_value, _Interrupted):
             hook(unraisable)
             return
@@ -74,8 +74,10 @@ def exit_on_signal(remark: Callable[[], str] = str) -> Iterator[None]:
 
 @contextmanager
 def stop_on_signal(remark: Callable[[], str] = str) -> Iterator[Callable[[], bool]]:
-    """For commands that can end early and still have a result: the first signal only makes the yielded function return
-    True. Another one ends the block as in `exit_on_signal`."""
+    """Yield a function that returns True after the first signal, for commands that can stop early with a result.
+
+    A second signal interrupts the block as in `exit_on_signal`.
+    """
     is_requested = False
     with exit_on_signal(remark):
         exit_handlers = {
