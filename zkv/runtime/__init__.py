@@ -1,1 +1,20 @@
-"""The hosts: they run the cores with pyzmq sockets, a real clock and files."""
+"""The production runtime: it runs the state machines of `zkv.core` with ZeroMQ sockets, a real clock and files.
+
+The cores make all protocol decisions, and this package does their I/O. `zkv.sim` is its counterpart in virtual time.
+
+    node/           the storage node process: its event loop and its memory management
+    wal/            the node's write-ahead log; `wal.writer` appends to it and syncs it
+    manager/        the manager process, and the stores that hold its state
+    client/         connections of clients and admin tools
+    transport/      sockets, authentication and name resolution, shared by all processes
+    files/          atomic writes, file locks and format versions
+    clock           the monotonic clock for leases and deadlines
+    timers          asyncio timers that fire even while a test has frozen the time
+    signals         SIGTERM and SIGINT as a pollable event
+    descriptors     file descriptor limits
+    eventlet_poll   `select.poll` for programs that eventlet has patched
+    workers         a bounded thread pool for blocking jobs
+    system          Linux-specific calls and their portable fallbacks
+    parent_process  the contract between a launcher and the processes that it starts
+    partition_file  the file in which a launcher describes simulated network partitions
+"""

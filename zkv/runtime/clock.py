@@ -1,11 +1,11 @@
-"""The clock of the protocol: it counts milliseconds, also while the machine sleeps.
+"""The protocol's monotonic clock, which keeps counting while the machine is suspended.
 
-Leases and waits are measured with it (SAFETY 11). If the clock stopped during a suspend, a primary could wake up, take
-its lease for valid and serve, long after its successor took over. `time.monotonic` stops on Linux, so it cannot be
-used. The values of two machines are never compared (SAFETY 29).
+Leases and waits are measured with this clock (SAFETY 11). If it stopped during a suspend, a primary could resume,
+consider its lease valid, and serve requests long after its successor had taken over. `time.monotonic` does stop on
+Linux, so it cannot be used. Readings from different machines are never compared (SAFETY 29).
 
-All deadlines use this clock, because libraries that freeze the time in tests leave it alone: freezegun does not replace
-`time.clock_gettime`, and time-machine changes its result only for CLOCK_REALTIME.
+All deadlines use this clock too, because the libraries that freeze time in tests do not affect it: freezegun does not
+replace `time.clock_gettime`, and time-machine changes its result only for CLOCK_REALTIME.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from zkv.runtime.system import BOOT_CLOCK
 
 
 def now_ms() -> float:
-    """Return the milliseconds since an arbitrary moment, sleep included. They never go back."""
+    """Return the milliseconds since an arbitrary origin, including time spent suspended. The value never decreases."""
     return time.clock_gettime(BOOT_CLOCK) * 1000.0
 
 

@@ -1,8 +1,8 @@
-"""Provides `select.poll` in programs that eventlet has patched.
+"""Provide `select.poll` in programs that eventlet has patched.
 
-gevent replaces `select.poll` with a version that lets other green threads run. eventlet removes it, and replaces only
-`select.select`. That replacement waits in eventlet's hub, so it takes descriptors of any number, but it reports only
-one of those that are ready.
+gevent replaces `select.poll` with a cooperative version. eventlet removes it and replaces only `select.select`. That
+replacement waits in eventlet's hub, so it accepts arbitrarily high descriptors, but it reports only one of those that
+are ready.
 """
 
 from __future__ import annotations
@@ -16,22 +16,22 @@ class Poll(Protocol):
     """The part of the interface of `select.poll` objects that zkv uses."""
 
     def register(self, file: Any, events: int, /) -> None:
-        """Start to wait for a descriptor, or for an object that has one."""
+        """Start polling a descriptor, or an object that has one."""
 
     def unregister(self, file: Any, /) -> None:
-        """Stop waiting for it. Raises KeyError if it is not registered."""
+        """Stop polling a descriptor. Raises KeyError if it is not registered."""
 
     def poll(self, timeout_ms: float, /) -> list[tuple[int, int]]:
-        """Wait for at most `timeout_ms`, and return (descriptor, events) of those that are ready."""
+        """Wait up to `timeout_ms`, and return (descriptor, events) for each descriptor that is ready."""
 
 
 def new_poll() -> Poll:
-    """Return a poll object for reading, whose waits let other green threads run if the program has any."""
+    """Return an object that polls for readability, and lets other green threads run while it waits."""
     return select.poll() if hasattr(select, "poll") else _EventletPoll()
 
 
 class _EventletPoll:
-    """Waits in eventlet's hub, and asks the system's own poll which descriptors are readable."""
+    """A poll object that waits in eventlet's hub, and then uses the unpatched poll to find all readable descriptors."""
 
     def __init__(self) -> None:
         self._system: Poll = sys.modules["eventlet.patcher"].original("select").poll()
@@ -47,7 +47,7 @@ class _EventletPoll:
 
     def poll(self, timeout_ms: float, /) -> list[tuple[int, int]]:
         if timeout_ms > 0:
-            # Also if a descriptor is ready already: a busy caller must not starve the other green threads.
+            # Yield to the hub even if a descriptor is ready, so that a busy caller cannot starve other green threads.
             select.select(list(self._descriptors), [], [], timeout_ms / 1000)
         return self._system.poll(0)
 

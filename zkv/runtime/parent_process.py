@@ -1,7 +1,9 @@
-"""What a launcher tells the processes that it starts: their boot ids, and how to notice that it has ended.
+"""The contract between a launcher and its child processes: boot ids, log markers, and detecting the launcher's exit.
 
-On Linux the kernel kills a launcher's children when it ends (see `zkv.launcher.processes`). On other systems nodes and
-managers call `parent_is_gone` now and then, and end when it returns True.
+On Linux, the kernel kills a launcher's children when it exits (see `zkv.launcher.processes`). On other systems, nodes
+and managers call `parent_is_gone` periodically, and exit when it returns True.
+
+Launchers search the logs of nodes for the phrases below, possibly across releases, so their wording must not change.
 """
 
 from __future__ import annotations
@@ -13,22 +15,23 @@ from typing import Final
 from zkv.core.settings import BOOT_ID_HIGH, BOOT_ID_LOW
 
 PARENT_PID_ENV: Final = "ZKV_PARENT_PID"
-"""Set by a launcher for its children: the launcher's process id. Other processes do not have it."""
+"""The launcher's process id. It is set only in the environment of a launcher's children."""
 
 
 WITHOUT_DATA: Final = "this node starts without data"
-"""The launcher shows its user the lines of a node's log that say this."""
+"""Marks the lines of a node's log that the launcher shows to its user."""
 INCOMPLETE_DATA: Final = "this node's data may lack acknowledged writes"
-"""A node logs this if it starts on a WAL that has gaps, or that was not written to the end."""
+"""Logged by a node that starts on a WAL that has gaps or lacks its last writes."""
 NOT_SAVED: Final = "could not save its data"
-"""The last words of a node that stops while its WAL is not up to date."""
+"""Marks the last log line of a node that stops while its WAL is not up to date."""
 SAVE_S: Final = 40.0
 """How long a node that is asked to stop may take to rewrite its WAL."""
 DRAINED: Final = "was drained: its shards are held by others, and it leaves"
-"""The last words of a node that is not to be started again."""
+"""Marks the last log line of a node that must not be restarted."""
 BOOT_ID_ENV: Final = "ZKV_BOOT_ID"
-"""Set by a launcher for each node: the boot id, in hex, with which it will report the node's end. It must belong to one
-process only, so it is no option: command lines get copied (SAFETY 2)."""
+"""The boot id, in hex, under which a launcher will report the node's exit. It must be unique to one process, so it is
+not a command-line option: command lines get copied (SAFETY 2).
+"""
 
 
 def _number_in(variable: str, base: int) -> int:
@@ -48,10 +51,12 @@ def new_boot_id() -> int:
 
 
 def random_id() -> int:
-    """An id that no other process or cluster has."""
+    """Return a random id for a process, a cluster or a request."""
     return random.SystemRandom().randrange(BOOT_ID_LOW, BOOT_ID_HIGH)
 
 
 def parent_is_gone() -> bool:
-    """Whether the launcher that started this process has ended. False if there was none. Takes one system call."""
+    """Return whether the launcher that started this process has exited; False if there was none. Costs one system
+    call.
+    """
     return _PARENT_PID != 0 and os.getppid() != _PARENT_PID

@@ -1,8 +1,8 @@
-"""Simulated network partitions between local processes: the file by which a launcher tells its nodes who is cut off.
+"""The file in which a launcher describes simulated network partitions to its nodes.
 
-A cut has two sides, and no frame passes between them in either direction, as in a network that loses packets. It needs
-no privileges, because the nodes drop the frames themselves (`zkv.runtime.node.partition_filter`). So at least one side must have a
-node; the manager and the clients cannot be cut off from each other.
+A partition has two sides, and all frames between them are silently dropped, in both directions. This needs no
+privileges, because the nodes drop the frames themselves (`zkv.runtime.node.partition_filter`). For the same reason, at
+least one side must contain a node: the manager and the clients cannot be partitioned from each other.
 """
 
 from __future__ import annotations
@@ -18,37 +18,39 @@ from zkv.runtime.files.format_version import check_version
 
 VERSION: Final = 1
 CLIENTS: Final = "clients"
-"""The name of all clients together. Every process that the launcher did not start counts as a client."""
+"""The name that stands for all clients. Every process that the launcher did not start counts as a client."""
 MANAGER: Final = "manager"
 
 CUTS_FILE_ENV: Final = "ZKV_CUTS_FILE"
 CUTS_FD_ENV: Final = "ZKV_CUTS_FD"
-"""Set by a launcher for its nodes: the file, and a socket on which any byte means that the file has changed."""
+"""Set by a launcher for its nodes: the file's path, and a socket on which any byte signals a change of the file."""
 
 
 @dataclass(frozen=True, slots=True)
 class Partition:
-    """One cut. Raises UsageError if it is not possible."""
+    """A partition between two groups of named processes. Raises UsageError if it cannot be simulated."""
 
     names: tuple[str, ...]
     apart_from: tuple[str, ...] | None = None
-    """The other side; None: every process that is not in `names`, also later ones."""
+    """The other side. None means every process that is not in `names`, including those that start later."""
 
     def __post_init__(self) -> None:
         if not self.names or self.apart_from == ():
-            raise UsageError("a partition has two sides: name whom it cuts off, and from whom if not from everybody")
+            raise UsageError(
+                "invalid partition: name a process on each side, or omit the second side to isolate the first"
+            )
         both = set(self.names).intersection(self.apart_from or ())
         if both:
             raise UsageError(f"{min(both)} is on both sides of the partition")
         if self.apart_from is not None and self.separates(CLIENTS, MANAGER):
-            raise UsageError("the clients cannot be cut off from the manager: partitions are made at the nodes")
+            raise UsageError("cannot partition the clients from the manager: partitions are enforced by the nodes")
 
     def __str__(self) -> str:
-        side = "everybody else" if self.apart_from is None else ", ".join(self.apart_from)
-        return f"{', '.join(self.names)} cut off from {side}"
+        side = "all others" if self.apart_from is None else ", ".join(self.apart_from)
+        return f"{', '.join(self.names)} partitioned from {side}"
 
     def separates(self, one: str, other: str) -> bool:
-        """Whether nothing passes between these two."""
+        """Return whether the two processes are on opposite sides."""
         return (one in self.names and self._is_on_other_side(other)) or (
             other in self.names and self._is_on_other_side(one)
         )
@@ -59,26 +61,29 @@ class Partition:
 
 @dataclass(frozen=True, slots=True)
 class PartitionTable:
-    """The content of the file."""
+    """The content of the file: all current partitions."""
 
     number: int = 0
-    """Raised with each change. A node confirms the change with this number once it applies it."""
+    """Incremented by each change. A node acknowledges a change with this number once it has applied it."""
     partitions: tuple[Partition, ...] = ()
     boots: Mapping[int, str] = field(default_factory=dict)
-    """Boot id -> name of each node. Frames carry boot ids, cuts are made by name."""
+    """The name of each node by boot id. Frames carry boot ids, whereas partitions are defined by name."""
 
     def separates(self, one: str, other: str) -> bool:
-        """Whether any cut separates these two."""
+        """Return whether any partition separates the two processes."""
         return any(partition.separates(one, other) for partition in self.partitions)
 
     def reaches_manager(self, name: str) -> bool | None:
-        """Whether the manager hears that node; None: it does, but other nodes may accuse it."""
+        """Return whether a node can reach the manager.
+
+        The result is None if it can, but is partitioned from other nodes, whose peer reports may get it excluded.
+        """
         if self.separates(name, MANAGER):
             return False
         return None if any(self.separates(name, other) for other in self.boots.values()) else True
 
     def to_json(self) -> str:
-        """The file's text."""
+        """Return the text of the file."""
         return json.dumps(
             {
                 "version": VERSION,
@@ -90,7 +95,7 @@ class PartitionTable:
 
     @classmethod
     def from_json(cls, text: str) -> Self:
-        """The inverse of `to_json`."""
+        """Parse the output of `to_json`."""
         body = json.loads(text)
         check_version(body, VERSION, "cuts.json")
         partitions = tuple(
@@ -100,7 +105,7 @@ class PartitionTable:
 
     @classmethod
     def read(cls, path: Path) -> Self:
-        """Read the file at `path`; no cuts if there is none."""
+        """Read the file at `path`. A missing file means that there are no partitions."""
         try:
             return cls.from_json(path.read_text(encoding="utf-8-sig"))
         except FileNotFoundError:

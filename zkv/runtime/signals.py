@@ -1,4 +1,4 @@
-"""SIGTERM and SIGINT as something a poll loop can wait for."""
+"""Turn SIGTERM and SIGINT into an event that a poll loop can wait for."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _CHECK_S: Final = 0.05
 
 
 def exit_on_signals_as_pid_1() -> None:
-    """Make SIGTERM end this process if it is PID 1, for which the kernel discards signals that have no handler.
+    """Make SIGTERM terminate this process if it is PID 1, for which the kernel discards signals that have no handler.
 
     The process exits without cleaning up, so it must enter a `Termination` before it changes anything.
     """
@@ -26,11 +26,11 @@ def exit_on_signals_as_pid_1() -> None:
 
 
 class Terminated(Exception):
-    """Raised to abandon a long step after SIGTERM or SIGINT."""
+    """Raised to abandon a long operation after SIGTERM or SIGINT."""
 
 
 class Termination:
-    """A context in which SIGTERM and SIGINT set `asked` and make `fd` readable. Main thread only."""
+    """A context in which SIGTERM and SIGINT set `requested` and make `fd` readable. Use it only in the main thread."""
 
     def __init__(self) -> None:
         self.requested = False
@@ -50,7 +50,7 @@ class Termination:
     def call(self, function: Callable[[], T]) -> T:
         """Return the result of `function`, or raise Terminated as soon as a signal arrives.
 
-        The function runs in a thread that is then abandoned, because a signal does not interrupt a DNS lookup.
+        A signal does not interrupt a DNS lookup, so the function runs in a thread that can be abandoned.
         """
         results: list[T] = []
         errors: list[BaseException] = []

@@ -1,7 +1,7 @@
-"""The calls that only Linux has, each with its fallback for macOS and other Unix systems.
+"""Linux-specific system calls, each with a fallback for macOS and other Unix systems.
 
-No other module makes such a call or reads /proc, except `allocator` and `cgroup`, which do nothing on other systems.
-A fallback may know less, but never reports anything untrue.
+No other module makes such calls or reads /proc, except `allocator` and `cgroup`, which do nothing on other systems. A
+fallback may report that a value is unknown, but never reports a wrong one.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 BOOT_CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""A clock that also counts while the machine sleeps. On macOS, CLOCK_MONOTONIC does."""
+"""A monotonic clock that keeps counting while the machine is suspended. On macOS, CLOCK_MONOTONIC does that."""
 
 _CLOCK_REALTIME_COARSE: Final = 5
 _PR_SET_PDEATHSIG: Final = 1
@@ -43,7 +43,7 @@ def has_proc() -> bool:
 
 
 def nonblocking_pipe() -> tuple[int, int]:
-    """Return the two ends of a pipe that never blocks and that child programs do not inherit."""
+    """Return the read and write ends of a non-blocking pipe that child programs do not inherit."""
     ends = os.pipe()
     for fd in ends:
         os.set_blocking(fd, False)
@@ -51,7 +51,7 @@ def nonblocking_pipe() -> tuple[int, int]:
 
 
 def sync_file(fd: int, *, data_only: bool = False) -> None:
-    """Return when a file would survive a power failure. `data_only` allows its times to be lost. Raises OSError."""
+    """Sync a file so that it survives a power failure. With `data_only`, its timestamps may be lost. Raises OSError."""
     if hasattr(fcntl, "F_FULLFSYNC"):  # macOS, whose fsync leaves the data in the drive's cache
         try:
             fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
@@ -66,7 +66,7 @@ def sync_file(fd: int, *, data_only: bool = False) -> None:
 
 
 def read_cached(fd: int, length: int, offset: int) -> bytes:
-    """Read as much as needs no access to the disk, which may be nothing. Raises OSError."""
+    """Read only the bytes that are in the page cache, which may be none. Raises OSError."""
     if not hasattr(os, "RWF_NOWAIT"):
         return b""
     content = bytearray(length)
@@ -82,12 +82,12 @@ def path_of_descriptor(fd: int) -> str:
 
 
 def boot_id() -> str:
-    """Return a text that is unique to this boot of the machine, or "" if the system has none."""
+    """Return a string that is unique to this boot of the machine, or "" if the system has none."""
     return (_read_proc("sys/kernel/random/boot_id") or "").strip()
 
 
 def clock_id() -> str:
-    """Return a text that is equal in two processes only if their BOOT_CLOCK is the same; "" if unknown."""
+    """Return a string that is equal in two processes only if they share the same BOOT_CLOCK; "" if unknown."""
     # A time namespace, as in a restored container, shifts the clock within one boot.
     return (boot := boot_id()) and " ".join([boot, *(_read_proc("self/timens_offsets") or "").split()])
 
@@ -103,13 +103,13 @@ def wall_us() -> int:
 
 
 def rss_bytes() -> int:
-    """Return the resident memory of this process, or 0 if it is not known."""
+    """Return the resident memory of this process, or 0 if it is unknown."""
     pages = _read_proc("self/statm")
     return int(pages.split()[1]) * os.sysconf("SC_PAGE_SIZE") if pages else 0
 
 
 def available_bytes() -> int:
-    """Return the memory that the machine has left, or 0 if it is not known."""
+    """Return the available memory of the machine, or 0 if it is unknown."""
     lines = (_read_proc("meminfo") or "").splitlines()
     return next((int(line.split()[1]) * 1024 for line in lines if line.startswith("MemAvailable:")), 0)
 
@@ -118,7 +118,7 @@ def available_bytes() -> int:
 
 
 def network_id() -> str:
-    """Return a text that is unique to this boot and to the network namespace of this thread; "" if unknown."""
+    """Return a string that is unique to this boot and to the network namespace of this thread; "" if unknown."""
     try:
         return (boot := boot_id()) and f"{boot} {os.stat('/proc/thread-self/ns/net').st_ino}"
     except OSError:
@@ -126,7 +126,7 @@ def network_id() -> str:
 
 
 def is_listened_on(port: int) -> bool:
-    """Return whether a process in this network namespace listens on a TCP port; True if that is not known."""
+    """Return whether a process in this network namespace listens on a TCP port; True if that is unknown."""
     tcp4, tcp6 = _read_proc("thread-self/net/tcp"), _read_proc("thread-self/net/tcp6")
     if tcp4 is None or (tcp6 is None and os.path.exists("/proc/thread-self/net/tcp6")):
         return True
@@ -145,7 +145,7 @@ def tcp_info(connection: socket.socket, length: int) -> bytes:
 
 
 def open_pidfd(pid: int) -> int | None:
-    """Return a descriptor that becomes readable when the process ends, or None if there is none."""
+    """Return a descriptor that becomes readable when the process exits, or None if none can be opened."""
     try:
         return os.pidfd_open(pid)
     except (AttributeError, OSError):
@@ -157,7 +157,7 @@ def die_with(parent_pid: int) -> Callable[[], None] | None:
     try:
         import ctypes
 
-        prctl = ctypes.CDLL(None).prctl  # looked up here, because little may run between fork and exec
+        prctl = ctypes.CDLL(None).prctl  # resolved in the parent, because little is safe between fork and exec
     except (ImportError, OSError, AttributeError):
         return None
 
@@ -170,10 +170,10 @@ def die_with(parent_pid: int) -> Callable[[], None] | None:
 
 
 def start_time_of(pid: int) -> str | None:
-    """Return when a process started, as a text that is only compared; None if it has ended or that is not known.
+    """Return a process's start time as an opaque string, or None if it has exited or the time is unknown.
 
-    A pid may be used again for another process, but pid and start time together belong to one process only. Raises
-    OSError if this process lacks descriptors or memory, because callers take None as proof of the other's end.
+    A pid may be reused, but pid and start time together identify one process. Raises OSError if this process is out of
+    descriptors or memory, because callers take None as proof that the other process has exited.
     """
     if not has_proc():
         import subprocess
@@ -187,7 +187,7 @@ def start_time_of(pid: int) -> str | None:
         stat = Path(f"/proc/{pid}/stat").read_bytes()
     except (FileNotFoundError, ProcessLookupError, PermissionError):
         return None
-    # The second field is the name in brackets, and may hold anything; the start time is the 22nd, in clock ticks.
+    # The second field is the name in parentheses, which may contain anything. The 22nd is the start time in ticks.
     fields = stat.rpartition(b")")[2].split()
     return None if fields[0] in (b"Z", b"X") else fields[19].decode()
 
@@ -211,12 +211,12 @@ def signal_process(pid: int, start_time: str | None, number: int) -> bool:
 
 
 def all_pids() -> list[int]:
-    """Return the pids of all processes; none without /proc."""
-    return [int(place.name) for place in Path("/proc").glob("[0-9]*")]
+    """Return the pids of all processes, or an empty list without /proc."""
+    return [int(entry.name) for entry in Path("/proc").glob("[0-9]*")]
 
 
 def arguments_in(pid: int, directory: Path) -> list[str]:
-    """Return the command line of a process if its working directory is `directory`, else nothing. Needs /proc."""
+    """Return the command line of a process if its working directory is `directory`, else an empty list. Needs /proc."""
     with suppress(OSError):
         if directory.samefile(f"/proc/{pid}/cwd"):
             return (_read_proc(f"{pid}/cmdline") or "").split("\0")

@@ -1,7 +1,7 @@
-"""Timers for asyncio that also fire while a test library has frozen the time.
+"""Timers for asyncio that fire even while a test library has frozen the time.
 
 An asyncio loop schedules its timers by `time.monotonic`, which freezegun and time-machine 2 replace. A timer that is
-set under frozen time does not fire, not even after the time is released. In that case a thread does the waiting.
+set under frozen time never fires, not even after the time is released, so in that case a thread does the waiting.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from contextlib import suppress
 from types import BuiltinFunctionType
 from typing import Any, Final, Protocol
 
-_MONOTONIC: Final[int] = getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC)  # the first is macOS's
+_MONOTONIC: Final[int] = getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC)  # CLOCK_UPTIME_RAW is for macOS
 
 
 class Timer(Protocol):
-    """A callback that is scheduled."""
+    """A scheduled callback."""
 
     def cancel(self) -> None:
         """Do not run the callback."""

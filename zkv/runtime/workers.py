@@ -24,7 +24,7 @@ class Workers:
         self._pid = os.getpid()
         self._queue: dict[str, Callable[[], None]] = {}
         self._running: dict[str, object] = {}
-        """Key -> the thread that runs its job."""
+        """The thread that runs each key's job."""
         self._slots: dict[int, object] = {}
 
     def has_job(self, key: str) -> bool:
@@ -33,7 +33,9 @@ class Workers:
         return key in self._queue or key in self._running
 
     def submit(self, key: str, job: Callable[[], None]) -> None:
-        """Queue a job, unless one with this key is running or the queue is full. The caller repeats it if necessary."""
+        """Queue a job, unless one with this key is running or the queue is full. The caller resubmits it if
+        necessary.
+        """
         self._notice_fork()
         if key in self._running or len(self._queue) >= QUEUE_LIMIT:
             return
@@ -45,7 +47,9 @@ class Workers:
                 _thread.start_new_thread(_work, (self._queue, self._running, self._slots))
 
     def _notice_fork(self) -> None:
-        """Forget the parent's jobs, whose threads do not exist here. A fork made in C runs no hook."""
+        """Drop the parent's jobs after a fork, because their threads do not exist here. A fork made in C runs no
+        hook.
+        """
         if self._pid != os.getpid():
             self._queue, self._running, self._slots = {}, {}, {}
             self._pid = os.getpid()

@@ -1,1 +1,10 @@
-"""Connections of clients and admin tools to a cluster."""
+"""Connections of clients and admin tools to a cluster.
+
+Modules:
+    discovery           finds the cluster and its secret when the caller names none
+    shared_connections  the base class of connections, and their sharing within a process
+    sync_connection     runs the client core for blocking callers in any number of threads
+    async_connection    runs the client core in an asyncio event loop
+    admin_link          blocking requests to the manager, for launchers and admin commands
+    admin_waits         polls the manager until a drain or a rebalance has finished
+"""

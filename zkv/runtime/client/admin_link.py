@@ -1,8 +1,8 @@
-"""A blocking connection to the manager for occasional requests, by the launcher and the operator's commands.
+"""A blocking connection to the manager, for the occasional requests of launchers and admin commands.
 
-Each request has an id of its own, which the reply names as its target, so that a late reply to an earlier request is
-never taken for the reply to this one. A request is repeated until its deadline: so a restart of the manager causes a
-delay, not an error.
+Each request has a unique id, which the reply carries as its target, so a late reply to an earlier request is never
+mistaken for the current one. A request is resent until its deadline, so a manager restart causes a delay and not an
+error.
 """
 
 from __future__ import annotations
@@ -54,23 +54,23 @@ T = TypeVar("T")
 M = TypeVar("M", bound=tuple[Any, ...])
 
 _PROBE_S: Final = 0.1
-"""How long a connection may take before the reason is looked for."""
+"""How long to wait for a connection before probing the endpoint to find out why there is none."""
 _STANDBYS_S: Final = 1.0
-"""How long standby managers have to report their versions. The list of managers may name some that have ended."""
+"""How long standby managers have to report their versions. The list of managers may include some that have exited."""
 _PLANNING_S: Final = 120
 _RESEND_S: Final = 0.5
-"""Time after which a request is sent again. It doubles each time, because the manager may just be slow."""
+"""Time after which a request is resent. It doubles with each attempt, because the manager may only be slow."""
 GRACE_S: Final = 30.0
-"""How much longer a manager is given after it has missed a deadline in the middle of a change or a wait."""
+"""Extra time for a manager that has missed a deadline in the middle of a change or a wait."""
 _RETRY_S: Final = 0.1
 
 
 class AdminRefused(UsageError):
-    """The manager refuses the request; the text says why, and what to do instead."""
+    """The manager refused the request. The message says why, and what to do instead."""
 
 
 def with_retries(ask: Callable[[], T]) -> T:
-    """Return what `ask` returns. If it raises ManagerUnreachable, repeat it for up to `GRACE_S` before raising."""
+    """Return the result of `ask`, retrying for up to `GRACE_S` while it raises ManagerUnreachable."""
     deadline: float | None = None
     while True:
         try:
@@ -84,16 +84,21 @@ def with_retries(ask: Callable[[], T]) -> T:
 
 
 class AdminLink:
-    """A connection to the manager, or to the one of several that leads. Not for use by several threads; a context
-    manager."""
+    """A connection to the manager, or to the leader if there are several. It is a context manager, and is not
+    thread-safe.
+    """
 
     def __init__(
         self, endpoint: str, timeout_s: float = 2.0, *, absent_s: float | None = None, secret: str | None = None
     ) -> None:
-        """`endpoint`: the cluster, in any form that `parse_location` takes. `timeout_s`: how long each call may take.
-        `absent_s`: a call without a connection fails after this time if it is certain that nobody listens. `secret`:
-        its file, as with `Client`. Connects in the background. Raises UsageError for a bad endpoint or file; all calls
-        raise AccessDenied."""
+        """Start connecting in the background.
+
+        `endpoint` names the cluster in any form that `parse_location` accepts. `timeout_s` limits each call. A call
+        fails after only `absent_s` if it is certain that no manager is listening. `secret` is the path of the secret
+        file, as for `Client`.
+
+        Raises UsageError for an invalid endpoint or secret file. Every later call may raise AccessDenied.
+        """
         location = find_location(endpoint)
         self._endpoint = self._managers = location.managers
         self._timeout_s = timeout_s
@@ -102,43 +107,43 @@ class AdminLink:
             secret = find_secret(location.managers) if location.secret is None else os.path.expanduser(location.secret)
         self._keyring = Keyring(secret, MEMBER) if secret else None
         self._sends = 0
-        """The number of times that a request was sent, repeats included."""
+        """Number of requests sent, including resends."""
         self.connect()
 
     def connect(self, managers: str = "") -> None:
-        """Make a new connection, after `close`; to the same managers, unless others are named."""
+        """Reconnect after `close`, to the given managers or by default to the same ones."""
         self._keys = self._keyring.candidates()[0] if self._keyring else None
         try:
             self._links = Links(sockets.process_context(), managers or self._managers, self._keyring)
         except zmq.ZMQError as error:
-            raise ManagerUnreachable(f"{self._endpoint} cannot be connected to: {error}") from error
+            raise ManagerUnreachable(f"cannot connect to {self._endpoint}: {error}") from error
 
     def _current_links(self) -> Links:
-        """Return the links; new ones if this process was forked since they were made."""
+        """Return the links, reconnecting first if this process has forked since they were opened."""
         if self._links.poller.is_inherited:
             self.close()
             self.connect()
         return self._links
 
     def status(self) -> dict[str, Any]:
-        """The cluster as the manager sees it: what `zkv-admin status --json` prints.
+        """Return the manager's view of the cluster, as printed by `zkv-admin status --json`.
 
-        Raises ManagerUnreachable, ProtocolError.
+        Raises ManagerUnreachable or ProtocolError.
         """
         return self._request(StatusPull(), Status).report
 
     def timings(self, status: dict[str, Any], wait_s: float | None = None) -> dict[str, dict[str, Any]]:
-        """By boot id as in `status`, what those of its nodes report of themselves that are up, and answer in time."""
+        """Return the latency report of each node in `status` that is up and replies in time, by boot id in hex."""
         endpoints = {int(node["boot"], 16): node["endpoint"] for node in status["nodes"] if node["state"] == "up"}
         requests = {boot: encode(StatusPull(), 0, random_id(), boot, 0) for boot in endpoints}
         replies = self._request_each(endpoints, requests, (wire.STATUS,), self._timeout_s if wait_s is None else wait_s)
         return {f"{boot:016x}": _parse(partial(read, Status), reply).report for boot, reply in replies.items()}
 
     def standbys(self, status: dict[str, Any]) -> list[dict[str, str]]:
-        """Return {"endpoint", "version"} of each standby manager that answers. Raises as `status`."""
+        """Return {"endpoint", "version"} for each standby manager that replies. Raises the same errors as `status`."""
         if "leader" not in status:
             return []
-        # The leader's answer lists all managers, and `Links` keeps that list to itself.
+        # The leader's reply lists all managers. `Links` consumes that reply and records the list.
         self._current_links().send(MANAGER, encode(LeaderPull(), 0, random_id(), 0, 0))
         self.status()
         others = [
@@ -146,7 +151,7 @@ class AdminLink:
         ]
         endpoints = {random_id(): endpoint for endpoint in sorted(others)}
         requests = dict.fromkeys(endpoints, encode(VersionPull(), 0, 0, 0, 0))
-        # A standby of zkv 0.1 answers every question with LEADER.
+        # A standby of zkv 0.1 replies to every request with LEADER.
         replies = self._request_each(endpoints, requests, (wire.VERSION, wire.LEADER), _STANDBYS_S)
         versions = {
             address: _parse(partial(read, Version), reply).version
@@ -162,9 +167,9 @@ class AdminLink:
     def _request_each(
         self, endpoints: dict[int, str], requests: dict[int, bytes], kinds: Container[int | None], wait_s: float
     ) -> dict[int, bytes]:
-        """Send each process its question once, and return the replies of these kinds that arrive in time."""
+        """Send each process its request once, and return the replies of the given kinds that arrive in time."""
         links, deadline = self._current_links(), now_s() + wait_s
-        # A link that was refused never tries again.
+        # Close the unconnected links too: ZeroMQ never retries after a rejected handshake.
         links.keep_only(endpoints.keys() - dict(links.unconnected()))
         for address, endpoint in endpoints.items():
             with suppress(zmq.ZMQError):
@@ -183,38 +188,39 @@ class AdminLink:
         return found
 
     def map(self) -> ShardMap:
-        """The present shard map. Raises ManagerUnreachable, ProtocolError."""
+        """Return the current shard map. Raises ManagerUnreachable or ProtocolError."""
         return _parse(lambda frame: ShardMap.from_wire(wire.decode_body(frame)), self._exchange(MapPull(), wire.MAP))
 
     def cluster_ms(self) -> int:
-        """The cluster's time, in which expiries are kept: milliseconds since the Unix epoch; 0: not known yet.
+        """Return the cluster time, on which expiry is based, in milliseconds since the Unix epoch; 0 if it is not known
+        yet.
 
-        Raises ManagerUnreachable, ProtocolError.
+        Raises ManagerUnreachable or ProtocolError.
         """
         return self._request(Hello(None), Welcome).cluster_ms
 
     def settings(self) -> ClusterSettings:
-        """Return the cluster's settings. Raises ManagerUnreachable, ProtocolError."""
+        """Return the cluster's settings. Raises ManagerUnreachable or ProtocolError."""
         return ClusterSettings.from_wire(self._request(Hello(None), Welcome).settings)
 
     def ask(self, verb: str, **args: Any) -> dict[str, Any]:
-        """Send an operator's request, and return the manager's answer. docs/PROTOCOL.md lists the verbs and their
-        arguments.
+        """Send an admin request and return the manager's reply. docs/PROTOCOL.md lists the verbs and their arguments.
 
-        Raises AdminRefused if the manager refuses, ManagerUnreachable, ProtocolError.
+        Raises AdminRefused, ManagerUnreachable or ProtocolError.
         """
         ok, result = self._request(Admin(verb, args), AdminReply)
         if not ok:
             raise AdminRefused(str(result))
         if not isinstance(result, dict):
-            raise ProtocolError("the manager's ADMIN_REPLY is not a map")
+            raise ProtocolError("invalid ADMIN_REPLY from the manager: the result is not a map")
         return result
 
     def _request_change(self, verb: str, recover: Callable[[], dict[str, Any] | None], **args: Any) -> dict[str, Any]:
-        """Like `ask`, for a request that changes the cluster. Errors have `outcome_unknown` set unless it was refused.
+        """Like `ask`, for a request that changes the cluster. Errors other than refusals have `outcome_unknown` set.
 
-        If a reply is lost, the manager may refuse the repeated request because it has carried out the first one. Then
-        `recover` looks at the cluster, and returns the lost answer, or None if the change was not made.
+        These requests are not idempotent: if a reply is lost, the manager may refuse the resent request because it has
+        already executed the first. In that case `recover` inspects the cluster and returns the lost reply, or None if
+        the change was not made.
         """
         sends = self._sends
         try:
@@ -233,9 +239,11 @@ class AdminLink:
         return {node["boot"]: node for node in self.status()["nodes"] if node["name"] == name}
 
     def drain(self, name: str, *, force: bool = False) -> dict[str, Any]:
-        """Begin to drain a node; returns {"name", "boot", "shards": copies that it holds, "bytes"}. "boot" is None if
-        the node was not up just before. `force`: even if the other nodes are too few to hold all copies. Raises as
-        `ask`."""
+        """Start draining a node, and return {"name", "boot", "shards", "bytes"}. Raises the same errors as `ask`.
+
+        "shards" is the number of replicas on the node. "boot" is None if the node was not up just before the request.
+        With `force`, the drain starts even if too few nodes remain to hold all replicas.
+        """
         node = next((one for one in self._nodes_named(name).values() if one["state"] == "up"), None)
 
         def recover() -> dict[str, Any] | None:
@@ -249,7 +257,7 @@ class AdminLink:
         return {**self._request_change("drain", recover, name=name, force=force), "boot": node and node["boot"]}
 
     def join(self, name: str) -> dict[str, Any]:
-        """Cancel a drain; returns {"name"}. Raises as `ask`."""
+        """Cancel a drain and return {"name"}. Raises the same errors as `ask`."""
         boots = [boot for boot, node in self._nodes_named(name).items() if node["draining"]]
 
         def recover() -> dict[str, Any] | None:
@@ -259,29 +267,39 @@ class AdminLink:
         return self._request_change("join", recover, name=name)
 
     def plan(self) -> dict[str, Any]:
-        """What `rebalance` would do now: {"moves": [{"shard", "from", "to", "keys", "bytes"}], "copies", "primaries",
-        "keys", "bytes", "balanced", "bound"}. Raises as `ask`."""
+        """Return what `rebalance` would do now. Raises the same errors as `ask`.
+
+        The result has the fields "moves", "copies", "primaries", "keys", "bytes", "balanced" and "bound". Each move is
+        {"shard", "from", "to", "keys", "bytes"}.
+        """
         return self._wait_for_placement(lambda: self.ask("plan"))
 
     def rebalance(self) -> dict[str, Any]:
-        """Place all shards anew; returns what moves, as `plan` does. Raises as `ask`."""
-        self.events(limit=0)  # if no manager answers this, it is certain that nothing was changed
+        """Compute and start a new placement of all shards. Returns and raises the same as `plan`."""
+        self.events(limit=0)  # if this read fails, the caller knows that nothing was changed
         return self._wait_for_placement(lambda: self._request_change("rebalance", lambda: None))
 
     def _wait_for_placement(self, ask: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         deadline = now_s() + _PLANNING_S
         while "planning" in (answer := ask()):
             if now_s() > deadline:
-                raise AdminRefused(f"the manager has no plan after {_PLANNING_S} s: ask again when nothing moves")
+                raise AdminRefused(
+                    f"the manager has no placement after {_PLANNING_S} s: try again when no shards are moving"
+                )
         return answer
 
     def advise(self) -> dict[str, Any]:
-        """Whether nodes should be added or could go: {"advice": "add", "drain" or "none", "node", "reason",
-        "figures"}. Raises as `ask`."""
+        """Return the manager's scaling advice. Raises the same errors as `ask`.
+
+        The result has the fields "advice" ("add", "drain" or "none"), "node", "reason" and "figures".
+        """
         return self.ask("advise")
 
     def reset(self, shards: Sequence[int] | None) -> list[int]:
-        """Create lost shards anew, empty (None: all that are lost); returns their numbers. Raises as `ask`."""
+        """Recreate lost shards as empty ones, and return their numbers. None selects all lost shards.
+
+        Raises the same errors as `ask`.
+        """
         last = self.events(limit=0)[1]
         requested = None if shards is None else sorted(set(shards))
 
@@ -290,7 +308,7 @@ class AdminLink:
             if requested and (requested[0], len(requested)) in resets:
                 return {"reset": requested}
             if resets:
-                text = "the manager's reply was lost, and shards were reset meanwhile: see `zkv-admin events`"
+                text = "the manager's reply was lost, but some shards have been reset: see `zkv-admin events`"
                 raise Unavailable(text, outcome_unknown=True)
             return None
 
@@ -300,12 +318,14 @@ class AdminLink:
         return numbers
 
     def declare_dead(self, boots: Sequence[int]) -> list[dict[str, str]]:
-        """Declare, on an operator's word, that these silent members have ended for good; returns [{"name", "boot"}].
-        Raises as `ask`."""
+        """Declare on the operator's authority that these unresponsive members are permanently dead.
+
+        Returns {"name", "boot"} for each. Raises the same errors as `ask`.
+        """
         members = self.map().members
 
         def recover() -> dict[str, Any] | None:
-            now = self.map().members  # the manager forgets dead members, and then refuses their boot ids
+            now = self.map().members  # the manager drops dead members, and then rejects their boot ids
             if all(boot in members and (boot not in now or now[boot].state == DEAD) for boot in boots):
                 return {"dead": [{"name": members[boot].name, "boot": f"{boot:016x}"} for boot in boots]}
             return None
@@ -314,15 +334,17 @@ class AdminLink:
         return dead
 
     def events(self, after: int = 0, limit: int = 1000) -> tuple[list[dict[str, Any]], int]:
-        """The first `limit` events after number `after`, each {"number", "time_ms" (Unix), "kind", "text", ...}; and
-        the number of the newest event there is. Raises as `ask`."""
+        """Return the first `limit` events after number `after`, and the number of the newest event.
+
+        Each event has at least "number", "time_ms" (Unix time), "kind" and "text". Raises the same errors as `ask`.
+        """
         answer = self.ask("events", after=after, limit=limit)
         return answer["events"], answer["last"]
 
     def report_dead(self, boot: int) -> None:
-        """Tell the manager that the process with this boot id was reaped; returns once that is durable.
+        """Report that the process with this boot id was reaped, and wait until the manager has stored that. Idempotent.
 
-        Raises ManagerUnreachable, ProtocolError. May be repeated.
+        Raises ManagerUnreachable or ProtocolError.
         """
         self._request(Dead([boot]), DeadAck)
 
@@ -340,21 +362,24 @@ class AdminLink:
         self.close()
 
     def _request(self, request: tuple[Any, ...], reply_type: type[M]) -> M:
-        """The manager's answer. Raises ManagerUnreachable, ProtocolError."""
+        """Send a request and return the parsed reply. Raises ManagerUnreachable or ProtocolError."""
         return _parse(partial(read, reply_type), self._exchange(request, KIND_OF[reply_type]))
 
     def _diagnose(self) -> str | None:
-        """Why nobody answers, if that is certain. Connects anew if other keys fit. Raises AccessDenied."""
+        """Probe the managers, and return why none replies, or None if that is not certain.
+
+        Reconnects if the manager accepts different CURVE keys than the ones in use. Raises AccessDenied.
+        """
         why, keys = diagnose(self._links.managers, self._keyring)
         if isinstance(why, Denial) or why == FULL or keys not in (None, self._keys):
-            self.close()  # after a refusal ZeroMQ would not try again
+            self.close()  # ZeroMQ never retries after a rejected handshake
             self.connect()
         if isinstance(why, Denial):
             raise AccessDenied(why, endpoint=self._endpoint)
         return why
 
     def _exchange(self, request: tuple[Any, ...], reply_kind: int) -> bytes:
-        """The reply of kind `answer` to `question`."""
+        """Send `request` until a frame of kind `reply_kind` arrives for it, and return that frame."""
         sender = random_id()
         frame = encode(request, 0, sender, 0, 0)
         absent_at = now_s() + self._absent_s
@@ -389,27 +414,27 @@ class AdminLink:
                     if kind == wire.REFUSED:
                         trouble = self._transient_reason(read(Refused, reply))
         finally:
-            self._links.drop_queued(lambda _: True)  # or the next call would send what this one has given up
+            self._links.drop_queued(lambda _: True)  # otherwise the next call would send this abandoned request
         why = (
             trouble
             or self._links.leaders.no_leader_reason
             or self._diagnose()
             or address_selection.unresolved_reason(self._links.leaders.known)
         )
-        raise unreachable(self._endpoint, why or f"whatever listens there has said nothing for {self._timeout_s:g} s")
+        raise unreachable(self._endpoint, why or f"no reply within {self._timeout_s:g} s")
 
     def _transient_reason(self, refused: Refused) -> str:
-        """The reason of a refusal that may pass. Raises for any other."""
+        """Return the reason of a transient refusal. Raises AccessDenied or ProtocolError for a permanent one."""
         _, code, text = refused
         if code == wire.FORBIDDEN:
             raise AccessDenied(text, endpoint=self._endpoint)
         if code != wire.NO_STATE:
-            raise ProtocolError(f"the manager at {self._endpoint} refuses: {text}")
+            raise ProtocolError(f"the manager at {self._endpoint} refused the request: {text}")
         return text
 
 
 def _kind_for(target: int, frame: bytes) -> int | None:
-    """The kind of a frame, if it is meant for `target`."""
+    """Return the kind of a frame, or None if it is malformed or not addressed to `target`."""
     try:
         header = wire.decode_header(frame)
     except wire.Malformed:
@@ -425,4 +450,4 @@ def _parse(parse: Callable[[bytes], T], frame: bytes) -> T:
     try:
         return parse(frame)
     except wire.UNPARSABLE as error:
-        raise ProtocolError(f"the manager's answer does not parse: {error}") from error
+        raise ProtocolError(f"cannot parse the manager's reply: {error}") from error

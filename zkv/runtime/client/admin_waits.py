@@ -1,6 +1,7 @@
-"""Waits until a drain has ended, a node can be stopped, or a cluster has settled. Each generator polls the manager and
-yields what it saw, so that the caller can show progress, and decides how long to go on. A poll that the manager misses
-is repeated, because the work goes on while the manager is overloaded or restarts.
+"""Wait until a drain has finished, a node can be stopped, or a cluster has settled.
+
+Each generator polls the manager and yields what it saw, so the caller can show progress and decide how long to wait. A
+poll that gets no reply is retried, because the work continues while the manager is overloaded or restarting.
 """
 
 from __future__ import annotations
@@ -15,21 +16,23 @@ from zkv.errors import Unavailable
 from zkv.runtime.client.admin_link import AdminLink, AdminRefused, with_retries
 
 POLL_S: Final = 0.1
-"""Interval of polling."""
+"""Interval between status polls."""
 MAP_POLL_S: Final = 0.25
-"""Interval of polling for the whole shard map."""
+"""Interval between polls that fetch the whole shard map."""
 
 
 Processes = Callable[[], Iterable[Mapping[str, Any]]]
-"""Returns the node processes that a launcher knows: `{"boot", "up", "heard"}` each. `heard`, where it is known: whether
-the manager can hear it, so it is neither stopped nor cut off."""
+"""A function that returns `{"boot", "up", "heard"}` for each node process that a launcher knows. The optional `heard`
+says whether the node can reach the manager, that is, whether it is neither paused nor partitioned.
+"""
 
 
 def poll_until_settled(link: AdminLink, processes: Processes, *, healthy: bool = False) -> Iterator[dict[str, Any]]:
-    """Yield the cluster's status until the manager knows the state of all `processes`, and all shards are placed as
-    well as possible; with `healthy` until it is healthy, too. The last status is the final one.
+    """Yield the cluster's status until the cluster has settled. The last status yielded is the settled one.
 
-    Raises ManagerUnreachable if the manager stays silent (see `retried`).
+    A cluster has settled when the manager knows the state of all `processes` and all shards are placed as well as
+    possible. With `healthy`, it must also be healthy. Raises ManagerUnreachable if the manager does not reply (see
+    `with_retries`).
     """
     while True:
         status = with_retries(link.status)
@@ -41,7 +44,7 @@ def poll_until_settled(link: AdminLink, processes: Processes, *, healthy: bool =
 
 
 def _matches_processes(status: Mapping[str, Any], processes: Iterable[Mapping[str, Any]]) -> bool:
-    """Whether the manager takes those processes to be up that it can hear, and no others."""
+    """Return whether the manager lists exactly those processes as up that can reach it."""
     states = {node["boot"]: node["state"] for node in status["nodes"]}
     for one in processes:
         state, heard = states.get(one["boot"]), one.get("heard") if one["up"] else False
@@ -55,22 +58,23 @@ def _is_settled(link: AdminLink, status: Mapping[str, Any]) -> bool:
         return False
     if status["inactive_shards"] > status["lost_shards"]:
         return False
-    # Nothing moves between two steps of a move either. (Checked last: in a large cluster the plan takes a while.)
+    # The status also shows no moves between two stages of a move, so check the placement itself. This check comes last
+    # because it is slow in a large cluster.
     try:
         return bool(status["lost_shards"] or with_retries(link.plan)["balanced"])
     except AdminRefused:
-        # The status may be out of date: a manager that was paused, or has restarted, can have no plan for a moment.
+        # The status may be stale: after a pause or a restart, the manager briefly cannot compute a placement.
         if with_retries(link.status)["health"] == status["health"]:
             raise
         return False
 
 
 def poll_until_drained(link: AdminLink, name: str, boot: str | None = None) -> Iterator[int]:
-    """Yield the number of copies that the draining node still holds, until it has left. `boot`: its boot id, which
-    tells it from earlier and later processes with the same name.
+    """Yield the number of replicas that a draining node still holds, until it has left the cluster.
 
-    Raises Unavailable if it dies before it is empty, or its drain is cancelled; ManagerUnreachable if the manager stays
-    silent (see `retried`).
+    `boot` is the node's boot id, which distinguishes it from earlier and later processes with the same name. Raises
+    Unavailable if the node dies before it is empty or the drain is cancelled, and ManagerUnreachable if the manager
+    does not reply (see `with_retries`).
     """
     left: int | None = None
     while True:
@@ -79,10 +83,10 @@ def poll_until_drained(link: AdminLink, name: str, boot: str | None = None) -> I
         node = next((one for one in found if one["draining"]), None)
         if node is None:
             if found and found[0]["state"] == "up":
-                raise Unavailable(f"{name} is not drained any more: its drain was taken back")
-            # A drained node is removed before its process ends. One that is still listed has died as a member.
+                raise Unavailable(f"the drain of {name} was cancelled")
+            # A drained node is removed before its process exits. A dead node that is still listed died as a member.
             if boot and found and found[0]["state"] == "dead" and left != 0:
-                raise Unavailable(f"{name} died before it was empty: the others make new copies of what it held")
+                raise Unavailable(f"{name} died before its drain finished: other nodes will replace its replicas")
             return
         boot, left = node["boot"], node["primaries"] + node["backups"]
         yield left
@@ -90,9 +94,9 @@ def poll_until_drained(link: AdminLink, name: str, boot: str | None = None) -> I
 
 
 def shards_needing(shard_map: ShardMap, name: str, settings: ClusterSettings) -> int:
-    """Count the shards for which stopping the node `name` would be worse than the loss of one copy.
+    """Count the shards for which stopping the node `name` would be worse than the loss of one replica.
 
-    Copies on draining nodes do not count, because those nodes may stop at the same moment.
+    Replicas on draining nodes do not count, because those nodes may stop at the same moment.
     """
     up = [member for member in shard_map.members.values() if member.state == UP]
     own = {member.boot for member in up if member.name == name}
@@ -107,12 +111,13 @@ def shards_needing(shard_map: ShardMap, name: str, settings: ClusterSettings) ->
 
 
 def poll_until_stoppable(link: AdminLink, name: str) -> Iterator[int]:
-    """Begin to drain a node, and yield the number of shards that still need it until there are none.
+    """Start draining a node, and yield the number of shards that still need it until there are none.
 
-    The drain begins before the first check. So of several nodes that stop at once, no two rely on each other's copies.
+    The drain starts before the first check, so two nodes that stop at the same time never rely on each other's
+    replicas.
 
-    Raises AdminRefused if the node cannot be drained, Unavailable if its drain cannot go on, and ManagerUnreachable.
-    A silent manager is not waited for, because it may be stopping as well.
+    Raises AdminRefused if the node cannot be drained, Unavailable if the drain cannot continue, and ManagerUnreachable.
+    Requests are not retried, because the manager may be stopping as well.
     """
     settings = link.settings()
     if not _is_draining(link.map(), name):
@@ -123,7 +128,7 @@ def poll_until_stoppable(link: AdminLink, name: str) -> Iterator[int]:
         staying = sum(member.state == UP and not member.draining for member in shard_map.members.values())
         if staying < settings.replicas:
             raise Unavailable(
-                f"the drain of {name} cannot finish: {staying} nodes remain for {settings.replicas} copies"
+                f"the drain of {name} cannot finish: {staying} nodes remain for {settings.replicas} replicas"
             )
         yield needing
         time.sleep(MAP_POLL_S)

@@ -1,9 +1,11 @@
-"""The host of asynchronous clients: runs the core with sockets and a clock in one asyncio loop, plain or uvloop.
+"""The runtime of asynchronous clients: it runs the client core in one event loop, either asyncio's or uvloop.
 
-One turn serves all coroutines: the operations that they start in one round of the loop are sent together at its end.
-ZeroMQ's file descriptors are edge-triggered: they report that something changed, not that a frame waits. So after each
-wake-up all sockets are polled until none has a frame left (zmq.asyncio does this per socket and operation, and is five
-times slower).
+One step serves all coroutines: the operations that they start in one iteration of the loop are sent together at its
+end.
+
+ZeroMQ's file descriptors are edge-triggered: they report that something has changed, not that a frame is waiting. After
+each wakeup, all sockets are therefore polled until none has a frame left. `zmq.asyncio` is not used because it does
+this for each socket and operation, which is five times slower.
 """
 
 from __future__ import annotations
@@ -23,12 +25,12 @@ from zkv.runtime.client.sync_connection import CALLS_LIMIT, TOO_MANY_CALLS
 from zkv.runtime.clock import now_ms
 
 MAX_STEPS: Final = 8
-"""Most turns in a row while frames keep coming; then the loop runs its other tasks."""
+"""Maximum number of consecutive steps while frames keep arriving, before the loop may run other tasks."""
 TIMER_MAX_MS: Final = 60_000.0
 
 
 class AsyncPendingCall:
-    """A standing call: it runs without anybody having to wait for it."""
+    """A call that runs in the background, whether or not a coroutine awaits it."""
 
     __slots__ = ("call", "connection")
 
@@ -38,29 +40,31 @@ class AsyncPendingCall:
 
     @property
     def done(self) -> bool:
-        """Whether its results have arrived."""
+        """Whether the results have arrived."""
         return self.call.done
 
 
 class AsyncConnection(BaseConnection):
-    """The sockets of one loop. The `waiter` of each call is a future, which is set when the call has ended."""
+    """A connection that belongs to one event loop. Each call's `waiter` is a future that completes with the call."""
 
     def __init__(self, manager: str, *, loop: asyncio.AbstractEventLoop, **options: Any) -> None:
         super().__init__(manager, **options)
         self._loop = loop
         self._watched: dict[Any, int] = {}
-        """Socket, or the links' wake-up pipe -> file descriptor that the loop watches."""
+        """The descriptor registered with the loop for each socket, and for the links' wakeup pipe."""
         self._scheduled = False
         self._timer: timers.Timer | None = None
         self._timer_is_thread = False
-        """Whether the timer was set under frozen time."""
+        """Whether the timer was set while time was frozen, and therefore runs in a thread."""
         self._timer_ms = 0.0
         """When the timer fires."""
         self._closed = False
 
     async def perform(self, call: Call, user: ConnectionUser) -> None:
-        """Run a call until all its operations have answers or failures. Raises Retired if the connection has ended with
-        its loop or its cluster, and nothing of the call was done."""
+        """Run a call until each of its operations has a result or a failure.
+
+        Raises ConnectionRetired if the connection's loop or cluster no longer exists and the call had no effect.
+        """
         self._start(call, user)
         try:
             await call.waiter
@@ -70,12 +74,12 @@ class AsyncConnection(BaseConnection):
         self.check_retired(call)
 
     def begin(self, call: Call, user: ConnectionUser) -> AsyncPendingCall:
-        """Start a call and return; the loop completes it."""
+        """Start a call without waiting for it. The event loop completes it."""
         self._start(call, user)
 
         def over(future: asyncio.Future[None]) -> None:
             if not future.cancelled():
-                future.exception()  # retrieved, so that the loop does not warn of an exception that nobody awaited
+                future.exception()  # retrieve it, or the loop warns of an exception that was never awaited
 
         call.waiter.add_done_callback(over)
         return AsyncPendingCall(self, call)
@@ -88,7 +92,7 @@ class AsyncConnection(BaseConnection):
         if len(core.calls) >= CALLS_LIMIT:
             raise UsageError(TOO_MANY_CALLS)
         call.user = user
-        call.waiter = loop.create_future()  # before `submit`: after an interrupt no call in the core lacks a waiter
+        call.waiter = loop.create_future()  # before `submit`, so an interrupt leaves no call without a waiter
         if not (self._scheduled or self.is_batching) and (request := core.send_fast(call, now_ms())) is not None:
             self.links.send(*request)
             self._set_timer()
@@ -98,16 +102,16 @@ class AsyncConnection(BaseConnection):
             self._schedule()
 
     def _abandon(self, call: Call) -> None:
-        """Abandon a call for which nobody waits any more."""
+        """Abandon a call whose result is no longer wanted."""
         if not call.done:
             self.core.abandon(call)
 
     async def wait_any(self, pending: Sequence[AsyncPendingCall], timeout_ms: float, user: ConnectionUser) -> None:
-        """Wait until one of these calls is done or given up, or the time has passed. If the wait is cancelled the calls
-        go on.
+        """Wait until one of the calls is done or abandoned, or the timeout expires. Cancelling the wait does not cancel
+        the calls.
 
-        Raises ClosedError if the client is closed meanwhile, Unavailable if the connection or its loop has ended: the
-        calls are lost then.
+        Raises ClosedError if the client is closed during the wait, and Unavailable if the connection has failed or its
+        loop is closed. The calls are lost in both cases.
         """
         if self._loop is not asyncio.get_running_loop():
             self._check_loop()
@@ -120,19 +124,19 @@ class AsyncConnection(BaseConnection):
                 raise error
 
     def give_up(self, pending: Sequence[AsyncPendingCall]) -> None:
-        """Abandon these calls, and end every wait for them."""
+        """Abandon these calls, and wake every coroutine that waits for them."""
         for one in pending:
             self._abandon(one.call)
             if not one.call.waiter.get_loop().is_closed():
                 one.call.waiter.cancel()
 
     def _check_loop(self) -> None:
-        """Raise the error for a call from another loop."""
+        """Reject a call from another loop: raise UsageError, or ConnectionRetired if the original loop is closed."""
         if not self._loop.is_closed():
-            raise UsageError("this client belongs to another event loop: make one for each loop")
+            raise UsageError("this client belongs to another event loop: create a separate client for each loop")
         self.failed = True
         self.close()
-        raise ConnectionRetired("the event loop of this connection has ended")
+        raise ConnectionRetired("the event loop of this connection is closed")
 
     def _schedule(self) -> None:
         if not self._scheduled:
@@ -140,23 +144,23 @@ class AsyncConnection(BaseConnection):
             self._loop.call_soon(self._on_ready)
 
     def request_step(self) -> None:
-        """Schedule a turn."""
+        """Schedule a step. Thread-safe."""
         self._loop.call_soon_threadsafe(self._schedule)
 
     def _on_ready(self) -> None:
-        """Take turns until no socket has a message left."""
+        """Step the core until no socket has a frame left. The event loop calls this."""
         self._scheduled = False
         if self.notice_fork():
-            self._fail_calls("this process was forked in the middle of the call, which its parent ends")
+            self._fail_calls("the process forked during this call; the call continues only in the parent")
             return
         if self._closed:
             return
         try:
             self._run_steps()
         except BaseException as error:
-            # The core may be in an inconsistent state: it cannot be used any more.
+            # The core may be in an inconsistent state, so it must not be used again.
             self.failed = True
-            self._fail_calls("the connection failed in the middle of a turn", error)
+            self._fail_calls("the connection failed while processing messages", error)
             self.close()
             raise
 
@@ -195,7 +199,7 @@ class AsyncConnection(BaseConnection):
         self._set_timer()
 
     def _update_readers(self) -> None:
-        """Have the loop watch exactly the sockets that exist now."""
+        """Register the current sockets with the event loop, and unregister the closed ones."""
         sockets: list[Any] = self.links.poller.zmq_sockets
         wakeup: Any = self.links.wakeup
         if wakeup is not None:
@@ -212,8 +216,11 @@ class AsyncConnection(BaseConnection):
                 self._loop.add_reader(descriptor, self._on_ready)
 
     def _set_timer(self) -> None:
-        """Set a timer for the core's next turn, while calls are under way. A timer that fires too early is kept: one
-        needless wake-up costs less than a new timer in each turn."""
+        """Set a timer for the core's next step while calls are in flight.
+
+        An existing timer that fires too early is kept, because one spurious wakeup costs less than a new timer in every
+        step.
+        """
         due_ms = self.core.next_wake_ms
         if self._scheduled or not self.core.calls:
             return
@@ -232,16 +239,18 @@ class AsyncConnection(BaseConnection):
             self._schedule()
 
     def remove_user(self, user: ConnectionUser) -> None:
-        """Remove a client: its calls under way end with ClosedError, those of others go on."""
+        """Remove a user, and fail its calls in flight with ClosedError. The calls of other users continue."""
         if not self._loop.is_closed():
             for call in [call for call in self.core.calls if call.user is user]:
                 self._abandon(call)
                 if not call.waiter.done():
-                    call.waiter.set_exception(ClosedError("this client was closed meanwhile", outcome_unknown=True))
+                    call.waiter.set_exception(
+                        ClosedError("the client was closed during this call", outcome_unknown=True)
+                    )
         super().remove_user(user)
 
     def remove_user_soon(self, user: ConnectionUser) -> None:
-        """As `part`, but run by the loop if that runs."""
+        """Like `remove_user`, but defer the work to the event loop if it is running."""
         if not self.notice_fork() and self._loop.is_running():
             self._loop.call_soon_threadsafe(self.remove_user, user)
         else:

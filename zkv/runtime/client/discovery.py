@@ -1,13 +1,15 @@
-"""Finds the cluster for programs and commands that name none. All commands and `Client()` take the first of these:
+"""Find the cluster for programs and commands that do not name one.
 
-    1. the manager that ZKV_MANAGER names
-    2. the cluster that `zkv-launch` runs in the run directory: that of ZKV_RUN_DIR, else ~/.zkv/default
-    3. the manager at tcp://127.0.0.1:5550, where one listens unless told otherwise
+All commands and `Client()` use the first of these that applies:
 
-The secret is that of ZKV_SECRET_FILE; else that of the URL in ZKV_MANAGER or of the cluster in the run directory, if
-that is the cluster that is meant.
+1. The manager in ZKV_MANAGER.
+2. The cluster that `zkv-launch` runs in the run directory, which is ZKV_RUN_DIR or else ~/.zkv/default.
+3. The manager at the default endpoint, tcp://127.0.0.1:5550.
 
-`zkv-client` is a new process for each operation, so nothing is imported here that takes time, not even pathlib.
+The secret comes from ZKV_SECRET_FILE. Otherwise it comes from the URL in ZKV_MANAGER or from the run directory,
+provided that these refer to the same cluster.
+
+`zkv-client` starts a new process for each operation, so this module avoids slow imports, including pathlib.
 """
 
 from __future__ import annotations
@@ -37,23 +39,22 @@ __all__ = [
 
 CLUSTER_FILE: Final = "cluster.json"
 CONTROL_SOCKET: Final = "control.sock"
-"""Files of a run directory; see `zkv.launcher.files.rundir`."""
-# The system's limit on the path of a Unix socket is 108 bytes on Linux, 104 on macOS, its terminator included.
+"""File names in a run directory; see `zkv.launcher.files.rundir`."""
+# The path of a Unix socket is limited to 108 bytes on Linux and 104 on macOS, including the terminator.
 _PATH_LIMIT_BYTES: Final = 100
 
 
 def default_run_dir() -> str:
-    """The directory in ZKV_RUN_DIR, or `~/.zkv/default`, which is the same in every working directory and login
-    session."""
+    """Return ZKV_RUN_DIR, or else `~/.zkv/default`, which does not depend on the working directory or login session."""
     return os.path.abspath(os.path.expanduser(os.environ.get("ZKV_RUN_DIR") or "~/.zkv/default"))
 
 
 def find_location(named: str | None) -> Location:
-    """Return the location of the cluster that `named` means. Its `managers` are never empty.
+    """Return the location of the cluster that `named` refers to. Its `managers` field is never empty.
 
-    If `named` has no host (None, `zkv://`, `zkv:///shop`), the managers are looked up, and ZKV_MANAGER also supplies
-    the namespace and the options that `named` leaves out. Raises SettingError for a malformed name, and
-    ManagerUnreachable if ZKV_RUN_DIR names a directory in which no cluster runs.
+    If `named` has no host (None, `zkv://`, `zkv:///shop`), the managers are discovered, and ZKV_MANAGER also supplies
+    the namespace and any options that `named` omits. Raises SettingError for a malformed name, and ManagerUnreachable
+    if ZKV_RUN_DIR names a directory in which no cluster is running.
     """
     given = Location("") if named is None else parse_location(named)
     if given.managers:
@@ -68,7 +69,9 @@ def find_location(named: str | None) -> Location:
 
 
 def find_manager() -> str:
-    """Return the managers' endpoints, as `tcp://HOST:PORT` with commas. Raises as `find_location`."""
+    """Return the managers' endpoints as comma-separated `tcp://HOST:PORT`. Raises the same errors as
+    `find_location`.
+    """
     return find_location(None).managers
 
 
@@ -80,18 +83,18 @@ def _location_in_environment() -> Location:
 def _local_manager() -> str:
     found = _manager_in(default_run_dir())
     if found is None and os.environ.get("ZKV_RUN_DIR"):
-        where = f"{default_run_dir()}, which ZKV_RUN_DIR names"
-        error = ManagerUnreachable(f"no cluster runs in {where}: start a cluster there")
+        where = f"{default_run_dir()} (from ZKV_RUN_DIR)"
+        error = ManagerUnreachable(f"no cluster is running in {where}: start a cluster there")
         error.certain = True
         raise error
     return found or DEFAULT_MANAGER
 
 
 def find_secret(manager: str) -> str:
-    """Return the file with the secret for this manager; "": there is none."""
+    """Return the path of the secret file for this manager, or "" if there is none."""
     if named := os.environ.get(SECRET_ENV):
         return os.path.abspath(os.path.expanduser(named))
-    with suppress(SettingError):  # a malformed ZKV_MANAGER does not concern a caller that names its own manager
+    with suppress(SettingError):  # a malformed ZKV_MANAGER must not affect a caller that names its own manager
         default = _location_in_environment()
         if default.secret and not set(managers_in(manager)).isdisjoint(managers_in(default.managers)):
             return os.path.abspath(os.path.expanduser(default.secret))
@@ -106,7 +109,7 @@ def find_secret(manager: str) -> str:
 
 
 def is_launched(manager: str) -> bool:
-    """Whether this names the cluster in the usual run directory."""
+    """Return whether `manager` belongs to the cluster in the default run directory."""
     meant = set(managers_in(manager.replace("//localhost:", "//127.0.0.1:")))
     return not meant.isdisjoint(managers_in(_manager_in(default_run_dir()) or ""))
 
@@ -119,12 +122,12 @@ def _manager_in(run_dir: str) -> str | None:
         if is_copied_cluster(cluster, run_dir):
             return None
         if str(cluster.get("on")).startswith("ssh:"):
-            return str(endpoint)  # that outlives its launcher
-        # A killed launcher leaves its file behind, but only a running one accepts connections.
+            return str(endpoint)  # a cluster started over ssh outlives its launcher
+        # A killed launcher leaves its file behind, so check that it accepts connections.
         with (
             socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as launcher,
             address_of(os.path.join(run_dir, CONTROL_SOCKET)) as address,
-            suppress(BlockingIOError),  # it runs, but is busy
+            suppress(BlockingIOError),  # the launcher is running but busy
         ):
             launcher.setblocking(False)
             launcher.connect(address)
@@ -135,15 +138,14 @@ def _manager_in(run_dir: str) -> str | None:
 
 @contextmanager
 def address_of(path: str) -> Iterator[str]:
-    """Yield a name of the socket `path` that is short enough for a socket address. Raises LaunchError if there is
-    none."""
+    """Yield a path to the Unix socket `path` that fits in a socket address. Raises LaunchError if there is none."""
     if len(os.fsencode(path)) <= _PATH_LIMIT_BYTES:
         yield path
         return
     if not has_proc():
         from zkv.errors import LaunchError
 
-        raise LaunchError(f"{path} is too long for a socket: name a shorter directory with --run-dir", exit_status=2)
+        raise LaunchError(f"the socket path {path} is too long: choose a shorter --run-dir", exit_status=2)
     directory = os.open(os.path.dirname(path), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         yield f"{path_of_descriptor(directory)}/{os.path.basename(path)}"

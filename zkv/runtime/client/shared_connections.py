@@ -1,12 +1,12 @@
-"""Lets the clients of one process share a connection to each cluster: its threads, descriptors and identity.
+"""The base class of client connections, and the registry through which the clients of a process share them.
 
-So a further client costs next to nothing. Clients with the same manager and the same way of reading are *users* of one
-connection: operations that they start at the same time are sent together, and the connection is closed when its last
-user leaves.
+Clients with the same manager and the same read options are *users* of one connection, and share its threads,
+descriptors and client id. An additional client is therefore almost free, and operations that users start at the same
+time are batched. A connection is closed when its last user leaves.
 
-Finalizers and signal handlers may add and remove users at any line of any thread, even of this module. So there is no
-lock. Instead, a new user enters first and then checks whether the connection is ending; the last user to leave marks it
-as ending first and then checks whether a new one has entered.
+Finalizers and signal handlers may add and remove users at any line of any thread, even within this module, so no lock
+can be used. Instead, a new user first registers and then checks `retiring`, while the last user to leave first sets
+`retiring` and then checks for a new user. At least one of the two sees the other.
 """
 
 from __future__ import annotations
@@ -34,45 +34,46 @@ from zkv.runtime.transport.links import Links
 from zkv.runtime.transport.secret import CLIENT, Keyring
 
 MANY_CALLS: Final = 4
-"""So many callers, or more, are served better by turns for all than one by one."""
+"""With this many concurrent calls or more, batching them is faster than sending each at once."""
 FRESH_MS: Final = 500.0
-"""Older findings about a peer are ignored."""
+"""Probe results older than this are ignored."""
 NO_DESCRIPTORS: Final = (
-    "this process has no file descriptors left for a connection: close what it does not need, or raise its limit "
-    "(`ulimit -n`)"
+    "cannot connect: this process has no file descriptors left; close unused files or raise the limit with `ulimit -n`"
 )
 
 
 class ConnectionRetired(Unavailable):
-    """This connection has ended, and nothing of the call was done: it can be repeated on a new one, perhaps to another
-    cluster."""
+    """The connection is no longer usable, and the call had no effect.
+
+    The call can safely be retried on a new connection, which may lead to a different cluster.
+    """
 
 
 class ConnectionUser:
-    """One client among those that share connections."""
+    """One client's handle on the shared connections that it uses."""
 
     __slots__ = ("closed", "connections")
 
     def __init__(self) -> None:
         self.closed = False
         self.connections: list[BaseConnection] = []
-        """Connections that it uses."""
+        """The connections on which this user is registered."""
 
     def leave(self) -> None:
-        """Leave all connections for good; calls under way end with ClosedError."""
+        """Leave all connections permanently. Calls in flight fail with ClosedError."""
         self.closed = True
         while self.connections:
             self.connections.pop().remove_user(self)
 
     def leave_soon(self) -> None:
-        """As `leave`, for a client that the garbage collector found: at any line of any thread."""
+        """Like `leave`, but safe in a finalizer, which may run at any line of any thread."""
         self.closed = True
         while self.connections:
             self.connections.pop().remove_user_soon(self)
 
 
 class BaseConnection:
-    """The core of a client with its sockets. It lasts as long as the core's cluster exists and it has users."""
+    """A client core and its sockets. The connection lasts while it has users and the core's cluster exists."""
 
     def __init__(
         self, manager: str, *, subscribe: bool, hedging: bool, sticky: bool, secret: str = "", role: str = CLIENT
@@ -89,30 +90,33 @@ class BaseConnection:
         )
         self.users: dict[ConnectionUser, None] = {}
         self.failed = False
-        """Whether it is known to be unusable: an exception interrupted a turn, its cluster is gone, or a fork was
-        noticed."""
+        """Whether the connection is known to be unusable, because an exception interrupted a step, its cluster no
+        longer exists, or the process has forked.
+        """
         self.retiring = False
-        """Whether it takes no new users."""
+        """Whether the connection accepts no new users."""
         self._subscribe = subscribe
         self._listening_to = ""
         self.map = self.core.map
-        """The shard map by which the sockets were opened."""
+        """The shard map from which the sockets were opened."""
         self.is_batching = False
-        """Whether the last step ended many calls. Their callers mostly begin the next ones together: then the first had
-        better wait for the others than go alone, and divide them."""
+        """Whether the last step finished many calls. Their callers usually start the next calls together, so the first
+        of those should wait for the others instead of taking the fast path and splitting the batch.
+        """
         self._probe_results: deque[tuple[int, Diagnosis, float]] = deque()
-        """Results of `knock`: (peer, what was found, when)."""
+        """Results of finished probes, as (peer, diagnosis, time)."""
         _connections.add(self)
 
     @property
     def is_unusable(self) -> bool:
-        """Whether it is unusable: it has `failed`, or belongs to the process from which this one was forked."""
+        """Whether the connection has failed or was inherited from a parent process."""
         return self.notice_fork() or self.failed
 
     def notice_fork(self) -> bool:
-        """Return whether this process has inherited the connection, and give the connection up if so.
+        """Return whether this process inherited the connection through a fork, and if so stop using it.
 
-        A fork made in C, as by uWSGI, runs no `os.register_at_fork` hook. So each way into a connection checks this.
+        A fork made in C, as by uWSGI, runs no `os.register_at_fork` hook, so every entry point of a connection calls
+        this.
         """
         if not self.links.poller.is_inherited:
             return False
@@ -122,7 +126,7 @@ class BaseConnection:
         return True
 
     def add_user(self, user: ConnectionUser) -> bool:
-        """Add a user, unless this connection is ending; returns whether it did."""
+        """Add a user unless the connection is unusable or retiring. Return whether the user was added."""
         user.connections.append(self)
         self.users[user] = None
         if not self.is_unusable and not self.retiring:
@@ -132,7 +136,7 @@ class BaseConnection:
         return False
 
     def remove_user(self, user: ConnectionUser) -> None:
-        """Remove a user. The last one closes the connection."""
+        """Remove a user, and close the connection if it was the last one."""
         self.notice_fork()
         self.users.pop(user, None)
         if not self.users and not self.retiring:
@@ -145,17 +149,19 @@ class BaseConnection:
             self.close()
 
     def remove_user_soon(self, user: ConnectionUser) -> None:
-        """As `part`, but safe for callers that interrupt other code."""
+        """Like `remove_user`, but safe to call from a finalizer or a signal handler."""
         self.remove_user(user)
 
     @property
     def fresh_map(self) -> ShardMap | None:
-        """The shard map; None if there is none, or if news of it may not have been read yet."""
+        """The shard map, or None if there is none yet or an update may be waiting unread."""
         return self.core.map if self.core.map.version else None
 
     def step(self, frames: Sequence[tuple[Address, bytes]]) -> float:
-        """Take one step of the core, and send what it returns. Returns the time of the step. (Calls that ended are in
-        `core.finished`.)"""
+        """Step the core once, send its output, and return the time of the step.
+
+        The calls that have finished are then in `core.finished`.
+        """
         core = self.core
         if self.links.broken:
             for peer in self.links.broken:
@@ -164,17 +170,17 @@ class BaseConnection:
         if self.links.manager_changed:
             self.links.manager_changed, self._listening_to = False, ""
             core.liveness.on_manager_changed()
-        findings: list[tuple[int, Diagnosis]] = []
+        diagnoses: list[tuple[int, Diagnosis]] = []
         time_ms = now_ms()
         while self._probe_results:
-            peer, finding, when_ms = self._probe_results.popleft()
+            peer, diagnosis, when_ms = self._probe_results.popleft()
             if time_ms - when_ms <= FRESH_MS:
-                core.on_probe_result(peer, finding.why)
-                findings.append((peer, finding))
+                core.on_probe_result(peer, diagnosis.why)
+                diagnoses.append((peer, diagnosis))
         out = core.step(frames, time_ms)
         try:
-            for peer, finding in findings:
-                if self.links.apply_diagnosis(peer, finding) and peer == MANAGER:
+            for peer, diagnosis in diagnoses:
+                if self.links.apply_diagnosis(peer, diagnosis) and peer == MANAGER:
                     self._listening_to = ""
             self._send(out)
         except zmq.ZMQError as error:
@@ -196,29 +202,29 @@ class BaseConnection:
         self.is_batching = len(core.finished) >= MANY_CALLS
         return time_ms
 
-    def _on_probe_result(self, peer: int, finding: Diagnosis) -> None:
-        """Called by another thread."""
-        self._probe_results.append((peer, finding, now_ms()))
+    def _on_probe_result(self, peer: int, diagnosis: Diagnosis) -> None:
+        """Queue a probe result for the next step. This runs in the probe's thread."""
+        self._probe_results.append((peer, diagnosis, now_ms()))
         self.request_step()
 
     def check_retired(self, call: Call) -> None:
-        """Raise Retired if a finished call did nothing because the cluster has ended."""
+        """Raise ConnectionRetired if a finished call had no effect because its cluster no longer exists."""
         if call.failures and call.can_resubmit:
             raise ConnectionRetired(call.failures[0].text)
 
     def request_step(self) -> None:
-        """Cause a turn soon, if a caller waits. Called by any thread."""
+        """Cause a step soon if a caller is waiting. Thread-safe."""
         raise NotImplementedError
 
     def _send(self, out: Sequence[tuple[Address, bytes]]) -> None:
-        """Send what a step returned, after updating the sockets from the shard map."""
+        """Update the sockets from the shard map, and then send the output of a step."""
         core = self.core
         if self._subscribe and core.map_endpoint != self._listening_to:
             try:
                 self.links.subscribe(core.map_endpoint)
             except zmq.ZMQError as error:
                 if error.errno in EXHAUSTED_ERRNOS:
-                    raise  # other errors are ignored: without a subscription the map is pulled
+                    raise  # other errors are harmless: without a subscription, the core pulls the map
             self._listening_to = core.map_endpoint
         if core.map is not self.map:
             self.map = core.map
@@ -234,7 +240,7 @@ class BaseConnection:
                 except zmq.ZMQError as error:
                     if error.errno in EXHAUSTED_ERRNOS:
                         raise
-                    continue  # an invalid endpoint: nobody will answer there
+                    continue  # invalid endpoint: treat the peer as unreachable
             self.links.send(address, frame)
 
     def close(self) -> None:
@@ -242,12 +248,14 @@ class BaseConnection:
         self.links.close()
 
     def leave_to_parent(self) -> None:
-        """Give the connection up in a forked child: its sockets are the parent's, and two processes must not share an
-        identity (SAFETY 24)."""
+        """Stop using the connection in a forked child.
+
+        The sockets belong to the parent, and two processes must not share a client id (SAFETY 24).
+        """
         self.failed = self.retiring = True
 
     def after_fork(self) -> None:
-        """Give the connection up at the moment of a fork, while its descriptors are certain to be its own."""
+        """Stop using the connection immediately after a fork, while its descriptors cannot have been reused."""
         self.notice_fork()
 
 
@@ -255,9 +263,9 @@ H = TypeVar("H", bound=BaseConnection)
 
 
 def open_connection(kind: type[H], manager: str, **options: Any) -> H:
-    """Make a new connection to the cluster of this manager.
+    """Open a new, unshared connection to the cluster of this manager.
 
-    Raises UsageError for an invalid endpoint, Unavailable if the process can have no more sockets.
+    Raises UsageError for an invalid endpoint, and Unavailable if the process has no file descriptors left.
     """
     try:
         return kind(manager, **options)
@@ -265,32 +273,35 @@ def open_connection(kind: type[H], manager: str, **options: Any) -> H:
         if error.errno in EXHAUSTED_ERRNOS:
             raise Unavailable(NO_DESCRIPTORS) from error
         if isinstance(error, OSError):
-            raise  # it came from a signal handler
-        raise UsageError(f"{manager!r} is not an endpoint: write tcp://HOST:PORT ({error.strerror})") from error
+            raise  # raised by a signal handler
+        raise UsageError(f"invalid endpoint {manager!r} ({error.strerror}): use tcp://HOST:PORT") from error
 
 
 def acquire_connection(user: ConnectionUser, kind: type[H], manager: str, **options: Any) -> H:
-    """Add a user to the connection of its kind, made if necessary. Raises as `connected`."""
+    """Add a user to the shared connection with these options, opening it if necessary, and return the connection.
+
+    Raises the same errors as `open_connection`.
+    """
     name = (kind, manager, *options.values())
     while True:
         connection = _shared.get(name)
         if connection is None:
             new = open_connection(kind, manager, **options)
-            connection = _shared.setdefault(name, new)  # atomic: of several threads one is the first
+            connection = _shared.setdefault(name, new)  # atomic, so only one of several threads wins
             if connection is not new:
                 new.close()
         if connection.add_user(user):
             assert isinstance(connection, kind)
             return connection
         if _shared.get(name) is connection:
-            _shared.pop(name, None)  # it has ended
+            _shared.pop(name, None)  # the connection is unusable or retiring
 
 
 _shared: Final[dict[tuple[Any, ...], BaseConnection]] = {}
-"""By kind, manager and options."""
+"""The shared connections, by class, manager and options."""
 _connections: weakref.WeakSet[BaseConnection] = weakref.WeakSet()
 _inherited: Final[set[BaseConnection]] = set()
-"""Connections of the parent, kept as long as a forked child runs: their destructors must not run in it."""
+"""Connections inherited from the parent process. They are kept alive so that their destructors never run here."""
 
 
 def _leave_to_parent() -> None:

@@ -1,21 +1,23 @@
-"""The host of blocking clients: runs `zkv.core.client.client.ClientCore` with sockets and a clock that threads share.
+"""The runtime of blocking clients: it runs `zkv.core.client.client.ClientCore` on sockets that many threads share.
 
-It has no thread of its own. Of the threads that wait for results one is the *leader*: it polls the sockets, and runs
-the core for all. The others, the followers, put their calls into an inbox, wake the leader if it sleeps, and sleep
-until their results have arrived, or until the leader, whose own call is done, wakes one of them to succeed it. So a
-single thread waits for no other, and calls of many threads are sent together (the leader/followers pattern of Schmidt
-et al., POSA2, with the batching of a group commit).
+A connection has no thread of its own. One of the threads that wait for results is the *leader*: it polls the sockets
+and runs the core for all of them. The others, the *followers*, put their calls into an inbox, wake the leader if
+necessary, and sleep. A follower wakes when its results have arrived, or when the leader has finished its own call and
+hands over. A single thread thus never waits for another one, and the calls of many threads are sent together. This is
+the leader/followers pattern (Schmidt et al., POSA2), with batching as in a group commit.
 
-A call may also be left *standing*: its caller fetches the answer later, and can wait for any of several such calls, as
-a watch does. Answers that arrive while nobody waits stay in the socket's queue.
+A call may also be left *pending*: the caller collects the result later, and can wait for any of several pending calls,
+as a watch does. Replies that arrive while no thread is waiting stay in the socket's queue.
 
-A signal handler may raise an exception at any line. Therefore leadership names its owner, and is taken and given up in
-one atomic step each; a thread that leaves cleans up twice, in case the first time is interrupted; sleeping threads
-regularly check whether they were forgotten; and an exception in the middle of a turn makes the connection unusable, as
-its core may be inconsistent.
+A signal handler may raise an exception at any line, which has four consequences:
 
-Between calls nothing runs: broadcasts wait in the subscription's queue and are read when the next call begins. If that
-queue has overflowed, a gap in the versions shows it, and the shard map is pulled.
+- Leadership records its owner, and is acquired and released in one atomic operation each.
+- A thread that leaves runs its cleanup twice, in case the first run is interrupted.
+- Sleeping threads wake periodically, in case a wakeup was lost.
+- An exception during a step makes the connection unusable, because the core may be inconsistent.
+
+Nothing runs between calls. Shard map broadcasts wait in the subscriber's queue until the next call starts. If that
+queue has overflowed, the core sees a gap in the map versions and pulls the map.
 """
 
 from __future__ import annotations
@@ -36,23 +38,25 @@ from zkv.runtime.clock import now_ms
 from zkv.runtime.descriptors import occupy_standard_streams
 
 CALLS_LIMIT: Final = 100_000
-"""Most calls under way on one connection."""
+"""Maximum number of calls in flight on one connection."""
 TOO_MANY_CALLS: Final = (
-    f"this client has {CALLS_LIMIT} calls under way already: wait for some of them, or name many keys in one call, as "
-    "mput and mget do"
+    f"too many calls in flight ({CALLS_LIMIT}): wait for some to finish, or pass many keys in one call with "
+    "mput or mget"
 )
 RECHECK_S: Final = 0.25
-"""Interval at which a sleeping thread checks whether it was forgotten."""
+"""Interval at which a sleeping thread checks for a lost wakeup."""
 GRACE_MS: Final = 2000.0
-"""A call that has not ended so long after its deadline is given up by its own thread."""
+"""A thread abandons its own call if the call is still unfinished this long after its deadline."""
 MANY_CALLS_POLL_MS: Final = 1
-"""With `MANY_CALLS` under way a new one does not wake the leader: answers wake it often enough, or else this time."""
+"""The leader's poll timeout while `MANY_CALLS` calls are in flight. New calls do not wake the leader then, because
+replies or this timeout wake it often enough.
+"""
 STALE_MS: Final = 20.0
-"""If the last turn is longer ago, the sockets are read before a new call is sent."""
+"""If the last step is older than this, the sockets are read before a new call is sent."""
 
 
 class PendingCall:
-    """A call that waits to be sent, is under way, or is done."""
+    """The handle of a call that is queued, in flight or done."""
 
     __slots__ = ("abandoned", "call", "connection", "submitted", "user")
 
@@ -60,49 +64,49 @@ class PendingCall:
         self.connection = connection
         self.user = user
         self.call = call
-        """None for a thread that has no call of its own."""
+        """None for a waiting thread that has no call of its own."""
         self.submitted = False
-        """Whether the leader has taken it from the inbox."""
+        """Whether the leader has passed the call to the core."""
         self.abandoned = False
-        """Whether its caller gave it up."""
+        """Whether the caller has abandoned the call."""
 
     @property
     def done(self) -> bool:
-        """Whether its results have arrived."""
+        """Whether the results have arrived."""
         return self.call is not None and self.call.done
 
 
 class _Waiter(PendingCall):
-    """A call whose thread waits for it."""
+    """A call whose thread is blocked until it is done."""
 
     __slots__ = ("deadline_ms", "has_left", "signal", "thread")
 
     def __init__(self, connection: Connection, user: ConnectionUser, call: Call | None, deadline_ms: float) -> None:
-        # All in one, without `super().__init__`: one is made for each call.
+        # `super().__init__` is inlined for speed, because every call creates a waiter.
         self.connection, self.user, self.call, self.submitted, self.abandoned = connection, user, call, False, False
         self.deadline_ms = deadline_ms
         self.thread = threading.get_ident()
         self.has_left = False
-        """Whether its thread has completed `_leave`."""
+        """Whether the thread has completed `_leave`."""
         self.signal = threading.Lock()
-        """Its thread sleeps by acquiring this lock."""
+        """The thread sleeps by acquiring this lock."""
         self.signal.acquire()
 
     @property
     def needs_submit(self) -> bool:
-        """Whether the leader still has to take it from the inbox."""
+        """Whether the leader still has to take the call from the inbox."""
         return not self.submitted
 
     def wake(self) -> None:
-        """Wake its thread, if it sleeps."""
+        """Wake the thread if it is asleep."""
         try:
             self.signal.release()
         except RuntimeError:
-            pass  # it is awake
+            pass  # already woken
 
 
 class _Watcher(_Waiter):
-    """A thread that waits until any of several standing calls ends, or until a time."""
+    """A thread that waits until any of several pending calls finishes, or until a deadline."""
 
     __slots__ = ("pending",)
 
@@ -114,7 +118,7 @@ class _Watcher(_Waiter):
 
     @property
     def done(self) -> bool:
-        """Whether one of the calls has ended, or the time is over."""
+        """Whether one of the calls is done or abandoned, or the deadline has passed."""
         return any(one.done or one.abandoned for one in self.pending) or now_ms() >= self.deadline_ms
 
     @property
@@ -123,13 +127,16 @@ class _Watcher(_Waiter):
 
 
 class Connection(BaseConnection):
-    """The sockets that threads share."""
+    """A connection that any number of threads can use at once."""
 
     def __init__(self, manager: str, *, aside: int = 0, **options: Any) -> None:
-        """`aside`: number of this connection among its kind. A signal handler that interrupts a turn of one needs
-        another."""
+        """Open the connection.
+
+        `aside` only distinguishes shared connections with the same options: a signal handler that interrupts a step on
+        one connection needs a different one.
+        """
         occupy_standard_streams()
-        # These come first: a fork may happen at any line, and the child closes both in `after_fork`.
+        # Create these first: a fork may happen at any line, and the child closes both in `after_fork`.
         self._wakeups, self._waker = socket.socketpair()
         try:
             super().__init__(manager, **options)
@@ -138,21 +145,20 @@ class Connection(BaseConnection):
             self._waker.close()
             raise
         self.leader: dict[int, _Waiter] = {}
-        """The leader, under the key 0. `setdefault` sets it and `pop` removes it, each in one step that nothing can
-        interrupt."""
+        """The current leader, under the key 0. A dict is used because `setdefault` and `pop` cannot be interrupted."""
         self._inbox: deque[PendingCall] = deque()
         self._waiters: dict[Call, _Waiter] = {}
-        """Calls under way. Changed by the leader alone."""
+        """Blocking calls in flight. Only the leader modifies this."""
         self._pending: dict[Call, PendingCall] = {}
-        """Standing calls under way. Changed by the leader alone."""
+        """Pending calls in flight. Only the leader modifies this."""
         self._watchers: dict[_Watcher, None] = {}
-        """Threads that wait for standing calls."""
+        """Threads that are waiting for pending calls."""
         self._polling = False
-        """Whether the leader may be asleep."""
+        """Whether the leader may be blocked in a poll."""
         self._in_step = False
-        """Whether a turn is in progress: the core may be inconsistent."""
+        """Whether a step is in progress, during which the core may be inconsistent."""
         self._polled_ms = float("-inf")
-        """When a turn was taken last."""
+        """Time of the last step."""
         self._closing = False
         self._sockets_closed = False
         self._wakeups_fd = self._wakeups.fileno()
@@ -162,14 +168,14 @@ class Connection(BaseConnection):
 
     @property
     def fresh_map(self) -> ShardMap | None:
-        """As in `BaseConnection`; None if the sockets were not read lately."""
+        """The shard map, or None if there is none yet or the sockets have not been read recently."""
         return super().fresh_map if now_ms() - self._polled_ms <= STALE_MS else None
 
     def perform(self, call: Call, user: ConnectionUser) -> None:
-        """Run a call until all its operations have answers or failures. Called by any thread.
+        """Run a call until each of its operations has a result or a failure. Thread-safe.
 
-        Raises ClosedError if the client is closed meanwhile, Retired if the connection has ended and nothing of the
-        call was done, Unavailable if the connection became unusable in the middle of the call.
+        Raises ClosedError if the client is closed during the call, ConnectionRetired if the connection is unusable and
+        the call had no effect, and Unavailable if the connection became unusable while the call was in flight.
         """
         is_only_call = not (self._waiters or self._inbox or self._pending or self._watchers)
         if not is_only_call:
@@ -192,24 +198,24 @@ class Connection(BaseConnection):
                     self._leave(waiter)
         finally:
             if not waiter.has_left:
-                self._leave(waiter)  # again: a signal interrupted the first
+                self._leave(waiter)  # a signal interrupted the first attempt
         if call.failures:
             self.check_retired(call)
 
-    # --- standing calls --------------------------------------------------------------------------------------------
+    # --- pending calls ------------------------------------------------------------------------------------------------
 
     def begin(self, call: Call, user: ConnectionUser) -> PendingCall:
-        """Start a call and return. It is sent when a thread next waits for this or another call."""
+        """Queue a call without waiting for it. It is sent when a thread next waits for any call."""
         self._check_admission()
         one = PendingCall(self, user, call)
         self._inbox.append(one)
         return one
 
     def wait_any(self, pending: Sequence[PendingCall], timeout_ms: float, user: ConnectionUser) -> None:
-        """Wait until one of these calls is done or given up, or the time has passed. Called by any thread.
+        """Wait until one of the calls is done or abandoned, or the timeout expires. Thread-safe.
 
-        After an interrupt the calls go on. Raises ClosedError if the client is closed meanwhile, Unavailable if the
-        connection becomes unusable: the calls are lost then.
+        Interrupting the wait does not cancel the calls. Raises ClosedError if the client is closed during the wait, and
+        Unavailable if the connection becomes unusable. The calls are lost in both cases.
         """
         self._check_admission()
         if any(one.done for one in pending):
@@ -229,10 +235,10 @@ class Connection(BaseConnection):
                 self._leave(watcher)
         finally:
             if not watcher.has_left:
-                self._leave(watcher)  # again: a signal interrupted the first
+                self._leave(watcher)  # a signal interrupted the first attempt
 
     def give_up(self, pending: Sequence[PendingCall]) -> None:
-        """Abandon these calls: the next turn forgets them, and threads stop waiting for them."""
+        """Abandon these calls. Threads stop waiting for them, and the next step removes them from the core."""
         self.notice_fork()
         for one in pending:
             if not one.abandoned:
@@ -244,21 +250,25 @@ class Connection(BaseConnection):
             self._wake_leader()
 
     def _check_admission(self) -> None:
-        """Raise UsageError if there are too many calls."""
-        assert not self.is_reentered(), "this thread is in the middle of a turn: it needs another connection"
+        """Raise UsageError if too many calls are in flight."""
+        assert not self.is_reentered(), "a reentrant call must use another connection"
         if len(self._waiters) + len(self._pending) + len(self._inbox) >= CALLS_LIMIT:
             raise UsageError(TOO_MANY_CALLS)
 
     def is_reentered(self) -> bool:
-        """Whether this thread leads: then a signal handler or a finalizer has interrupted its turn."""
+        """Return whether the calling thread is the leader, which means that a signal handler or finalizer has
+        interrupted it.
+        """
         leader = self.leader.get(0)
         return leader is not None and leader.thread == threading.get_ident()
 
     # --- the leader ------------------------------------------------------------------------------------------------
 
     def _try_fast_path(self, waiter: _Waiter, call: Call) -> None:
-        """Nobody else has a call: send this one at once if it is a small one, and wait for a moment on the socket of
-        its node alone. Mostly the answer comes. Otherwise the call goes on like any other."""
+        """Send the only call at once if it qualifies for the fast path, and wait briefly on its node's socket alone.
+
+        The reply usually arrives within that wait. Otherwise the call continues on the general path.
+        """
         if self.leader.setdefault(0, waiter) is not waiter:
             return
         core, time_ms = self.core, call.started_ms
@@ -282,9 +292,9 @@ class Connection(BaseConnection):
             self._poll_and_step(None, [(request[0], frame)])
 
     def _lead(self, waiter: _Waiter) -> None:
-        """Take turns until this thread's own call is done."""
-        # Frames that have arrived since the last turn, mostly broadcasts, are read first, unless that was just now.
-        # Answers to standing calls may be among them.
+        """Run steps until this thread's own call is done."""
+        # First read the frames that have arrived since the last step, unless that step was very recent. Most are
+        # broadcasts, but replies to pending calls may be among them.
         must_poll = now_ms() - self._polled_ms > STALE_MS or type(waiter) is _Watcher
         self._check_usable(waiter)
         self._poll_and_step(0.0 if must_poll else None)
@@ -293,13 +303,15 @@ class Connection(BaseConnection):
             self._poll_and_step(min(self.core.next_wake_ms, waiter.deadline_ms) - now_ms())
 
     def _poll_and_step(self, timeout_ms: float | None, arrived: Sequence[tuple[Address, bytes]] = ()) -> None:
-        """Wait for frames for at most `timeout_ms` (None: do not read the sockets), and take one step with them and
-        those that have `arrived`."""
+        """Wait up to `timeout_ms` for frames, and step the core with them and those in `arrived`.
+
+        If `timeout_ms` is None, the sockets are not read.
+        """
         events = []
         if timeout_ms is not None:
             self._polling = True
-            # From here on a thread that puts a call into the inbox wakes the leader, unless there are MANY_CALLS. Calls
-            # that are in the inbox already must not wait.
+            # From here on, a thread that adds a call to the inbox wakes the leader, unless MANY_CALLS are in flight.
+            # Calls that are already in the inbox would not wake it, so do not block if there are any.
             wait_ms = 0 if self._inbox or timeout_ms <= 0 else int(timeout_ms) + 1
             if len(self._waiters) >= MANY_CALLS:
                 wait_ms = min(wait_ms, MANY_CALLS_POLL_MS)
@@ -326,7 +338,7 @@ class Connection(BaseConnection):
         self._in_step = False
 
     def _submit(self, one: PendingCall) -> None:
-        """Start a call from the inbox, or forget an abandoned one."""
+        """Pass a call from the inbox to the core, or remove it from the core if it was abandoned."""
         call = one.call
         assert call is not None
         if one.abandoned:
@@ -343,25 +355,25 @@ class Connection(BaseConnection):
                 self._pending[call] = one
 
     def _check_usable(self, waiter: _Waiter) -> None:
-        """Raise if the client was closed or the connection is unusable."""
+        """Raise an error if the client was closed or the connection is unusable."""
         if waiter.user.closed or (self._closing and not self.is_unusable):
-            raise ClosedError("this client was closed meanwhile", outcome_unknown=waiter.submitted)
+            raise ClosedError("the client was closed during this call", outcome_unknown=waiter.submitted)
         if self.is_unusable:
             if not waiter.submitted or (self.links.poller.is_inherited and not _has_writes(waiter.call)):
-                raise ConnectionRetired("this connection has ended")
+                raise ConnectionRetired("the connection is closed")
             if self.links.poller.is_inherited:
                 raise Unavailable(
-                    "this process was forked in the middle of the call, which its parent ends", outcome_unknown=True
+                    "the process forked during this call; the call continues only in the parent", outcome_unknown=True
                 )
-            raise Unavailable("another thread was interrupted in the middle of the connection", outcome_unknown=True)
+            raise Unavailable("the connection failed: a thread was interrupted while using it", outcome_unknown=True)
 
     def _leave(self, waiter: _Waiter) -> None:
-        """End this thread's wait. If it leads, wake another thread to succeed it."""
+        """Clean up after this thread's wait. If it is the leader, wake a successor."""
         if isinstance(waiter, _Watcher):
             self._watchers.pop(waiter, None)
         elif not waiter.done and not waiter.abandoned:
             waiter.abandoned = True
-            self._inbox.append(waiter)  # so that the leader forgets it
+            self._inbox.append(waiter)  # so that the leader removes the call from the core
         if self.leader.get(0) is not waiter:
             waiter.has_left = True
             return
@@ -376,21 +388,21 @@ class Connection(BaseConnection):
         self._hand_over(waiter, sleepers)
 
     def _hand_over(self, waiter: _Waiter, sleepers: Sequence[_Waiter] = ()) -> None:
-        """Stop leading, and wake `sleepers`."""
+        """Release the leadership, and wake `sleepers` and a possible successor."""
         self.leader.pop(0, None)
-        # A thread may have put a call into the inbox, or begun to watch, while this one was still the leader.
+        # Another thread may have queued a call or started waiting while this one was still the leader.
         if sleepers or self._inbox or self._watchers:
             newcomers = [one for one in _waiters_in(self._inbox) if not one.abandoned]
             for other in (*sleepers, *newcomers[:1], *list(self._watchers)[:1]):
                 other.wake()
         waiter.has_left = True
         if self._closing and not self._sockets_closed:
-            self.close()  # a signal handler asked this thread for it, just before it stopped leading
+            self.close()  # a signal handler called `close` just before this thread released the leadership
 
     # --- the followers -------------------------------------------------------------------------------------------
 
     def _sleep(self, waiter: _Waiter) -> None:
-        """Sleep until the results have arrived or the leader leaves, at most `TICK_S`."""
+        """Sleep until the results arrive or the leader hands over, for at most `RECHECK_S`."""
         self._check_usable(waiter)
         if self._polling and waiter.needs_submit and len(self._waiters) < MANY_CALLS:
             self._wake_leader()
@@ -399,18 +411,18 @@ class Connection(BaseConnection):
             waiter.signal.acquire(timeout=min(RECHECK_S, max(left_ms, 0.0) / 1000))
             return
         if left_ms < -GRACE_MS:
-            raise TimedOut("no answer, and nobody ended this call in time")
+            raise TimedOut("the call did not finish by its deadline")
         waiter.signal.acquire(timeout=RECHECK_S)
 
     def request_step(self) -> None:
-        """Wake the leader, so that it takes a turn."""
+        """Wake the leader, so that it runs a step."""
         self._wake_leader()
 
     def _wake_leader(self) -> None:
         try:
             self._waker.send(b"\0")
         except OSError:
-            pass  # the leader has been woken already, or this is closed by now
+            pass  # a wakeup is already queued, or the connection is closed
 
     def _drain_wakeups(self) -> None:
         try:
@@ -419,11 +431,11 @@ class Connection(BaseConnection):
         except BlockingIOError:
             pass
 
-    # --- the end ---------------------------------------------------------------------------------------------------
+    # --- closing ------------------------------------------------------------------------------------------------------
 
     def leave_to_parent(self) -> None:
         super().leave_to_parent()
-        # Not closed: since the fork, the child may have closed these descriptors and reused their numbers.
+        # Detach instead of closing: the child may have closed these descriptors and reused their numbers.
         for end in (self._wakeups, self._waker):
             end.detach()
 
@@ -433,20 +445,20 @@ class Connection(BaseConnection):
         super().after_fork()
 
     def remove_user(self, user: ConnectionUser) -> None:
-        """Remove a client: its calls under way in other threads end with ClosedError, those of others go on."""
+        """Remove a user, and fail its calls in other threads with ClosedError. The calls of other users continue."""
         super().remove_user(user)
         if not self.retiring:
             self.give_up([one for one in list(self._pending.values()) if one.user is user])
             for other in (*list(self._waiters.values()), *_waiters_in(self._inbox), *list(self._watchers)):
                 if other.user is user:
                     other.wake()
-            self._wake_leader()  # one of them may lead
+            self._wake_leader()  # one of the user's threads may be the leader
 
     def close(self) -> None:
-        """Close every socket; calls under way in other threads end with ClosedError."""
+        """Close every socket. Calls in flight in other threads fail with ClosedError."""
         self._closing = True
         if self.is_reentered():
-            return  # the interrupted call closes them when it ends
+            return  # the interrupted call closes the sockets when it returns
         closer = _Waiter(self, ConnectionUser(), None, now_ms())
         closer.abandoned = True
         while self.leader.setdefault(0, closer) is not closer:
@@ -458,7 +470,7 @@ class Connection(BaseConnection):
             self._leave(closer)
 
     def _close_sockets(self) -> None:
-        """Called by the leader."""
+        """Close the sockets. Only the leader calls this."""
         if not self._sockets_closed:
             self._sockets_closed = True
             self._wake_leader()
@@ -469,13 +481,13 @@ class Connection(BaseConnection):
 
 
 def _has_writes(call: Call | None) -> bool:
-    """Whether a call may change something."""
+    """Return whether a call contains a write operation."""
     ops = () if call is None else (call.op,) if isinstance(call.op, int) else call.op
     return not operations.WRITES.isdisjoint(ops)
 
 
 def _waiters_in(inbox: deque[PendingCall]) -> list[_Waiter]:
-    """Return the calls in the inbox whose threads wait for them."""
+    """Return the blocking calls in the inbox."""
     return [one for one in tuple(inbox) if isinstance(one, _Waiter)]
 
 

@@ -20,11 +20,11 @@ TEMPORARY_SUFFIX: Final = ".new"
 def write_atomically(
     path: Path, content: str | bytes, *, replace: bool = True, keep_access: bool = False, sync: bool = True
 ) -> None:
-    """Write a file with mode 0600, so that readers and a later start see either all of it or its previous content.
+    """Write a file with mode 0600, so that readers and a restarted process see either the new or the old content.
 
-    With `replace=False`, an existing file raises FileExistsError. With `keep_access`, the new file takes over the
-    owner, the group and the group's read permission from the file that it replaces. `sync=False` does not wait
-    for the disk, and is for files that describe running processes, which a power failure ends anyway. Raises OSError.
+    With `replace=False`, an existing file raises FileExistsError. With `keep_access`, the new file inherits the owner,
+    the group and the group's read permission from the file that it replaces. `sync=False` skips the wait for the disk;
+    use it for files that describe running processes, which do not survive a power failure anyway. Raises OSError.
     """
     temporary = path.with_name(f"{path.name}.{os.urandom(4).hex()}{TEMPORARY_SUFFIX}")
     try:
@@ -46,7 +46,7 @@ def write_atomically(
 
 
 def sync_path(path: Path) -> None:
-    """Flush a file, or the names in a directory, to the disk. Raises OSError."""
+    """Sync a file, or the entries of a directory, to disk. Raises OSError."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         sync_file(fd)

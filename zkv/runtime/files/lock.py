@@ -1,4 +1,4 @@
-"""Exclusive file locks. A lock that is held is reported differently from a file system that cannot lock."""
+"""Exclusive file locks, with distinct errors for a lock that is held and a file system that cannot lock."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ class LocksUnsupported(OSError):
 
     def __init__(self, number: int, path: Path) -> None:
         text = (
-            f"its file system does not support file locks [{errno.errorcode[number]}]; use a local disk, or have "
-            "Lustre mounted with `-o flock` or the NFS lock service started"
+            f"its file system does not support file locks [{errno.errorcode[number]}]; use a local disk, mount "
+            "Lustre with `-o flock`, or start the NFS lock service"
         )
         super().__init__(number, text, str(path))
 

@@ -1,6 +1,6 @@
-"""Tells a directory from a copy of it, by a record of where its files were written.
+"""Distinguish a directory from a copy of it, using a record of where its files were written.
 
-`zkv-client` imports this for each operation, so it does not use pathlib.
+`zkv-client` imports this module for every operation, so it avoids the slow import of pathlib.
 """
 
 from __future__ import annotations

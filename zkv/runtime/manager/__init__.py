@@ -1,1 +1,9 @@
-"""The manager process."""
+"""The manager process.
+
+Modules:
+    server               the event loop that runs the manager core
+    state_ownership      exclusive access to the stored state, by file lock or by election
+    stores/              the state stores: SQLite, etcd, or the launcher's store
+    placement_file       watches the file with an operator's fixed placement
+    disk_full_responder  explains the outage to clients while the manager cannot write its state
+"""

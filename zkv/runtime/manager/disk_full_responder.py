@@ -1,9 +1,11 @@
-"""Answers in place of a manager that cannot write its state.
+"""Reply on behalf of a manager that cannot write its state.
 
-A manager must not tell anybody of a change that is not on disk (SAFETY 1). So it stops managing when its disk is full:
-nodes serve without it, and it goes on once there is room. If its port were closed meanwhile, error messages would
-advise people to start a second cluster. Only clients and operators that do not know the cluster yet are answered; nodes
-are not, because a refusal can end them.
+A manager must not reveal a change that is not on disk (SAFETY 1), so it suspends its work when its disk is full. Nodes
+keep serving, and the manager resumes once there is space. If its port were closed in the meantime, error messages would
+advise users to start a second cluster, so this module keeps the port open and reports the real cause.
+
+Only clients and admin tools that do not know the cluster yet get a reply. Nodes get none, because a refusal can make a
+node exit.
 """
 
 from __future__ import annotations
@@ -27,23 +29,23 @@ REQUEST_KINDS: Final = frozenset((wire.HELLO, wire.STATUS_PULL, wire.MAP_PULL, w
 
 
 def refuse_requests(config: ManagerConfig, why: str, termination: Termination, seconds: float) -> None:
-    """Answer requests at the manager's endpoint with `why`, for so many `seconds` or until a signal comes."""
+    """Refuse requests at the manager's endpoint with the reason `why`, for `seconds` or until a signal arrives."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    gate = Listeners(context, config)
+    listeners = Listeners(context, config)
     try:
         router = sockets.manager_router(context)
-        gate.bind(router, config.bind, config.listen_fd)
+        listeners.bind(router, config.bind, config.listen_fd)
         poller = zmq.Poller()
         poller.register(router, zmq.POLLIN)
-        poller.register(gate.zap_socket, zmq.POLLIN)
+        poller.register(listeners.zap_socket, zmq.POLLIN)
         poller.register(termination.fd, zmq.POLLIN)
         ends_s = now_s() + seconds
         while not termination.requested and (left_s := ends_s - now_s()) > 0:
             if any(ready is router for ready, _ in poller.poll(int(1000 * left_s) + 1)):
                 _refuse(router, why)
-            gate.authenticate()
+            listeners.authenticate()
     finally:
-        gate.close()
+        listeners.close()
         context.destroy(linger=0)
 
 
@@ -55,7 +57,7 @@ def _refuse(router: zmq.Socket[bytes], why: str) -> None:
             refusal = encode(Refused(0, wire.NO_STATE, why), 0, 0, header.sender, 0)
             sockets.send_reply(router, route, refusal)
     except (wire.Malformed, zmq.ZMQError):
-        pass  # not zkv, or its sender is gone
+        pass  # not a zkv frame, or the sender has disconnected
 
 
 __all__ = ["refuse_requests"]

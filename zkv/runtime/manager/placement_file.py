@@ -1,7 +1,7 @@
-"""Watches the file with the operator's placement, and returns its text whenever it has changed.
+"""Watch the file that holds an operator's placement, and return its text whenever it changes.
 
-Editors write a file in place, or replace it. So its inode, size and time of change are checked twice a second. A file
-that is missing or cannot be read counts as unchanged.
+An editor may write a file in place or replace it, so the inode, size and modification time are all checked, twice a
+second. A file that is missing or unreadable counts as unchanged.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from zkv.errors import SettingError
 
 CHECK_MS: Final = 500.0
 SIZE_LIMIT: Final = 64 * 2**20
-"""No placement is longer."""
+"""Maximum number of bytes read. No valid placement is longer."""
 
 
 class PlacementFile:
-    """One watched file."""
+    """A placement file that is polled for changes."""
 
     def __init__(self, path: str) -> None:
         self._path = Path(path)
@@ -30,24 +30,24 @@ class PlacementFile:
         self._seen: tuple[int, int, int] | None = None
         self._first: str | None = None
         self.trouble = ""
-        """Why it could not be read when it was last looked at; empty if it could."""
+        """Why the last check could not read the file; empty if it could."""
         try:
             self._first = self._read()
         except OSError as error:
             self.trouble = error.strerror or str(error)
 
     def settings(self, settings: ClusterSettings) -> ClusterSettings:
-        """Return `settings` for a new cluster with this placement, which decides the numbers of nodes, shards and
-        copies.
+        """Return `settings` with the numbers of nodes, shards and replicas taken from this placement, for a new
+        cluster.
 
-        Raises SettingError with the reason if the placement cannot be read, or is not valid.
+        Raises SettingError if the placement is unreadable or invalid.
         """
         if self._first is None:
-            raise SettingError(f"the placement {self._path} cannot be read: {self.trouble}")
+            raise SettingError(f"cannot read the placement file {self._path}: {self.trouble}")
         try:
             layout = parse(self._first)
         except LayoutError as error:
-            raise SettingError(f"the placement {self._path} is refused: {error}") from error
+            raise SettingError(f"invalid placement file {self._path}: {error}") from error
         replicas = max(map(len, layout.shards))
         return replace(
             settings,
@@ -58,8 +58,10 @@ class PlacementFile:
         )
 
     def read_if_changed(self, now_ms: float) -> str | None:
-        """Return the text if it has changed since the last call, or at the first; else None. Checks the file every
-        `LOOK_MS`."""
+        """Return the text on the first call and whenever it has changed, and None otherwise.
+
+        The file is checked at most every `CHECK_MS`.
+        """
         if now_ms - self._checked_ms < CHECK_MS:
             return None
         first = self._checked_ms == float("-inf")
@@ -75,7 +77,7 @@ class PlacementFile:
         return self._first if first else None
 
     def _read(self) -> str:
-        seen = _identity(os.stat(self._path))  # before reading, so that a change in between is read again
+        seen = _identity(os.stat(self._path))  # before reading, so that a concurrent change is detected next time
         text = read_layout(self._path)
         self._seen = seen
         return text

@@ -1,9 +1,8 @@
-"""The manager's host: runs the core, `Manager`, with sockets, a clock and a register. One thread, one loop.
+"""The runtime of the manager: a single-threaded event loop that runs the `Manager` core with a state store.
 
-Each turn receives all frames, *then* reads the clock, steps the core, and carries out the effects in their order: a
-change is on disk before a frame that shows it is sent (SAFETY 1, 11, 31). If the disk fails, the manager stops managing
-at once, before it tells anyone of a change that is not stored. It starts again from the state on disk once it can
-write.
+Each iteration receives all waiting frames, *then* reads the clock, steps the core, and applies its effects in order. A
+change is on disk before any frame that reveals it is sent (SAFETY 1, 11, 31). If a write fails, the manager suspends
+its work at once, without revealing the unstored change. It restarts from the stored state when it can write again.
 """
 
 from __future__ import annotations
@@ -41,16 +40,16 @@ logger = logging.getLogger("zkv.manager")
 
 WRITE_RETRY_S: Final = 1.0
 WRITE_RETRY_MAX_S: Final = 8.0
-"""How long a manager that cannot write waits before it tries again; doubled each time."""
+"""Initial and maximum backoff of a manager that cannot write its state. The wait doubles with each attempt."""
 DRAIN_LIMIT: Final = 20_000
-"""Most frames taken from one socket in a turn. All that wait after a long pause should fit in."""
+"""Maximum number of frames read from one socket per step. It should cover the backlog after a long pause."""
 
 
 def run(config: ManagerConfig) -> None:
     """Run a manager until SIGTERM or SIGINT.
 
-    Raises SettingError if the port is taken, or the state directory in use; ZkvError if the state cannot be
-    written, and no cluster depends on it yet.
+    Raises SettingError if the port or the state directory is in use, and ZkvError if the state cannot be written and no
+    cluster depends on it yet.
     """
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
     raise_limit()
@@ -70,18 +69,18 @@ def run(config: ManagerConfig) -> None:
             finally:
                 if server is not None:
                     server.close()
-            logger.error("%s: nothing of the cluster changes until there is room", trouble)
-            why = f"{trouble}: make room there; until then nodes serve without it"
+            logger.error("%s: the shard map cannot change until disk space is freed", trouble)
+            why = f"{trouble}: free disk space there; nodes keep serving in the meantime"
             refuse_requests(config, why, termination, pause_s)
             pause_s = min(2 * pause_s, WRITE_RETRY_MAX_S)
 
 
 class _ManagerServer:
-    """Sockets and state of one manager process."""
+    """The sockets, state store and core of one manager process."""
 
     def __init__(self, config: ManagerConfig) -> None:
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-        self._gate = Listeners(self._context, config)
+        self._listeners = Listeners(self._context, config)
         self._config = config
         self._ownership: SoleOwnership | ElectedOwnership | None = None
         self._placement_file: PlacementFile | None = None
@@ -96,16 +95,16 @@ class _ManagerServer:
         self._router = sockets.manager_router(self._context)
         self._heartbeats = sockets.subscriber(self._context, HEARTBEAT_BYTES)
         self._maps = sockets.publisher(self._context, zmq.XPUB)
-        # The port comes first: it gives the clearest error to an operator who starts a second manager by mistake.
-        self.endpoint = endpoint = _bind_router(self._gate, self._router, config.bind, config.listen_fd)
+        # Bind the port first: that gives the clearest error to an operator who starts a second manager by mistake.
+        self.endpoint = endpoint = _bind_router(self._listeners, self._router, config.bind, config.listen_fd)
         self._ownership = ownership = _open_ownership(config, endpoint)
         host = endpoint[: endpoint.rindex(":")]
         self._pubsub_endpoints = (
-            _bind(partial(self._gate.bind, self._heartbeats, for_clients=False), host, ownership.ports[0]),
-            _bind(partial(self._gate.bind, self._maps), host, ownership.ports[1]),
+            _bind(partial(self._listeners.bind, self._heartbeats, for_clients=False), host, ownership.ports[0]),
+            _bind(partial(self._listeners.bind, self._maps), host, ownership.ports[1]),
         )
         ownership.begin(self._create_manager, [split_endpoint(one)[1] for one in self._pubsub_endpoints], now_ms())
-        logger.info("the manager listens on %s", endpoint)
+        logger.info("manager listening on %s", endpoint)
         if config.ready_fd is not None:
             with os.fdopen(config.ready_fd, "w") as ready:
                 ready.write(endpoint + "\n")
@@ -132,27 +131,27 @@ class _ManagerServer:
         )
 
     def serve(self, termination: Termination) -> None:
-        """Take turns until a signal comes."""
-        ownership, gate = self._ownership, self._gate
+        """Run the event loop until a signal arrives or the launcher exits."""
+        ownership, listeners = self._ownership, self._listeners
         assert ownership is not None
         now = now_ms()
         while not termination.requested and not parent_is_gone():
             timeout_ms = (
                 0.0
                 if self._probes.has_results
-                else max(0.0, min(ownership.core.next_wake_ms, gate.connections.due_ms) - now)
+                else max(0.0, min(ownership.core.next_wake_ms, listeners.connections.due_ms) - now)
             )
             ready = self._wait(ownership, termination.fd, timeout_ms)
             frames: list[tuple[bytes, bytes]] = []
-            gate.authenticate()
-            gate.receiver.read_router(self._router, frames, DRAIN_LIMIT, MANAGER_FRAMES)
-            gate.receiver.read_subscriber(self._heartbeats, frames, DRAIN_LIMIT)
-            gate.receiver.read_subscriptions(self._maps)
+            listeners.authenticate()
+            listeners.receiver.read_router(self._router, frames, DRAIN_LIMIT, MANAGER_FRAMES)
+            listeners.receiver.read_subscriber(self._heartbeats, frames, DRAIN_LIMIT)
+            listeners.receiver.read_subscriptions(self._maps)
             now = now_ms()
-            gate.tick(ownership.core.rejections, now)
+            listeners.tick(ownership.core.rejections, now)
             layout = None
             if (manager := ownership.manager) is not None:
-                manager.secrets = gate.fingerprint
+                manager.secrets = listeners.fingerprint
                 if self._placement_file is not None:
                     layout, manager.placement.read_error = (
                         self._placement_file.read_if_changed(now),
@@ -161,24 +160,22 @@ class _ManagerServer:
             probes = self._probes.collect(now, ready)
             for effect in ownership.step(StepInput(frames, now, probes, time.time_ns() // 1_000_000, layout), ready):
                 self._apply_effect(effect, now)
-        logger.info("the manager stops")
+        logger.info("manager stopping")
 
     def _wait(self, ownership: SoleOwnership | ElectedOwnership, signal_fd: int, timeout_ms: float) -> set[int]:
-        """Wait until anything is ready; returns the plain descriptors that are."""
+        """Wait until a socket or descriptor is ready, and return the ready descriptors that are not ZeroMQ sockets."""
         poller = zmq.Poller()
         poller.register(self._router, zmq.POLLIN)
-        poller.register(self._gate.zap_socket, zmq.POLLIN)
+        poller.register(self._listeners.zap_socket, zmq.POLLIN)
         poller.register(self._maps, zmq.POLLIN)
         if ownership.fd is not None:
             poller.register(ownership.fd, zmq.POLLIN)
-        if not (
-            ownership.manager and ownership.manager.idle_mode.is_idle
-        ):  # then heartbeats can wait for the next beacon
+        if not (ownership.manager and ownership.manager.idle_mode.is_idle):  # idle mode reads heartbeats at each beacon
             poller.register(self._heartbeats, zmq.POLLIN)
         poller.register(signal_fd, zmq.POLLIN)
         for attempt in self._probes.sockets():
             poller.register(attempt.fileno(), zmq.POLLOUT)
-        # Rounded up: waking a fraction early would spin.
+        # Round up, because waking slightly early would make the loop spin.
         return {ready for ready, _ in poller.poll(int(timeout_ms) + 1 if timeout_ms else 0) if isinstance(ready, int)}
 
     def _apply_effect(self, effect: Effect, now: float) -> None:
@@ -187,7 +184,7 @@ class _ManagerServer:
                 try:
                     sockets.send_reply(self._router, route, frame)
                 except zmq.ZMQError as error:
-                    # The peer is gone, or its queue full: it will ask again.
+                    # The peer has disconnected or its queue is full. It will retry.
                     if error.errno not in (zmq.EHOSTUNREACH, zmq.EAGAIN):
                         raise
             case Publish(frame):
@@ -200,7 +197,7 @@ class _ManagerServer:
     def close(self) -> None:
         """Stop listening, then release the state."""
         self._probes.close()
-        self._gate.close()
+        self._listeners.close()
         self._context.destroy(linger=0)
         if self._ownership is not None:
             self._ownership.close()
@@ -216,21 +213,21 @@ def _open_ownership(config: ManagerConfig, bound: str) -> SoleOwnership | Electe
     return ElectedOwnership(config.state, config.advertise or own, config.cluster)
 
 
-def _bind_router(gate: Listeners, socket: zmq.Socket[bytes], endpoint: str, listen_fd: int | None) -> str:
+def _bind_router(listeners: Listeners, socket: zmq.Socket[bytes], endpoint: str, listen_fd: int | None) -> str:
     try:
-        return gate.bind(socket, endpoint, listen_fd)
+        return listeners.bind(socket, endpoint, listen_fd)
     except zmq.ZMQError as error:
         _, port = split_endpoint(endpoint)
         if error.errno == zmq.EADDRINUSE:
             raise SettingError(
-                f"port {port} is taken, perhaps by the manager of another cluster: choose another port (--bind, or "
-                "--port of zkv-launch; 0 takes any free one), or end what has it (`zkv-launch stop` ends a cluster)"
+                f"port {port} is in use, possibly by the manager of another cluster: choose another port (--bind, or "
+                "--port for zkv-launch; 0 picks a free one), or stop that process (`zkv-launch stop` stops a cluster)"
             ) from error
         raise SettingError(f"cannot listen on {endpoint}: {sockets.explain_bind_error(endpoint, error)}") from error
 
 
 def _bind(bind: Callable[[str], str], host: str, port: int) -> str:
-    """Bind on `port` of `host` (tcp://HOST), or on any free one if it is taken."""
+    """Bind to `port` on `host` (tcp://HOST), or to any free port if that one is in use. Return the endpoint."""
     try:
         return bind(f"{host}:{port}")
     except zmq.ZMQError:

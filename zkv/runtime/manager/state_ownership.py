@@ -1,6 +1,7 @@
-"""The two ways in which a manager holds its state: alone by a file's lock, or as one of several by election.
+"""The two ways in which a manager gets exclusive access to its state: by a file lock, or by election.
 
-Either way a step returns only effects that may be carried out: what they show is durable (SAFETY 1).
+In both cases `step` returns only effects that are safe to apply, because the changes that they reveal are already
+durable (SAFETY 1).
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ logger = logging.getLogger("zkv.manager")
 
 ManagerFactory = Callable[[StatePages, float], Manager]
 WARN_INTERVAL_MS: Final = 10_000.0
-"""How often the log says that the register does not answer."""
+"""Interval between warnings that the state store is unreachable."""
 
 
 class StepInput(NamedTuple):
-    """What `Manager.step` takes."""
+    """The arguments of `Manager.step`."""
 
     frames: Sequence[tuple[bytes, bytes]]
     now_ms: float
@@ -38,11 +39,13 @@ class StepInput(NamedTuple):
 
 
 class StateUnwritable(ZkvError):
-    """The state of a cluster cannot be written, most likely as its disk is full."""
+    """The state of an existing cluster cannot be written, most likely because the disk is full."""
 
 
 class SoleOwnership:
-    """The only manager. Raises as `Sqlite`."""
+    """State ownership of a single manager, which holds the lock on an SQLite file. Raises the same errors as
+    `Sqlite`.
+    """
 
     fd = None
 
@@ -51,7 +54,9 @@ class SoleOwnership:
         self._version, pages = self._store.read()
         self._pages = StatePages(pages)
         self.ports = [int(port) for port in pages.get("ports", b"0 0").split()]
-        """For heartbeats and maps at the last start: if these are free, the nodes' sockets reconnect by themselves."""
+        """The heartbeat and map ports of the previous run. If they are reused, the nodes' sockets reconnect by
+        themselves.
+        """
 
     def begin(self, create_manager: ManagerFactory, ports: list[int], now_ms: float) -> None:
         if ports != self.ports:
@@ -59,7 +64,7 @@ class SoleOwnership:
         self.core = self.manager = create_manager(self._pages, now_ms)
 
     def step(self, inputs: StepInput, ready: Container[int]) -> list[Effect]:
-        """Raises Unwritable."""
+        """Step the core, store its changes, and return its effects. Raises StateUnwritable."""
         effects = self.core.step(*inputs)
         if pages := self._pages.write(effects):
             self._write(pages)
@@ -72,7 +77,7 @@ class SoleOwnership:
             if self._pages.stored is None:
                 raise
             raise StateUnwritable(str(error)) from error
-        assert version is not None, "nobody else has the file"
+        assert version is not None, "the file lock excludes other writers"
         self._version = version
 
     def close(self) -> None:
@@ -80,7 +85,7 @@ class SoleOwnership:
 
 
 class ElectedOwnership:
-    """One of several managers, which others reach at `endpoint`. Raises SettingError."""
+    """State ownership by election among several managers. Others reach this one at `endpoint`. Raises SettingError."""
 
     ports = (0, 0)
 
@@ -92,7 +97,7 @@ class ElectedOwnership:
         self.fd = self._worker.fd
         self._leader = 0
         self._knows_format = False
-        """Until this is true every read fetches all pages, so that no swap changes state of an unknown format."""
+        """Until this is true, every read fetches all pages, so that no swap modifies state of an unknown format."""
         self._warned_ms: float | None = None
 
     def begin(self, create_manager: ManagerFactory, ports: list[int], now_ms: float) -> None:
@@ -103,15 +108,20 @@ class ElectedOwnership:
         return self.core.manager
 
     def step(self, inputs: StepInput, ready: Container[int]) -> list[Effect]:
-        """Raises Damaged, NameConflict, or UsageError if the state has an unknown format."""
+        """Step the election and the core, submit the next store request, and return the effects that are safe to apply.
+
+        Raises DamagedState, NameConflict, or UsageError if the state has an unknown format.
+        """
         answer = self._worker.take_result() if self.fd in ready else None
         try:
             if answer is not None and not self._knows_format:
                 self._knows_format = StatePages(answer.pages).stored is not None
             effects, request = self.core.step(*inputs, answer)
         except DamagedState as error:
-            advice = "give all managers another NAME there, and they learn the cluster from its nodes"
-            raise DamagedState(f"{self._url} is not the state of a zkv manager: {error}; {advice}") from error
+            advice = (
+                "start all managers with a different NAME in --state, and they will recover the state from the nodes"
+            )
+            raise DamagedState(f"{self._url} does not hold valid manager state: {error}; {advice}") from error
         if isinstance(request, Read) and not self._knows_format:
             request = Read(whole=True)
         if request is not None:
@@ -124,12 +134,15 @@ class ElectedOwnership:
         if election.head.leader != self._leader:
             self._leader = election.head.leader
             if not election.leads:
-                logger.info("stands by: another manager leads")
+                logger.info("standby: another manager is the leader")
         if self._warned_ms is None or now_ms - self._warned_ms >= WARN_INTERVAL_MS:
             if election.trouble:
-                logger.warning("%s. Nodes serve, but the map changes only when the state is in reach", election.trouble)
+                logger.warning(
+                    "%s. Nodes keep serving, but the shard map cannot change until the state store is reachable",
+                    election.trouble,
+                )
             elif self._warned_ms is not None:
-                logger.info("the state is in reach again")
+                logger.info("the state store is reachable again")
             self._warned_ms = now_ms if election.trouble else None
 
     def close(self) -> None:

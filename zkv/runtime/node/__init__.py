@@ -1,1 +1,14 @@
-"""The storage node process."""
+"""The storage node process. Its write-ahead log is in `zkv.runtime.wal`.
+
+Modules:
+    server            the event loop: receive frames, step the core, append to the WAL, send frames
+    bind_address      chooses the address to listen on and the one to advertise
+    host_and_zone     detects the node's failure domains
+    link_diagnosis    probes peers to which the node has no connection
+    partition_filter  drops frames to simulate network partitions
+    load_meter        measures utilization and memory for the heartbeats
+    resident_memory   keeps the resident memory close to the size of the data
+    allocator         returns free memory to the operating system
+    cgroup            reads the memory limits of control groups
+    gc_tuning         keeps the garbage collector from traversing the stored entries
+"""

@@ -1,8 +1,8 @@
-"""Returns memory that the allocators of this process hold, but do not use, to the operating system.
+"""Return memory that this process's allocators hold but do not use to the operating system.
 
-Objects of more than 512 bytes come from the C library, where `trim_heap` releases free pages. Smaller objects come
-from CPython's own allocator, pymalloc. It divides arenas of 1 MiB into pools of 16 KiB, and releases an arena only when
-all of its pools are free, so one surviving object keeps a whole arena resident. `Pools` releases single pools.
+Objects of more than 512 bytes come from the C library, whose free pages `trim_heap` releases. Smaller objects come from
+CPython's own allocator, pymalloc. It divides arenas of 1 MiB into pools of 16 KiB, and releases an arena only when all
+of its pools are free, so one surviving object keeps a whole arena resident. `Pools` releases individual pools.
 
 Both do nothing on a system, interpreter or allocator that they do not recognize.
 """
@@ -22,13 +22,13 @@ _BLOCK_BYTES: Final = 512
 """The largest size class of pymalloc, which fills a pool with the fewest blocks."""
 _BLOCKS: Final = (POOL_BYTES - _HEADER_BYTES) // _BLOCK_BYTES
 _NEWEST_PYTHON: Final = (3, 13)
-"""The newest version whose pools were checked. Raise it after reading its Objects/obmalloc.c and running the tests."""
+"""The newest version whose pool layout was checked. To raise it, read its Objects/obmalloc.c and run the tests."""
 _POOLS_AT_ONCE: Final = 16
 _UNUSED_POOLS: Final = 8
-"""This many pools in a row whose last page is not resident mean that no used pool is left."""
+"""After this many consecutive pools whose last page is not resident, no previously used pool is assumed to be left."""
 _PR_SET_THP_DISABLE: Final = 41
 _RECYCLED_AT_ONCE: Final = 256
-"""Pools that are freed together: four arenas."""
+"""Number of pools that are freed together, equal to four arenas."""
 _RECYCLED_FROM: Final = 4096
 """No pools are recycled while fewer than this are held."""
 
@@ -67,7 +67,7 @@ def trim_heap() -> None:
 
 
 def disable_huge_pages() -> None:
-    """Turn transparent huge pages off for this process, because the kernel would fill released pages in again."""
+    """Disable transparent huge pages for this process, because the kernel would make released pages resident again."""
     if _prctl is not None:
         _prctl(_PR_SET_THP_DISABLE, 1, 0, 0, 0)
 
@@ -109,14 +109,18 @@ class Pools:
 
     @staticmethod
     def _has_known_layout() -> bool:
-        """Whether blocks lie where pymalloc puts them. They do not with another allocator or with debug hooks."""
+        """Return whether blocks are aligned as pymalloc aligns them. With another allocator or debug hooks they are
+        not.
+        """
         blocks = list(map(_allocate, repeat(_BLOCK_BYTES, 8 * _BLOCKS)))
         for block in blocks:
             _free(block)
         return all(block in _blocks_of(block & -POOL_BYTES) for block in blocks)
 
     def release(self, most_bytes: int) -> Iterator[None]:
-        """Release up to `most_bytes` of free pools. Yields after each short step, and must be run to its end."""
+        """Release up to `most_bytes` of free pools. The generator yields after each short slice, and must be
+        exhausted.
+        """
         if not self.supported:
             return
         yield from self._take(most_bytes // POOL_BYTES)
@@ -160,14 +164,16 @@ class Pools:
         _madvise(pool, POOL_BYTES, mmap.MADV_DONTNEED)
 
     def _recycle(self) -> Iterator[None]:
-        """Free all held pools and take them again, a few arenas at a time. pymalloc unmaps the arenas that have no
-        objects left, so the address space does not grow without bound."""
+        """Free all held pools and take them again, a few arenas at a time.
+
+        This lets pymalloc unmap the arenas that have no objects left, so the address space does not grow without bound.
+        """
         pools, headers = self._held, self._headers
         self._held, self._headers = array("Q"), bytearray()
-        for count, place in enumerate(sorted(range(len(pools)), key=pools.__getitem__), start=1):
-            header = bytes(headers[place * _HEADER_BYTES : (place + 1) * _HEADER_BYTES])
-            ctypes.memmove(pools[place], header, _HEADER_BYTES)
-            for block in _blocks_of(pools[place]):
+        for count, index in enumerate(sorted(range(len(pools)), key=pools.__getitem__), start=1):
+            header = bytes(headers[index * _HEADER_BYTES : (index + 1) * _HEADER_BYTES])
+            ctypes.memmove(pools[index], header, _HEADER_BYTES)
+            for block in _blocks_of(pools[index]):
                 _free(block)
             yield
             if count % _RECYCLED_AT_ONCE == 0 or count == len(pools):

@@ -1,7 +1,7 @@
-"""Reads the memory limits of the Linux control groups (v1 and v2) that contain this process.
+"""Read the memory limits of the Linux control groups (v1 and v2) that contain this process.
 
-A limit applies to a cgroup and to all cgroups below it, so every visible ancestor counts. Files that are missing or
-cannot be parsed mean that there is no limit, as on other systems.
+A limit applies to a cgroup and to all cgroups below it, so every visible ancestor counts. A file that is missing, as on
+other systems, or that cannot be parsed is treated as no limit.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Finds a node's host and zone where nobody has said them, so that copies are kept apart without being asked for."""
+"""Detect a node's host and zone when they are not configured, so that replicas are spread across them by default."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from collections.abc import Mapping
 
 
 def host_of(environment: Mapping[str, str]) -> str:
-    """The name of this machine, as one word. Slurm's comes first: operators know the machine by it."""
+    """Return this machine's name without white space. Slurm's name is preferred, because operators know that one."""
     return "-".join((environment.get("SLURMD_NODENAME") or socket.gethostname()).split())
 
 
 def zone_of(environment: Mapping[str, str]) -> str:
-    """The leaf switch in Slurm's address of this machine, `top.leaf.machine`; "" if there is none."""
-    # The machine's name may have dots of its own.
+    """Return the leaf switch in this machine's Slurm topology address, `top.leaf.machine`, or "" if there is none."""
+    # Remove the machine's name first, because it may contain dots.
     address = environment.get("SLURM_TOPOLOGY_ADDR", "").removesuffix(environment.get("SLURMD_NODENAME", ""))
     switches = address.split(".")[:-1]
     return switches[-1] if switches else ""

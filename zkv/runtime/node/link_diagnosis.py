@@ -1,4 +1,4 @@
-"""Finds out for a node why its links have no connection: nobody is there, or the secrets differ."""
+"""Probe a node's disconnected peers, to distinguish a closed port from a wrong secret."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ from zkv.runtime.transport.links import Links
 
 CHECK_MS: Final = 500.0
 ROTATION_CHECK_MS: Final = 25.0
-"""Instead, while there are two secrets: a peer that switches has to be reached again long before leases run out."""
+"""The interval during secret rotation, when a peer that switches must be reconnected well before its leases expire."""
 PROBE_TIMEOUT_MS: Final = 5000.0
-"""No knock takes longer."""
+"""Upper bound on the duration of a probe."""
 
 
 class LinkMonitor:
-    """Knocks where links have no connection. Without a secret only the manager is worth it."""
+    """Probes the peers of links that have no connection. Without a secret, only the manager is probed."""
 
     def __init__(self, links: Links) -> None:
         self._links = links
         self.due_ms = float("-inf")
-        """When `findings` has to be called next."""
+        """When `poll` must be called next."""
         self._next_probe_ms: dict[int, float] = {}
-        """Address -> until when it is left alone."""
+        """The earliest time of the next probe, by address."""
         self._results: deque[tuple[int, Diagnosis]] = deque()
 
     def poll(self, now_ms: float) -> Iterator[tuple[int, Diagnosis]]:
-        """Yield (address, what was found) for the knocks that have ended, and begin new ones."""
+        """Yield (address, diagnosis) for each probe that has finished, and start the probes that are due."""
         keyring = self._links.keyring
         self._links.refresh_addresses()
         while self._results:

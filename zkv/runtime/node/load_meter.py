@@ -1,7 +1,7 @@
-"""Measures how busy this process is, and the memory of it and its machine, for the heartbeats.
+"""Measure the utilization and memory of this process, and the machine's free memory, for the heartbeats.
 
-Busy is the part of the time that was not spent waiting in poll(): a loop that never waits is at its limit, whatever
-the machine's other processes do.
+Utilization is the fraction of time not spent waiting in poll(). An event loop that never waits is saturated, regardless
+of what other processes on the machine do.
 """
 
 from __future__ import annotations
@@ -15,15 +15,17 @@ from zkv.runtime.system import available_bytes, rss_bytes
 
 INTERVAL_MS: Final = 1000.0
 IDLE_INTERVAL_MS: Final = 5000.0
-"""Interval while the process is idle: measuring would be a good part of its work."""
+"""The interval while the process is idle, when measuring would be a large part of its work."""
 IDLE: Final = 0.01
 
 
 class LoadMeter:
-    """Measures once a second, or less often. Call `measured` before each wait, `woke` after it."""
+    """Measures the load at most once a second. Call `before_wait` and `after_wait` around every poll."""
 
     def __init__(self, now_ms: float, durability: int = 0, wal_bytes: Callable[[], int] = int) -> None:
-        """`durability`: see `Load`; `log_bytes` returns the size of the node's log."""
+        """Start measuring. `durability` is reported as in `Load`, and `wal_bytes` returns the size of the node's
+        WAL.
+        """
         self._durability, self._wal_bytes = durability, wal_bytes
         self._since_ms = self._slept_from_ms = now_ms
         self._slept_ms = 0.0
@@ -32,7 +34,7 @@ class LoadMeter:
         self._measure_memory(0)
 
     def before_wait(self, now_ms: float) -> Load:
-        """Return the newest figures. A wait begins now."""
+        """Record that a wait starts now, and return the latest measurements."""
         self._slept_from_ms = now_ms
         elapsed_ms = now_ms - self._since_ms
         if elapsed_ms >= INTERVAL_MS:
@@ -44,7 +46,7 @@ class LoadMeter:
         return self._load
 
     def after_wait(self, now_ms: float) -> None:
-        """The wait is over."""
+        """Record that the wait has finished."""
         self._slept_ms += now_ms - self._slept_from_ms
 
     def _measure_memory(self, busy_permille: int) -> None:
@@ -58,7 +60,7 @@ class LoadMeter:
 
 
 def free_bytes(cgroup: Cgroup) -> int:
-    """Return the memory that this process can still get from its machine and its cgroups; 0: not known."""
+    """Return how much more memory the machine and the cgroups allow this process, or 0 if that is unknown."""
     machine, allowed = available_bytes(), cgroup.free_bytes()
     if allowed is None:
         return machine

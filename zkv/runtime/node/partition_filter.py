@@ -1,11 +1,12 @@
-"""Simulates network partitions at one node: drops the frames that its launcher tells it to, both ways.
+"""Simulate network partitions at one node, by dropping incoming and outgoing frames as its launcher directs.
 
-Only nodes of a local launcher do this: it gives each of them a file and a socket (`zkv.runtime.partition_file`). The node reads the
-file when the socket says that it has changed, and confirms the change: from then on no frame passes a cut here. Without
-cuts this costs one more descriptor in the poll.
+Only the nodes of a local launcher do this. The launcher gives each of them a file and a socket
+(`zkv.runtime.partition_file`). When the socket signals a change, the node reads the file and acknowledges the change,
+after which no frame crosses a partition at this node. Without partitions, the only cost is one more descriptor to poll.
 
-How the peer of a frame is found: the address of a link is a boot id; a route of the ROUTER belongs to the last sender
-on it, as the frame's header says. Between two nodes both drop frames, so neither needs to know all routes of the other.
+The peer of an outgoing link is its address, which is a boot id. The peer of a ROUTER route is the sender in the header
+of the last frame on that route. Both nodes of a partitioned pair drop frames, so neither needs to know all routes of
+the other.
 """
 
 from __future__ import annotations
@@ -25,41 +26,43 @@ from zkv.runtime.transport.poller import Poller
 Frames = list[tuple[Address, bytes]]
 
 ROUTES_LIMIT: Final = 4096
-"""Routes remembered while there are cuts. A forgotten one is learned again from its next frame."""
+"""Maximum number of routes remembered during a partition. An evicted route is learned again from its next frame."""
 
 
 class PartitionFilter:
-    """The peers from which one node is cut off. The host polls `fd`, and calls `renew` when it is readable."""
+    """Filters the frames of one node. The runtime polls `fd`, and calls `reload` when it is readable."""
 
     def __init__(self, name: str, channel: socket.socket, file: Path) -> None:
-        """`channel`: the socket to the launcher. Existing cuts are applied from the start."""
+        """Apply the partitions that are already in `file`. `channel` is the socket to the launcher."""
         self.active = False
-        """Whether anything is to be dropped."""
+        """Whether any frames must be dropped."""
         self._name = name
         self._file = file
         self._channel = channel
         self._channel.setblocking(False)
         self.fd = channel.fileno()
         self._ids: dict[int, bool] = {}
-        """Manager and nodes -> whether they are cut off."""
+        """Whether each peer is blocked, for the manager and all nodes."""
         self._others = False
-        """Whether all others are cut off."""
+        """Whether all other peers, which count as clients, are blocked."""
         self._routes: dict[bytes, int] = {}
         self._apply(PartitionTable.read(file))
 
     @classmethod
     def inherited(cls, name: str) -> PartitionFilter | None:
-        """The partition of this process, the node `name`; None if no launcher started it."""
+        """Return the filter that the launcher has set up for this process, the node `name`, or None if there is
+        none.
+        """
         file, fd = os.environ.get(partition_file.CUTS_FILE_ENV), os.environ.get(partition_file.CUTS_FD_ENV)
         if file is None or fd is None:
             return None
         return cls(name, socket.socket(fileno=int(fd)), Path(file))
 
     def reload(self, poller: Poller) -> None:
-        """Apply the file's present content, and confirm it."""
+        """Apply the current content of the file, and acknowledge it to the launcher."""
         try:
             if not self._channel.recv(4096):
-                poller.unregister(self.fd)  # the launcher has ended, and this process will, too
+                poller.unregister(self.fd)  # the launcher has exited, and this process will follow
                 return
         except BlockingIOError:
             return
@@ -68,7 +71,7 @@ class PartitionFilter:
         try:
             self._channel.send(b"%d\n" % partitions.number)
         except OSError:
-            pass  # the launcher is gone
+            pass  # the launcher has exited
 
     def _apply(self, partitions: PartitionTable) -> None:
         manager = partitions.separates(self._name, partition_file.MANAGER)
@@ -80,20 +83,21 @@ class PartitionFilter:
             self._routes.clear()
 
     def is_blocked(self, address: Address) -> bool:
-        """Whether nothing passes to and from `address`."""
-        # An unknown route is a client that was waiting for a reply before the cut: nodes are answered at once.
+        """Return whether frames to and from `address` are dropped."""
+        # An unknown route belongs to a client that was already waiting for a reply when the partition started. Nodes
+        # get their replies at once.
         identity = self._routes.get(address, -1) if isinstance(address, bytes) else address
         return self._ids.get(identity, self._others)
 
     def filter_incoming(self, frames: Frames) -> Frames:
-        """The `frames` from peers that are not cut off."""
+        """Return the frames whose senders are not blocked."""
         for address, frame in frames:
             if isinstance(address, bytes):
                 self._learn_route(address, frame)
         return self.filter_outgoing(frames)
 
     def filter_outgoing(self, frames: Iterable[tuple[Address, bytes]]) -> Frames:
-        """The `frames` to peers that are not cut off."""
+        """Return the frames whose recipients are not blocked."""
         return [(address, frame) for address, frame in frames if not self.is_blocked(address)]
 
     def _learn_route(self, route: bytes, frame: bytes) -> None:

@@ -1,8 +1,8 @@
-"""Keeps the resident memory of a node close to what its entries need (docs/MEMORY.md).
+"""Keep the resident memory of a node close to what its entries need (docs/MEMORY.md).
 
 *Waste* is resident memory beyond the interpreter, the watch history and the entries. When there is too much of it, a
 *pass* first releases the memory that the allocators hold unused. If that is not enough, it defragments the store, which
-frees more. A pass runs in short steps between turns, and never removes an entry or refuses a write.
+frees more. A pass runs in short slices between the core's steps, and never removes an entry or refuses a write.
 """
 
 from __future__ import annotations
@@ -21,23 +21,24 @@ logger = logging.getLogger("zkv.node")
 
 MIB: Final = 1024 * 1024
 FIXED_BYTES: Final = 64 * MIB
-"""The fixed part of the overhead: the interpreter, the requests in flight, and the least waste that starts a pass."""
+"""The fixed overhead: the interpreter, the requests in flight, and the minimum waste that starts a pass."""
 OVERHEAD_PART: Final = 0.2
-"""The part of the overhead that grows with the limit."""
+"""The overhead that is proportional to the memory limit, as a fraction of it."""
 WASTE_BYTES: Final = 8 * MIB
 WASTE_PART: Final = 0.1
-"""A pass starts when the waste exceeds `WASTE_BYTES` and this part of the entries' size."""
+"""A pass starts when the waste exceeds `WASTE_BYTES` plus this fraction of the entries' size."""
 CHECK_MS: Final = 20.0
 """Shortest interval between two measurements of the resident memory."""
 STEP_MS: Final = 2.0
 URGENT_STEP_MS: Final = 25.0
-"""Time for a pass after each turn. The longer one applies while the process is larger than its limit allows: it slows
-the writes, on backups too, so that the pass keeps up with them."""
+"""Time that a pass may use after each step. The longer time applies while the process is larger than its limit allows.
+This applies backpressure to writes, on backups too, so that the pass keeps up with them.
+"""
 RETRY_FACTOR: Final = 50
-"""Waste that a pass has left is tried again after this many times the duration of that pass."""
+"""If a pass leaves waste behind, the next attempt waits this many times the duration of that pass."""
 RETRY_MS: Final = 1000.0
 WARN_MS: Final = 10_000.0
-"""Interval between comparisons of the limit with the cgroup's."""
+"""Interval at which the node's memory limit is compared with the cgroup's."""
 
 
 def overhead_bytes(limit_bytes: int, history_bytes: int) -> int:
@@ -51,17 +52,21 @@ def largest_limit_bytes(process_bytes: int, history_bytes: int) -> int:
 
 
 class Reclaimer:
-    """Runs the passes of one node. Create it before the node loads any data, and call `step` after every turn."""
+    """Runs the passes of one node. Create it before the node loads any data, and call `step` after each step of the
+    core.
+    """
 
     def __init__(self, resident: Callable[[], int] = rss_bytes, clock: Callable[[], float] = now_ms) -> None:
         self._resident, self._clock = resident, clock
         self._pools = Pools()
         self._base_bytes = resident()
-        """The size of the process without data; 0 if the system does not tell it. Then there are no passes."""
+        """The size of the process without data. It is 0 if the system does not report it, which disables passes."""
         self._pass: Iterator[None] | None = None
         self._spent_ms = self._check_ms = self._retry_ms = 0.0
         self._left_bytes = 0
-        """The least waste since the last pass ended. Sessions and queues are waste that no pass can release."""
+        """The minimum waste since the last pass finished. Sessions and queues count as waste that no pass can
+        release.
+        """
         self._changes = -1
         """The value of `_changes_of` when the last pass began."""
 
@@ -110,7 +115,7 @@ class Reclaimer:
         for size in state.store.defragment():
             yield
             moved += size
-            if moved >= _tolerated_bytes(state) // 2:  # copies take new pages until the old ones are released
+            if moved >= _tolerated_bytes(state) // 2:  # copies occupy new pages until the old ones are released
                 moved = 0
                 yield from self._release()
         yield from self._release()
@@ -139,7 +144,7 @@ class CgroupWarning:
         self._checked: tuple[int, int | None] | None = None
 
     def check(self, state: NodeState, time_ms: float) -> None:
-        """Compare the limits now and then, once the node has the cluster's settings. Warn once per pair of limits."""
+        """Periodically compare the limits, once the node has the cluster's settings. Warn once per pair of limits."""
         if time_ms < self._check_ms or not state.map.cluster:
             return
         self._check_ms = time_ms + WARN_MS
@@ -150,7 +155,7 @@ class CgroupWarning:
         needed = limit + overhead_bytes(limit, history)
         if allowed is None or (limit and needed <= allowed):
             return
-        problem = f"with its memory limit of {limit // MIB} MiB this node can take {needed // MIB} MiB"
+        problem = f"with its memory limit of {limit // MIB} MiB this node can use {needed // MIB} MiB"
         largest = largest_limit_bytes(allowed, history) // MIB
         logger.warning(
             "%s, but its cgroup allows %d MiB, so the kernel may kill it: %sraise the cgroup's limit",

@@ -1,7 +1,10 @@
-"""The host of a storage node: runs `zkv.core.node.node.Node` with sockets and a clock. The core makes all decisions.
+"""The runtime of a storage node: a single-threaded event loop around the core, `zkv.core.node.node.Node`.
 
-One thread, one loop: poll, receive from every socket, *then* read the clock, step the core, send what it returned. A
-turn takes all frames that wait. So batches form under load, and never by waiting for more.
+Each iteration (`NodeServer.step`) polls, reads every socket, *then* reads the clock, and steps the core. It appends the
+step's records to the WAL (`zkv.runtime.wal.writer`) before it sends the step's frames. The core makes all protocol
+decisions.
+
+A step consumes all frames that are waiting, so batches form naturally under load, and never by waiting for more.
 """
 
 from __future__ import annotations
@@ -58,22 +61,25 @@ from zkv.runtime.wal.writer import WalWriter
 logger = logging.getLogger("zkv.node")
 
 REPLAY_REPORT_MS: Final = 300.0
-"""How often the manager is told how much of its data a node has read."""
+"""Interval at which a starting node reports the progress of its WAL replay to the manager."""
 SOCKET_RETRY_MS: Final = 1000.0
-"""Pause before another attempt to make a socket that could not be made."""
+"""Backoff after a socket could not be created or connected."""
 SAVE_ATTEMPTS: Final = 3
-"""How many rewrites a stopping node begins."""
+"""How many times a stopping node attempts to rewrite a failed WAL."""
 CONFIRM_MS: Final = 1000.0
-"""How long it then waits for a map that shows its WAL as usable again."""
+"""How long it then waits for a shard map that shows its WAL as usable again."""
 
 
 class NodeServer:
-    """Sockets of one node process."""
+    """The sockets, WAL and core of one node process."""
 
     def __init__(
         self, config: NodeConfig, address: NodeAddress, context: Context, termination: Termination | None = None
     ) -> None:
-        """Raises Terminated if `termination` gets a signal during WAL replay. The WAL is then unchanged."""
+        """Bind the node's port and replay its WAL.
+
+        Raises Terminated if `termination` receives a signal during the replay, which leaves the WAL unchanged.
+        """
         self.context = context
         self._termination = termination
         self._listeners = Listeners(context, config)
@@ -120,7 +126,7 @@ class NodeServer:
                 self.wal.close()
                 raise
             except OSError as error:
-                raise ZkvError(f"the disk of the data directory {self.wal.path} has failed: {error}") from error
+                raise ZkvError(f"I/O error in the data directory {self.wal.path}: {error}") from error
         self.maintenance = None if self.wal is None else Maintenance(self.wal, self.core)
         self.links.poller.register(self.router)
         if self.reader is not None:
@@ -132,11 +138,11 @@ class NodeServer:
         self.links.poller.register(self._listeners.zap_socket)
         self._link_monitor = LinkMonitor(self.links)
         self._unreachable: dict[int, str | None] = {}
-        """Address -> why nobody answers there, as it was logged last."""
+        """The last logged reason why each peer is unreachable, by address."""
         self._socket_retry_ms = float("-inf")
-        """No further socket is made until this time, because the last one could not be made."""
+        """No socket is created before this time, because the last attempt failed."""
         self._trouble: str | None = None
-        """The core's trouble with its manager that was logged last."""
+        """The last logged problem that the core had with the manager."""
         self._load_meter = LoadMeter(now_ms())
         if self.wal is not None:
             self._load_meter = LoadMeter(now_ms(), DURABILITIES.index(config.durability), self.wal.size)
@@ -145,7 +151,7 @@ class NodeServer:
             self.links.poller.register(self._partition.fd)
 
     def _replay_wal(self, wal: WalWriter, new_core: Callable[[], Node]) -> None:
-        """Take up what earlier starts have left, and begin to write."""
+        """Replay the WAL into the core, and open a new segment for writing. A damaged WAL is moved aside."""
         began_ms = now_ms()
         try:
             self.core.recover(
@@ -159,18 +165,22 @@ class NodeServer:
         except (WalDamaged, Malformed, ValueError, TypeError, LookupError) as error:
             aside = wal.set_aside()
             logger.error(
-                "%s. The WAL is in %s now, and %s. If no other node has that data, stop the node and run "
-                "`zkv-admin recover %s`",
+                (
+                    "%s. The WAL was moved to %s, and %s. If no other node has that data, stop the node and run "
+                    "`zkv-admin recover %s`"
+                ),
                 *(error, aside, WITHOUT_DATA, wal.path),
             )
             self.core = new_core()
         if self.core.recovered.shards:
             keys, shards = self.core.state.store.count(), len(self.core.recovered.shards)
-            logger.info("has %d keys of %d shards from %s, read in %d ms", keys, shards, wal.path, now_ms() - began_ms)
+            logger.info("recovered %d keys of %d shards from %s in %d ms", keys, shards, wal.path, now_ms() - began_ms)
         if wal.is_copy:
             logger.warning(
-                "%s is a copy of another node's directory, so %s. If the original is gone for good, "
-                "stop this node and run `zkv-admin recover %s`",
+                (
+                    "%s is a copy of another node's directory, so %s. If the original is permanently lost, "
+                    "stop this node and run `zkv-admin recover %s`"
+                ),
                 *(wal.path, WITHOUT_DATA, wal.path),
             )
         if wal.is_incomplete and self.core.recovered.shards:
@@ -178,7 +188,7 @@ class NodeServer:
         wal.begin(self.core.segment_header())
 
     def _records_with_progress(self, wal: WalWriter) -> Iterator[tuple[int, int, bytes]]:
-        """The records of the log. While they are read, the manager is told how far this is."""
+        """Yield the WAL's records, and periodically report the progress to the manager."""
         total, done, reported_ms = max(1, wal.size()), 0, now_ms()
         for record in wal.records():
             if self._termination is not None:
@@ -192,7 +202,7 @@ class NodeServer:
                 self.links.send(MANAGER, encode(hello, 0, self.core.boot, 0, 0))
 
     def step(self, timeout_ms: float) -> None:
-        """Wait for frames, at most `timeout_ms`, and take one step."""
+        """Wait up to `timeout_ms` for frames, step the core, append its WAL records, and send its frames."""
         began_ms = now_ms()
         self.core.state.usage = self._load_meter.before_wait(began_ms)
         if (self.reader is not None and self.reader.has_results) or (self.maintenance and self.maintenance.is_busy):
@@ -219,10 +229,10 @@ class NodeServer:
         if self.links.manager_changed:
             self.links.manager_changed, self._heartbeats_to, self._listening_to = False, "", ("", 0)
             self.core.manager_link.on_manager_changed(self.core.state)
-            logger.info("turns to the manager at %s", self.links.leaders.current)
+            logger.info("switching to the manager at %s", self.links.leaders.current)
         if partition is not None and partition.active:
             frames = partition.filter_incoming(frames)
-        # The clock is read after the sockets: no frame is newer than the time that the core gets (SAFETY 11).
+        # The clock is read after the sockets, so that no frame is newer than the time that the core gets (SAFETY 11).
         if self.maintenance is not None:
             self.maintenance.report(woke_ms)
             if self.reader is not None and self.reader.has_results:
@@ -231,7 +241,7 @@ class NodeServer:
         records = self.core.take_wal_records()
         if self.wal is not None and self.maintenance is not None:
             if records:
-                # Before anything of this turn leaves (SAFETY 34).
+                # The records must be in the WAL before any frame of this step is sent (SAFETY 34).
                 self.core.on_wal_appended(location := self.wal.append(records, self.core.segment_header))
                 if location is None:
                     self.maintenance.report(woke_ms)
@@ -267,22 +277,22 @@ class NodeServer:
             self._repair_links(woke_ms)
 
     def _repair_links(self, time_ms: float) -> None:
-        """Mend links that have no connection, or say why that cannot be done. Raises AccessDenied."""
+        """Reconnect the links that have no connection, or log why that is impossible. Raises AccessDenied."""
         for address, diagnosis in self._link_monitor.poll(time_ms):
             try:
                 if self.links.apply_diagnosis(address, diagnosis) and address == MANAGER:
                     self._heartbeats_to, self._listening_to = "", ("", 0)
             except zmq.ZMQError as error:
-                self._back_off("connect anew", error)
+                self._back_off("reconnect", error)
             why = diagnosis.why
             if why == self._unreachable.get(address):
                 continue
             if isinstance(why, Denial):
                 if not self.core.manager_link.manager_boot and address == MANAGER:
-                    raise AccessDenied(f"{self.core.name} is not let in: {why}")
+                    raise AccessDenied(f"{self.core.name} cannot join the cluster: {why}")
                 logger.error("%s", why)
-            elif why is not None and address == MANAGER:  # the node waits without end, perhaps by mistake
-                where = "; others reach it if it is started with --bind tcp://ADDRESS:PORT" * (
+            elif why is not None and address == MANAGER:  # the node waits forever, so point out a possible mistake
+                where = "; to accept remote nodes, it must be started with --bind tcp://ADDRESS:PORT" * (
                     not is_loopback(self.links.leaders.current)
                 )
                 logger.warning("no manager at %s (%s): waiting for it%s", self.links.managers, why, where)
@@ -291,19 +301,19 @@ class NodeServer:
             }
 
     def _read_values(self, wal: WalWriter) -> None:
-        """Read what the core wants of values that are on the disk only."""
+        """Start reading the spilled values that the core has requested. Raises ZkvError if one was unreadable."""
         overflow = self.core.state.overflow
         if (wanted := overflow.take_reads()) and self.reader is not None:
             self.reader.submit(wanted)
         if overflow.damage is not None:
-            raise ZkvError(f"the data directory {wal.path} has lost a value that this node had: {overflow.damage}")
+            raise ZkvError(f"a value stored in the data directory {wal.path} was lost: {overflow.damage}")
 
     def _reply(self, route: bytes, frame: bytes) -> None:
         self.links.poller.mark_used(self.router)
         try:
             sockets.send_reply(self.router, route, frame)
         except zmq.ZMQError as error:
-            # The peer is gone or its queue full: it asks again.
+            # The peer has disconnected or its queue is full. It will retry.
             if error.errno not in (zmq.EAGAIN, zmq.EHOSTUNREACH):
                 raise
 
@@ -316,16 +326,16 @@ class NodeServer:
                 self._back_off(f"connect to {self.core.map.name_of(boot)} at {endpoint}", error)
 
     def _update_sockets(self, time_ms: float) -> None:
-        """Open and close sockets according to what the core has learned."""
+        """Open and close sockets to match the core's view of the manager and the shard map."""
         core, contact = self.core, self.core.manager_link
         if contact.trouble != self._trouble:
             self._trouble = contact.trouble
-            logger.warning("%s", contact.trouble or "the manager is ours again")
+            logger.warning("%s", contact.trouble or "the manager belongs to this node's cluster again")
         if time_ms >= self._socket_retry_ms:
             try:
                 self._listen_to_manager()
             except zmq.ZMQError as error:
-                self._back_off("listen to the manager", error)
+                self._back_off("connect to the manager's heartbeat and map ports", error)
         if core.map.version != self._map_version:
             self._map_version = core.map.version
             self.links.keep_only(core.map.living)
@@ -346,12 +356,12 @@ class NodeServer:
             self._listening_to = (contact.map_endpoint, contact.subscription)
 
     def _back_off(self, what: str, error: zmq.ZMQError) -> None:
-        """Log that a socket could not be made or connected, and delay the next attempt."""
+        """Log that a socket could not be created or connected, and delay the next attempt."""
         self._socket_retry_ms = now_ms() + SOCKET_RETRY_MS
         logger.warning("cannot %s: %s", what, error)
 
     def save(self) -> None:
-        """Before a stop, rewrite the WAL if it has failed or was deleted. Raises ZkvError if that does not succeed."""
+        """Rewrite the WAL before the node stops, if it has failed or was deleted. Raises ZkvError if that fails."""
         wal, maintenance = self.wal, self.maintenance
         if wal is None or maintenance is None:
             return
@@ -377,7 +387,7 @@ class NodeServer:
             self.step(10)
 
     def close(self) -> None:
-        """Close every socket."""
+        """Close the WAL and every socket."""
         if self.wal is not None:
             self.wal.close(remove=self.core.manager_link.released)
         if self.reader is not None:
@@ -393,7 +403,7 @@ class NodeServer:
 
 
 def run(config: NodeConfig) -> None:
-    """Run one storage node until SIGTERM or SIGINT. Raises `ZkvError` if it cannot start or is not let in."""
+    """Run a storage node until SIGTERM or SIGINT. Raises `ZkvError` if it cannot start or the manager rejects it."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
     raise_limit()
     occupy_standard_streams()
@@ -401,7 +411,7 @@ def run(config: NodeConfig) -> None:
         try:
             _serve(config, termination)
         except Terminated:
-            logger.info("%s stops before it has joined", config.name)
+            logger.info("%s stopping before it has joined", config.name)
 
 
 def _serve(config: NodeConfig, termination: Termination) -> None:
@@ -412,7 +422,7 @@ def _serve(config: NodeConfig, termination: Termination) -> None:
     try:
         server = NodeServer(config, address, context, termination)
         try:
-            logger.info("%s (boot %016x) listens on %s", config.name, server.core.boot, server.endpoint)
+            logger.info("%s (boot %016x) listening on %s", config.name, server.core.boot, server.endpoint)
             if config.ready_fd is not None:
                 with os.fdopen(config.ready_fd, "w") as ready:
                     ready.write(server.endpoint + "\n")
@@ -427,10 +437,10 @@ def _serve(config: NodeConfig, termination: Termination) -> None:
                     logger.info("%s %s", config.name, DRAINED)
                     return
                 if server.core.manager_link.rejected is not None:
-                    raise ZkvError(f"{config.name} is not let in: {server.core.manager_link.rejected}")
+                    raise ZkvError(f"{config.name} cannot join the cluster: {server.core.manager_link.rejected}")
             server.links.poller.unregister(termination.fd)
             server.save()
-            logger.info("%s stops", config.name)
+            logger.info("%s stopping", config.name)
         finally:
             server.close()
     finally:

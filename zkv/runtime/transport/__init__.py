@@ -1,1 +1,16 @@
-"""ZeroMQ sockets, authentication and name resolution."""
+"""ZeroMQ sockets, authentication and name resolution, shared by nodes, managers and clients.
+
+Modules:
+    sockets            creates, binds and connects sockets; all socket options are set here
+    poller             a faster replacement for `zmq.Poller`
+    links              a process's outgoing connections, by peer address
+    auth               its listening sockets, and the authentication of incoming connections
+    receive            reads and validates frames from the listening sockets
+    connection_limits  closes incoming connections that use too many descriptors or too much memory
+    secret             the secret file, and the CURVE keys derived from it
+    diagnose           finds out why an endpoint does not reply
+    probes             TCP probes that prove that a node has exited
+    resolver           non-blocking DNS lookups with a cache
+    address_selection  chooses among the addresses of a host name
+    addresses          this machine's own addresses and network stack
+"""

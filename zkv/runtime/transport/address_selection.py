@@ -1,8 +1,9 @@
-"""Chooses the literal address for an endpoint that has a host name.
+"""Choose the IP address to connect to for an endpoint that has a host name.
 
-ZeroMQ would look up a name on its only I/O thread, which stops every connection of the process while the name server is
-slow. So it gets addresses from `zkv.runtime.transport.resolver`. A link starts with the first address of a name. If it gets no
-connection, a probe in the background tries all addresses and records the one that worked, and the link moves there.
+ZeroMQ would resolve a name on its only I/O thread, which stalls every connection of the process while the DNS server is
+slow. It is therefore given only addresses, which come from `zkv.runtime.transport.resolver`. A link starts with the
+first address of a name. If it gets no connection, a background probe tries all addresses and records the one that
+works, and the link switches to it.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ LOOKUP_S: Final = 0.25
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
 
 _reached: Final[dict[str, str]] = {}
-"""Endpoint with a host name -> the address that last accepted a connection."""
+"""The address that last accepted a connection, for each endpoint with a host name."""
 _probes: Final = Workers()
 
 
@@ -61,7 +62,8 @@ def is_pending(endpoint: str) -> bool:
 def open_connection(endpoint: str) -> socket.socket:
     """Return a TCP connection to the first address of the endpoint that accepts one, and record that address.
 
-    Raises OSError. Of several errors it raises a timeout first, because a server may be there, and then a refusal.
+    Raises OSError. Among several errors, a timeout is preferred, because a server may still be there, and then a
+    refusal.
     """
     host, port = split_endpoint(endpoint)
     resolver.refresh(host)
@@ -105,7 +107,7 @@ def _record(endpoint: str, address: str) -> None:
 
 
 def search(endpoint: str) -> None:
-    """Look up the endpoint's name again and probe its addresses, both in the background."""
+    """Resolve the endpoint's name again and probe its addresses, both in the background."""
     host, _ = split_endpoint(endpoint)
     resolver.refresh(host)
     if len(resolver.addresses(host)) > 1:
@@ -118,7 +120,7 @@ def _probe(endpoint: str) -> None:
 
 
 def unresolved_reason(endpoints: list[str]) -> str | None:
-    """Return a reason for an error message if none of the endpoints has an address yet."""
+    """Return the reason for an error message if none of the endpoints has an address yet, and None otherwise."""
     if any(targets(endpoint) for endpoint in endpoints):
         return None
-    return f"the lookup of the name {name_in(endpoints[0])} has not finished: check the name server"
+    return f"the DNS lookup of {name_in(endpoints[0])} has not finished: check the DNS server"

@@ -1,4 +1,4 @@
-"""Finds out which network stack this process uses, and by which address others reach it."""
+"""Identify the network stack of this process, and the address at which other processes reach it."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ _ANY_PORT: Final = 9
 
 
 def stack_id() -> int:
-    """Return a number below 2**63 that identifies the network stack of this thread: a hash of the machine's last boot
-    and the network namespace. 0: not known.
+    """Return a number below 2**63 that identifies the network stack of this thread, or 0 if it is unknown.
 
-    Each container has its own stack, unless it uses its host's.
+    The number is a hash of the machine's boot id and the network namespace. Each container has its own stack, unless it
+    uses the host's network.
     """
     if not (name := network_id()):
         return 0
@@ -26,10 +26,10 @@ def stack_id() -> int:
 
 
 class Route(NamedTuple):
-    """The two addresses of a connection."""
+    """The local and the remote address of a connection."""
 
     own: str
-    """This machine's address. The other end reaches it there, unless addresses are translated on the way."""
+    """This machine's address. The other end can reach it there, unless there is NAT in between."""
     other: str
 
     @property
@@ -39,8 +39,10 @@ class Route(NamedTuple):
 
 
 def route_to(host: str, wait_s: float = 30.0) -> Route:
-    """Return the route to `host`, an address or a name. Waits for at most `wait_s` for the lookup of a name. Raises
-    OSError if there is no route, or no such name. A name's IPv4 address is preferred."""
+    """Return the route to `host`, which is an address or a name. A name's IPv4 address is preferred.
+
+    Waits up to `wait_s` for the lookup. Raises OSError if there is no route or no such name.
+    """
     errors = []
     for address in resolver.wait_for_addresses(host, wait_s):
         try:
@@ -57,7 +59,9 @@ def _route_to_address(host: str) -> Route:
 
 
 def is_local(host: str) -> bool:
-    """Whether `host` is an address of this machine now. False for names: looking them up would block."""
+    """Return whether `host` is currently an address of this machine. A name gives False, because a lookup would
+    block.
+    """
     try:
         # Binding the address would prove nothing: with net.ipv4.ip_nonlocal_bind any address can be bound.
         return ipaddress.ip_address(host).is_loopback or route_to(host).is_local

@@ -1,11 +1,13 @@
-"""Decides who may connect to a node or the manager, and in which role.
+"""Decide who may connect to a node or the manager, and in which role.
 
-Without a secret a process listens on loopback only. With one, every connection is encrypted (CURVE), and ZeroMQ asks
-here whether its key is one of ours (ZAP). The answer names its role, which ZeroMQ then attaches to each of its frames.
-This runs in the host's own loop, so it cannot fail while the host goes on.
+Without a secret, a process listens on loopback only, unless it is started with --insecure. With a secret, every
+connection is encrypted with CURVE, and ZeroMQ asks this module through ZAP whether the peer's CURVE key is authorized.
+The reply names the peer's role, which ZeroMQ then attaches to each of its frames. The ZAP handler runs in the process's
+main loop, so it cannot die while the process keeps running.
 
-When the file has another first secret the sockets are bound anew. That ends all connections that the former one has
-opened. The ports stay open meanwhile: one that refuses connections is a proof of death (SAFETY 32).
+When the first secret in the file changes, the sockets are rebound, which closes all connections that were authenticated
+with the old one. The ports stay open throughout, because a refused connection counts as proof that the process has
+exited (SAFETY 32).
 """
 
 from __future__ import annotations
@@ -32,11 +34,11 @@ logger = logging.getLogger("zkv.gate")
 
 CHECK_MS: Final = 100.0
 RELOAD_MS: Final = 1000.0
-"""How often the secret's file is read."""
+"""Interval at which the secret file is reloaded."""
 LOG_INTERVAL_MS: Final = 10_000.0
-"""What was rejected is logged at most so often."""
+"""Minimum interval between log lines about rejected traffic."""
 HANDSHAKES: Final = 64
-"""Answered in one turn."""
+"""Maximum number of ZAP requests handled per step."""
 _EVERYBODY: Final = b"everybody"
 _MEMBERS: Final = b"members"
 _EVENTS: Final = zmq.EVENT_LISTENING | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_AUTH
@@ -47,19 +49,21 @@ class _Listener(NamedTuple):
     domain: bytes
     endpoint: str
     descriptor: int
-    """Our own copy of the one that listens."""
+    """A duplicate of the listening descriptor, which keeps the port open while the socket is rebound."""
     events: Socket
 
 
 class Listeners:
-    """The listening sockets of one process. Its host polls `asking`, calls `admit` when that has frames, and `tend` in
-    every turn. Raises SettingError for a secret that cannot be used."""
+    """The listening sockets of one process. Raises SettingError if the secret is unusable.
+
+    The event loop polls `zap_socket`, calls `authenticate` when that is readable, and calls `tick` in every step.
+    """
 
     def __init__(self, context: Context, config: NodeConfig | ManagerConfig) -> None:
         self.keyring = Keyring(config.secret, MEMBER, listens=True) if config.secret else None
         self.fingerprint = self.keyring.fingerprint() if self.keyring else 0
         self._secret = self.keyring.secrets[0] if self.keyring else None
-        """The one with which the sockets are bound."""
+        """The secret with which the sockets are bound."""
         self._insecure = config.insecure
         self.zap_socket = sockets.authenticator(context)
         self.connections = ConnectionLimits(encrypted=self.keyring is not None)
@@ -70,7 +74,7 @@ class Listeners:
         self._trouble: str | None = None
 
     def bind(self, socket: Socket, endpoint: str, listen_fd: int | None = None, *, for_clients: bool = True) -> str:
-        """As `sockets.bind`. Raises SettingError, too, if others could reach it without a secret."""
+        """Bind as `sockets.bind` does. Also raises SettingError if other machines could connect without a secret."""
         domain = _EVERYBODY if for_clients else _MEMBERS
         if self._secret is not None:
             sockets.secure(socket, self._secret.listener_keys(), domain)
@@ -89,12 +93,13 @@ class Listeners:
     def _check_exposure(self, endpoint: str) -> None:
         if self._secret is None and not self._insecure and not is_loopback(endpoint):
             raise SettingError(
-                f"whoever reaches {endpoint} could read and delete everything: give all processes --secret FILE "
-                "(`zkv-admin secret new FILE` makes one), or say --insecure if you trust that network"
+                f"refusing to listen on {endpoint} without a secret, because any peer could read and delete all data: "
+                "give all processes --secret FILE (create it with `zkv-admin secret new FILE`), or pass --insecure "
+                "if you trust the network"
             )
 
     def authenticate(self) -> None:
-        """Answer ZeroMQ's questions about keys."""
+        """Reply to the waiting ZAP requests, accepting or rejecting each CURVE key."""
         for _ in range(HANDSHAKES):
             if self._secret is None or not has_frames(self.zap_socket):
                 return
@@ -105,8 +110,10 @@ class Listeners:
             self.zap_socket.send_multipart([*envelope, b"%d" % status, b"", role.encode(), b""])
 
     def tick(self, rejections: Rejections, now_ms: float) -> bool:
-        """End connections that misbehave, count and log what was rejected, and follow the secret's file. Returns
-        whether the sockets were used."""
+        """Close misbehaving connections, count and log rejected traffic, and reload the secret file when due.
+
+        Returns whether the listening sockets may have been used, in which case the poller must check them again.
+        """
         if rejections.offenders:
             self.receiver.ban(rejections.offenders)
             rejections.offenders.clear()
@@ -139,7 +146,7 @@ class Listeners:
     def _reload_secret(self, keyring: Keyring) -> None:
         before, self._trouble = self._trouble, keyring.refresh()
         if self._trouble not in (None, before):
-            logger.error("%s; this process goes on with what it has read before", self._trouble)
+            logger.error("%s; continuing with the previously loaded secret", self._trouble)
         self.fingerprint = keyring.fingerprint()
         if (first := keyring.secrets[0]) != self._secret:
             self._secret = first
@@ -148,10 +155,10 @@ class Listeners:
                 socket.unbind(endpoint)
                 sockets.secure(socket, first.listener_keys(), domain)
                 sockets.bind(socket, endpoint, descriptor)
-            logger.info("listens with the new secret in %s", keyring.path)
+            logger.info("listening with the new secret in %s", keyring.path)
 
     def close(self) -> None:
-        """Close all that listens."""
+        """Close all listening sockets."""
         while self._listeners:
             listener = self._listeners.pop()
             sockets.unmonitor(listener.socket, listener.events)

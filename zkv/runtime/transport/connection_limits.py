@@ -1,9 +1,12 @@
-"""Limits what the connections to a process may take of its descriptors and its memory.
+"""Limit the descriptors and the memory that incoming connections can consume.
 
-ZeroMQ limits neither their number, nor the parts of a message, which it keeps until the last has come; and it shows no
-connection before its first message. But the kernel knows them all, and how much each has sent (Linux's TCP_INFO). So
-whenever descriptors are scarce or the process has grown, all are looked at, and those are ended that take too much.
-The newest have the highest descriptors, because the lowest free number is used first.
+ZeroMQ limits neither the number of connections nor the number of parts in a message, which it buffers until the last
+part arrives. It also does not expose a connection before its first message. The kernel, however, knows every connection
+and how much it has received (TCP_INFO on Linux). Whenever descriptors run low or the process has grown, a *sweep*
+therefore inspects all connections and closes those that exceed a limit.
+
+A sweep starts at the highest descriptors. These are the newest connections, because the kernel assigns the lowest free
+number.
 """
 
 from __future__ import annotations
@@ -29,78 +32,80 @@ from zkv.runtime.system import rss_bytes, tcp_info
 
 GROWN_BYTES: Final = 16 * MIB
 SWEEP_BATCH: Final = 256
-"""Connections in one turn: two milliseconds."""
+"""Number of descriptors inspected per step, which takes about two milliseconds."""
 ALERT_MS: Final = 60_000.0
 PAUSE_MS: Final = 10.0
-"""After a connection was ended rounds go on for so long, with such pauses: the next one fills the same memory, and the
-process does not grow."""
+"""After a connection was closed, sweeps continue for `ALERT_MS`, with at least `PAUSE_MS` between them. The next
+offender would reuse the freed memory, so the growth of the process would not reveal it.
+"""
 GREETING_BYTES: Final = 64
 WELCOME_BYTES: Final = 170
-"""What a listener sends before the end of a handshake: to all, and besides if it encrypts."""
+"""Bytes that a listener sends before a handshake completes: the ZMTP greeting, plus CURVE's WELCOME if it encrypts."""
 SILENT_MS: Final = 250
-"""Where descriptors are scarce a handshake may stand still for so long."""
+"""How long a handshake may stall while descriptors are scarce."""
 _INFO: Final = Struct("52xI64xQQ")
-"""Of `tcp_info`: milliseconds since data came, bytes sent and acknowledged, bytes received."""
+"""Three fields of `tcp_info`: milliseconds since data last arrived, bytes sent and acknowledged, and bytes received."""
 
 
 @contextmanager
 def _borrowed(descriptor: int) -> Iterator[socket.socket]:
-    """A connection that libzmq owns. Raises OSError if it is none.
+    """Wrap a connection that libzmq owns, without taking ownership. Raises OSError if the descriptor is no connection.
 
-    libzmq may have closed it meanwhile, and the number may belong to another connection. At worst that one breaks.
+    libzmq may have closed the descriptor, and its number may now belong to another connection. At worst, that
+    connection is closed by mistake.
     """
     connection = socket.socket(socket.AF_INET, socket.SOCK_STREAM, 0, descriptor)
     try:
-        connection.getpeername()  # raises if it listens
+        connection.getpeername()  # raises for a listening socket
         yield connection
     finally:
         connection.detach()
 
 
 def close_connection(descriptor: int) -> None:
-    """End a connection of libzmq, which has no function for this."""
+    """Shut down a connection that libzmq owns. libzmq has no function for this."""
     with suppress(OSError), _borrowed(descriptor) as connection:
         connection.shutdown(socket.SHUT_RDWR)
 
 
 class ReadAccount:
-    """How much was taken of a busy connection. Whoever takes its frames keeps it."""
+    """How much the process has read from a busy connection. The `Receiver` keeps it up to date."""
 
     __slots__ = ("read_bytes", "route")
 
     def __init__(self, taken: int) -> None:
         self.read_bytes = taken
-        """Bytes, with all that it had sent when it was noticed."""
+        """Bytes read, counting everything that had arrived before the account was opened."""
         self.route = b""
 
 
 class ConnectionLimits:
-    """Those that others have made to the `ports` of this process."""
+    """Enforces the limits on incoming connections to the `ports` of this process."""
 
     def __init__(self, *, encrypted: bool) -> None:
         self.ports: set[int] = set()
         self.is_full = False
-        """Whether there is room for members only."""
+        """Whether resources are so low that only members may connect."""
         self.accounts: dict[int, ReadAccount] = {}
-        """By descriptor."""
+        """The accounts of busy connections, by descriptor."""
         self.has_caught_up = True
-        """Whether no frames were left when they were last taken."""
+        """Whether the last read left no frames waiting."""
         self._caught_up_rss = 0
         self._handshake_bytes = GREETING_BYTES + WELCOME_BYTES * encrypted
         self._sent: dict[int, tuple[object, int]] = {}
-        """Descriptor -> its peer, and what that had sent at the last look."""
+        """For each descriptor, its peer and the bytes that the peer had sent at the last sweep."""
         self._least_rss = rss_bytes()
         self._max_descriptor = 0
-        """The highest descriptor that a connection may have."""
+        """Connections with this descriptor or a higher one are closed."""
         self._unswept: list[int] = []
-        """Descriptors that this round has yet to visit."""
+        """Descriptors that the current sweep has yet to inspect."""
         self._pause_ms = 0.0
         self._alert_until_ms = float("-inf")
         self.due_ms = float("inf")
-        """When `visit` has to be called."""
+        """When `sweep` must be called next."""
 
     def check_resources(self) -> None:
-        """Find out whether the connections have to be visited. Called ten times a second."""
+        """Update `is_full`, and schedule a sweep if one is needed. Called ten times a second."""
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         if not 0 < limit < CONNECTIONS + 2 * RESERVED_DESCRIPTORS:
             limit = CONNECTIONS + 2 * RESERVED_DESCRIPTORS
@@ -120,7 +125,10 @@ class ConnectionLimits:
             self._least_rss, self.due_ms = size, 0.0
 
     def sweep(self, closed: Counter[str], now_ms: float) -> list[bytes]:
-        """Look at the next connections, and count those that are ended by the reason. Returns their routes."""
+        """Inspect the next batch of connections, close the offenders, and return their routes.
+
+        Closed connections are counted in `closed`, by reason.
+        """
         routes = []
         if not self._unswept:
             try:

@@ -1,9 +1,9 @@
-"""Finds out why nothing answers at an endpoint, in words for people.
+"""Find out why an endpoint does not reply, and describe the cause for an error message.
 
-ZeroMQ itself never reports it: it just tries again. So if an answer is missing, an ordinary connection is made to the
-same port, in a thread of its own, because connecting blocks. A ZeroMQ peer sends a greeting at once. One that
-sends nothing may be stopped, so silence proves nothing. The greeting says whether it encrypts; which of our secrets
-it takes, only a handshake shows.
+ZeroMQ never reports a connection failure; it only retries. When a reply is missing, this module therefore opens a plain
+TCP connection to the same port, in a separate thread because connecting blocks. A ZeroMQ peer sends its ZMTP greeting
+at once. Silence proves nothing, because the process may be paused. The greeting shows whether the peer encrypts, but
+only a full handshake shows which secret it accepts.
 """
 
 from __future__ import annotations
@@ -31,20 +31,20 @@ if TYPE_CHECKING:
     from zkv.runtime.transport.secret import CurveKeys, Keyring
 
 GREETING_S: Final = 0.1
-"""How long a greeting may take, before `WORD` is sent and after it. Other programs may answer `WORD`."""
+"""How long to wait for a ZMTP greeting, both before and after sending `PING`, to which other programs may reply."""
 GREETING: Final = b"\xff"
 """The first byte from every peer that speaks ZMTP 2 or later."""
 PING: Final = b"PING\r\n\r\n"
 _NO_ROUTE: Final = frozenset((errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EADDRNOTAVAIL))
 _SIGNATURE: Final = GREETING + bytes(8) + b"\x7f\x03"
-"""Enough of our own greeting to get the rest of the peer's."""
+"""Enough of a ZMTP greeting to make the peer send the rest of its own."""
 _MECHANISM: Final = slice(11, 16)
-"""Of a greeting without its first byte."""
+"""Position of the security mechanism in a ZMTP greeting whose first byte has been removed."""
 FULL_STATUS: Final = 500
-"""Of a handshake with a good key for which there is no room."""
-FULL: Final = "it has no room for another client: try again in a second, or close clients that nobody needs"
+"""The ZAP status for a peer that has a valid CURVE key but exceeds the connection limit."""
+FULL: Final = "it has too many client connections: try again in a second, or close unused clients"
 RETRY_S: Final = 0.05
-"""Pause before secrets are tried once more: a process that is just ending breaks handshakes, too."""
+"""Pause before the secrets are tried again, because handshakes also fail while a process is exiting."""
 _FINAL_EVENTS: Final = (
     zmq.EVENT_HANDSHAKE_SUCCEEDED
     | zmq.EVENT_HANDSHAKE_FAILED_AUTH
@@ -55,19 +55,19 @@ _FINAL_EVENTS: Final = (
 
 
 class Diagnosis(NamedTuple):
-    """What is at an endpoint."""
+    """The result of probing an endpoint."""
 
     why: str | None = None
-    """Why it is certain that nobody answers there now, perhaps a `Denial`; None: somebody may."""
+    """Why the endpoint certainly does not reply at present, possibly as a `Denial`. None means that it may reply."""
     keys: CurveKeys | None = None
-    """The keys that open it, if that was found out."""
+    """The CURVE keys that the endpoint accepts, if the probe found them."""
 
 
 def diagnose(endpoint: str, keyring: Keyring | None) -> Diagnosis:
-    """Find out whether a process of zkv listens there, and would let us in. Of several managers one is enough."""
+    """Check whether a zkv process listens at `endpoint` and accepts this keyring. Of several managers, one suffices."""
     for one in managers_in(endpoint):
         if (name := address_selection.name_in(one)) is not None:
-            resolver.refresh(name)  # all at once, so that the waits for a slow name server overlap
+            resolver.refresh(name)  # start all lookups first, so that the waits for a slow DNS server overlap
     diagnoses = []
     for one in managers_in(endpoint):
         diagnoses.append(_diagnose_with_refresh(one, keyring))
@@ -77,7 +77,7 @@ def diagnose(endpoint: str, keyring: Keyring | None) -> Diagnosis:
 
 
 def _diagnose_with_refresh(endpoint: str, keyring: Keyring | None) -> Diagnosis:
-    """Like `_diagnose_one`, but repeat a failed probe if the endpoint's name turns out to have other addresses now."""
+    """Like `_diagnose_one`, but repeat a failed probe if the endpoint's name now resolves to different addresses."""
     name, before = address_selection.name_in(endpoint), set(address_selection.targets(endpoint))
     diagnosis = _diagnose_one(endpoint, keyring)
     if name is None or not before or diagnosis.why is None:
@@ -103,12 +103,12 @@ def _diagnose_one(endpoint: str, keyring: Keyring | None) -> Diagnosis:
                 return Diagnosis(FULL)
             if event in (0, zmq.EVENT_CONNECT_RETRIED):
                 return Diagnosis(_check_port(endpoint, keyring))
-    reason = trouble or "it belongs to another cluster, or was exchanged for a new one"
-    return Diagnosis(Denial(f"{endpoint} does not take the secret in {keyring.path}: {reason}"))
+    reason = trouble or "the secret belongs to another cluster, or has been rotated"
+    return Diagnosis(Denial(f"{endpoint} rejected the secret in {keyring.path}: {reason}"))
 
 
 def _try_handshake(endpoint: str, keys: CurveKeys) -> tuple[int, int]:
-    """How a handshake ends: ZeroMQ's event and its value; 0: not in time."""
+    """Attempt a handshake, and return ZeroMQ's final event and its value, or (0, 0) on a timeout."""
     with suppress(zmq.ZMQError), sockets.dealer(sockets.process_context()) as dealer:
         events = sockets.monitor(dealer, _FINAL_EVENTS)
         try:
@@ -129,17 +129,17 @@ def _check_port(endpoint: str, keyring: Keyring | None) -> str | None:
         with address_selection.open_connection(endpoint) as connection:
             return _check_protocol(connection, endpoint, keyring)
     except socket.gaierror as error:
-        return f"the name {host} cannot be looked up ({error.strerror})"
+        return f"cannot resolve the name {host} ({error.strerror})"
     except ConnectionRefusedError:
         return NOT_LISTENING
     except ConnectionError:
-        return "whatever listens there ends connections at once"
+        return "the process on that port closes connections immediately"
     except OSError as error:
-        return f"there is no way to that address ({os.strerror(error.errno)})" if error.errno in _NO_ROUTE else None
+        return f"no route to that address ({os.strerror(error.errno)})" if error.errno in _NO_ROUTE else None
 
 
 def _check_protocol(connection: socket.socket, endpoint: str, keyring: Keyring | None) -> str | None:
-    """Return why the other end cannot be zkv; None: it may be."""
+    """Return why the peer cannot be a compatible zkv process, or None if it may be one."""
     connection.settimeout(GREETING_S)
     for payload in (b"", PING):
         try:
@@ -148,15 +148,18 @@ def _check_protocol(connection: socket.socket, endpoint: str, keyring: Keyring |
         except TimeoutError:
             continue
         if not received:
-            return "whatever listens there ends connections at once"
+            return "the process on that port closes connections immediately"
         if received != GREETING:
-            return "what listens there is another program than zkv"
+            return "the process on that port is not zkv"
         return _check_mechanism(endpoint, keyring, None if payload else connection)
     return None
 
 
 def _check_mechanism(endpoint: str, keyring: Keyring | None, connection: socket.socket | None) -> Denial | None:
-    """Say so if only one side has a secret. `connection`: one on which the first byte was read, and nothing sent."""
+    """Return a Denial if only one side has a secret.
+
+    `connection` must have had its first byte read and nothing sent on it. If it is None, a new one is opened.
+    """
     if connection is None:
         with address_selection.open_connection(endpoint) as fresh:
             fresh.recv(1)
@@ -166,27 +169,27 @@ def _check_mechanism(endpoint: str, keyring: Keyring | None, connection: socket.
     with connection.makefile("rb") as stream:
         mechanism = stream.read(_MECHANISM.stop)[_MECHANISM]
     if mechanism == b"CURVE" and keyring is None:
-        return Denial(f"{endpoint} wants a secret: name its file with --secret, ZKV_SECRET_FILE or Client(secret=…)")
+        return Denial(f"{endpoint} requires a secret: pass its file with --secret, ZKV_SECRET_FILE or Client(secret=…)")
     if mechanism == b"NULL\0" and keyring is not None:
         return Denial(
-            f"{endpoint} has no secret, so it cannot be the cluster of {keyring.path}: give it to both, or to neither"
+            f"{endpoint} has no secret, but this process uses {keyring.path}: give the secret to both or to neither"
         )
     return None
 
 
 def start_probe(endpoint: str, keyring: Keyring | None, on_result: Callable[[Diagnosis], None]) -> None:
-    """Call `diagnose` in a new thread, which passes the result to `tell`."""
+    """Run `diagnose` in a new thread, and pass the result to `on_result` in that thread."""
 
     def look() -> None:
         try:
             on_result(diagnose(endpoint, keyring))
         except RuntimeError:
-            pass  # the caller's loop is closed
+            pass  # the caller's event loop is closed
 
     try:
-        _thread.start_new_thread(look, ())  # without the bookkeeping of `threading`, which an interrupt could spoil
+        _thread.start_new_thread(look, ())  # an interrupt could corrupt the bookkeeping of `threading`
     except RuntimeError:
-        pass  # no thread can be started, or the interpreter ends: `tell` is not called
+        pass  # no thread is available, or the interpreter is exiting: `on_result` is never called
 
 
 __all__ = ["Diagnosis", "start_probe", "diagnose"]

@@ -1,15 +1,16 @@
-"""The sockets of one process, by address. Its host polls them, receives and sends through them.
+"""The outgoing connections of one process, by peer address.
 
-A core names its peers by address: a member's boot id, the manager, or an opaque route. `Links` has a DEALER for each
-member and one for the manager. Frames for a link that is still connecting wait in a small bounded outbox here, because
-ZeroMQ refuses them (IMMEDIATE is set). So a first request is sent as soon as the connection is established. Frames name
-the boot id of their receiver, so a later start of the node refuses them.
+A core names its peers by address: a member's boot id, the manager, or an opaque route. `Links` has one DEALER socket
+for each member and one for the manager. ZeroMQ rejects frames for a socket that is still connecting (IMMEDIATE is set),
+so they wait in a small, bounded outbox and are sent as soon as the connection is up. Each frame names the boot id of
+its recipient, so a restarted node rejects frames that were meant for its predecessor.
 
-A core knows of one manager only. Where there are several, *scouts* ask them who leads (`zkv.core.mapsync.leader_discovery`): links with
-negative addresses, of which the right one becomes the link to the manager.
+A core knows only one manager. If there are several, temporary *candidate* links with negative addresses ask each of
+them for the leader (`zkv.core.mapsync.leader_discovery`). The leader's candidate link then becomes the manager link.
 
-A link to a host name connects to one literal address, its *target* (`zkv.runtime.transport.address_selection`). It has none until a lookup
-ends. When the addresses of a name change, a pipe in the poller becomes readable, and `drain` moves the links.
+A link to a host name connects to one IP address, its *target* (`zkv.runtime.transport.address_selection`), and has no
+target until the lookup finishes. When the addresses of a name change, a pipe in the poller becomes readable, and
+`drain` reconnects the affected links.
 """
 
 from __future__ import annotations
@@ -41,23 +42,24 @@ Context = zmq.Context[zmq.Socket[bytes]]
 Socket = zmq.Socket[bytes]
 
 FAST_PATH_WAIT_MS: Final = 3
-"""How long `ask` waits."""
+"""How long `send_and_wait` waits for the reply."""
 STALLED_AFTER_PROBES: Final = 4
-"""A link that so many handshakes have got ahead of has given up."""
+"""A link that is still unconnected after this many successful probe handshakes is stuck, and is replaced."""
 CANDIDATE_MS: Final = 3000.0
-"""A scout without a connection is replaced after this time: ZeroMQ gives up after a refusal."""
+"""An unconnected candidate link is replaced after this time, because ZeroMQ never retries a rejected handshake."""
 SEARCH_MS: Final = 50.0
-"""If a link to a host name has no connection after this time, the name is looked up again and its addresses probed."""
+"""If a link to a host name has no connection after this time, the name is resolved again and its addresses probed."""
 SEARCH_AGAIN_MS: Final = 500.0
 OUTBOX_FRAMES: Final = 256
 OUTBOX_BYTES: Final = 16 * 1024 * 1024
 COALESCED_KINDS: Final = frozenset((wire.HELLO, wire.LEASE, wire.READ_LEASE, wire.MAP_PULL, wire.LEADER_PULL))
-"""Requests that are repeated until they are answered: only the newest of each kind waits for a connection. The older
-ones would be answered too late to be of use, and fill the outbox."""
+"""Requests that the core repeats until it gets a reply. Only the newest of each kind stays in an outbox, because older
+ones would fill it and get their replies too late to be useful.
+"""
 
 
 class _Link:
-    """One DEALER, and the frames that wait for its connection."""
+    """A DEALER socket, and the frames that are queued until it connects."""
 
     __slots__ = (
         "bytes",
@@ -74,13 +76,13 @@ class _Link:
     def __init__(self, socket: Socket, endpoint: str, target: str | None, keys: CurveKeys | None) -> None:
         self.keys = keys
         self.target = target
-        """The endpoint with a literal address that the socket connects to; None if its name has no address yet."""
+        """The endpoint, with an IP address, that the socket connects to. None while the host name is unresolved."""
         self.search_ms = None if target == endpoint else now_ms() + SEARCH_MS
-        """When the next search for a working address may start; None if its host is an address."""
+        """When the next search for a working address may start. None if the endpoint's host is an IP address."""
         self.successful_probes = 0
-        """Handshakes that have succeeded while it had no connection."""
+        """Number of probe handshakes that have succeeded while this link had no connection."""
         self.was_unreachable = False
-        """Whether its peer was absent at the last look."""
+        """Whether the last probe found the peer unreachable."""
         self.socket = socket
         self.endpoint = endpoint
         self.outbox: deque[bytes] = deque()
@@ -88,7 +90,10 @@ class _Link:
 
 
 class Links:
-    """All DEALERs of one host, and its subscription to the shard map. `watchful`: notice connections that break."""
+    """All DEALER sockets of one process, and its subscription to the shard map.
+
+    With `detect_breaks`, broken connections are reported in `broken`.
+    """
 
     def __init__(
         self, context: Context, manager: str, keyring: Keyring | None = None, *, detect_breaks: bool = False
@@ -97,7 +102,9 @@ class Links:
         self.context = context
         self.leaders = LeaderDiscovery(managers_in(manager))
         self.manager_changed = False
-        """Whether the manager is another one now. The host tells its core, and resets this."""
+        """Whether the manager link now leads to a different manager. The event loop informs its core and resets
+        this.
+        """
         self._candidates: dict[str, int] = {}
         self._candidates_until_ms = 0.0
         self._detect_breaks = detect_breaks
@@ -108,9 +115,9 @@ class Links:
         self.broken: list[int] = []
         """Peers whose connections the last `drain` found broken."""
         self.wakeup: resolver.Wakeup | None = None
-        """Readable when addresses have changed. Made for the first host name."""
+        """A pipe that is readable when addresses have changed. It is created with the first link to a host name."""
         self._manager_host: str | None = None
-        """The address at which the manager's other ports are connected."""
+        """The IP address that was used to connect to the manager's heartbeat and map ports."""
         self.open(MANAGER, self.leaders.current)
 
     def open(self, address: int, endpoint: str) -> None:
@@ -124,7 +131,7 @@ class Links:
             self._watch_names()  # before the addresses are read, so that no change is missed
             if refresh:
                 resolver.refresh(name)
-        # The first address of the manager decides which cluster a client uses, so a fresh one is worth a short wait.
+        # The manager's first address decides which cluster a client uses, so wait briefly for a fresh lookup.
         is_first = address == MANAGER and (MANAGER not in self._links or self._links[MANAGER].target is None)
         target = (
             None
@@ -155,8 +162,11 @@ class Links:
             self.wakeup = wakeup
 
     def apply_diagnosis(self, address: int, diagnosis: Diagnosis) -> bool:
-        """Take the result of a knock. If the peer wants other keys, or is there again, connect anew: ZeroMQ would do so
-        only after a while, and after a refusal never. Returns whether it did. Raises zmq.ZMQError."""
+        """Act on the result of a probe, and return whether the link was reconnected. Raises zmq.ZMQError.
+
+        The link is reconnected if the peer is reachable again or accepts different CURVE keys. ZeroMQ would reconnect
+        only after its backoff, and never after a rejected handshake.
+        """
         link = self._links.get(address)
         if link is None:
             return False
@@ -166,7 +176,7 @@ class Links:
         if link.was_unreachable:
             if isinstance(diagnosis.why, Denial) and link.target is not None:
                 with suppress(zmq.ZMQError):
-                    sockets.disconnect(link.socket, link.target)  # ZeroMQ would go on, ten times a second
+                    sockets.disconnect(link.socket, link.target)  # otherwise ZeroMQ retries ten times a second
             return False
         link.successful_probes += diagnosis.keys is not None
         is_outdated = diagnosis.keys not in (None, link.keys) or self._has_wrong_target(link)
@@ -176,14 +186,16 @@ class Links:
         return True
 
     def _reopen(self, address: int, link: _Link, keys: CurveKeys | None) -> None:
-        """Replace a link, and keep the frames that wait for it. Raises zmq.ZMQError."""
+        """Replace a link, keeping its queued frames. Raises zmq.ZMQError."""
         self._open(address, link.endpoint, keys, refresh=False)
         for frame in link.outbox:
             self.send(address, frame)
 
     def refresh_addresses(self) -> None:
-        """Search for the address of links to host names that have no connection. `send` does this for its link, so
-        only a host that waits without sending has to call it."""
+        """Search for a working address for each unconnected link to a host name.
+
+        `send` does this for its own link, so only a caller that waits without sending needs to call it.
+        """
         if self.wakeup is not None:
             for link in self._links.values():
                 self._search(link)
@@ -197,8 +209,11 @@ class Links:
             self.wakeup.set()
 
     def _has_wrong_target(self, link: _Link) -> bool:
-        """Whether a link should move. A connected one moves only if its name has lost the address, which may belong to
-        another process by now."""
+        """Return whether a link should switch to another address.
+
+        A connected link switches only if its name no longer resolves to its target, which may now belong to another
+        process.
+        """
         if (
             link.search_ms is None
             or not (targets := address_selection.targets(link.endpoint))
@@ -220,7 +235,7 @@ class Links:
                     self._reopen(address, link, link.keys)
 
     def unconnected(self) -> list[tuple[int, str]]:
-        """Address and endpoint of the links that have no connection."""
+        """Return (address, endpoint) for each link that has no connection."""
         found = [(one, link.endpoint) for one, link in self._links.items() if one > 0 and not self._is_connected(link)]
         if not any(self._is_connected(link) for address, link in self._links.items() if address <= MANAGER):
             found.append((MANAGER, self.managers))
@@ -228,11 +243,11 @@ class Links:
 
     @property
     def managers(self) -> str:
-        """All managers that are known, with commas."""
+        """The endpoints of all known managers, separated by commas."""
         return ",".join(self.leaders.known)
 
     def find_leader(self, sent: bytes | None = None) -> None:
-        """Look for the leader, if there is reason to. `sent`: a frame for the manager."""
+        """Ask the managers for the leader, if a search is due. `sent` is a frame that is being sent to the manager."""
         time_ms = now_ms()
         requests = self.leaders.requests(time_ms, sent)
         if not requests:
@@ -250,14 +265,16 @@ class Links:
             self.send(address, request)
 
     def _receive_from_managers(self, arrived: list[tuple[Address, bytes]], frames: list[tuple[Address, bytes]]) -> None:
-        """Add to `frames` what is for the core, and follow the leader."""
+        """Pass the managers' frames through leader discovery, add those for the core to `frames`, and follow the
+        leader.
+        """
         leaders, former, time_ms = self.leaders, self.leaders.current, now_ms()
         endpoints: dict[Address, str] = {address: endpoint for endpoint, address in self._candidates.items()}
         known = len(leaders.known)
         frames += [one for one in arrived if leaders.receive(endpoints.get(one[0], former), one[1], time_ms)]
         if len(leaders.known) > known:
             for name in filter(None, map(address_selection.name_in, leaders.known)):
-                resolver.refresh(name)  # now, because the name server may be down when the leader fails
+                resolver.refresh(name)  # resolve now, because DNS may be down when the leader fails
         if leaders.current != former:
             self.unsubscribe()
             self.close_link(MANAGER)
@@ -275,7 +292,7 @@ class Links:
         return bool(zmq.zmq_poll([(link.socket, WRITABLE)], 0))
 
     def is_open(self, address: int) -> bool:
-        """Whether there is a link to `address`."""
+        """Return whether there is a link to `address`."""
         return address in self._links
 
     def keep_only(self, members: set[int]) -> None:
@@ -284,14 +301,14 @@ class Links:
             self.close_link(address)
 
     def drop_queued(self, chosen: Callable[[int], bool]) -> None:
-        """Drop the frames that wait for links whose address is `chosen`."""
+        """Drop the queued frames of each link for whose address `chosen` returns True."""
         for address, link in self._links.items():
             if chosen(address):
                 link.outbox.clear()
                 link.bytes = 0
 
     def close_link(self, address: int) -> None:
-        """Close one link. Frames that wait for it are lost, as on any broken connection."""
+        """Close one link. Its queued frames are lost, as on any broken connection."""
         link = self._links.pop(address, None)
         if link is not None:
             self.poller.unregister(link.socket)
@@ -299,17 +316,17 @@ class Links:
             link.socket.close()
 
     def connect_to_manager_port(self, socket: Socket, endpoint: str) -> None:
-        """Connect to another port of the manager, with the address and the keys by which this process reaches it. A
-        manager that listens on all its addresses, or behind a forwarder, does not know that address.
+        """Connect a socket to another port of the manager, using the IP address and CURVE keys of the manager link.
 
-        Raises zmq.ZMQError, and closes the socket then.
+        Only the port of `endpoint` is used, because a manager that binds a wildcard or is behind port forwarding does
+        not know the address at which this process reaches it. On failure, closes the socket and raises zmq.ZMQError.
         """
         link = self._links[MANAGER]
         try:
             if link.target is None:
                 raise zmq.ZMQError(errno.EHOSTUNREACH)
             self._manager_host = split_endpoint(link.target)[0]
-            with suppress(SettingError):  # `connect` refuses it
+            with suppress(SettingError):  # `connect` rejects an invalid endpoint
                 endpoint = join_endpoint(self._manager_host, split_endpoint(endpoint)[1])
             sockets.connect(socket, endpoint, link.keys)
         except zmq.ZMQError:
@@ -317,7 +334,7 @@ class Links:
             raise
 
     def subscribe(self, endpoint: str) -> None:
-        """Listen to the manager's broadcasts at `endpoint`, on a new socket. Raises zmq.ZMQError."""
+        """Subscribe to the manager's broadcasts at `endpoint`, on a new socket. Raises zmq.ZMQError."""
         subscriber = sockets.subscriber(self.context)
         self.connect_to_manager_port(subscriber, endpoint)
         self.unsubscribe()
@@ -326,7 +343,7 @@ class Links:
         self.poller.register(self._subscriber)
 
     def unsubscribe(self) -> None:
-        """Stop listening."""
+        """Close the subscription, if there is one."""
         if self._subscriber is not None:
             self.poller.unregister(self._subscriber)
             self._addresses.pop(self._subscriber, None)
@@ -334,7 +351,7 @@ class Links:
             self._subscriber = None
 
     def send(self, address: int, frame: bytes) -> None:
-        """Send a frame, or keep it until the link is connected. If the outbox is full the frame is dropped."""
+        """Send a frame, or queue it until the link is connected. If the outbox is full, the frame is dropped."""
         if address == MANAGER:
             self.find_leader(frame)
         link = self._links.get(address)
@@ -355,7 +372,9 @@ class Links:
         self._search(link)
 
     def send_and_wait(self, address: int, frame: bytes) -> bytes | None:
-        """Send a frame, and wait for a moment for the next one of that peer. None: none has come."""
+        """Send a frame, and wait briefly for the next frame from that peer. Return that frame, or None if none
+        arrives.
+        """
         link = self._links.get(address)
         if link is None or link.outbox:
             self.send(address, frame)
@@ -364,21 +383,21 @@ class Links:
         try:
             sockets.send(socket, frame, sockets.NOW)
         except zmq.Again:
-            self.send(address, frame)  # keeps it
+            self.send(address, frame)  # queues the frame
             return None
         if not self.poller.wait_for(socket, FAST_PATH_WAIT_MS):
             return None
         try:
             reply: bytes = socket.recv(sockets.NOW)
         except zmq.Again:
-            return None  # there was other news
+            return None  # the notification was not about a frame
         return reply
 
     def _drop_older(self, link: _Link, kind: int) -> None:
-        for place, frame in enumerate(link.outbox):
+        for index, frame in enumerate(link.outbox):
             if frame[3] == kind:
                 link.bytes -= len(frame)
-                del link.outbox[place]
+                del link.outbox[index]
                 return
 
     def _flush(self, link: _Link) -> None:
@@ -391,7 +410,9 @@ class Links:
         self.poller.modify(link.socket, READABLE)
 
     def drain(self, events: list[tuple[Any, int]], frames: list[tuple[Address, bytes]]) -> None:
-        """Add the frames that wait on the links' sockets among `events`, as (address, frame)."""
+        """Handle the poll `events` of the links: flush outboxes, and append the received (address, frame) to
+        `frames`.
+        """
         self.broken.clear()
         from_managers: list[tuple[Address, bytes]] = []
         changed = None

@@ -1,17 +1,18 @@
-"""Waits for ZeroMQ sockets, and only checks those that may have events.
+"""Poll ZeroMQ sockets, checking only those that may have events.
 
-libzmq's own poll checks every socket before it sleeps and again when it wakes up, with a system call or two for each.
-With ten sockets that is a tenth of the time of a whole round trip. But each ZeroMQ socket has a file descriptor that
-becomes readable when there is news for it. So `Poller` waits for the descriptors, and only checks sockets whose
-descriptor is readable.
+libzmq's own poll checks every socket before it sleeps and again when it wakes, with one or two system calls for each.
+With ten sockets, that is a tenth of a whole round trip. However, each ZeroMQ socket has a file descriptor that becomes
+readable when the I/O thread has a notification for it. `Poller` waits on these descriptors, and checks only the sockets
+whose descriptor is readable.
 
-The trap: the descriptor reports *news* (commands of the I/O thread), not frames, and any send or receive on the socket
-may consume the news. So a socket that was used after its last check has to be checked again before the next sleep:
-`poll` does so for all sockets that it has returned, and for those that `used` names. All events of the other sockets
-are announced by their descriptors.
+The descriptor signals *notifications*, not frames, and any send or receive on the socket may consume a notification. A
+socket that was used after its last check must therefore be checked again before the next sleep. `poll` does this for
+every socket that it has returned, and for those passed to `mark_used`. For all other sockets, the descriptor signals
+every event.
 
-News without frames may mean that a connection broke. ZeroMQ does not report that: it connects again. But a socket with
-a single peer is not writable while disconnected. If it was registered as `paired`, `poll` reports it as `BROKEN`.
+A notification without a frame may mean that a connection has broken. ZeroMQ reconnects without reporting that, but a
+socket with a single peer is not writable while it is disconnected. If such a socket was registered as `paired`, `poll`
+reports it as `BROKEN`.
 """
 
 from __future__ import annotations
@@ -30,45 +31,51 @@ from zkv.runtime.eventlet_poll import Poll, new_poll
 READABLE: Final = int(zmq.POLLIN)
 WRITABLE: Final = int(zmq.POLLOUT)
 BROKEN: Final = int(zmq.POLLERR)
-"""The connection to the only peer of a socket broke. (Plain numbers: an `&` with a flag of an enum takes a microsecond,
-and each turn does one for each socket.)"""
+"""The connection to a socket's only peer has broken. These flags are plain integers because `&` on an enum takes a
+microsecond, and every step does one for each socket.
+"""
 
 
 class Poller:
-    """Like zmq.Poller, for one thread at a time."""
+    """A replacement for zmq.Poller. It is not thread-safe."""
 
     def __init__(self) -> None:
         self._poll = new_poll()
         self._interest: dict[zmq.Socket[bytes], int] = {}
-        """ZeroMQ socket -> events to wait for."""
+        """The events to wait for on each ZeroMQ socket."""
         self._descriptors: dict[zmq.Socket[bytes], int] = {}
         self._sockets: dict[int, zmq.Socket[bytes]] = {}
-        """Descriptor -> ZeroMQ socket. Other registered descriptors are files."""
+        """The ZeroMQ sockets by descriptor. All other registered descriptors are ordinary files."""
         self._to_check: dict[zmq.Socket[bytes], None] = {}
         self._pid = os.getpid()
         self.slept = False
-        """Whether the last `poll` found a single socket, and only after a wait: more than one frame is unlikely."""
+        """Whether the last `poll` had to wait and then found one ready socket, which makes a second frame unlikely."""
         self._paired: dict[zmq.Socket[bytes], bool] = {}
-        """Sockets with one peer -> whether they were connected at the last check."""
+        """For each socket with one peer, whether it was connected at the last check."""
         self._single_polls: dict[zmq.Socket[bytes], Poll] = {}
-        """For `wait_for`."""
+        """A separate poll object for each socket that was passed to `wait_for`."""
         self._plain: set[zmq.Socket[bytes] | None] = set()
-        """Sockets that are only waited for until they have frames."""
+        """Sockets that are polled only for readability and are not `paired`."""
 
     @property
     def is_inherited(self) -> bool:
-        """Whether this process is a forked child of the one that owns the sockets. The child must not use them: libzmq
-        reports an interrupt, and pyzmq repeats the call for ever. The pid also shows forks that run no Python hook."""
+        """Whether this process is a forked child of the one that owns the sockets.
+
+        The child must not use them: libzmq would report an interrupt, and pyzmq would retry the call forever. Comparing
+        pids also detects forks that run no Python hook.
+        """
         return self._pid != os.getpid()
 
     @property
     def zmq_sockets(self) -> list[zmq.Socket[bytes]]:
-        """The ZeroMQ sockets that are waited for."""
+        """The registered ZeroMQ sockets."""
         return list(self._interest)
 
     def register(self, waited: Any, events: int = READABLE, *, paired: bool = False) -> None:
-        """Wait for a ZeroMQ socket, or for a file (its descriptor, or an object that has one). `paired`: the socket has
-        one peer, and `BROKEN` is to be reported."""
+        """Start polling a ZeroMQ socket, a descriptor, or an object that has a descriptor.
+
+        `paired` says that the socket has a single peer, and enables `BROKEN` events for it.
+        """
         if not isinstance(waited, zmq.Socket):
             self._poll.register(waited, select.POLLIN)
             return
@@ -86,8 +93,10 @@ class Poller:
         (self._plain.add if events == READABLE and socket not in self._paired else self._plain.discard)(socket)
 
     def unregister(self, waited: Any) -> None:
-        """Stop waiting for it. A ZeroMQ socket must still be open. It may be registered in part only, if `register` was
-        interrupted."""
+        """Stop polling a socket or descriptor. A ZeroMQ socket must still be open.
+
+        A socket may be only partly registered, if a signal interrupted `register`.
+        """
         if not isinstance(waited, zmq.Socket):
             self._poll.unregister(waited)
             return
@@ -102,11 +111,11 @@ class Poller:
         self._paired.pop(waited, None)
 
     def mark_used(self, socket: zmq.Socket[bytes]) -> None:
-        """Note that the socket was sent to."""
+        """Record that the socket was used, so that the next `poll` checks it."""
         self._to_check[socket] = None
 
     def poll(self, timeout_ms: float) -> list[tuple[Any, int]]:
-        """Wait for at most `timeout_ms`; returns (socket or descriptor, events) of what is ready."""
+        """Wait up to `timeout_ms`, and return (socket or descriptor, events) for everything that is ready."""
         ends_ms = now_ms() + timeout_ms
         self.slept = False
         while True:
@@ -115,7 +124,7 @@ class Poller:
             if self.is_inherited:
                 return []
             if len(ready) == 1 and not found and (socket := self._sockets.get(ready[0][0])) in self._plain:
-                # The usual case. Mostly there is a frame; if not, whoever tries to receive it learns that as quickly.
+                # The common case. Skip the check: there usually is a frame, and a failed receive is just as quick.
                 self._to_check[socket] = None  # type: ignore[index]
                 self.slept = True
                 return [(socket, READABLE)]
@@ -125,7 +134,7 @@ class Poller:
                     found.append((descriptor, READABLE))
                 else:
                     self._to_check[socket] = None
-            # Sockets that have events already need no second check.
+            # Sockets that already have events need no second check.
             for socket, _ in found:
                 self._to_check.pop(socket, None)
             found += self._check()
@@ -134,15 +143,15 @@ class Poller:
                     self._to_check[socket] = None
             if found or timeout_ms <= 0:
                 return found
-            # There was news without frames, which is no reason to return.
+            # The notification brought no frame, so keep waiting.
             timeout_ms = ends_ms - now_ms()
             if not ready or timeout_ms <= 0:
                 return found
 
     def wait_for(self, socket: zmq.Socket[bytes], timeout_ms: float) -> bool:
-        """Wait until there is news for one socket, to which a question was just sent. Return whether there is."""
+        """Wait for a notification on one socket, after a request was sent on it. Return whether one has arrived."""
         self._to_check[socket] = None
-        if zmq_poll([(socket, READABLE)], 0):  # only whoever has found the socket empty is told of the next frame
+        if zmq_poll([(socket, READABLE)], 0):  # the descriptor is signalled only after the socket was found empty
             return True
         waiting = self._single_polls.get(socket)
         if waiting is None:
@@ -151,7 +160,7 @@ class Poller:
         return bool(waiting.poll(timeout_ms)) and not self.is_inherited
 
     def _check(self) -> list[tuple[Any, int]]:
-        """Check the sockets whose descriptors may not announce all events."""
+        """Return the events of the sockets that are marked for checking."""
         if not self._to_check:
             return []
         checked = [(socket, self._interest[socket]) for socket in self._to_check]
@@ -162,7 +171,7 @@ class Poller:
         return found
 
     def _check_paired(self, checked: list[tuple[Any, int]]) -> list[tuple[Any, int]]:
-        """The same if some sockets have one peer: these are writable while they are connected."""
+        """Like `_check`, but also report `BROKEN` for each paired socket that has stopped being writable."""
         paired, found = self._paired, []
         events = dict(zmq_poll([(socket, interest | WRITABLE) for socket, interest in checked], 0))
         for socket, interest in checked:
@@ -179,6 +188,8 @@ class Poller:
 
 
 def has_frames(socket: zmq.Socket[bytes]) -> bool:
-    """Whether frames wait at a socket that `poll` has returned. This takes a third of the time of a failed receive, and
-    mostly there was only one frame."""
+    """Return whether a frame is waiting on a socket.
+
+    This takes a third of the time of a failed receive, so it pays off when there usually is no further frame.
+    """
     return bool(zmq_poll([(socket, READABLE)], 0))

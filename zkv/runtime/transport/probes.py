@@ -1,9 +1,11 @@
-"""TCP probes: they check whether anything still listens on a node's own port (SAFETY 32).
+"""TCP probes, with which the manager checks whether anything still listens on a node's port (SAFETY 32).
 
-A refused connection proves that the process which bound the port is gone, since a running server keeps its listener.
-But firewalls refuse connections, too, and so do forwarders whose target is gone. So only nodes in the same network
-stack that have bound their port themselves are probed, and after a refusal the kernel must confirm that nobody listens
-there. A successful connection proves nothing: the kernel accepts for a stopped process.
+A refused connection proves that the process which bound the port has exited, because a running server keeps its
+listener open. However, firewalls also refuse connections, and so do port forwarders whose target is unreachable. A node
+is therefore probed only if it is in the manager's network stack and has bound its port directly, and after a refusal
+the kernel must confirm that the port has no listener.
+
+A successful connection proves nothing, because the kernel also accepts connections for a paused process.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ TIMEOUT_MS: Final = 1000.0
 
 
 class Probes:
-    """Connection attempts under way. The owner polls `sockets()` for writing and then calls `collect`."""
+    """The connection attempts in progress. The caller polls `sockets()` for writability and then calls `collect`."""
 
     def __init__(self) -> None:
         self._running: dict[int, tuple[socket.socket, int, float]] = {}
@@ -29,8 +31,10 @@ class Probes:
         self._stack = stack_id()
 
     def start(self, boot: int, endpoint: str, stack: int, now_ms: float) -> None:
-        """Start to connect to the port that `boot` has bound in the network stack `stack`. Does nothing if an attempt
-        for it is under way, or this process uses another stack."""
+        """Start connecting to the port that the node `boot` has bound in the network stack `stack`.
+
+        Does nothing if a probe of that node is in progress, or if this process is in a different stack.
+        """
         try:
             host, port = split_endpoint(endpoint)
         except SettingError:
@@ -42,7 +46,7 @@ class Probes:
         try:
             attempt = socket.socket(family, socket.SOCK_STREAM)
         except OSError:
-            return  # no descriptors left: there is no proof then
+            return  # no descriptors are left, so there is no proof
         attempt.setblocking(False)
         result = attempt.connect_ex((host, port))
         if result in (errno.EINPROGRESS, errno.EAGAIN):
@@ -52,16 +56,18 @@ class Probes:
             self._done.append((boot, _proves_exit(result, port)))
 
     def sockets(self) -> list[socket.socket]:
-        """Sockets of the attempts under way: writable once decided."""
+        """Return the sockets of the probes in progress. Each becomes writable when its outcome is known."""
         return [attempt for attempt, _, _ in self._running.values()]
 
     @property
     def has_results(self) -> bool:
-        """Whether `collect` has results already."""
+        """Whether `collect` has results without polling."""
         return bool(self._done)
 
     def collect(self, now_ms: float, decided: set[int]) -> list[tuple[int, bool]]:
-        """Return (boot, whether it is proven gone) of attempts that ended; `decided`: descriptors found writable."""
+        """Return (boot id, whether its exit is proven) for each finished probe. `decided` holds the writable
+        descriptors.
+        """
         done, self._done = self._done, []
         for boot, (attempt, port, deadline_ms) in list(self._running.items()):
             if attempt.fileno() in decided:
@@ -73,16 +79,16 @@ class Probes:
         return done
 
     def close(self) -> None:
-        """Give up all attempts."""
+        """Cancel all probes."""
         for attempt, _, _ in self._running.values():
             attempt.close()
         self._running.clear()
 
     def _is_local(self, host: str) -> bool:
-        """Whether `host` is still an address of this machine: it may have moved to another one."""
+        """Return whether `host` is still an address of this machine. It may have moved to another one."""
         return is_local(host)
 
 
 def _proves_exit(result: int, port: int) -> bool:
-    """Whether this result of a connection proves that nobody listens on `port` any more."""
+    """Return whether the result of a connection attempt proves that `port` no longer has a listener."""
     return result == errno.ECONNREFUSED and not is_listened_on(port)

@@ -1,9 +1,10 @@
-"""Reads from sockets that anybody may connect to: only whole frames of zkv, and a limited amount in each turn.
+"""Read from listening sockets, accepting only well-formed zkv frames and a bounded amount per step.
 
-ZeroMQ limits the number of frames, not of bytes, and delivers any content. So length and kind are checked before a
-frame is copied. Frames beyond a turn's limit stay in the socket. In an open cluster that slows down their sender; in a
-closed one it cannot (`sockets.secure`), and a client that floods loses its connection. So does a peer that sends
-something else than frames of zkv.
+ZeroMQ limits the number of queued frames but not their bytes, and it delivers any content. The length and kind of a
+frame are therefore checked before it is copied. A peer that sends anything other than zkv frames is disconnected.
+
+Frames beyond a step's limit stay in the socket. Without a secret, this applies backpressure to the sender. With a
+secret it cannot (see `sockets.secure`), so a client that floods the process is disconnected instead.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from zkv.runtime.transport.secret import CLIENT, MEMBER, READER
 from zkv.runtime.transport.sockets import NOW
 
 BANNED_LIMIT: Final = 4096
-"""Routes that are remembered as such."""
+"""Number of banned routes at which the list is cleared."""
 BEHIND_STEPS: Final = 8
 FLOOD_CHECK_FRAMES: Final = 16 * CLIENT_BACKLOG_FRAMES
 _FRAGMENT_KINDS: Final = (bytes((FRAGMENT,)), bytes((FRAGMENT_ACK,)))
@@ -34,29 +35,34 @@ _SUBSCRIBES: Final = b"\1"
 _UNSUBSCRIBES: Final = b"\0"
 _DESCRIPTOR: Final = int(zmq.SRCFD)
 _ENVELOPE_BYTES: Final = 42
-"""The most that ZeroMQ and CURVE add to a frame."""
+"""The maximum overhead that ZeroMQ and CURVE add to a frame."""
 _UNCHECKED_PARTS: Final = 14
-"""Of a message with countless parts so many are dropped without a look whether it ends, which takes longer than all
-else. That may take a few frames of others along, who ask again. Even, so that routes and frames are not missed for
-ever."""
+"""When a message with very many parts is dropped, this many parts at a time are read without the slow check for its
+end. That may also drop a few frames of other peers, which retry. The number is even, so that routes and frames stay
+paired.
+"""
 Routed = TypeVar("Routed", list[tuple[Address, bytes]], list[tuple[bytes, bytes]])
 
 
 class Receiver:
-    """Takes the frames of one process. `keyed`: whether connections have roles."""
+    """Reads the incoming frames of one process. `has_roles` says whether connections are authenticated."""
 
     def __init__(self, connections: ConnectionLimits, *, has_roles: bool) -> None:
         self._connections = connections
         self._accounts = connections.accounts
         self._has_roles = has_roles
         self._banned: dict[bytes, bool] = {}
-        """Route -> whether its connection was ended. That is done once: its descriptor is soon somebody else's."""
+        """For each banned route, whether its connection was closed. It is closed only once, because its descriptor is
+        soon reused.
+        """
         self._behind = 0
-        """Turns in a row that have left frames."""
+        """Number of consecutive steps that have left frames unread."""
         self.dropped: Counter[str] = Counter()
 
     def ban(self, routes: Iterable[bytes], *, closed: bool = False) -> None:
-        """Take nothing more from these connections, and end each with its next frame, unless it was `ended`."""
+        """Drop all further frames on these routes. Unless already `closed`, each connection is closed at its next
+        frame.
+        """
         if len(self._banned) > BANNED_LIMIT:
             self._banned.clear()
         for route in routes:
@@ -69,13 +75,16 @@ class Receiver:
         limit: int = STEP_FRAMES,
         peer_limit: int = CONNECTION_STEP_FRAMES,
     ) -> None:
-        """Add the frames that wait at a ROUTER, as (route, frame). ZeroMQ hands them out in turn: when one connection
-        has had `each`, all others have had as many as they wanted, and the turn need not be longer."""
+        """Append up to `limit` waiting frames of a ROUTER to `frames`, as (route, frame).
+
+        Reading stops when one connection has delivered `peer_limit` frames. ZeroMQ reads connections round-robin, so
+        every other connection has had its fair share by then.
+        """
         self._behind = 0 if self._connections.has_caught_up else self._behind + 1
         if not self._has_roles or self._behind < BEHIND_STEPS:
             self._read(socket, frames, limit, peer_limit)
             return
-        # Somebody may be flooding. That shows if much more is taken at once, as nothing is answered meanwhile.
+        # A client may be flooding. Read much more at once: a correct client stops sending while it gets no replies.
         self._behind = 0
         self._read(socket, frames, FLOOD_CHECK_FRAMES, 2 * CLIENT_BACKLOG_FRAMES)
         requests = Counter(
@@ -114,7 +123,7 @@ class Receiver:
             pass
 
     def _account(self, route: bytes, frame: zmq.Frame) -> None:
-        """Note a frame that was taken. Of members only a message without end counts."""
+        """Record a frame in its connection's account. Members are limited only for a message that never completes."""
         descriptor = int(frame.get(_DESCRIPTOR))
         if type(route) is bytes:
             self._accounts.pop(descriptor, None)
@@ -123,7 +132,9 @@ class Receiver:
             account.read_bytes += len(frame) + _ENVELOPE_BYTES
 
     def read_subscriber(self, socket: zmq.Socket[bytes], frames: list[tuple[bytes, bytes]], limit: int) -> None:
-        """Add the frames that wait at a SUB, as (b"", frame). The socket itself limits their length."""
+        """Append the waiting frames of a SUB socket to `frames`, as (b"", frame). The socket itself limits their
+        length.
+        """
         for _ in range(limit):
             if not has_frames(socket):  # cheaper than a failed receive, which is the usual case in an idle manager
                 return
@@ -136,8 +147,10 @@ class Receiver:
                     self._account(b"", frame)
 
     def read_subscriptions(self, socket: zmq.Socket[bytes]) -> None:
-        """Read the subscriptions at an XPUB. zkv's subscribers ask for everything. Any other subscription costs memory,
-        and time with every published frame: its connection is ended."""
+        """Read the subscriptions on an XPUB socket, and disconnect peers that subscribe to a specific topic.
+
+        zkv subscribes to everything. Any other subscription would cost memory, and time for every published frame.
+        """
         for _ in range(STEP_FRAMES):
             if not has_frames(socket):
                 return
@@ -146,7 +159,7 @@ class Receiver:
                 self._drop(socket, frame)
 
     def _drop(self, socket: zmq.Socket[bytes], first: zmq.Frame, route: bytes = b"") -> None:
-        """Drop a message, and end the connection by which it came."""
+        """Drop a message, and close the connection on which it arrived."""
         if not self._banned.get(route):
             self.dropped[NOISE] += route not in self._banned
             with suppress(zmq.ZMQError):

@@ -1,7 +1,7 @@
-"""Looks up host names in background threads, and keeps the last good addresses of each.
+"""Resolve host names in background threads, and cache the last good addresses of each.
 
-Invariant: only `wait_for_addresses` waits, and only for the time that its caller allows. A failed lookup never removes
-addresses, so a process that has reached a peer once can reach it again while the name server is down.
+Invariant: only `wait_for_addresses` blocks, and only for as long as its caller allows. A failed lookup never removes
+addresses, so a process that has reached a peer once can reach it again while the DNS server is down.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from zkv.runtime.clock import now_ms
 from zkv.runtime.workers import Workers
 
 REFRESH_MS: Final = 500.0
-"""Least time between the end of one lookup of a name and the start of the next."""
+"""Minimum time between the end of one lookup of a name and the start of the next."""
 ERROR_MS: Final = 2000.0
-"""A lookup that starts so long after a failed one discards that failure."""
+"""A lookup that starts this long after a failed one clears the recorded failure."""
 ADDRESSES_LIMIT: Final = 8
-"""Most addresses of one family that are kept for a name."""
+"""Maximum number of addresses of each family that are kept for a name."""
 NAMES_LIMIT: Final = 16_384
 _POLL_S: Final = 0.002
 _LOCALHOST: Final = ("127.0.0.1", "::1")
@@ -39,13 +39,13 @@ class _Entry:
     started_ms: float = -inf
     ended_ms: float = -inf
     is_awaited: bool = False
-    """Whether the end of the lookup is announced even if it changes nothing."""
+    """Whether the lookup's completion is announced even if the addresses are unchanged."""
 
 
 class Wakeup:
     """A pipe that becomes readable when the addresses of a name change. Raises OSError if no descriptors are left.
 
-    It is closed with its last reference, so a background thread never writes to a descriptor that was reused.
+    It is closed only when its last reference is dropped, so a background thread never writes to a reused descriptor.
     """
 
     def __init__(self) -> None:
@@ -64,7 +64,7 @@ class Wakeup:
 
     def clear(self) -> None:
         """Empty the pipe."""
-        # Not `os.read`: eventlet's version waits if the pipe is empty.
+        # Avoid `os.read`, because eventlet's version blocks if the pipe is empty.
         with open(self.fd, "rb", buffering=0, closefd=False) as pipe:
             pipe.read(65_536)
 
@@ -93,7 +93,7 @@ def is_address(host: str) -> bool:
 
 
 def addresses(name: str) -> tuple[str, ...]:
-    """Return the last good addresses of a name, those of IPv4 first. Empty if no lookup has succeeded yet."""
+    """Return the last good addresses of a name, IPv4 first. The result is empty if no lookup has succeeded yet."""
     if name == "localhost":
         return _LOCALHOST
     entry = _entries.get(name)
@@ -101,7 +101,7 @@ def addresses(name: str) -> tuple[str, ...]:
 
 
 def refresh(host: str) -> None:
-    """Start a lookup in the background, unless `host` needs none, or one is in flight or has just ended."""
+    """Start a lookup in the background, unless `host` needs none, or one is in flight or has just finished."""
     if host == "localhost" or is_address(host):
         return
     if host not in _entries and len(_entries) >= NAMES_LIMIT:
@@ -118,7 +118,7 @@ def refresh(host: str) -> None:
 
 
 def is_pending(name: str, wait_s: float) -> bool:
-    """Return whether a lookup of the name is in flight and younger than `wait_s`. Its end then sets each `Wakeup`."""
+    """Return whether a lookup of the name is in flight and younger than `wait_s`. Its completion sets each `Wakeup`."""
     entry = _entries.get(name)
     if entry is None:
         return False
@@ -127,7 +127,7 @@ def is_pending(name: str, wait_s: float) -> bool:
 
 
 def wait_for_addresses(host: str, wait_s: float) -> tuple[str, ...]:
-    """Refresh a host, wait until its lookup has ended or is `wait_s` old, and return its last good addresses.
+    """Refresh a host, wait until its lookup has finished or is `wait_s` old, and return its last good addresses.
 
     If it has none, raises socket.gaierror after a failed lookup, and TimeoutError otherwise.
     """
@@ -141,7 +141,7 @@ def wait_for_addresses(host: str, wait_s: float) -> tuple[str, ...]:
         return found
     if entry.error is not None:
         raise socket.gaierror(socket.EAI_NONAME, entry.error)
-    raise TimeoutError(errno.ETIMEDOUT, f"the lookup of the name {host} has not finished")
+    raise TimeoutError(errno.ETIMEDOUT, f"the DNS lookup of {host} has not finished")
 
 
 def announce_change() -> None:
@@ -161,7 +161,7 @@ def _look_up(name: str, entry: _Entry) -> None:
         entry.error = "it is not a valid host name"
     else:
         entry.error = None
-        if set(found) != set(before):  # name servers rotate their answers
+        if set(found) != set(before):  # DNS servers rotate the order of addresses
             entry.addresses = found
     entry.ended_ms = now_ms()
     if entry.addresses != before or entry.is_awaited:

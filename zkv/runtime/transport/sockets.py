@@ -1,10 +1,11 @@
-"""Makes, binds and connects ZeroMQ sockets, with options that make failures show quickly. Says why a port is not free.
+"""Create, bind and connect ZeroMQ sockets, with options that make failures visible quickly.
 
-Without these options a socket queues messages for a peer that is gone, hangs the exit of its process, needs ten seconds
-to notice that the network drops everything, or accepts messages of any size. No other module sets options. They have to
-be set first, so a socket is made by one function, and bound or connected by another. ZMTP heartbeats are not used: they
-abort the process when a connecting socket is full (libzmq 4767), and only prove that an I/O thread runs. zkv has leases
-and heartbeats of its own.
+With the default options, a socket queues messages for a dead peer, blocks the exit of its process, takes ten seconds to
+notice that the network drops all packets, and accepts messages of any size. No other module sets socket options.
+Options must be set first, so one function creates a socket and another binds or connects it.
+
+ZMTP heartbeats are not used. They abort the process when a connecting socket is full (libzmq issue 4767), and they only
+prove that an I/O thread is running. zkv has its own leases and heartbeats.
 
 A socket may be used by one thread at a time. High-water marks limit the messages per peer, but only as a safeguard: the
 application's own queues bound the memory.
@@ -39,54 +40,60 @@ if TYPE_CHECKING:
     from zkv.runtime.transport.secret import CurveKeys
 
 MESSAGE_LIMIT_BYTES: Final = 4 * 1024 * 1024
-"""Longest frame that a DEALER or a SUB takes; a longer one ends the connection. A map of 65,536 shards has 1.6 MiB."""
+"""Maximum frame size of a DEALER or SUB. A longer frame closes the connection. A map of 65,536 shards is 1.6 MiB."""
 NODE_LIMIT_BYTES: Final = FAST_WHOLE_FRAGMENTS * FRAGMENT_BYTES + KIB
-"""The same for a node's ROUTER: longer frames come in pieces."""
+"""Maximum frame size of a node's ROUTER. Longer messages arrive in fragments."""
 MANAGER_LIMIT_BYTES: Final = FRAGMENT_BYTES + KIB
-"""The same for the manager's ROUTER: longer frames come in pieces, one in each frame."""
+"""Maximum frame size of the manager's ROUTER. Longer messages arrive with one fragment per frame."""
 
 NOW: Final = int(zmq.NOBLOCK)
-"""Flag of a `send` or `recv` that does not wait. (A plain number: pyzmq takes microseconds for each use of an enum.)"""
+"""The flag for a non-blocking `send` or `recv`. It is a plain integer because each use of an enum takes
+microseconds.
+"""
 _MORE_NOW = NOW | int(zmq.SNDMORE)
 send: Final = zmq.backend.Socket.send
-"""pyzmq's own `Socket.send` without what it adds in Python. Takes a socket, a frame and flags."""
+"""pyzmq's `Socket.send` without its Python wrapper, for speed. The arguments are a socket, a frame and flags."""
 _HANDSHAKE_MS = 3000
 _TCP_MAXRT_MS = 3000
-"""Enough to send a lost packet three times if a round trip takes half a second."""
+"""Long enough to send a lost packet three times when a round trip takes half a second."""
 _CONNECT_MS = 2000
-"""Several such round trips. This hardly delays the next connection after a network failure, because TCP itself tries
-again after a second."""
+"""Long enough for several such round trips. This hardly delays reconnection after a network failure, because TCP itself
+retransmits after a second.
+"""
 _BACKLOG = 4096
-"""Connections that wait to be accepted. One more would lose its first packet, and a second."""
+"""Length of the accept queue. A connection beyond it loses its first packet, which costs a second."""
 _RECONNECT_MS = 100
 _RECONNECT_MAX_MS = 1000
 
 
 CONTEXT_DESCRIPTORS: Final = 24
-"""Descriptors that a context and its first sockets may need: without them libzmq aborts the process."""
+"""Descriptors that a context and its first sockets may need. libzmq aborts the process if it cannot get them."""
 SOCKET_DESCRIPTORS: Final = 4
-"""The same for each further socket, with its connection."""
+"""Descriptors that each further socket may need, including its connection."""
 SOCKETS_LIMIT: Final = 65_535
 
 _contexts: Final[dict[int, zmq.Context[zmq.Socket[bytes]]]] = {}
-"""Process id -> context. A context does not survive a fork, and its copy in the child must not be collected there."""
+"""The shared context by process id. A context does not survive a fork, and the child must not destroy its copy."""
 _retired_contexts: Final[list[zmq.Context[zmq.Socket[bytes]]]] = []
-"""Former contexts, not for new clients."""
+"""Earlier contexts, which are kept alive but not given to new clients."""
 
 
 def reset_context() -> None:
-    """Give the next client of this process a new context. The threads and connections of a context stay in the network
-    namespace in which it was made."""
+    """Give the next client of this process a new context.
+
+    This is needed after a change of network namespace, because a context's threads and connections stay in the
+    namespace in which it was created.
+    """
     former = _contexts.pop(os.getpid(), None)
     if former is not None:
         _retired_contexts.append(former)
 
 
 def process_context() -> zmq.Context[zmq.Socket[bytes]]:
-    """The context that all clients of this process share, so that its threads exist once. It is never terminated: that
-    would wait for each socket that was not closed.
+    """Return the context that all clients of this process share, so that there is only one set of I/O threads.
 
-    Raises zmq.ZMQError if the process has no descriptors left for it.
+    The context is never terminated, because that would block on every socket that is still open. Raises zmq.ZMQError if
+    the process has too few descriptors left.
     """
     found = _contexts.get(os.getpid())
     if found is None:
@@ -100,13 +107,15 @@ def process_context() -> zmq.Context[zmq.Socket[bytes]]:
 
 
 def node_router(context: zmq.Context[zmq.Socket[bytes]]) -> zmq.Socket[bytes]:
-    """The ROUTER of a node. Send with NOBLOCK: if the peer is gone or its queue is full, this raises zmq.ZMQError
-    (EHOSTUNREACH, EAGAIN)."""
+    """Create the ROUTER of a node.
+
+    A NOBLOCK send raises zmq.ZMQError if the peer has disconnected (EHOSTUNREACH) or its queue is full (EAGAIN).
+    """
     return _router(context, NODE_FRAMES, NODE_LIMIT_BYTES)
 
 
 def manager_router(context: zmq.Context[zmq.Socket[bytes]]) -> zmq.Socket[bytes]:
-    """The ROUTER of the manager."""
+    """Create the ROUTER of the manager."""
     return _router(context, MANAGER_FRAMES, MANAGER_LIMIT_BYTES)
 
 
@@ -117,9 +126,9 @@ def _router(context: zmq.Context[zmq.Socket[bytes]], frames: int, limit_bytes: i
 
 
 def dealer(context: zmq.Context[zmq.Socket[bytes]]) -> zmq.Socket[bytes]:
-    """A DEALER for exactly one peer (several would get messages in turn).
+    """Create a DEALER for exactly one peer. With several, ZeroMQ would distribute the messages round-robin.
 
-    Until it is connected a NOBLOCK send raises zmq.Again: nothing is kept for a later incarnation of the peer.
+    Until it is connected, a NOBLOCK send raises zmq.Again, so nothing is queued for a later process at that endpoint.
     """
     socket = _socket(context, zmq.DEALER, sends=4096, takes=1024)
     socket.set(zmq.IMMEDIATE, 1)
@@ -127,29 +136,32 @@ def dealer(context: zmq.Context[zmq.Socket[bytes]]) -> zmq.Socket[bytes]:
 
 
 def send_reply(router: zmq.Socket[bytes], route: bytes, frame: bytes) -> None:
-    """Send a frame to one peer of a ROUTER, without waiting. Raises zmq.ZMQError if the peer is gone or its queue
-    full."""
+    """Send a frame to one peer of a ROUTER without blocking.
+
+    Raises zmq.ZMQError if the peer has disconnected or its queue is full.
+    """
     send(router, route, _MORE_NOW)
     send(router, frame, NOW)
 
 
 def publisher(context: zmq.Context[zmq.Socket[bytes]], kind: int = zmq.PUB) -> zmq.Socket[bytes]:
-    """A PUB, or an XPUB. It never blocks; what a subscriber cannot take is dropped, so receivers need a way to notice a
-    gap."""
+    """Create a PUB or XPUB socket. It drops frames for a slow subscriber, so subscribers must be able to detect
+    gaps.
+    """
     return _socket(context, kind, takes=SUBSCRIPTIONS, limit_bytes=SUBSCRIPTION_BYTES)
 
 
 def subscriber(context: zmq.Context[zmq.Socket[bytes]], limit_bytes: int = MESSAGE_LIMIT_BYTES) -> zmq.Socket[bytes]:
-    """A SUB that receives everything from the publishers that it is connected to."""
+    """Create a SUB socket that subscribes to everything."""
     socket = _socket(context, zmq.SUB, limit_bytes=limit_bytes)
     socket.set(zmq.SUBSCRIBE, b"")
     return socket
 
 
 def bind(socket: zmq.Socket[bytes], endpoint: str, listen_fd: int | None = None) -> str:
-    """Bind, and return the real endpoint (port 0 becomes the port chosen). Raises zmq.ZMQError.
+    """Bind a socket and return the actual endpoint, with port 0 replaced by the chosen port. Raises zmq.ZMQError.
 
-    `listen_fd`: a socket that listens there already. It stays open, also when this one is closed.
+    `listen_fd` is a socket that already listens at `endpoint`. It stays open when the ZeroMQ socket is closed.
     """
     host, port = split_endpoint(endpoint)
     if listen_fd is not None:
@@ -163,19 +175,19 @@ def bind(socket: zmq.Socket[bytes], endpoint: str, listen_fd: int | None = None)
 
 
 def explain_bind_error(endpoint: str, error: zmq.ZMQError) -> str:
-    """Why `bind` failed, and what to do."""
+    """Return why `bind` failed and what the user can do."""
     host, port = split_endpoint(endpoint)
     if error.errno == zmq.EADDRINUSE:
-        return f"port {port} is taken: choose another one, or 0 for any that is free"
+        return f"port {port} is in use: choose another one, or 0 for any free port"
     if error.errno in (errno.ENODEV, zmq.EADDRNOTAVAIL):
-        return f"{host} is no address of this machine: write one that is, or 0.0.0.0 for all ([::] with IPv6)"
+        return f"{host} is not an address of this machine: use a local address, or 0.0.0.0 for all ([::] with IPv6)"
     return os.strerror(error.errno or 0)
 
 
 def connect(socket: zmq.Socket[bytes], endpoint: str, keys: CurveKeys | None = None) -> None:
-    """Start to connect to a literal address; ZeroMQ keeps trying.
+    """Start connecting to an IP address. ZeroMQ retries in the background.
 
-    Raises zmq.ZMQError for an invalid endpoint, and for a host name: ZeroMQ would look that up on the thread that
+    Raises zmq.ZMQError for an invalid endpoint and for a host name, which ZeroMQ would resolve on the thread that
     serves all connections (see `zkv.runtime.transport.address_selection`).
     """
     try:
@@ -197,8 +209,11 @@ def disconnect(socket: zmq.Socket[bytes], endpoint: str) -> None:
 
 
 def secure(socket: zmq.Socket[bytes], keys: CurveKeys, domain: bytes = b"") -> None:
-    """Encrypt the connections of the next `bind` or `connect`. A listener has a `domain`, for `zkv.runtime.transport.auth`: without
-    one ZeroMQ would let in whoever knows its public key."""
+    """Enable CURVE for the next `bind` or `connect`.
+
+    A listener needs a ZAP `domain` (see `zkv.runtime.transport.auth`). Without one, ZeroMQ would accept any peer that
+    knows the listener's public key.
+    """
     socket.set(zmq.MAXMSGSIZE, max(int(socket.get(zmq.MAXMSGSIZE)), HANDSHAKE_BYTES))
     socket.set(zmq.CURVE_PUBLICKEY, keys.own.public)
     socket.set(zmq.CURVE_SECRETKEY, keys.own.private)
@@ -206,8 +221,8 @@ def secure(socket: zmq.Socket[bytes], keys: CurveKeys, domain: bytes = b"") -> N
         socket.set(zmq.CURVE_SERVERKEY, keys.listener)
     else:
         assert domain
-        # libzmq 4.3.5 aborts the process if a peer that it has held up has sent a PING, and then breaks its connection.
-        # So nobody is held up: `zkv.runtime.transport.connection_limits` ends those who are too far ahead.
+        # libzmq 4.3.5 aborts the process if a peer under backpressure sends a PING and then disconnects. So the receive
+        # queue is unbounded, and `connection_limits` disconnects peers that are too far ahead.
         socket.set(zmq.RCVHWM, 0)
         socket.set(zmq.CURVE_SERVER, 1)
         socket.set(zmq.ZAP_DOMAIN, domain)
@@ -215,29 +230,29 @@ def secure(socket: zmq.Socket[bytes], keys: CurveKeys, domain: bytes = b"") -> N
 
 
 def monitor(socket: zmq.Socket[bytes], events: int) -> zmq.Socket[bytes]:
-    """A socket at which these events of another arrive."""
+    """Return a new socket that receives the given monitor events of `socket`."""
     address = f"inproc://events-{os.urandom(8).hex()}"
-    watcher = _socket(socket.context, zmq.PAIR, takes=0)  # if it were full, ZeroMQ's thread would stand still
+    watcher = _socket(socket.context, zmq.PAIR, takes=0)  # unbounded: a full queue would block ZeroMQ's I/O thread
     socket.monitor(address, events)
     watcher.connect(address)
     return watcher
 
 
 def unmonitor(socket: zmq.Socket[bytes], watcher: zmq.Socket[bytes]) -> None:
-    """Close a `monitor`, in the order in which no event can wait for it."""
+    """Stop monitoring and then close the watcher. In the reverse order, an event could block the I/O thread."""
     socket.monitor(None, 0)
     watcher.close()
 
 
 def event_of(watcher: zmq.Socket[bytes]) -> tuple[int, int]:
-    """The next event at a `monitor`, and its value."""
+    """Receive the next event from a `monitor` socket, and return it with its value."""
     event: tuple[int, int] = struct.unpack("=HI", watcher.recv())
     watcher.recv()
     return event
 
 
 def authenticator(context: zmq.Context[zmq.Socket[bytes]]) -> zmq.Socket[bytes]:
-    """The socket at which ZeroMQ asks whether a key is let in (ZAP, its RFC 27)."""
+    """Create the socket on which ZeroMQ sends authentication requests (ZAP, ZeroMQ RFC 27)."""
     socket = _socket(context, zmq.ROUTER)
     socket.bind("inproc://zeromq.zap.01")
     return socket
@@ -251,8 +266,11 @@ def _socket(
     takes: int = 1000,
     limit_bytes: int = MESSAGE_LIMIT_BYTES,
 ) -> zmq.Socket[bytes]:
-    """`sends`, `takes`: most frames that wait for each connection, or from it. `limit_bytes`: the longest frame that is
-    accepted. Raises zmq.ZMQError if the process has no descriptors left."""
+    """Create a socket with zkv's common options. Raises zmq.ZMQError if the process has no descriptors left.
+
+    `sends` and `takes` are the high-water marks for outgoing and incoming frames per connection. `limit_bytes` is the
+    maximum size of an incoming frame.
+    """
     check_spare(SOCKET_DESCRIPTORS)
     socket: zmq.Socket[bytes] = context.socket(kind)
     socket.set(zmq.LINGER, 0)

@@ -1,9 +1,11 @@
-"""Keeps a node's log below twice its live data and a segment, in steps that clients hardly notice.
+"""Compact a node's WAL incrementally, keeping it below twice the size of the live data plus one segment.
 
-The oldest segment is read, the entries in it that are still the newest of their keys are written again, and it is
-retired. That begins when the log is `CROWDED`. At worst all old segments are alive, and have to be copied before the
-first byte is won: so for each byte that is written meanwhile `PACE` bytes are cleaned. Where writers are faster than
-that allows, they wait for some turns.
+Compaction reads the oldest segment, appends again those entries that are still the newest for their keys, and retires
+the segment. It starts when the WAL exceeds `SIZE_RATIO` times the live data.
+
+In the worst case all old segments are live, and must be copied before any space is reclaimed. Compaction therefore
+processes `PACE` bytes for each byte that is written in the meantime. If it falls behind, the node applies backpressure
+to writers for a few steps.
 """
 
 from __future__ import annotations
@@ -14,37 +16,41 @@ from typing import Final
 
 from zkv.core.node.node import Node
 from zkv.core.node.storage.wal_records import entries_in
-from zkv.runtime.wal import writer as files
+from zkv.runtime.wal import writer
 from zkv.runtime.wal.segments import WalDamaged
 from zkv.runtime.wal.writer import WalWriter
 
 SIZE_RATIO: Final = 1.4
-"""The log is cleaned beyond this many times the size of the live data, and half a segment."""
+"""Compaction starts when the WAL exceeds this multiple of the live data, plus half a segment."""
 PACE: Final = 4
 STEP_S: Final = 0.002
-"""A step that has taken this long begins no more work."""
+"""Time budget per step. No new work starts after it is used up."""
 BATCH_BYTES: Final = 32 * 1024
-"""Short records are cleaned together, up to this size. It is also the least that a step does."""
+"""Short records are compacted in batches of up to this size."""
 SEGMENTS_SPARE: Final = 8
-"""More short segments than this are cleaned, too: each start leaves one, and has to read the summaries of all."""
+"""More short segments than this also start compaction. Each restart leaves one, and must read all their summaries."""
 CHECK_MS: Final = 1000.0
 CHECK_BYTES: Final = 1024 * 1024
-"""After this time, or so many bytes, the log is measured again."""
+"""The WAL's size is checked again after this time or this many written bytes."""
 
 
 class Compactor:
-    """Cleans the log of one node."""
+    """Compacts the WAL of one node."""
 
     def __init__(self, wal: WalWriter, core: Node) -> None:
         self._wal = wal
         self._core = core
         self._work: Iterator[None] | None = None
         self._owed_bytes = 0
-        """What has to be cleaned to keep `PACE`."""
+        """Bytes that must be compacted to keep up with `PACE`."""
         self._written = wal.number
-        """The last segment with other notes than ours. In later ones there is nothing to win."""
+        """The last segment with new writes. Later ones hold only the output of compaction, so they have nothing to
+        reclaim.
+        """
         self._forced = 0
-        """Segments up to this one have values whose places are not known: they are cleaned however short the log is."""
+        """Segments up to this one hold values with unknown disk locations, and are compacted regardless of the WAL's
+        size.
+        """
         self._check_ms = float("-inf")
 
     @property
@@ -57,8 +63,10 @@ class Compactor:
         self._work, self._owed_bytes, self._core.work_queue.is_throttled = None, 0, False
 
     def step(self, written_bytes: int, now_ms: float) -> None:
-        """Clean a little if that is necessary. Called at the end of each turn, with the size of its notes. Raises
-        Damaged."""
+        """Do a bounded amount of compaction if any is due. Raises WalDamaged.
+
+        Called after each step of the core, with the size of the records that the step has appended.
+        """
         if written_bytes:
             self._written = self._wal.number
         if self._work is None:
@@ -74,7 +82,7 @@ class Compactor:
                 break
         else:
             self._work, self._owed_bytes = None, 0
-        self._core.work_queue.is_throttled = self._owed_bytes > files.SEGMENT_BYTES // 4
+        self._core.work_queue.is_throttled = self._owed_bytes > writer.SEGMENT_BYTES // 4
 
     def _is_due(self) -> bool:
         wal, state = self._wal, self._core.state
@@ -82,14 +90,14 @@ class Compactor:
         if state.overflow.lacks_locations:
             self._forced = self._forced or wal.number
             state.overflow.lacks_locations = oldest <= self._forced
-        is_oversized = size > SIZE_RATIO * state.store.estimate_wal_bytes() + files.SEGMENT_BYTES / 2
-        is_fragmented = len(wal.segments) > 2 * size / files.SEGMENT_BYTES + SEGMENTS_SPARE
+        is_oversized = size > SIZE_RATIO * state.store.estimate_wal_bytes() + writer.SEGMENT_BYTES / 2
+        is_fragmented = len(wal.segments) > 2 * size / writer.SEGMENT_BYTES + SEGMENTS_SPARE
         return state.overflow.lacks_locations or (
             bool(wal.segments) and oldest <= self._written and (is_oversized or is_fragmented)
         )
 
     def _compact_segments(self) -> Iterator[None]:
-        """Clean segments as long as that is necessary. Yields where a step may end."""
+        """Compact segments for as long as compaction is due, yielding wherever the work can be paused."""
         wal, core = self._wal, self._core
         while wal.failure is None and self._is_due():
             if not wal.segments:
@@ -113,7 +121,7 @@ class Compactor:
             yield
 
     def _read_batches(self, number: int, size: int) -> Iterator[list[bytes]]:
-        """The records of a segment behind its summary, a few at a time. Raises Damaged."""
+        """Yield the records of a segment in batches, skipping its summary. Raises WalDamaged."""
         bodies: list[bytes] = []
         began = end = 0
         records = self._wal.read(number)
@@ -129,7 +137,7 @@ class Compactor:
         except StopIteration as stop:
             end = stop.value
         except OSError as error:
-            raise WalDamaged(f"segment {number} in {self._wal.path} cannot be read: {error.strerror}") from error
-        if end != size:  # to delete it would hide from the next start that entries are missing
+            raise WalDamaged(f"cannot read segment {number} in {self._wal.path}: {error.strerror}") from error
+        if end != size:  # retiring this segment would hide from the next replay that entries are missing
             raise WalDamaged(f"segment {number} in {self._wal.path} is damaged at byte {end:,}")
         yield bodies

@@ -1,7 +1,7 @@
-"""Keeps a node's WAL usable: compacts it while it works, and rewrites it from memory after it has failed.
+"""Keep a node's WAL usable: compact it in normal operation, and rewrite it from memory after it has failed.
 
-A rewrite starts a new segment and writes every entry again, a few milliseconds in each turn, between the notes of the
-turns. The directory is marked as incomplete until all of that is on the disk (SAFETY 35).
+A rewrite starts a new segment and appends every entry again. It runs for a few milliseconds per step, interleaved with
+the records of new writes. The directory is marked as incomplete until the whole rewrite is on disk (SAFETY 35).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Final
 from zkv.core.node.node import Node
 from zkv.core.node.storage.disk_health import FAILED, FULL, REWRITING
 from zkv.errors import UsageError
-from zkv.runtime.wal import writer as files
+from zkv.runtime.wal import writer
 from zkv.runtime.wal.compaction import STEP_S, Compactor
 from zkv.runtime.wal.segments import WalDamaged
 from zkv.runtime.wal.writer import WalWriter
@@ -22,20 +22,20 @@ from zkv.runtime.wal.writer import WalWriter
 logger = logging.getLogger("zkv.node")
 
 RETRY_MS: Final = 1000.0
-"""Pause between a failure and the next attempt to rewrite."""
+"""Backoff between a failure and the next attempt to rewrite."""
 RETRY_MAX_MS: Final = 30_000.0
-"""The pause doubles up to this while rewrites start and then fail."""
+"""The backoff doubles up to this limit while rewrites start and then fail."""
 
 
 class Maintenance:
-    """Compacts and repairs the WAL of one node, and tells the core about its state."""
+    """Compacts and repairs the WAL of one node, and reports its health to the core."""
 
     def __init__(self, wal: WalWriter, core: Node) -> None:
         self._wal = wal
         self._core = core
         self.compactor = Compactor(wal, core)
         self._trouble = FAILED if wal.is_incomplete else ""
-        """"", FAILED or REWRITING. A WAL that was read with gaps is rewritten like one that has failed."""
+        """FAILED, REWRITING, or empty if the WAL is healthy. A WAL that was replayed with gaps starts as FAILED."""
         self._work: Iterator[None] | None = None
         self._retry_ms = float("-inf")
         self._pause_ms = RETRY_MS
@@ -48,18 +48,18 @@ class Maintenance:
 
     @property
     def is_up_to_date(self) -> bool:
-        """Whether the WAL has everything that the node holds."""
+        """Whether the WAL contains everything that the node holds."""
         return not self._trouble and self._wal.failure is None
 
     def retry_now(self, now_ms: float) -> bool:
-        """Start the rewrite of a failed WAL without a pause. Return False if that is impossible."""
+        """Start rewriting a failed WAL without waiting for the backoff. Return False if the rewrite cannot start."""
         self.report(now_ms)
         if self._trouble == FAILED:
             self._start(now_ms)
         return self._trouble != FAILED
 
     def report(self, now_ms: float) -> None:
-        """Tell the core the state of the WAL. Called before each step, and again if an append has failed."""
+        """Report the WAL's health and sync progress to the core. Called before each step, and after a failed append."""
         wal, core = self._wal, self._core
         if wal.failure is not None and self._trouble != FAILED:
             self._trouble, self._work, self._retry_ms = FAILED, None, now_ms + self._pause_ms
@@ -73,7 +73,7 @@ class Maintenance:
         core.report_disk(trouble, is_full=wal.is_full, is_marked=wal.is_incomplete, is_strict=wal.durability == "disk")
 
     def step(self, written_bytes: int, now_ms: float) -> None:
-        """Do a bounded amount of work. Called at the end of each turn, with the size of its notes."""
+        """Do a bounded amount of work. Called after each step of the core, with the size of its WAL records."""
         wal = self._wal
         if self._core.state.overflow.was_on:
             wal.pin()
@@ -81,7 +81,7 @@ class Maintenance:
             if now_ms >= self._retry_ms:
                 self._start(now_ms)
         elif wal.failure is not None:
-            return  # the next report handles it
+            return  # the next `report` handles the failure
         elif self._work is not None:
             until_s = time.monotonic() + STEP_S
             for _ in self._work:
@@ -92,7 +92,7 @@ class Maintenance:
         elif self._trouble == REWRITING:
             if wal.is_rewritten:
                 self._trouble, self._pause_ms, self._logged = "", RETRY_MS, ""
-                logger.info("the WAL in %s was rewritten, and is up to date", wal.path)
+                logger.info("the WAL in %s was rewritten and is up to date", wal.path)
                 self._mark_complete()
         else:
             self._mark_complete()
@@ -102,7 +102,7 @@ class Maintenance:
                 wal.fail(str(error))
 
     def _mark_complete(self) -> None:
-        # Shards that are kept from an incomplete WAL remain incomplete, however well they are written now.
+        # Shards that were recovered from an incomplete WAL stay incomplete even after a successful rewrite.
         recovery = self._core.recovered
         if self._wal.is_incomplete and not (recovery.is_incomplete and recovery.shards):
             self._wal.mark_complete()
@@ -110,7 +110,7 @@ class Maintenance:
     def _start(self, now_ms: float) -> None:
         wal, core = self._wal, self._core
         try:
-            wal.start_rewrite(core.segment_header(), core.state.store.estimate_wal_bytes() + files.SEGMENT_BYTES)
+            wal.start_rewrite(core.segment_header(), core.state.store.estimate_wal_bytes() + writer.SEGMENT_BYTES)
         except (OSError, UsageError) as error:
             wal.fail(str(error))
             self._retry_ms = now_ms + RETRY_MS

@@ -1,4 +1,4 @@
-"""Inspects and repairs a node's data directory from outside the node, for launchers and offline commands."""
+"""Inspect and repair a node's data directory from outside the node, for launchers and offline commands."""
 
 from __future__ import annotations
 
@@ -34,14 +34,16 @@ class Inspection(NamedTuple):
     """Why a node could not read all of its WAL; "" if it can."""
     is_copy: bool = False
     is_incomplete: bool = False
-    """Whether it is marked as lacking writes. It opens, but any complete copy of a shard is preferred."""
+    """Whether the WAL is marked as lacking writes. It can be opened, but any complete replica of a shard is
+    preferred.
+    """
     ends_early: bool = False
     """Whether it is a copy that lacks writes which its original had synced when `extent` was copied."""
     format: int | None = None
     segments: int = 0
     bytes: int = 0
     set_aside: tuple[Path, ...] = ()
-    """Directories with WALs that earlier starts could not use, oldest first."""
+    """Directories with WALs that earlier runs could not use, oldest first."""
 
 
 class ReplayedData(NamedTuple):
@@ -51,7 +53,7 @@ class ReplayedData(NamedTuple):
     former_boots: frozenset[int]
     positions: Mapping[int, int]
     keys: Mapping[int, int]
-    """Both by shard."""
+    """`positions` and `keys` (the number of live keys) are indexed by shard."""
 
 
 def has_segments(directory: Path) -> bool:
@@ -68,7 +70,7 @@ def needs_rewrite(directory: Path) -> bool:
 
 
 def _lock_matches(directory: Path) -> bool | None:
-    """Return whether the lock file was signed in this very directory; None if it is missing or unsigned."""
+    """Return whether the lock file records its own inode, as it does in an original; None if it is missing or empty."""
     lock = directory / "lock"
     try:
         recorded = lock.read_text(errors="replace").split()
@@ -90,7 +92,7 @@ def _locked(directory: Path) -> Iterator[int]:
     except BlockingIOError:
         raise UsageError(f"a node is running on {directory}: stop it first") from None
     except LocksUnsupported as error:
-        raise UsageError(f"the data directory {directory} cannot be used: {error.strerror}") from error
+        raise UsageError(f"cannot use the data directory {directory}: {error.strerror}") from error
     try:
         yield lock
     finally:
@@ -141,12 +143,12 @@ def inspect(directory: Path) -> Inspection:
     except (WalDamaged, UsageError) as error:
         return found._replace(problem=str(error))
     except OSError as error:
-        return found._replace(problem=f"{error.filename or directory} cannot be read: {error.strerror}")
+        return found._replace(problem=f"cannot read {error.filename or directory}: {error.strerror}")
     return found
 
 
 def replay(directory: Path) -> ReplayedData:
-    """Replay a directory as a node would, in as much memory, without changing it. Raises Damaged and OSError."""
+    """Replay a directory without changing it. This needs as much memory as the node. Raises WalDamaged or OSError."""
     return _replay(_open_wal(directory))
 
 
@@ -165,10 +167,10 @@ def _replay(wal: WalReader) -> ReplayedData:
 
 
 def recover(directory: Path) -> list[str]:
-    """Make a directory open with all that is readable in it. Return a sentence for each thing that was done.
+    """Make a directory usable with all of its readable data. Return a description of each action taken.
 
-    No segment is deleted or changed. A WAL with a problem is marked as incomplete, so that a node reads past its gaps
-    and other nodes' complete copies are preferred. Raises UsageError if a node is running on the directory or its
+    No segment is deleted or modified. A damaged WAL is marked as incomplete, so that a node reads past its gaps and
+    complete replicas on other nodes are preferred. Raises UsageError if a node is running on the directory or its
     format is unsupported, and OSError.
     """
     read_format(directory)
@@ -179,7 +181,7 @@ def recover(directory: Path) -> list[str]:
                 set_aside(directory)
             (directory / "extent").unlink(missing_ok=True)
             os.ftruncate(lock, 0)
-            # The mark comes first, in case this process ends while it moves the files.
+            # Write the marker first, in case this process crashes while it moves the files.
             write_atomically(directory / INCOMPLETE, "")
             for file in segment_files(aside).values():
                 file.rename(directory / file.name)
@@ -200,7 +202,7 @@ def _problem(directory: Path) -> str:
 
 
 def _restorable(directory: Path) -> Path | None:
-    """Return the newest set-aside WAL that has data, if the present WAL has none and is of no other cluster."""
+    """Return the newest set-aside WAL with data, if the current WAL has no data and belongs to no other cluster."""
     if not (asides := _set_asides(directory)):
         return None
     try:

@@ -1,7 +1,7 @@
-"""Records a node's own options in its data directory.
+"""Record a node's own options in its data directory.
 
-Release 0.1 overwrites a launcher's `plan.json` with its defaults before it refuses directories of format 3. It never
-touches this file, so a later launcher can rebuild the plan from it.
+Release 0.1 overwrites a launcher's `plan.json` with its defaults before it rejects directories of format 3. It never
+touches this file, so a later launcher can rebuild the cluster spec from it.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ VERSION: Final = 1
 
 
 class NodeOptions(NamedTuple):
-    """The options of a node's last start."""
+    """The options with which a node was last started."""
 
     zone: str
     weight: float
     memory_limit_bytes: int | None
     durability: str
     secret: str
-    """The path of the secret's file; "" if there is none. It is relative to the parent directory if it lies there."""
+    """The path of the secret file, or "" if there is none. A file next to the data directory is stored by name only."""
 
 
 def encode_options(config: NodeConfig) -> str:

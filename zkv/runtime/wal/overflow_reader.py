@@ -1,7 +1,7 @@
-"""Reads values from a node's log that are not in memory any more, while the node goes on (`zkv.core.node.storage.overflow`).
+"""Read spilled values back from a node's WAL without blocking the node (see `zkv.core.node.storage.overflow`).
 
-What the system still has in its page cache is read at once. For the rest there are a few threads, so that a node never
-waits for its disk.
+A value that is in the page cache is read immediately. A small thread pool reads all others, so the event loop never
+waits for the disk.
 """
 
 from __future__ import annotations
@@ -20,18 +20,20 @@ THREADS: Final = 4
 
 
 class OverflowReader:
-    """The values that one node has asked for."""
+    """Reads the spilled values that one node has requested."""
 
     def __init__(self, open_segment: Callable[[int], int]) -> None:
-        """`open_segment` returns a new descriptor of a segment, in any thread."""
+        """Create a reader. `open_segment` must return a new descriptor for a segment, and must be thread-safe."""
         self._open_segment = open_segment
-        self._threads = ThreadPoolExecutor(THREADS, "log-read")
+        self._threads = ThreadPoolExecutor(THREADS, "wal-read")
         self._done: deque[tuple[bytes, bytes | None]] = deque()
         self.fd, self._wakeup_fd = nonblocking_pipe()
-        """Readable when a thread has read something."""
+        """`fd` becomes readable when a thread has finished a read."""
 
     def submit(self, wanted: Iterable[tuple[bytes, WalLocation]]) -> None:
-        """Read these values, each with its name."""
+        """Start reading these values. Each request is the name under which to report the result, and a disk
+        location.
+        """
         for name, location in wanted:
             content = self._read(location, read_cached)
             if content is not None:
@@ -41,11 +43,11 @@ class OverflowReader:
 
     def _fetch(self, name: bytes, location: WalLocation) -> None:
         self._done.append((name, self._read(location, os.pread)))
-        with suppress(BlockingIOError):  # the bell has rung already
+        with suppress(BlockingIOError):  # a wakeup is already queued
             os.write(self._wakeup_fd, b"!")
 
     def _read(self, location: WalLocation, read: Callable[[int, int, int], bytes]) -> bytes | None:
-        """The bytes at a place; None if they cannot be read, or not in this way."""
+        """Return the bytes at a disk location, or None if `read` fails or does not return all of them."""
         try:
             file = self._open_segment(location.segment)
             try:
@@ -58,17 +60,19 @@ class OverflowReader:
 
     @property
     def has_results(self) -> bool:
-        """Whether `take` has something."""
+        """Whether `take_results` would return anything."""
         return bool(self._done)
 
     def take_results(self) -> list[tuple[bytes, bytes | None]]:
-        """What was read since the last call: (name, value); None: it cannot be read."""
+        """Return (name, value) for each read that has finished since the last call. The value is None if it was
+        unreadable.
+        """
         with suppress(BlockingIOError):
             os.read(self.fd, 4096)
         return [self._done.popleft() for _ in range(len(self._done))]
 
     def close(self) -> None:
-        """End the threads."""
+        """Stop the threads and close the pipe."""
         self._threads.shutdown(cancel_futures=True)
         os.close(self.fd)
         os.close(self._wakeup_fd)

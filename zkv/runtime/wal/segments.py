@@ -1,15 +1,16 @@
-"""Defines the files of a node's data directory, and reads them without changing anything.
+"""The on-disk format of a node's data directory, and `WalReader`, which reads a WAL without modifying it.
 
     lock              locked (flock) while a node uses the directory; identifies the directory and the machine's boot
     format            the version of this layout
-    extent            the range of the WAL that is known to be on the disk, and whether it was closed there
+    extent            the range of the WAL that is known to be on disk, and whether the WAL was closed cleanly
     incomplete        exists while the WAL may lack acknowledged writes (SAFETY 35)
-    options.json      the options of the last start (`zkv.runtime.wal.node_options`)
-    00000001.wal …    segments, of which the last is appended to (`.log` in format 2)
+    options.json      the options of the last run (`zkv.runtime.wal.node_options`)
+    00000001.wal …    the segments (`.log` in format 2); only the last one is appended to
     damaged1/ …       segments that a node could not use
 
-A segment starts with the number and size of its predecessor. Records follow, each a length, a checksum and a body. A
-body is the notes of one turn, or in format 3 a `Checkpoint`. The first notes of each segment are a summary.
+A segment starts with the number and size of its predecessor. Records follow, each consisting of a length, a checksum
+and a body. A body holds the core's encoded WAL records of one step, or in format 3 a `Checkpoint`. The first body from
+the core in each segment is a *summary*: the node's state apart from its entries.
 """
 
 from __future__ import annotations
@@ -30,21 +31,21 @@ SUFFIXES: Final = {2: ".log", 3: ".wal"}
 """Suffix of new segments, by format."""
 INCOMPLETE: Final = "incomplete"
 RECORD_HEADER: Final = Struct("<II")
-"""Length and checksum of a record."""
+"""The length and CRC-32 of a record's body."""
 SEGMENT_HEADER: Final = Struct("<QQ")
-"""Start of a segment: number and size of its predecessor."""
+"""The number and size of the preceding segment."""
 _EXTENT: Final = Struct("<QQQ")
 _CLOSED: Final = b"\x01"
 """Follows the extent of a closed WAL, in format 3 only."""
 _CHECKPOINT: Final = Struct("<cQQ")
 _CHECKPOINT_TAG: Final = b"\xc1"
-"""MessagePack never uses this byte, so no notes start with it."""
+"""MessagePack never uses this byte, so no body from the core starts with it."""
 _SEGMENT_NAME: Final = re.compile(r"[0-9]{8}\.(log|wal)")
 _BODY_START: Final = re.compile(rb"(?=[\x91-\x9f][\x92-\x9f]|\xdc..[\x92-\x9f])", re.DOTALL)
-"""Notes are a MessagePack array of short arrays."""
+"""Matches the possible start of a body from the core, which is a MessagePack array of short arrays."""
 
 Record = tuple[int, int, bytes]
-"""Segment, offset of the body, and body."""
+"""The segment number, the offset of the body, and the body."""
 
 
 class WalDamaged(ZkvError):
@@ -52,7 +53,7 @@ class WalDamaged(ZkvError):
 
 
 class Extent(NamedTuple):
-    """What is known to be on the disk: from segment `first` up to `size` bytes of segment `last`. All 0: unknown."""
+    """The range known to be on disk: from segment `first` up to `size` bytes of segment `last`. All 0 if unknown."""
 
     first: int = 0
     last: int = 0
@@ -74,17 +75,17 @@ class Checkpoint(NamedTuple):
     """A record that lets a copy of the segments be checked without `extent`, which is copied at another moment."""
 
     first: int
-    """The oldest segment that is needed by a reader who stops after this record."""
+    """The oldest segment that a replay needs if it stops after this record."""
     created_ns: int
-    """When the WAL was created. A copy into an earlier copy may mix the segments of two WALs."""
+    """When the WAL was created. This separates two WALs whose segments were mixed by copying one over the other."""
 
     def packed(self) -> bytes:
-        """Return the record."""
+        """Return the checkpoint as a framed record."""
         return framed(_CHECKPOINT.pack(_CHECKPOINT_TAG, *self))
 
 
 def framed(body: bytes) -> bytes:
-    """Return the record with this body."""
+    """Return `body` with its record header."""
     return RECORD_HEADER.pack(len(body), zlib.crc32(body)) + body
 
 
@@ -105,9 +106,9 @@ def all_segment_files(directory: Path) -> list[Path]:
 def segment_files(directory: Path) -> dict[int, Path]:
     """Return the live segments of a directory by number, in order.
 
-    A backup that is unpacked over other data leaves segments of both formats. Then the file `format` decides which are
-    live. Only an interrupted migration has live segments of both kinds. Raises OSError, and UsageError for a directory
-    that has both kinds and an unsupported format.
+    A backup that is unpacked over other data leaves segments of both formats, and then the file `format` decides which
+    are live. Only an interrupted migration has live segments of both formats. Raises OSError, and UsageError for a
+    directory that has both kinds and an unsupported format.
     """
     files = all_segment_files(directory)
     old, new = ({int(file.stem): file for file in files if file.suffix == SUFFIXES[one]} for one in (2, FORMAT))
@@ -141,8 +142,8 @@ def read_format(directory: Path) -> int | None:
     known = {format_line(version).strip(): version for version in SUFFIXES}
     if found and found not in known:
         raise UsageError(
-            f"{directory} was written by another version of zkv: its format is {found[:40]!r}, and this version reads "
-            f"{' and '.join(map(repr, known))}; start that version, or name another directory with --data-dir"
+            f"{directory} was written by another version of zkv: its format is {found[:40]!r}, but this version reads "
+            f"{' and '.join(map(repr, known))}; use the other version, or choose another directory with --data-dir"
         )
     return known.get(found)
 
@@ -154,7 +155,7 @@ def read_extent(directory: Path) -> Extent:
     except FileNotFoundError:
         return Extent()
     body = content[RECORD_HEADER.size : RECORD_HEADER.size + _EXTENT.size]
-    for mark in (b"", _CLOSED):  # the file is overwritten in place, so an earlier mark may follow the record
+    for mark in (b"", _CLOSED):  # the file is overwritten in place, so a stale marker may follow the record
         if len(body) == _EXTENT.size and content.startswith(framed(body + mark)):
             return Extent(*_EXTENT.unpack(body))._replace(is_closed=bool(mark))
     return Extent()
@@ -168,7 +169,7 @@ def _bodies(file: Path) -> Generator[tuple[int, bytes], None, int]:
             head := stream.read(RECORD_HEADER.size)
         ) == RECORD_HEADER.size:
             length, checksum = RECORD_HEADER.unpack(head)
-            # No record is empty: the zeros that a power failure leaves would have a valid checksum.
+            # Reject empty records: the zeros that a power failure leaves would otherwise have a valid checksum.
             if not 0 < length <= size - begin or zlib.crc32(body := stream.read(length)) != checksum:
                 break
             yield begin, body
@@ -181,7 +182,7 @@ def _is_checkpoint(body: bytes) -> bool:
 
 
 def read_segment(number: int, file: Path) -> Generator[Record, None, int]:
-    """Yield the notes of a segment up to the first invalid record. Return the number of valid bytes."""
+    """Yield a segment's records, except checkpoints, up to the first invalid one. Return the number of valid bytes."""
     bodies = _bodies(file)
     while True:
         try:
@@ -193,7 +194,7 @@ def read_segment(number: int, file: Path) -> Generator[Record, None, int]:
 
 
 def _readable_records(number: int, file: Path) -> Iterator[Record]:
-    """Yield all valid notes of a segment, including those that follow an invalid record."""
+    """Yield all valid records of a segment, except checkpoints, skipping over invalid ones."""
     content, at = file.read_bytes(), SEGMENT_HEADER.size
     while (begin := at + RECORD_HEADER.size) < len(content):
         length, checksum = RECORD_HEADER.unpack_from(content, at)
@@ -212,7 +213,7 @@ class _Scan(NamedTuple):
     """Number of valid bytes."""
     has_summary: bool
     checkpoint: Checkpoint | None
-    """The last one."""
+    """The last checkpoint in the segment."""
 
 
 def _scan(file: Path) -> _Scan:
@@ -227,19 +228,21 @@ def _scan(file: Path) -> _Scan:
 
 
 def _created_ns(file: Path) -> int:
-    """Return when the WAL of this segment was created; 0 if the segment does not say."""
+    """Return when the WAL of this segment was created, or 0 if the segment does not record it."""
     for _, body in _bodies(file):
         return int(_CHECKPOINT.unpack(body)[2]) if _is_checkpoint(body) else 0
     return 0
 
 
 class WalReader:
-    """The segments that a start would read. Raises OSError.
+    """Selects and reads the segments that a starting node replays. Raises OSError.
 
-    `is_original`: a node wrote these very files, so that `extent` describes them. Then whatever is invalid beyond the
-    extent was never synced and is ignored, and whatever is invalid within it is damage. In a file copy, `extent` may be
-    older or newer than the segments. A copy is complete if it has an unbroken run of segments from the one that its
-    last checkpoint names; only its last record may be cut short. The extent of a closed WAL holds for copies too.
+    `is_original` says that a node wrote these very files, so that `extent` describes them. Invalid data beyond the
+    extent was then never synced and is ignored, whereas invalid data within the extent is damage.
+
+    In a file copy, `extent` may be older or newer than the segments. A copy is complete if it has an unbroken sequence
+    of segments from the one that its last checkpoint names, and only its last record may be truncated. The extent of a
+    closed WAL is valid for copies too.
     """
 
     def __init__(self, directory: Path, *, is_original: bool, is_incomplete: bool = False) -> None:
@@ -247,14 +250,14 @@ class WalReader:
         self.extent = read_extent(directory)
         self.files = segment_files(directory)
         self.is_incomplete = is_incomplete or (directory / INCOMPLETE).exists()
-        """Whether gaps are expected. Then every valid record is read."""
+        """Whether gaps are expected, in which case every valid record is read."""
         self.foreign = sorted(set(all_segment_files(directory)).difference(self.files.values()))
-        """Segments that are no part of this WAL, as a copy over other data leaves them."""
+        """Segments that belong to a different WAL, left behind when a copy was made over other data."""
         self.created_ns = 0
         self.sizes: dict[int, int] = {}
-        """Segment -> bytes to read, oldest first."""
+        """The number of bytes to read from each segment, oldest first."""
         self.gap = ""
-        """What is known to be missing before any record is replayed."""
+        """A description of damage that is known before the replay starts; empty if there is none."""
         if self.extent.is_closed:
             self.foreign += [self.files.pop(number) for number in list(self.files) if number > self.extent.last]
         elif self.files and not is_original:
@@ -263,8 +266,11 @@ class WalReader:
 
     @property
     def ends_early(self) -> bool:
-        """Whether `extent` reaches beyond the segments. That is normal for a copy that was taken during writes, and
-        cannot be told apart from a copy that has lost its end."""
+        """Whether `extent` reaches beyond the segments.
+
+        That is normal for a copy that was taken during writes, and cannot be distinguished from a copy that has lost
+        its end.
+        """
         return not self.gap and max(self.sizes.items(), default=(0, 0)) < self.extent.end
 
     def _exclude_foreign(self) -> None:
@@ -305,7 +311,7 @@ class WalReader:
             self.gap = self._describe(missing, 0)
 
     def _synced_end(self, sizes: dict[int, int]) -> tuple[int, _Scan]:
-        """Return the last segment of an original that continues its predecessors."""
+        """Return the number and scan of an original's last segment that continues its predecessors without a gap."""
         last = self.extent.last
         tail = _scan(self.files[last]) if last in sizes else _Scan(0, False, None)
         while last + 1 in sizes and tail.end == sizes.get(last) and self._continues(last + 1, tail.end):
@@ -316,7 +322,9 @@ class WalReader:
         return last, tail
 
     def _copied_end(self, sizes: dict[int, int]) -> tuple[int, _Scan]:
-        """Return the last segment of a copy. The newest file may have been created just as it was copied."""
+        """Return the number and scan of a copy's last segment. The newest file may have been copied while still
+        empty.
+        """
         for last in list(reversed(sizes))[:2]:
             tail = _scan(self.files[last])
             if not self._is_torn(last, tail.end, sizes[last]):
@@ -341,7 +349,9 @@ class WalReader:
         )
 
     def _continues(self, number: int, size_before: int) -> bool:
-        """Return whether a segment confirms the size of its predecessor, which may be cut between two records."""
+        """Return whether a segment confirms the size of its predecessor, which detects truncation at a record
+        boundary.
+        """
         with self.files[number].open("rb") as stream:
             return stream.read(SEGMENT_HEADER.size) == SEGMENT_HEADER.pack(number - 1, size_before)
 
@@ -351,7 +361,7 @@ class WalReader:
         return f"{self.files[number]} is damaged at byte {end:,}"
 
     def records(self) -> Iterator[Record]:
-        """Yield all notes, oldest first. Raises Damaged, unless the WAL is marked as incomplete."""
+        """Yield all records, oldest first. Raises WalDamaged, unless the WAL is marked as incomplete."""
         if self.gap:
             raise WalDamaged(self.gap)
         for number, size in self.sizes.items():
@@ -371,7 +381,7 @@ class WalReader:
 
 
 def move_aside(directory: Path, files: Iterable[Path]) -> Path:
-    """Move files into the next unused `damagedN` directory, and return that."""
+    """Move files into the next unused `damagedN` directory, and return its path."""
     number = 1
     while (aside := directory / f"damaged{number}").exists():
         number += 1
@@ -382,7 +392,7 @@ def move_aside(directory: Path, files: Iterable[Path]) -> Path:
 
 
 def set_aside(directory: Path) -> Path:
-    """Move the whole WAL into a new `damagedN` directory, and return that."""
+    """Move the whole WAL into a new `damagedN` directory, and return its path."""
     live = segment_files(directory).values()
     if others := set(all_segment_files(directory)).difference(live):
         move_aside(directory, others)

@@ -1,4 +1,4 @@
-"""Checks offline whether the node directories under a path hold a complete copy of every shard."""
+"""Check offline whether the node directories under a path hold a complete replica of every shard."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from zkv.runtime.wal.segments import WalDamaged
 
 
 class NodeReport(NamedTuple):
-    """One node directory. `held` is None if it does not open."""
+    """The result for one node directory. `held` is None if it cannot be replayed."""
 
     path: Path
     files: Inspection
@@ -29,16 +29,16 @@ class NodeReport(NamedTuple):
 
 
 class Coverage(NamedTuple):
-    """The best copy of each shard of a cluster. Without any map, `shards` is 0."""
+    """A summary of the best replica of each shard. If no shard map was found, `shards` is 0."""
 
     shards: int = 0
     keys: int = 0
     incomplete: Sequence[int] = ()
-    """Shards whose only copies may lack acknowledged writes."""
+    """Shards whose only replicas may lack acknowledged writes."""
     missing: Sequence[int] = ()
-    """Shards without a usable copy."""
+    """Shards without a usable replica."""
     absent: Sequence[str] = ()
-    """Nodes that hold shards according to the map, and whose data is in no directory that opens."""
+    """Nodes that hold shards according to the map, but whose data is in no readable directory."""
 
 
 def is_node_directory(path: Path) -> bool:
@@ -56,7 +56,9 @@ def node_directories(path: Path) -> list[Path]:
     for parent in (path, path / "data"):
         if parent.is_dir() and (found := [one for one in parent.glob("*/") if _is_readable_node(one)]):
             return sorted(found, key=lambda one: natural_order(one.name))
-    raise UsageError(f"{path} holds no zkv data: name a run directory, a data directory or the directory of one node")
+    raise UsageError(
+        f"{path} holds no zkv data: specify a run directory, a data directory or the directory of one node"
+    )
 
 
 def _is_readable_node(path: Path) -> bool:
@@ -75,7 +77,7 @@ def check_node(directory: Path) -> NodeReport:
 
 
 def coverage(nodes: Sequence[NodeReport], state_dir: Path) -> Coverage:
-    """Decide for each shard what a start would serve, by the newest map of the nodes and the manager (SAFETY 35)."""
+    """Determine what a restart would serve for each shard, using the newest map that was found (SAFETY 35)."""
     opened = [(node.held, node.files.is_incomplete) for node in nodes if node.held and node.held.map.version]
     maps = [held.map for held, _ in opened]
     if (stored := stored_state(state_dir)) is not None and stored.map.version:
@@ -110,10 +112,12 @@ def coverage(nodes: Sequence[NodeReport], state_dir: Path) -> Coverage:
 
 
 def stored_state(state_dir: Path) -> StoredState | None:
-    """Return the manager's state, or None if it is missing or damaged: a start then takes the nodes' map."""
+    """Return the manager's state, or None if it is missing or damaged, in which case a restart uses the nodes' map."""
     with tempfile.TemporaryDirectory(prefix="zkv-verify-") as scratch:
         try:
-            for file in state_dir.glob(f"{FILE_NAME}*"):  # SQLite writes to the files that it opens
+            for file in state_dir.glob(
+                f"{FILE_NAME}*"
+            ):  # work on a copy, because SQLite writes to the files that it opens
                 shutil.copyfile(file, Path(scratch, file.name))
             with closing(Sqlite(scratch)) as store:
                 return StatePages(store.read()[1]).stored

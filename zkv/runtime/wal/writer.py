@@ -1,12 +1,17 @@
-"""Writes a node's WAL: what `Node.take_wal_records` returns, so that the next start has the data.
+"""Write and sync a node's WAL, so that the node can recover its data after a restart.
 
-`zkv.runtime.wal.segments` defines the files. Each segment begins with a summary, so an older one is needed for its entries
-only, and `zkv.runtime.wal.compaction` can retire it. (An append-only log with its index in memory, as in Bitcask: Sheehy & Smith,
-2010.) A retired segment is kept for a while, because a file backup in progress may still need it.
+`WalWriter.append` writes the records of one step, and `WalWriter._sync` flushes them to disk. Written records survive a
+process crash at once, and a power failure after they are synced. With durability "disk", `append` syncs before it
+returns. In addition, a background thread syncs every second, records the synced extent (as Kafka records its recovery
+point), and checks that the files still exist.
 
-What is written survives the end of the process at once, and that of the machine once it was synced. A second thread
-syncs every second, records the extent (as Kafka records its recovery point), and checks that the files still exist.
-After any I/O error the WAL has `failure` set and drops what it is given, until `zkv.runtime.wal.maintenance` starts it again.
+The WAL is append-only and its index is in memory, as in Bitcask (Sheehy and Smith, 2010). `zkv.runtime.wal.segments`
+defines the files. Each segment starts with a summary, so older segments are needed only for their entries, and
+`zkv.runtime.wal.compaction` can retire them. A retired segment is kept for a while, because a file backup in progress
+may still need it.
+
+After any I/O error, the writer sets `failure` and discards all records until `zkv.runtime.wal.maintenance` starts a
+rewrite.
 """
 
 from __future__ import annotations
@@ -47,22 +52,26 @@ SEGMENT_BYTES: Final = 16 * 1024 * 1024
 SPARE_BYTES: Final = 4 * SEGMENT_BYTES
 """Free space below which a disk counts as full."""
 SYNC_S: Final = 1.0
-"""How long written data may wait to be on the disk."""
+"""Interval between background syncs."""
 PROBE_S: Final = 5.0
 """Interval at which the disk is tested with a synced write, so that an idle node notices its failure."""
 RETIRED_S: Final = 600.0
 """How long a retired segment is kept for file backups in progress."""
 RETIRED_PART: Final = 0.1
-"""Retired segments take at most this part of the free space beyond `SPARE_BYTES`."""
+"""Retired segments may use at most this fraction of the free space beyond `SPARE_BYTES`."""
 RETIRED_BYTES: Final = 64 * SEGMENT_BYTES
-"""They also take at most this much, or the size of the WAL if that is more."""
+"""They are also limited to this size, or to the size of the WAL if that is larger."""
 
 
 class WalWriter:
-    """The WAL of one node. Raises UsageError if the directory cannot be used."""
+    """The WAL of one node, which holds the lock on its data directory. Raises UsageError if the directory is
+    unusable.
+    """
 
     def __init__(self, directory: str | Path, *, durability: str = "process", options: str = "") -> None:
-        """`options`: the text that is kept beside the WAL, as `zkv.runtime.wal.node_options` defines it."""
+        """Lock and scan the directory. `options` is the text to store next to the WAL
+        (`zkv.runtime.wal.node_options`).
+        """
         self._options = options
         self.path = Path(directory)
         self.durability = durability
@@ -74,48 +83,50 @@ class WalWriter:
             inode, machine, _ = self._identity()
             words = os.read(self._lock, 200).decode(errors="replace").split()
             self.is_copy = bool(words) and words[0] != inode
-            """Whether this is a copy of the directory of earlier starts, which may still run."""
+            """Whether this directory is a file copy of another one, whose node may still be running."""
             is_original = words[:1] == [inode]
             self._existing = WalReader(self.path, is_original=is_original)
             self.is_full = self.free_bytes() < SPARE_BYTES
-            """Whether writes have to be refused: the remaining space is for replication and compaction."""
+            """Whether writes must be refused, because the remaining space is reserved for replication and
+            compaction.
+            """
         except OSError as error:
             self._release()
             raise UsageError(
-                f"the data directory {directory} cannot be used: {_reason(error)}; name another one with --data-dir"
+                f"cannot use the data directory {directory}: {_reason(error)}; choose another one with --data-dir"
             ) from error
         self.is_incomplete = self._existing.is_incomplete
-        """Whether the directory is marked, so that no later start takes it for up to date (SAFETY 35)."""
+        """Whether the directory is marked as incomplete, so that no later run treats it as up to date (SAFETY 35)."""
         is_synced = words[1:2] == [machine] or words[2:] == ["disk"]
         self.is_intact = not self._existing.files or (
             is_original and is_synced and bool(self._existing.extent.last) and not self.is_incomplete
         )
-        """Whether nothing is missing that earlier starts wrote: the machine has not stopped, or all was synced."""
+        """Whether every write of earlier runs is present: the machine has not rebooted, or every write was synced."""
         self.segments = deque(self._existing.sizes.items())
-        """(number, bytes) of the finished segments that are needed, oldest first."""
+        """(number, bytes) of each finished segment that is still needed, oldest first."""
         self.number = 0
         self._size = 0
-        """The segment that is written, and its bytes."""
+        """`number` is the active segment, and this is its size in bytes."""
         self._roll_at = 0
-        """At how many bytes it is finished: a summary may be long."""
+        """The size at which the active segment is finished. It allows for the summary, which may be long."""
         self._created_ns = self._existing.created_ns or time.time_ns()
         self._extent = Extent()
         self._synced = 0, 0
-        """(segment, bytes) up to which all is on the disk."""
+        """(segment, bytes) up to which the WAL is on disk."""
         self._unsynced: list[int] = []
         """Descriptors of finished segments that are not synced yet."""
         self._retired: deque[tuple[int, int, float]] = deque()
         """(number, bytes, when it may be deleted) of segments that are no longer needed, oldest first."""
         self._pinned: dict[int, int] | None = None
-        """Segment -> descriptor for reading; None: no descriptors are kept."""
+        """A read descriptor for each needed segment, or None until `pin` is called."""
         self._appended = self.synced_appends = 0
-        """How many notes were passed to `append`, and how many of them are on the disk."""
+        """Number of calls to `append`, and how many of them have been synced."""
         self.failure: str | None = None
-        """Why the WAL is not written at present."""
+        """Why the WAL cannot be written at present, or None if it can."""
         self._rewritten_from = 0
         """The segment with which the last rewrite began."""
         self._lacks_entries = False
-        """Whether that rewrite is unfinished. Until then nothing counts as `kept`."""
+        """Whether that rewrite is unfinished. `synced_appends` does not advance until it is finished."""
         self._probe_s = 0.0
         self._files_lock = threading.Lock()
         """Held while files are checked, renamed or deleted."""
@@ -124,15 +135,15 @@ class WalWriter:
         """Held while the list of segments changes."""
         self._is_closing = False
         self._wake = threading.Event()
-        """Set to have the second thread sync now."""
-        self._syncer = threading.Thread(target=self._sync_loop, name="log-sync", daemon=True)
+        """Set to make the background thread sync immediately."""
+        self._syncer = threading.Thread(target=self._sync_loop, name="wal-sync", daemon=True)
 
     def _take_lock(self) -> None:
         try:
             lock = open_locked(self.path / "lock")
         except BlockingIOError:
             raise UsageError(
-                f"another node uses the data directory {self.path}: end it, or name another with --data-dir"
+                f"another node uses the data directory {self.path}: stop it, or choose another one with --data-dir"
             ) from None
         self._release()
         self._lock = lock
@@ -153,7 +164,7 @@ class WalWriter:
     def _check_format(self) -> int:
         version, files = layout.read_format(self.path), layout.segment_files(self.path).values()
         if any(file.suffix == layout.SUFFIXES[FORMAT] for file in files):
-            found = FORMAT  # a copy may have been given `format` before a migration
+            found = FORMAT  # in a copy, the `format` file may predate a migration
         else:
             found = version or (2 if files else FORMAT)
         if version is None:
@@ -161,7 +172,7 @@ class WalWriter:
             names -= {"format", "lock", "lost+found", INCOMPLETE, node_options.FILE_NAME}
             if names and "extent" not in names and not (files and found == FORMAT):
                 raise UsageError(
-                    f"{self.path} holds {min(names)}, and is no data directory of zkv: name another with --data-dir"
+                    f"{self.path} is not a zkv data directory (it contains {min(names)}): choose another --data-dir"
                 )
         if found != version:
             write_atomically(self.path / "format", layout.format_line(found))
@@ -170,22 +181,24 @@ class WalWriter:
         return found
 
     def upgrade_format(self) -> None:
-        """Migrate the directory to the newest format, which earlier releases cannot open. May be called at any time
-        after `begin`, and costs nothing once it has succeeded. An I/O error sets `failure`."""
+        """Migrate the directory to the newest format, which earlier releases cannot open. An I/O error sets `failure`.
+
+        This may be called at any time after `begin`, and does nothing once it has succeeded.
+        """
         if self.format == FORMAT or self.failure is not None:
             return
         with self._files_lock, self._catch_io_errors():
             self._move_aside(
                 [file for file in layout.all_segment_files(self.path) if file != self._file(int(file.stem))]
             )
-            # The format comes first: an earlier release must refuse the directory before any segment is renamed.
+            # Write `format` first: an earlier release must reject the directory before any segment is renamed.
             write_atomically(self.path / "format", layout.format_line(FORMAT))
             self.format = FORMAT
             self._rename_segments()
             self._write(self._checkpoint())
 
     def _rename_segments(self) -> None:
-        """Give all segments the suffix of format 3. A start finishes this if the process ends meanwhile."""
+        """Give all segments the suffix of format 3. After a crash in between, the next run finishes the renaming."""
         for file in sorted(self.path.glob("[0-9]" * 8 + layout.SUFFIXES[2])):
             file.rename(self._file(int(file.stem)))
         sync_path(self.path)
@@ -194,10 +207,10 @@ class WalWriter:
         if files:
             aside = layout.move_aside(self.path, files)
             sync_path(self.path)
-            logger.warning("segments that are no part of the WAL in %s were moved to %s", self.path, aside)
+            logger.warning("segments that do not belong to the WAL in %s were moved to %s", self.path, aside)
 
     def size(self) -> int:
-        """Return the bytes of the segments that are needed."""
+        """Return the total size of the segments that are still needed."""
         return self._size + sum(size for _, size in self.segments)
 
     def free_bytes(self) -> int:
@@ -208,20 +221,22 @@ class WalWriter:
     # --- reading -----------------------------------------------------------------------------------------------------
 
     def records(self) -> Iterator[Record]:
-        """Yield the records that earlier starts have left, oldest first. Raises Damaged and OSError."""
+        """Yield the records of earlier runs, oldest first. Raises WalDamaged or OSError."""
         return self._existing.records()
 
     def newest_summary(self) -> tuple[int, bytes] | None:
-        """Return the last of their segments whose summary is valid, and that summary."""
+        """Return the last existing segment whose summary is valid, and that summary."""
         return self._existing.newest_summary()
 
     def read(self, number: int) -> Generator[Record, None, int]:
-        """Yield the records of a segment as far as they are valid. Return the number of valid bytes."""
+        """Yield the records of a segment up to the first invalid one. Return the number of valid bytes."""
         file = self._file(number)
         return layout.read_segment(number, file if file.exists() else self._existing.files.get(number, file))
 
     def prefetch(self, number: int) -> threading.Thread:
-        """Have a thread bring a segment into the page cache, so that `read` need not wait for the disk."""
+        """Start and return a thread that loads a segment into the page cache, so that `read` does not wait for the
+        disk.
+        """
 
         def fetch() -> None:
             with suppress(OSError), self._file(number).open("rb", buffering=0) as file:
@@ -229,7 +244,7 @@ class WalWriter:
                 while file.readinto(buffer):
                     pass
 
-        thread = threading.Thread(target=fetch, name="log-prefetch", daemon=True)
+        thread = threading.Thread(target=fetch, name="wal-prefetch", daemon=True)
         thread.start()
         return thread
 
@@ -242,7 +257,7 @@ class WalWriter:
 
     def _pin(self, number: int) -> None:
         if self._pinned is not None:
-            with suppress(OSError):  # then it is opened by name when it is needed
+            with suppress(OSError):  # on failure, `open_segment` opens it by name
                 self._pinned[number] = layout.open_segment(self.path, number)
 
     def open_segment(self, number: int) -> int:
@@ -256,7 +271,7 @@ class WalWriter:
         return self.path / segment_name(number, self.format)
 
     def set_aside(self) -> Path:
-        """Move all segments into a directory of their own, so that the node can start empty. Return that directory."""
+        """Move all segments into a new subdirectory, so that the node can start empty. Return that directory."""
         aside = layout.set_aside(self.path)
         self._existing = WalReader(self.path, is_original=True)
         self.segments.clear()
@@ -266,13 +281,13 @@ class WalWriter:
     # --- writing -----------------------------------------------------------------------------------------------------
 
     def begin(self, summary: bytes) -> None:
-        """Begin to write, with this summary. Raises ZkvError."""
+        """Open a new segment that starts with `summary`, and start the background sync. Raises ZkvError."""
         with self._catch_io_errors():
             self._clean_up()
             self._record_options()
             self._roll(summary)
-            self._sync_and_record()  # without it the next start would not know this one
-            self._sign_lock()  # only now: the summary says what followed from a WAL that was not whole
+            self._sync_and_record()  # otherwise the next run would not know about this one
+            self._sign_lock()  # last, because the summary records the consequences of a WAL that was not intact
         if self.failure is not None:
             raise ZkvError(f"the node cannot write to its data directory {self.path}: {self.failure}")
         self._syncer.start()
@@ -283,11 +298,14 @@ class WalWriter:
             write_atomically(file, self._options)
 
     def _clean_up(self) -> None:
-        """Make the files agree with what was read: cut off a torn end, and retire the segments that are not needed."""
+        """Make the files match what was replayed: truncate a torn write, and retire the segments that are not
+        needed.
+        """
         found = self._existing
         if found.ends_early:
             logger.warning(
-                "%s is a copy that ends before its extent, as one that was taken during writes does", self.path
+                "%s is a copy that ends before its recorded extent; this is normal if it was taken during writes",
+                self.path,
             )
         self.number, self._size = self.segments[-1] if self.segments else (0, 0)
         # Later segments were never synced, or a backup was unpacked over them. They are kept if they hold anything.
@@ -299,13 +317,13 @@ class WalWriter:
             file = self._file(number)
             size = file.stat().st_size
             if number > self.number:
-                logger.info("%s was never synced, and is deleted", file)
+                logger.info("deleting %s, which was never synced", file)
                 file.unlink()
             elif number not in found.sizes:
                 self._retired.append((number, size, time.monotonic() + RETIRED_S))
             else:
                 if size > found.sizes[number]:
-                    logger.info("%s was not finished: it is cut off at byte %d", file, found.sizes[number])
+                    logger.info("truncating the unfinished end of %s at byte %d", file, found.sizes[number])
                     os.truncate(file, found.sizes[number])
                 if number >= found.extent.last or not self.is_intact:
                     sync_path(file)  # a killed process or a copy may have left it in the page cache
@@ -313,9 +331,10 @@ class WalWriter:
     def append(
         self, records: bytes, summary: Callable[[], bytes], *, is_awaited: bool = True
     ) -> tuple[int, int] | None:
-        """Write the notes of a turn, and return their place: (segment, begin). Return None if the WAL has failed.
+        """Write the records of one step, and return their location as (segment, offset), or None if the WAL has failed.
 
-        `summary` makes the beginning of another segment. `is_awaited`: frames that depend on the notes are sent next.
+        `is_awaited` says that frames which depend on the records are sent next. With durability "disk", the records are
+        then synced before this returns. `summary` is called if a new segment must be started.
         """
         location = self.number, self._size + RECORD_HEADER.size
         if self.failure is None:
@@ -332,11 +351,11 @@ class WalWriter:
         return location if self.failure is None else None
 
     def request_sync(self) -> None:
-        """Have the second thread sync now."""
+        """Make the background thread sync immediately."""
         self._wake.set()
 
     def roll(self, summary: bytes) -> None:
-        """Begin another segment. An I/O error sets `failure`."""
+        """Start a new segment with this summary. An I/O error sets `failure`."""
         with self._catch_io_errors():
             self._roll(summary)
 
@@ -357,7 +376,7 @@ class WalWriter:
             self._fd, self.number, self._size = fd, self.number + 1, len(start)
             self._pin(self.number)
         self._roll_at = self._size + SEGMENT_BYTES
-        self.is_full = self.free_bytes() < SPARE_BYTES  # more than that can be written between two regular checks
+        self.is_full = self.free_bytes() < SPARE_BYTES  # the reserve could be used up between two periodic checks
         self._wake.set()
 
     def _checkpoint(self) -> bytes:
@@ -367,8 +386,10 @@ class WalWriter:
         return Checkpoint(first, self._created_ns).packed()
 
     def retire(self, before: int, *, keep: bool = True) -> None:
-        """Give up the segments before this one, whose live entries have all been written again. They are deleted after
-        the next sync, or with `keep` after `RETIRED_S`. An I/O error sets `failure`."""
+        """Retire the segments below `before`, whose live entries have all been appended again.
+
+        They are deleted after `RETIRED_S`, or without `keep` after the next sync. An I/O error sets `failure`.
+        """
         if self.failure is not None:
             return
         with self._segments_lock, self._catch_io_errors():
@@ -385,7 +406,7 @@ class WalWriter:
         self._size += len(record)
 
     def _sync(self) -> None:
-        """Return when all that was written before is on the disk. Raises OSError."""
+        """Flush everything that was written so far to disk, and advance `synced_appends`. Raises OSError."""
         with self._sync_lock:
             with self._segments_lock:
                 appended = self._appended
@@ -402,7 +423,7 @@ class WalWriter:
                     if not os.fstat(fd).st_nlink:
                         raise FileNotFoundError(errno.ENOENT, f"{self._file(upto[0]).name} was deleted")
                 if upto[0] > self._synced[0]:
-                    sync_path(self.path)  # a new file is on the disk only with its name
+                    sync_path(self.path)  # a new file is durable only once its directory entry is
             if self.failure is not None:
                 # The kernel reports a failed sync once and drops the data, so a later success proves nothing.
                 raise OSError(errno.EIO, self.failure)
@@ -421,7 +442,7 @@ class WalWriter:
             fd = os.open(self.path / "extent", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
             try:
                 _write_all(fd, extent.packed())
-                if first != before.first or is_probe:  # else an older extent is true as well
+                if first != before.first or is_probe:  # otherwise the old extent remains valid if this write is lost
                     sync_file(fd, data_only=True)
                     self._probe_s = time.monotonic() + PROBE_S
             finally:
@@ -461,7 +482,7 @@ class WalWriter:
                 raise OSError(errno.EIO, f"{self._file(number).name} was truncated")
 
     def check(self) -> None:
-        """Check the files and sync now, as the second thread does every second. Trouble sets `failure`."""
+        """Check the files and sync now, as the background thread does every second. An error sets `failure`."""
         with self._files_lock, self._catch_io_errors():
             if self.failure is None:
                 self._check_files()
@@ -471,7 +492,7 @@ class WalWriter:
         return _is_same(os.fstat(self._lock), self.path / "lock")
 
     def _sync_loop(self) -> None:
-        """The work of the second thread."""
+        """Check the files and sync every `SYNC_S` or on request. This is the body of the background thread."""
         while True:
             self._wake.wait(SYNC_S)
             self._wake.clear()
@@ -488,7 +509,7 @@ class WalWriter:
     # --- failures ----------------------------------------------------------------------------------------------------
 
     def fail(self, reason: str) -> None:
-        """Stop writing."""
+        """Stop writing, and record the reason unless the WAL has already failed."""
         self.failure = self.failure or reason
 
     @contextmanager
@@ -499,25 +520,28 @@ class WalWriter:
             self.fail(_reason(error))
 
     def mark_incomplete(self) -> None:
-        """Try to record on the disk that the WAL lacks writes; `is_incomplete` says whether that has succeeded."""
+        """Try to record on disk that the WAL lacks writes. `is_incomplete` then says whether that has succeeded."""
         self.is_incomplete = False
         with suppress(OSError):
-            # By descriptor: the directory may have been moved, and another may have its name.
+            # Use the descriptor: the directory may have been moved, and another one may now have its name.
             if os.fstat(self._directory).st_nlink:
                 os.close(os.open(INCOMPLETE, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600, dir_fd=self._directory))
                 sync_file(self._directory)
             self.is_incomplete = True
 
     def mark_complete(self) -> None:
-        """Remove that mark. An I/O error sets `failure`."""
+        """Remove the `incomplete` marker. An I/O error sets `failure`."""
         self.is_incomplete = False
         with self._catch_io_errors():
             (self.path / INCOMPLETE).unlink(missing_ok=True)
             sync_path(self.path)
 
     def start_rewrite(self, summary: bytes, needed_bytes: int) -> None:
-        """Begin a segment from which on all entries will be written again, and clear `failure`. The older segments stay
-        until `finish_rewrite`. Raises OSError or UsageError if the directory still cannot be written."""
+        """Start the segment from which all entries will be written again, and clear `failure`.
+
+        The older segments are kept until `finish_rewrite`. Raises OSError or UsageError if the directory is still not
+        writable.
+        """
         with self._files_lock, self._sync_lock:
             if not self._holds_lock():
                 self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -540,7 +564,8 @@ class WalWriter:
                     if number > self.number:
                         self.segments.append((number, 0))
                         self.number = number
-                # No segment has size 0, so a copy that lacks the mark is not mistaken for a complete WAL either.
+                # Record the predecessor's size as 0, which no segment has. A copy that lacks the marker is then not
+                # mistaken for a complete WAL either.
                 self._fd, self._unsynced, self._size = -1, [], 0
             self._roll(summary)
             self._rewritten_from, self._lacks_entries = self.number, True
@@ -549,7 +574,7 @@ class WalWriter:
             self._sync_and_record()
 
     def finish_rewrite(self) -> None:
-        """Declare that all entries have been written again. `is_rewritten` becomes true when they are on the disk."""
+        """Declare that all entries have been written again. `is_rewritten` becomes true once they are on disk."""
         self.retire(self._rewritten_from, keep=False)
         self._lacks_entries = False
 
@@ -558,10 +583,10 @@ class WalWriter:
         """Whether the synced part of the WAL needs no segment from before the last rewrite."""
         return self.failure is None and self._extent.first >= self._rewritten_from
 
-    # --- the end -----------------------------------------------------------------------------------------------------
+    # --- closing ------------------------------------------------------------------------------------------------------
 
     def close(self, *, remove: bool = False) -> None:
-        """Sync, and release the directory. `remove`: delete the WAL, as the node holds nothing any more."""
+        """Sync, and release the directory. With `remove`, delete the WAL, because the node no longer holds any data."""
         if self._is_closing:
             return
         self._is_closing = True
@@ -611,5 +636,5 @@ def _reason(error: OSError) -> str:
 
 
 def _machine_boot_id() -> str:
-    """Identifies the time since this machine was started; where the system does not say it, nothing is certain."""
+    """Return an id of the machine's current boot. If the system has none, return a value that never matches."""
     return boot_id() or f"unknown-{time.time_ns()}"

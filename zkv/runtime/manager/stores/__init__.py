@@ -1,12 +1,17 @@
-"""Where managers keep their state: a value that is read with its version, and replaced if that is still the same.
+"""The stores in which managers keep their state: a versioned value with compare-and-swap.
 
-    sqlite     a file that one manager has for itself; the default
-    format4    migrates such a file from an older format
-    etcd       for several managers; its parts are etcd_client, etcd_gateway, etcd_grpc and etcd_owner
-    relay      that of a launcher, for the managers that it has started on other machines
-    errands    a thread that waits for a register, so that the manager need not
-
-The value is made of pages (`zkv.core.manager.state.pages`), so that a swap carries only what has changed.
+Modules:
+    interface      the `StateStore` protocol that every store implements
+    shared         opens the store that several managers share, given its URL
+    sqlite         a local file for a single manager; the default
+    format4        migrates that file from the previous format
+    etcd           a store in etcd, for several managers
+    etcd_client    etcd requests, with failover between members and authentication
+    etcd_gateway   the JSON transport to etcd
+    etcd_grpc      the gRPC transport to etcd
+    etcd_owner     keeps managers with different NAMEs from running the same cluster
+    via_launcher   the launcher's store, for managers that it has started on other machines
+    worker_thread  runs store requests in a thread, so that the manager's loop does not block
 """
 
 from __future__ import annotations
@@ -19,24 +24,27 @@ from zkv.errors import SettingError, ZkvError
 
 
 class StoreUnavailable(ZkvError):
-    """The register has not answered. A swap may have been done all the same, or may yet be (SAFETY 40)."""
+    """The store did not confirm a request. A swap may still have taken effect, or may do so later (SAFETY 40)."""
 
 
 class StateStore(Protocol):
-    """Linearizable. Calls take some seconds at most, and raise Unanswered."""
+    """A linearizable, versioned set of pages. Every call returns or raises StoreUnavailable within a few seconds."""
 
     def read(self, *, whole: bool = True) -> tuple[int, Pages]:
-        """The version, 0 before the first swap; and all pages, or the head alone."""
+        """Return the version (0 before the first swap) and all pages, or without `whole` only the head page."""
 
     def swap(self, version: int, pages: Pages) -> int | None:
-        """Replace these pages durably, all or none, and return the new version. None: its version is another one."""
+        """Atomically and durably replace these pages if the store still has `version`.
+
+        Returns the new version, or None if the store has a different one.
+        """
 
     def close(self) -> None:
-        """Let go of it."""
+        """Release the store's lock or connection."""
 
 
 def open_shared_store(url: str) -> StateStore:
-    """One for several managers. Raises SettingError."""
+    """Open the store at `url`, which several managers may share. Raises SettingError."""
     scheme, _, rest = url.partition(":")
     if scheme in ("etcd", "etcds"):
         from zkv.runtime.manager.stores.etcd import Etcd
@@ -46,11 +54,11 @@ def open_shared_store(url: str) -> StateStore:
         from zkv.runtime.manager.stores.via_launcher import LauncherStore
 
         return LauncherStore(rest)
-    raise SettingError(f"state is {url!r}, it must be sqlite:DIRECTORY or etcd://HOST:PORT,HOST:PORT/NAME")
+    raise SettingError(f"invalid state {url!r}: use sqlite:DIRECTORY or etcd://HOST:PORT,HOST:PORT/NAME")
 
 
 def execute_request(store: StateStore, request: Read | Swap) -> StoreReply:
-    """Do what an election asks for."""
+    """Execute a request of the election on the store. A failure is returned in the result instead of being raised."""
     try:
         if isinstance(request, Read):
             return StoreReply(*store.read(whole=request.whole))

@@ -1,4 +1,4 @@
-"""A register in etcd: one key for each page, and the head's revision as the version of all."""
+"""A state store in etcd. Each page is one etcd key, and the revision of the head page is the version of the state."""
 
 from __future__ import annotations
 
@@ -19,13 +19,16 @@ from zkv.runtime.manager.stores.etcd_owner import Ownership, key_of
 logger = logging.getLogger("zkv.manager")
 
 HISTORY_SWAPS: Final = 100_000
-"""If etcd remembers so many of our swaps, those of seven hours, nobody seems to compact it."""
+"""If etcd still has a revision this many swaps old (about seven hours), its history is probably never compacted."""
 REQUEST_BYTES: Final = 1536 * 1024
 """The default of etcd's --max-request-bytes. It limits a whole transaction, and so also each value."""
 
 
 class Etcd:
-    """At `etcd://HOST:PORT,HOST:PORT/NAME`. Credentials are those of etcdctl's variables. Raises SettingError."""
+    """The store at `etcd://HOST:PORT,HOST:PORT/NAME`, with credentials from etcdctl's environment variables.
+
+    Raises SettingError.
+    """
 
     def __init__(self, url: str) -> None:
         found = re.fullmatch(r"etcd(s?)://([^/@\s]+)/([\w./-]+)", url)
@@ -34,14 +37,16 @@ class Etcd:
                 raise SettingError(url)
             members = [split_endpoint(f"tcp://{member}") for member in found[2].split(",")]
         except SettingError:
-            hint = ", and a password belongs in ETCDCTL_USER=NAME:PASSWORD" * ("@" in url)
-            raise SettingError(f"state must be etcd://HOST:PORT,HOST:PORT/NAME, with any NAME you like{hint}") from None
+            hint = "; put the password in ETCDCTL_USER=NAME:PASSWORD" * ("@" in url)
+            raise SettingError(
+                f"invalid state: use etcd://HOST:PORT,HOST:PORT/NAME, with a NAME of your choice{hint}"
+            ) from None
         self._prefix = key_of(found[3], "")
         self._client = EtcdClient(members, tls=bool(found[1]))
         self._ownership = Ownership(self._client, found[3])
         self._cluster: Identity | None = None
         self._sizes: dict[str, int] = {}
-        """Bytes of each page of the map."""
+        """Size in bytes of each page of the shard map."""
         self._size_warning_bytes = REQUEST_BYTES // 2
         self._swaps = self._old_revision = 0
 
@@ -57,7 +62,7 @@ class Etcd:
         return version, pages
 
     def swap(self, version: int, pages: Pages) -> int | None:
-        """Also raises NameConflict."""
+        """Implement `StateStore.swap`. Also raises NameConflict."""
         assert HEAD in pages
         if "cluster" in pages:
             self._cluster = identity_of(pages)
@@ -66,7 +71,7 @@ class Etcd:
         except RequestTooLarge as error:
             size = sum(len(self._prefix + name) + len(page) for name, page in pages.items())
             raise RequestTooLarge(
-                f"a change of the map ({size:,} bytes, {len(pages)} keys) is too large and was not made: raise etcd's "
+                f"a shard map change ({size:,} bytes, {len(pages)} keys) is too large and was not made: raise etcd's "
                 f"--max-request-bytes (or --max-txn-ops), or use fewer --shards. {error}"
             ) from error
         if revision is None:
@@ -96,11 +101,13 @@ class Etcd:
         return revision
 
     def _check_size(self, pages: Pages) -> None:
-        """Warn while the map still fits: a failure can change all its pages at once, and makes them larger."""
+        """Warn while the shard map still fits in a request: a node failure can change and enlarge all its pages at
+        once.
+        """
         self._sizes |= {name: len(page) for name, page in pages.items() if not name.startswith("events/")}
         if (size := sum(self._sizes.values())) > self._size_warning_bytes:
             self._size_warning_bytes = 3 * size // 2
-            text = "the map takes %d bytes, and etcd accepts %d by default: give it --max-request-bytes %d or more"
+            text = "the shard map has %d bytes, and etcd accepts %d by default: set --max-request-bytes %d or more"
             logger.warning(text, size, REQUEST_BYTES, 3 * size)
 
     def _check_history(self, revision: int) -> None:
@@ -108,4 +115,4 @@ class Etcd:
         if old:
             with suppress(StoreUnavailable):
                 self._client.get(self._prefix + HEAD, revision=old)
-                logger.warning("etcd keeps all its history, and fills up: give it --auto-compaction-retention 1h")
+                logger.warning("etcd never compacts its history and will fill up: set --auto-compaction-retention 1h")

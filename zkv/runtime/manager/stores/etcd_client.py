@@ -1,6 +1,6 @@
-"""Calls an etcd cluster: chooses the member and the transport, logs in, and adapts the timeout.
+"""A minimal etcd client, which chooses the member and the transport, authenticates, and adapts its timeout.
 
-Each connection starts with the JSON gateway, and changes to gRPC if the gateway cannot serve this client.
+Each connection starts with the JSON gateway, and falls back to gRPC if the gateway cannot serve this client.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from zkv.runtime.manager.stores.etcd_grpc import Grpc
 
 TIMEOUT_S: Final = 0.4
 TIMEOUT_MAX_S: Final = 3.2
-"""How long a member may take. That grows with each time-out, and shrinks again while answers are quick."""
+"""Bounds of the request timeout, which grows after each timeout and shrinks while responses are fast."""
 _EQUAL: Final = 0
 _MOD_REVISION: Final = 2
 """Values of the enumerations in etcd's `Compare`."""
 
-# etcd's own client also tells these errors apart by their texts (`api/v3rpc/rpctypes/error.go`).
+# etcd's own client also identifies these errors by their messages (`api/v3rpc/rpctypes/error.go`).
 _LOGIN_NEEDED: Final = ("invalid auth token", "user name is empty", "revision of auth store is old")
 _TOO_LARGE: Final = ("request is too large", "larger than max", "too many operations")
 
@@ -42,28 +42,32 @@ class NeedsGrpc(StoreUnavailable):
 
 
 class EtcdClient:
-    """A client of the `members` (host, port), with the credentials in etcdctl's variables. Raises SettingError."""
+    """A client of the etcd `members` (host, port), with credentials from etcdctl's variables. Raises SettingError."""
 
     def __init__(self, members: Iterable[tuple[str, int]], *, tls: bool) -> None:
         self._members = deque(members)
         self._tls = tls_context() if tls else None
         self._transport: Gateway | Grpc | None = None
         self._token: str | None = None
-        """None: log in before the next request."""
+        """The authentication token, or None if the next request must log in first."""
         self._timeout_s = TIMEOUT_S
         self.failures = 0
         """Number of calls that have failed."""
 
     def get(self, key: str, *, end: str = "", revision: int = 0) -> list[Message]:
-        """Return the entry of `key`, or those from `key` to `end`, by a linearizable read. Raises Unanswered."""
+        """Return the entry of `key`, or those from `key` to `end`, with a linearizable read. Raises
+        StoreUnavailable.
+        """
         request = {"key": _base64(key.encode()), "revision": revision}
         if end:  # in gRPC, an end that is present but empty means all keys from `key` on
             request["range_end"] = _base64(end.encode())
         return list(self.call("kv/range", request).get("kvs", ()))
 
     def put_if(self, revisions: Mapping[str, int], values: Mapping[str, bytes]) -> int | None:
-        """Write all `values` if the keys of `revisions` were last modified at these revisions (0: the key is absent).
-        Return the new revision, or None if a comparison failed. Raises Unanswered."""
+        """Write all `values` if each key in `revisions` was last modified at the given revision, where 0 means absent.
+
+        Returns the new revision, or None if a comparison failed. Raises StoreUnavailable.
+        """
         compare = [
             {"key": _base64(key.encode()), "target": _MOD_REVISION, "result": _EQUAL, "mod_revision": revision}
             for key, revision in revisions.items()
@@ -73,7 +77,9 @@ class EtcdClient:
         return int(response["header"]["revision"]) if response.get("succeeded") else None
 
     def call(self, path: str, request: Message) -> Message:
-        """Ask one member. After a failure the next call goes to the next member. Raises Unanswered."""
+        """Send a request to one member. After a failure, the next call uses the next member. Raises
+        StoreUnavailable.
+        """
         (host, port), began_s = self._members[0], now_s()
         try:
             try:

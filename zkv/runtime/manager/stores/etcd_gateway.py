@@ -1,4 +1,4 @@
-"""Calls one member of etcd through its JSON gateway, which needs only the standard library."""
+"""Call one etcd member through its JSON gateway, which needs only the standard library."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Message = dict[str, Any]
 
 
 class EtcdError(Exception):
-    """The member answered with an error."""
+    """The member responded with an error."""
 
 
 class NoGateway(OSError):
@@ -28,7 +28,7 @@ class NoGateway(OSError):
 
 
 class _Connection(HTTPConnection):
-    """Connects to the last good addresses of a host name, so that an election does not wait for a silent DNS server."""
+    """An HTTP connection that uses cached addresses, so that an election never waits for an unresponsive DNS server."""
 
     def __init__(self, host: str, port: int, tls: ssl.SSLContext | None) -> None:
         super().__init__(host, port)
@@ -52,12 +52,15 @@ class Gateway:
         self._connection = _Connection(host, port, tls)
 
     def probe(self, timeout_s: float) -> None:
-        """Raise NoGateway if there is none. A large first request would only have its connection reset."""
+        """Send a small request, and raise NoGateway if the member has no usable gateway.
+
+        A large first request would only get its connection reset, which does not show the cause.
+        """
         with suppress(EtcdError):
             self.call("kv/range", {"key": "AA==", "serializable": True}, "", timeout_s)
 
     def call(self, path: str, request: Message, token: str, timeout_s: float) -> Message:
-        """Return the response. Raises Refusal, NoGateway or another OSError."""
+        """Send a request and return the response. Raises EtcdError, NoGateway or another OSError."""
         connection = self._connection
         connection.timeout = timeout_s
         if connection.sock is not None:
@@ -75,14 +78,15 @@ class Gateway:
                 return body
             reason = str(body["message"])
             if response.status == HTTPStatus.SERVICE_UNAVAILABLE and not reason.startswith("etcdserver:"):
-                # The gateway is itself a client of etcd, and presents the server's certificate, which may not allow it.
-                raise NoGateway(f"its JSON gateway cannot connect to it ({reason[:80]})")
+                # The gateway is itself an etcd client. It presents the server's certificate, which may not be valid for
+                # client authentication.
+                raise NoGateway(f"its JSON gateway cannot connect to the member itself ({reason[:80]})")
             raise EtcdError(reason)
         if response.status == HTTPStatus.NOT_FOUND:
             raise NoGateway("this is not a client port, or its JSON gateway is off (enable-grpc-gateway: true)")
         if "CommonName" in text:
             raise NoGateway("its JSON gateway refuses a client certificate that has a CN")
-        raise OSError(f"what answers there is not its client port (HTTP {response.status}: {text[:120]!r})")
+        raise OSError(f"this is not an etcd client port (HTTP {response.status}: {text[:120]!r})")
 
     def close(self) -> None:
         """Close the connection."""
@@ -90,13 +94,13 @@ class Gateway:
 
 
 def tls_context() -> ssl.SSLContext:
-    """Return a context with the files that etcdctl's variables name. Raises SettingError."""
+    """Return a TLS context that uses the files in etcdctl's environment variables. Raises SettingError."""
     try:
         context = ssl.create_default_context(cafile=os.environ.get("ETCDCTL_CACERT") or None)
         if certificate := os.environ.get("ETCDCTL_CERT"):
             context.load_cert_chain(certificate, os.environ.get("ETCDCTL_KEY") or None)
     except OSError as error:
-        raise SettingError(f"ETCDCTL_CACERT, ETCDCTL_CERT or ETCDCTL_KEY cannot be used: {error}") from None
+        raise SettingError(f"cannot use ETCDCTL_CACERT, ETCDCTL_CERT or ETCDCTL_KEY: {error}") from None
     # Python 3.13 rejects a CA without the keyUsage extension, such as `openssl req -x509` makes; etcdctl accepts it.
     # The chain, the dates and the host name are still verified.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT

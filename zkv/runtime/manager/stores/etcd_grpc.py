@@ -1,7 +1,7 @@
-"""Calls one member of etcd through gRPC, as etcdctl does. Needs grpcio, from the extra `etcd`.
+"""Call one etcd member through gRPC, as etcdctl does. This needs grpcio, from the `etcd` extra.
 
-zkv uses three methods and a few of their fields, so it encodes them here and needs no generated code. The field numbers
-are those of etcd's `api/etcdserverpb/rpc.proto` and `api/mvccpb/kv.proto`.
+zkv uses only three methods and a few of their fields, so this module encodes them directly instead of using generated
+code. The field numbers are those of etcd's `api/etcdserverpb/rpc.proto` and `api/mvccpb/kv.proto`.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _VARINT: Final = 0
 _LENGTH_PREFIXED: Final = 2
 _OPTIONS: Final = (
     ("grpc.max_receive_message_length", -1),  # one read returns all pages
-    ("grpc.enable_http_proxy", 0),  # as for the gateway
+    ("grpc.enable_http_proxy", 0),  # ignore proxies, as the gateway transport does
     ("grpc.use_local_subchannel_pool", 1),  # a new channel must not inherit the backoff of a failed one
 )
 
@@ -58,7 +58,7 @@ class Grpc:
         self._channel = grpc.secure_channel(target, grpc.ssl_channel_credentials(*files), _OPTIONS)
 
     def call(self, path: str, request: Message, token: str, timeout_s: float) -> Message:
-        """Return the response. Raises Refusal or OSError."""
+        """Send a request and return the response. Raises EtcdError or OSError."""
         name, request_schema, response_schema = _METHODS[path]
         method = self._channel.unary_unary(f"/etcdserverpb.{name}")
         try:
@@ -70,7 +70,7 @@ class Grpc:
         try:
             return decode(response, response_schema)
         except (ValueError, TypeError, IndexError) as error:
-            raise OSError(f"its gRPC response does not parse ({error})") from error
+            raise OSError(f"cannot parse its gRPC response ({error})") from error
 
     def close(self) -> None:
         """Close the channel."""
@@ -78,7 +78,7 @@ class Grpc:
 
 
 def encode(message: Message, schema: Schema) -> bytes:
-    """Return `message` in the Protocol Buffers wire format. Zeros are written too, as members of a oneof must be."""
+    """Return `message` in the Protocol Buffers wire format. Zeros are written too, which members of a oneof require."""
     parts = []
     for name, given in message.items():
         number, kind = schema[name]
@@ -93,7 +93,7 @@ def encode(message: Message, schema: Schema) -> bytes:
 
 
 def decode(data: bytes, schema: Schema) -> Message:
-    """Return the fields of `schema` that `data` has, and skip others. Raises ValueError, TypeError or IndexError."""
+    """Decode the fields of `schema` from `data`, skipping unknown ones. Raises ValueError, TypeError or IndexError."""
     fields = {number: (name, kind) for name, (number, kind) in schema.items()}
     message: Message = {}
     position = 0

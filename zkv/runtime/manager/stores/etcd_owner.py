@@ -1,10 +1,11 @@
-"""Keeps managers with different NAMEs in one etcd from managing the same cluster (SAFETY 39).
+"""Prevent managers that use different NAMEs in one etcd from managing the same cluster (SAFETY 39).
 
-Invariant: a swap under a NAME that holds a formed cluster succeeds only if the cluster's *owner key* has that NAME
-afterwards. The swap's own transaction compares the key, so no clock has a part in this.
+Invariant: a swap under a NAME that holds a formed cluster succeeds only if the cluster's *owner key* holds that NAME
+afterwards. The swap's own transaction compares the owner key, so the invariant does not depend on clocks.
 
-A clock only decides when the key may pass to another NAME: after the owner's head has not changed for so long that a
-standby would have taken over. If the head does change, the owner has a leader, and the other manager is refused.
+A clock only decides when ownership may pass to another NAME: after the owner's head page has been unchanged for so long
+that a standby would have taken over. If the head does change, the owner has a live leader, and the other manager is
+rejected.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from zkv.runtime.manager.stores.etcd_client import EtcdClient, PermissionDenied
 logger = logging.getLogger("zkv.manager")
 
 MARGIN_S: Final = 3.0
-"""Added to twice the takeover time, for the owner's managers to find a member of etcd that answers."""
+"""Added to twice the takeover time, so that the owner's managers can find a responsive etcd member."""
 
 
 class NameConflict(SettingError):
@@ -32,39 +33,41 @@ class NameConflict(SettingError):
 
 
 class _Observation(NamedTuple):
-    """An observation of the owner's head."""
+    """An observation of the owner's head page."""
 
     key: str
     revision: int
     failures: int
-    """The client's count of failures. After another one the owner may have been unable to write."""
+    """The etcd client's failure count. A new failure restarts the wait, because the owner may have been affected
+    too.
+    """
     since_s: float
 
 
 def key_of(name: str, page: str) -> str:
-    """Return the key of a page of the register `name`."""
+    """Return the etcd key of a page in the state store `name`."""
     return f"/zkv/{name}:{page}"
 
 
 class Ownership:
-    """The claim of the register `name` to the cluster that it holds."""
+    """The claim of the state store `name` to the cluster whose state it holds."""
 
     def __init__(self, client: EtcdClient, name: str) -> None:
         self._client, self._name = client, name
         self._confirmed: dict[str, int] = {}
-        """The owner key and its revision, if it had our name when it was last read."""
+        """The owner key and its revision, if it held this store's name when it was last read."""
         self._observation: _Observation | None = None
         self._observed_s = 0.0
         self._is_denied = False
 
     def swap_conditions(self, cluster: Identity | None) -> tuple[dict[str, int], dict[str, bytes]]:
-        """Return the revisions that a swap must compare, and the values that it must write, besides its own.
+        """Return the additional revisions that a swap must compare, and the additional values that it must write.
 
-        Raises NameConflict, or Unanswered while it is not known whether the owner has a manager.
+        Raises NameConflict, or StoreUnavailable while it is not yet known whether the owner has a live manager.
         """
         if cluster is None or self._is_denied:
             return {}, {}
-        key = key_of("", f"owner/{cluster.id:016x}")  # no register has an empty name
+        key = key_of("", f"owner/{cluster.id:016x}")  # no state store has an empty name
         if key in self._confirmed:
             return self._confirmed, {}
         try:
@@ -82,22 +85,25 @@ class Ownership:
         return revisions, {key: self._name.encode()}
 
     def invalidate(self) -> None:
-        """Read the owner key again before the next swap, because a comparison has failed."""
+        """Discard the cached owner key after a failed comparison, so that the next swap reads it again."""
         self._confirmed = {}
 
     def disable(self) -> None:
-        """Go on without the owner key. A user whose role covers only its own NAME must still be able to work."""
+        """Continue without the owner key, so that an etcd user whose role covers only its own NAME can still work."""
         self._is_denied = True
         logger.warning("cannot detect managers with another NAME: grant the etcd user readwrite on the prefix /zkv/")
 
     def _holds_another(self, owner: str, cluster: Identity) -> bool:
-        """Whether the owner's NAME has since been reused for another cluster."""
+        """Return whether the owner's NAME has since been reused for another cluster."""
         rows = self._client.get(key_of(owner, "cluster"))
         held = identity_of({"cluster": b64decode(rows[0].get("value", ""))}) if rows else None
         return held is not None and held.id != cluster.id
 
     def _abandoned_head(self, owner: str, cluster: Identity) -> dict[str, int]:
-        """Return the key and revision of the owner's head once it has been unchanged for long enough."""
+        """Return the key and revision of the owner's head page, if it has been unchanged for long enough.
+
+        Raises StoreUnavailable until then, and NameConflict if the page has changed.
+        """
         key, began_s = key_of(owner, HEAD), now_s()
         rows = self._client.get(key)
         if not rows:
@@ -117,6 +123,6 @@ class Ownership:
             self._observation = earlier = seen
         if began_s - earlier.since_s < wait_s:
             raise StoreUnavailable(
-                f"the cluster belongs to the NAME {owner!r}: waiting {wait_s:g} s to see if that is in use"
+                f"the cluster belongs to the NAME {owner!r}: waiting {wait_s:g} s to see whether it is still in use"
             )
         return {key: seen.revision}

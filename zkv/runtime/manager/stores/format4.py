@@ -1,7 +1,7 @@
-"""Converts manager state of format 4, which has one SQLite table for each kind of record, into pages.
+"""Convert manager state of format 4, which has one SQLite table for each kind of record, into pages.
 
-Invariant: the file holds either the whole old state or the whole new state. The caller runs `migrate` inside one
-transaction, so a crash or a full disk leaves format 4 in place, and the next start migrates it again.
+Invariant: the file holds either the complete old state or the complete new state. The caller runs `migrate` inside one
+transaction, so a crash or a full disk leaves format 4 in place, and the next start repeats the migration.
 
 Format 4 does not record a member's network stack, so the manager cannot prove such a member dead by probing its port
 (SAFETY 32). An operator removes it with `zkv-admin declare-dead`.
@@ -27,10 +27,10 @@ _UNPARSABLE: Final[tuple[type[Exception], ...]] = (*UNPARSABLE, LookupError)
 
 
 def migrate(db: sqlite3.Connection) -> None:
-    """Fill the table `pages` from the old tables, and drop those.
+    """Populate the `pages` table from the old tables, and then drop them.
 
-    Without its tables the release that wrote format 4 refuses the file, instead of using an outdated map. Raises
-    Damaged, or SettingError if this version does not accept the stored settings.
+    Dropping them makes the release that wrote format 4 reject the file instead of using an outdated shard map. Raises
+    DamagedState, or SettingError if this version does not accept the stored settings.
     """
     meta = dict(db.execute("SELECT key, value FROM meta"))
     try:
@@ -40,7 +40,7 @@ def migrate(db: sqlite3.Connection) -> None:
     except UsageError:
         raise
     except _UNPARSABLE as error:
-        raise DamagedState(f"its tables of format {FORMAT} do not parse ({error!r})") from error
+        raise DamagedState(f"cannot parse its format {FORMAT} tables ({error!r})") from error
     db.executemany("REPLACE INTO pages VALUES (?, 1, ?)", pages.items())
     for table in TABLES:
         db.execute(f"DROP TABLE {table}")

@@ -1,7 +1,7 @@
-"""A register in one SQLite file, held by one process at a time (SAFETY 30).
+"""A state store in an SQLite file, which only one process can hold at a time (SAFETY 30).
 
-Journal in WAL mode, synchronous FULL: one fsync a swap. The lock is SQLite's own exclusive lock, which the kernel
-releases when the process ends: nothing has to be cleaned up after a SIGKILL.
+The database uses `journal_mode=WAL` and `synchronous=FULL`, so each swap costs one fsync. The lock is SQLite's own
+exclusive lock. The kernel releases it when the process exits, so nothing needs cleaning up after a SIGKILL.
 """
 
 from __future__ import annotations
@@ -25,19 +25,19 @@ FILE_NAME: Final = "manager.sqlite"
 
 
 def _check_locks(directory: Path) -> None:
-    """Raise UsageError if the directory has no locks, which SQLite reports as a busy database or an I/O error."""
+    """Raise UsageError if the file system cannot lock, which SQLite would report as a busy database or an I/O error."""
     try:
         check_record_locks(directory)
     except LocksUnsupported as error:
-        text = f"the state directory {directory} cannot be used: {error.strerror}; name another one with --state-dir"
+        text = f"cannot use the state directory {directory}: {error.strerror}; choose another one with --state-dir"
         raise UsageError(text) from error
 
 
 class Sqlite:
-    """In `directory`, which is made if necessary; None: in memory.
+    """The store in `directory`, which is created if necessary. If `directory` is None, the store is in memory.
 
-    Raises SettingError if another manager uses it, Damaged if it is invalid, UsageError if it cannot be opened or
-    has an unknown format.
+    Raises SettingError if another manager holds it, DamagedState if its content is invalid, and UsageError if it
+    cannot be opened or has an unknown format.
     """
 
     def __init__(self, directory: str | Path | None) -> None:
@@ -49,8 +49,8 @@ class Sqlite:
         except (OSError, sqlite3.Error) as error:
             why = getattr(error, "strerror", None) or error
             if isinstance(error, FileExistsError | NotADirectoryError):
-                why = "there is a file in its place"
-            text = f"the state directory {directory} cannot be used: {why}; name another one with --state-dir"
+                why = "not a directory"
+            text = f"cannot use the state directory {directory}: {why}; choose another one with --state-dir"
             raise UsageError(text) from error
         try:
             self._open()
@@ -62,20 +62,20 @@ class Sqlite:
                     f"the state in {directory} is in use by another manager: stop that one, "
                     "or choose another directory with --state-dir"
                 ) from error
-            raise UsageError(f"the state in {self._path} cannot be used: {error}") from error
+            raise UsageError(f"cannot use the state in {self._path}: {error}") from error
         except (sqlite3.Error, DamagedState) as error:
-            raise DamagedState(f"{self._path} is not the state of a zkv manager: {error}") from error
+            raise DamagedState(f"{self._path} does not hold valid manager state: {error}") from error
 
     def _open(self) -> None:
-        """Take the lock, which is kept until the end, migrate an older format, and read everything."""
+        """Take the lock, which is held until `close`, migrate an older format, and read all pages."""
         try:
             self._db.execute("PRAGMA locking_mode=EXCLUSIVE").fetchall()
-            has_format4 = self._check_tables()  # before the first write: a refused file stays as it is
+            has_format4 = self._check_tables()  # before the first write, so that a rejected file is unchanged
             for pragma in ("journal_mode=WAL", "synchronous=FULL", "fullfsync=ON"):  # the last is for macOS
                 self._db.execute(f"PRAGMA {pragma}").fetchall()
             self._db.execute("BEGIN EXCLUSIVE")
             self._db.execute("CREATE TABLE IF NOT EXISTS pages (name TEXT PRIMARY KEY, version INTEGER, body BLOB)")
-            # A release that ignored format 4 may have stored a later cluster beside it. That one is current.
+            # A release that ignored format 4 may have stored a newer cluster in the same file. If so, keep that one.
             migrates = has_format4 and not self._db.execute("SELECT 1 FROM pages WHERE name = 'cluster'").fetchone()
             if migrates:
                 format4.migrate(self._db)
@@ -102,13 +102,13 @@ class Sqlite:
         else:
             return False
         raise UsageError(
-            f"the manager's state in {self._path} has {found}, and this version of zkv reads formats {format4.FORMAT} "
-            f"and {FORMAT}: use the version of zkv that wrote it, or name another directory with --state-dir"
+            f"the manager's state in {self._path} has {found}, but this version of zkv reads formats {format4.FORMAT} "
+            f"and {FORMAT}: use the version of zkv that wrote it, or choose another directory with --state-dir"
         )
 
     @classmethod
     def sound(cls, directory: str | Path | None) -> Sqlite:
-        """The same, but a damaged file is set aside for people to examine."""
+        """Open the store. If the file is damaged, move it aside for inspection and start with an empty one."""
         try:
             return cls(directory)
         except DamagedState as error:
@@ -118,7 +118,7 @@ class Sqlite:
                 with suppress(FileNotFoundError):
                     Path(f"{path}{suffix}").rename(f"{aside}{suffix}")
             logger.error("%s", error)
-            logger.error("it is kept as %s; what the members of the cluster know is taken in its place", aside)
+            logger.error("the damaged file was moved to %s; the state will be recovered from the nodes", aside)
             return cls(directory)
 
     def read(self, *, whole: bool = True) -> tuple[int, Pages]:

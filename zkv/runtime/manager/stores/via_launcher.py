@@ -1,7 +1,8 @@
-"""The register of a launcher, as the managers that it has started on other machines see it.
+"""The client of a launcher's state store, for the managers that the launcher has started on other machines.
 
-Each request is one connection to a Unix socket of the machine's keeper (`zkv.launcher.remote.agent`), which hands it on. So a
-cluster on Slurm or ssh has standbys without an etcd, for as long as its launcher runs.
+Each request opens one connection to a Unix socket of the local agent (`zkv.launcher.remote.agent`), which forwards it
+to the launcher. A cluster on Slurm or ssh can thus have standby managers without etcd, for as long as its launcher is
+running.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ TIMEOUT_S: Final = 2.0
 
 
 class LauncherStore:
-    """At the socket `path`."""
+    """The launcher's store, reached through the agent's socket at `path`."""
 
     def __init__(self, path: str) -> None:
         self._path = path
@@ -45,7 +46,9 @@ class LauncherStore:
                 with agent.makefile("rb") as stream:
                     answer = StoreReply(*msgpack.unpackb(stream.read()))
         except (OSError, ValueError) as error:
-            raise StoreUnavailable("the launcher, which keeps the state, is away: start it as before") from error
+            raise StoreUnavailable(
+                "cannot reach the launcher, which stores the state: restart it with the same command"
+            ) from error
         if answer.trouble:
             raise StoreUnavailable(answer.trouble)
         return answer

@@ -1,4 +1,4 @@
-"""Waits for a register in a thread, so that the manager's loop goes on hearing heartbeats."""
+"""Run state store requests in a thread, so that the manager's loop keeps receiving heartbeats while they block."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from zkv.runtime.manager.stores import StateStore, execute_request
 
 
 class StoreWorker:
-    """One request at a time. `fd` is readable when `take` has its answer."""
+    """A thread that runs one store request at a time. `fd` becomes readable when `take_result` has the result."""
 
     def __init__(self, store: StateStore) -> None:
         self._store = store
-        self._thread = ThreadPoolExecutor(1, "register")
+        self._thread = ThreadPoolExecutor(1, "state-store")
         self._wakeup_reader, self._wakeup_writer = socket.socketpair()
         self.fd = self._wakeup_reader.fileno()
         self._future: Future[StoreReply] = Future()
