@@ -21,8 +21,8 @@ from typing import Any, Final
 from experiments.failures import namespaces
 from tests.support.processes import Children, Closing, free_ports
 from zkv.launcher.processes import child_environment
-from zkv.runtime.manager.stores import StoreUnavailable
 from zkv.runtime.manager.stores.etcd import Etcd
+from zkv.runtime.manager.stores.interface import StoreUnavailable
 
 PACKAGES: Final = {"etcd": "etcd-server", "sshd": "openssh-server", "slurmd": "slurm-wlm munge"}
 LOGIN: Final = "login"

@@ -23,10 +23,11 @@ from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import UP, Member, Shard, ShardMap
 from zkv.launcher.processes import python_command
 from zkv.runtime.client.admin_link import AdminLink
-from zkv.runtime.manager.stores import StoreUnavailable, etcd_client, etcd_owner
+from zkv.runtime.manager.stores import etcd_client, etcd_owner
 from zkv.runtime.manager.stores.etcd import REQUEST_BYTES, Etcd
 from zkv.runtime.manager.stores.etcd_client import NeedsGrpc, RequestTooLarge
 from zkv.runtime.manager.stores.etcd_owner import NameConflict
+from zkv.runtime.manager.stores.interface import StoreUnavailable
 
 pytestmark = [pytest.mark.process, pytest.mark.skipif(bool(missing("etcd")), reason=str(missing("etcd")))]
 

@@ -18,8 +18,8 @@ from tests.support.processes import Children
 from tests.support.services import missing, start_etcd
 from zkv import Client, __version__
 from zkv.core.manager.state.election import HEAD
-from zkv.runtime.manager.stores import StoreUnavailable
 from zkv.runtime.manager.stores.etcd import Etcd
+from zkv.runtime.manager.stores.interface import StoreUnavailable
 
 pytestmark = [pytest.mark.process, pytest.mark.skipif(bool(missing("etcd")), reason=str(missing("etcd")))]
 

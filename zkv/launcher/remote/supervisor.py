@@ -36,7 +36,7 @@ from zkv.launcher.remote.data_locations import DataLocations
 from zkv.launcher.spec import MANAGER, ClusterSpec, NodeTraits
 from zkv.launcher.supervisor import Supervisor
 from zkv.runtime.files.origin import is_copied
-from zkv.runtime.manager.stores import execute_request
+from zkv.runtime.manager.stores.interface import execute_request
 from zkv.runtime.manager.stores.sqlite import Sqlite
 from zkv.runtime.transport.secret import CLIENT, read_secrets, write_secrets
 

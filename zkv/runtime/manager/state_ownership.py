@@ -17,7 +17,8 @@ from zkv.core.manager.state.leadership import Leadership
 from zkv.core.manager.state.pages import DamagedState, Pages, StatePages
 from zkv.core.settings import ClusterSettings
 from zkv.errors import ZkvError
-from zkv.runtime.manager.stores import StoreUnavailable, open_shared_store
+from zkv.runtime.manager.stores.interface import StoreUnavailable
+from zkv.runtime.manager.stores.shared import open_shared_store
 from zkv.runtime.manager.stores.sqlite import Sqlite
 from zkv.runtime.parent_process import random_id
 

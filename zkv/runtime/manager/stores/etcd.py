@@ -12,9 +12,9 @@ from zkv.core.manager.state.election import HEAD
 from zkv.core.manager.state.pages import Identity, Pages, identity_of
 from zkv.core.settings import split_endpoint
 from zkv.errors import SettingError
-from zkv.runtime.manager.stores import StoreUnavailable
 from zkv.runtime.manager.stores.etcd_client import EtcdClient, PermissionDenied, RequestTooLarge
 from zkv.runtime.manager.stores.etcd_owner import Ownership, key_of
+from zkv.runtime.manager.stores.interface import StoreUnavailable
 
 logger = logging.getLogger("zkv.manager")
 

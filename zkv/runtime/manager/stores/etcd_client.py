@@ -13,9 +13,9 @@ from typing import Final
 
 from zkv.core.settings import join_endpoint
 from zkv.runtime.clock import now_s
-from zkv.runtime.manager.stores import StoreUnavailable
 from zkv.runtime.manager.stores.etcd_gateway import EtcdError, Gateway, Message, NoGateway, tls_context
 from zkv.runtime.manager.stores.etcd_grpc import Grpc
+from zkv.runtime.manager.stores.interface import StoreUnavailable
 
 TIMEOUT_S: Final = 0.4
 TIMEOUT_MAX_S: Final = 3.2

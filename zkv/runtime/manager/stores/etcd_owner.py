@@ -19,8 +19,8 @@ from zkv.core.manager.state.leadership import TAKEOVER_FACTOR
 from zkv.core.manager.state.pages import Identity, identity_of
 from zkv.errors import SettingError
 from zkv.runtime.clock import now_s
-from zkv.runtime.manager.stores import StoreUnavailable
 from zkv.runtime.manager.stores.etcd_client import EtcdClient, PermissionDenied
+from zkv.runtime.manager.stores.interface import StoreUnavailable
 
 logger = logging.getLogger("zkv.manager")
 

@@ -17,7 +17,8 @@ from zkv.core.manager.state.election import HEAD
 from zkv.core.manager.state.pages import FORMAT, DamagedState, Pages, StatePages
 from zkv.errors import SettingError, UsageError
 from zkv.runtime.files.lock import LocksUnsupported, check_record_locks
-from zkv.runtime.manager.stores import StoreUnavailable, format4
+from zkv.runtime.manager.stores import format4
+from zkv.runtime.manager.stores.interface import StoreUnavailable
 
 logger = logging.getLogger("zkv.manager")
 

@@ -15,7 +15,7 @@ import msgpack
 from zkv.core.manager.state.election import StoreReply
 from zkv.core.manager.state.pages import Pages
 from zkv.runtime.client.discovery import address_of
-from zkv.runtime.manager.stores import StoreUnavailable
+from zkv.runtime.manager.stores.interface import StoreUnavailable
 
 TIMEOUT_S: Final = 2.0
 

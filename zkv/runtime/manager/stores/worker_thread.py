@@ -6,7 +6,7 @@ import socket
 from concurrent.futures import Future, ThreadPoolExecutor
 
 from zkv.core.manager.state.election import Read, StoreReply, Swap
-from zkv.runtime.manager.stores import StateStore, execute_request
+from zkv.runtime.manager.stores.interface import StateStore, execute_request
 
 
 class StoreWorker:
