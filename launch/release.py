@@ -257,9 +257,7 @@ def remaining_steps(version: str) -> list[str]:
 
 
 def release(versions: list[str]) -> None:
-    """Build the artifacts and check them on each of `versions`, or by default on all supported ones that are
-    installed.
-    """
+    """Build the artifacts and check them on the given Python versions, or on all supported ones that are installed."""
     if missing := [version for version in versions if not find_python(version)]:
         raise ReleaseError(f"this machine does not have Python {', '.join(missing)}")
     progress = Progress()

@@ -3,6 +3,7 @@
 spec               what to start: `ClusterSpec`
 supervisor         the life cycle that all launchers share: start, monitor, stop
 local_supervisor   runs the processes on this machine
+factory            chooses between the local and the remote supervisor
 nodes              adds, restarts and respawns storage nodes
 autoscale          follows the manager's scaling advice
 partitions         simulates network partitions

@@ -8,14 +8,13 @@ is followed by a cooldown, in which the cluster settles and its load figures bec
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Callable, Mapping
+from typing import Any, Final, NamedTuple
 
 from zkv.errors import LaunchError
+from zkv.launcher.control.manager_link import ManagerLink
+from zkv.launcher.nodes import Nodes
 from zkv.launcher.spec import Autoscale
-
-if TYPE_CHECKING:
-    from zkv.launcher.supervisor import Supervisor
 
 __all__ = ["Autoscaler", "Change", "AutoscaleLoop"]
 
@@ -69,19 +68,28 @@ class Autoscaler:
 class AutoscaleLoop:
     """Polls the manager for advice, and applies the decisions of an `Autoscaler`."""
 
-    def __init__(self, bounds: Autoscale, supervisor: Supervisor) -> None:
+    def __init__(
+        self,
+        bounds: Autoscale,
+        nodes: Nodes,
+        manager_link: ManagerLink,
+        *,
+        call_later: Callable[[float, Callable[[], None]], None],
+        announce: Callable[[str], None],
+    ) -> None:
         self._bounds = bounds
-        self._supervisor = supervisor
+        self._nodes = nodes
+        self._manager_link = manager_link
+        self._call_later = call_later
+        self._announce = announce
         self._autoscaler = Autoscaler(bounds)
 
     def schedule_poll(self) -> None:
         """Poll the manager after one interval. Each reply schedules the next poll."""
-        self._supervisor.call_later(self._autoscaler.interval_s, self._poll)
+        self._call_later(self._autoscaler.interval_s, self._poll)
 
     def _poll(self) -> None:
-        self._supervisor.manager_link.request(
-            lambda link: link.advise(), self._on_advice, lambda _: self.schedule_poll()
-        )
+        self._manager_link.request(lambda link: link.advise(), self._on_advice, lambda _: self.schedule_poll())
 
     def _on_advice(self, reply: Mapping[str, Any]) -> None:
         change = self._autoscaler.decide(reply, time.monotonic())
@@ -90,18 +98,16 @@ class AutoscaleLoop:
         self.schedule_poll()
 
     def _apply(self, change: Change) -> None:
-        supervisor, name = self._supervisor, change.drain
+        name = change.drain
         if name is None:
             try:
-                (name,) = supervisor.nodes.add(1)
+                (name,) = self._nodes.add(1)
             except LaunchError as error:
-                supervisor.announce(f"autoscale cannot add a node: {error}")
+                self._announce(f"autoscale cannot add a node: {error}")
                 return
-            supervisor.announce(f"autoscale adds {name}: {change.reason} (at most {self._bounds.high} nodes)")
+            self._announce(f"autoscale adds {name}: {change.reason} (at most {self._bounds.high} nodes)")
         else:
-            supervisor.announce(f"autoscale drains {name}: {change.reason} (at least {self._bounds.low} nodes)")
-            supervisor.manager_link.request(
-                lambda link: link.drain(name),
-                lambda _: None,
-                lambda why: supervisor.announce(f"cannot drain {name}: {why}"),
+            self._announce(f"autoscale drains {name}: {change.reason} (at least {self._bounds.low} nodes)")
+            self._manager_link.request(
+                lambda link: link.drain(name), lambda _: None, lambda why: self._announce(f"cannot drain {name}: {why}")
             )

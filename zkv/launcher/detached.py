@@ -109,7 +109,7 @@ def _read_reply(process: subprocess.Popen[bytes], spec: ClusterSpec, announce: C
 
 def main() -> None:
     """Run a launcher as the child process that the module docstring describes."""
-    from zkv.launcher.supervisor import create_supervisor
+    from zkv.launcher.factory import create_supervisor
 
     spec = ClusterSpec.from_json(sys.stdin.readline())
 
@@ -129,13 +129,12 @@ def main() -> None:
             supervisor.run(parent_fd=sys.stdin.fileno(), parent_pid=int(os.environ[PARENT_PID_ENV]))
         else:
             supervisor.run()
-        send_reply(
-            False, error="the launcher was stopped before it was ready", exit_status=3
-        )  # the parent may be waiting
+        # The parent may still be waiting for its reply.
+        send_reply(False, error="the launcher was stopped before it was ready", exit_status=3)
     except LaunchError as error:
         send_reply(False, error=str(error), exit_status=error.exit_status)
         sys.exit(error.exit_status)
-    except Exception as error:  # noqa: BLE001  # a mistake of ours must be found in the log, not lost with stderr
+    except Exception as error:  # noqa: BLE001  # stderr is discarded, so write the traceback to the log
         with suppress(OSError), RunDir(Path(spec.run_dir)).log("launcher").open("a", encoding="utf-8") as log:
             traceback.print_exc(file=log)
         send_reply(False, error=f"internal error in zkv: {type(error).__name__}: {error}", exit_status=70)

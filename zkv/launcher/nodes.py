@@ -179,9 +179,7 @@ class Nodes:
         return [rows[name] for name in names]
 
     def on_exit(self, child: Process, how: str) -> None:
-        """Handle the exit of a node while the cluster is running, and schedule its replacement if there is to be
-        one.
-        """
+        """Handle the exit of a node while the cluster is running. With `respawn`, schedule its replacement."""
         node = self._nodes[child.name]
         self._update_additions(child.name, f"{child.name} {how} during its start: see its log")
         who = f"{child.name} (pid {child.pid})" if child.pid else child.name

@@ -40,7 +40,7 @@ from zkv.runtime.parent_process import INCOMPLETE_DATA, NOT_SAVED, SAVE_S, WITHO
 from zkv.runtime.system import open_pidfd, start_time_of
 from zkv.runtime.wal.node_directory import needs_rewrite
 
-__all__ = ["Supervisor", "create_supervisor"]
+__all__ = ["Phase", "Supervisor"]
 
 # How long a child may take to exit after SIGTERM before it is killed.
 _TERM_TIMEOUT_S: Final = 2.0
@@ -56,13 +56,13 @@ class Supervisor(ABC):
     """Supervises one cluster. Create it in the main thread of the launcher process, and call `run` once."""
 
     def __init__(
-        self, spec: ClusterSpec, *, on_ready: Callable[[dict[str, Any]], None], say: Callable[[str], None]
+        self, spec: ClusterSpec, *, on_ready: Callable[[dict[str, Any]], None], announce: Callable[[str], None]
     ) -> None:
         """`on_ready(status)` is called once every shard is served. `announce` receives each event as a line of text."""
         self.spec = spec
         self.run_dir = RunDir(Path(spec.run_dir))
         self._on_ready = on_ready
-        self._log = LauncherLog(self.run_dir.log("launcher"), say)
+        self._log = LauncherLog(self.run_dir.log("launcher"), announce)
         self.phase: Phase = "starting"
         """Changes only in the order in which `Phase` lists the values."""
         self.orphaned = False
@@ -109,19 +109,24 @@ class Supervisor(ABC):
         """Start the managers, the `previous` nodes, and any new nodes."""
 
     @abstractmethod
-    def _start_node(self, name: str, traits: NodeTraits) -> Process: ...
+    def _start_node(self, name: str, traits: NodeTraits) -> Process:
+        """Start the process of a node. Raises LaunchError."""
 
     @abstractmethod
-    def _managers(self) -> Sequence[Process]: ...
+    def _managers(self) -> Sequence[Process]:
+        """Return the processes of the managers."""
 
     @abstractmethod
-    def _on_manager_ready(self, child: Process) -> None: ...
+    def _on_manager_ready(self, child: Process) -> None:
+        """Handle a manager that has started listening."""
 
     @abstractmethod
-    def _on_manager_exit(self, child: Process, how: str) -> None: ...
+    def _on_manager_exit(self, child: Process, how: str) -> None:
+        """Handle the exit of a manager while the cluster is not stopping. `how` describes the exit."""
 
     @abstractmethod
-    def restart_manager(self, reply: Reply) -> None: ...
+    def restart_manager(self, reply: Reply) -> None:
+        """Execute a request to restart the manager."""
 
     @abstractmethod
     def _durable_files(self) -> dict[Path, Content]:
@@ -255,6 +260,7 @@ class Supervisor(ABC):
             raise LaunchError(str(error), exit_status=2) from None
 
     def on_child_ready(self, child: Process) -> None:
+        """Handle a node or manager that has started listening."""
         self._changed = True
         self._log.write(f"{child.name} listens on {child.endpoint} (pid {child.pid})")
         (self._on_manager_ready if child.name.startswith(MANAGER) else self.nodes.on_ready)(child)
@@ -310,7 +316,9 @@ class Supervisor(ABC):
             )
         self._on_ready(self.status())
         if self.spec.autoscale is not None:
-            AutoscaleLoop(self.spec.autoscale, self).schedule_poll()
+            AutoscaleLoop(
+                self.spec.autoscale, self.nodes, self.manager_link, call_later=self.call_later, announce=self.announce
+            ).schedule_poll()
 
     def _on_start_timeout(self) -> None:
         if self.phase != "starting":
@@ -353,6 +361,7 @@ class Supervisor(ABC):
                 child.reap()
 
     def on_child_exit(self, child: Process) -> None:
+        """Handle the exit of a node or manager."""
         self._changed = True
         how = child.describe_exit()
         if self.phase == "stopping":
@@ -399,9 +408,7 @@ class Supervisor(ABC):
     # --- stopping --------------------------------------------------------------------------------------------------
 
     def stop(self, reason: str, *, announce: bool = True) -> None:
-        """Start the shutdown: terminate the nodes, then the managers. A process that does not exit in time is
-        killed.
-        """
+        """Start the shutdown: terminate the nodes, then the managers, and kill any that do not exit in time."""
         if self.phase == "stopping":
             return
         if self._data_lock is not None and not self.orphaned:
@@ -576,16 +583,3 @@ class Supervisor(ABC):
             self._unrecorded = False
         except OSError as error:
             self._log_file_error(error)
-
-
-def create_supervisor(
-    spec: ClusterSpec, *, on_ready: Callable[[dict[str, Any]], None], say: Callable[[str], None]
-) -> Supervisor:
-    """Return the supervisor that the spec needs."""
-    if spec.remote is None:
-        from zkv.launcher.local_supervisor import LocalSupervisor
-
-        return LocalSupervisor(spec, on_ready=on_ready, say=say)
-    from zkv.launcher.remote.supervisor import RemoteSupervisor
-
-    return RemoteSupervisor(spec, on_ready=on_ready, say=say)

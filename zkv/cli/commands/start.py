@@ -330,7 +330,7 @@ def start(
 
             ready(start_in_background(spec, echo).status)
         else:
-            from zkv.launcher.supervisor import create_supervisor
+            from zkv.launcher.factory import create_supervisor
 
             create_supervisor(spec, on_ready=ready, say=echo).run()
     except LaunchError as error:

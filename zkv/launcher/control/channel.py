@@ -82,9 +82,7 @@ class ControlServer:
             self._socket = listener
 
     def close(self) -> None:
-        """Stop listening. Open connections close only when the launcher exits, which tells their clients that it
-        has.
-        """
+        """Stop listening. Open connections stay open, so that their clients see end of file when the launcher exits."""
         self._loop.remove(self._socket.fileno())
         self._socket.close()
 
@@ -132,7 +130,7 @@ class ControlServer:
             return
         try:
             self._handle(request, reply)
-        except Exception as error:  # noqa: BLE001 - if the launcher ends so do the nodes, and the data
+        except Exception as error:  # noqa: BLE001  # a crash of the launcher would kill the nodes
             what = f"{type(error).__name__}: {error}"
             reply.error(f"the launcher failed to handle this request and is still running: {what}")
 

@@ -7,23 +7,43 @@ partitions.
 from __future__ import annotations
 
 import signal
-from typing import TYPE_CHECKING, Any, Final, TypeGuard
+from collections.abc import Callable
+from typing import Any, Final, Protocol, TypeGuard
 
 from zkv.core.settings import NodeConfig
 from zkv.errors import LaunchError, SettingError, UsageError
 from zkv.launcher.control.channel import Reply
+from zkv.launcher.nodes import Nodes
+from zkv.launcher.partitions import Partitions
+from zkv.launcher.processes import Process
 from zkv.launcher.spec import MANAGER
 from zkv.runtime.partition_file import CLIENTS, Partition
 
-if TYPE_CHECKING:
-    from zkv.launcher.supervisor import Supervisor
-
-__all__ = ["SIGNALS", "handle"]
+__all__ = ["SIGNALS", "Controllable", "handle"]
 
 SIGNALS: Final = {"KILL": signal.SIGKILL, "TERM": signal.SIGTERM, "STOP": signal.SIGSTOP, "CONT": signal.SIGCONT}
 
 
-def handle(supervisor: Supervisor, request: dict[str, Any], reply: Reply) -> None:
+class Controllable(Protocol):
+    """The part of `zkv.launcher.supervisor.Supervisor` that requests act on. The methods are documented there."""
+
+    nodes: Nodes
+    partitions: Partitions
+
+    @property
+    def phase(self) -> str: ...
+    def status(self) -> dict[str, Any]: ...
+    def children(self) -> list[Process]: ...
+    def stop(self, reason: str) -> None: ...
+    def reply_when_stopped(self, reply: Reply) -> None: ...
+    def restart_manager(self, reply: Reply) -> None: ...
+    def restart_node(self, name: str, reply: Reply) -> None: ...
+    def send_signal(self, names: list[str], signal_name: str) -> None: ...
+    def on_death(self, name: str, callback: Callable[[str], None]) -> None: ...
+    def call_later(self, delay_s: float, callback: Callable[[], None]) -> None: ...
+
+
+def handle(supervisor: Controllable, request: dict[str, Any], reply: Reply) -> None:
     """Execute one request. The reply is sent when the request has completed, which may be after this returns."""
     match request.get("do"):
         case "status":
@@ -49,7 +69,7 @@ def handle(supervisor: Supervisor, request: dict[str, Any], reply: Reply) -> Non
             reply.error(f"unknown request {do!r}: the launcher may be running another version of zkv", exit_status=2)
 
 
-def _add(supervisor: Supervisor, request: dict[str, Any], reply: Reply) -> None:
+def _add(supervisor: Controllable, request: dict[str, Any], reply: Reply) -> None:
     count, zone, weight = request.get("count"), request.get("zone"), request.get("weight")
     limit = request.get("memory_limit_bytes")
     if type(count) is not int or count < 1 or not isinstance(zone, str):
@@ -72,7 +92,7 @@ def _add(supervisor: Supervisor, request: dict[str, Any], reply: Reply) -> None:
     supervisor.nodes.reply_when_ready(reply, names)
 
 
-def _kill(supervisor: Supervisor, request: dict[str, Any], reply: Reply) -> None:
+def _kill(supervisor: Controllable, request: dict[str, Any], reply: Reply) -> None:
     names, signal_name, after_s = request.get("names"), request.get("signal"), request.get("after_s", 0)
     if not _are_names(names) or not names or not isinstance(after_s, int | float):
         reply.error("kill needs names, a signal and a number of seconds", exit_status=2)
@@ -113,7 +133,7 @@ def _are_names(given: Any) -> TypeGuard[list[str]]:
     return isinstance(given, list) and all(isinstance(name, str) for name in given)
 
 
-def _partition(supervisor: Supervisor, request: dict[str, Any], reply: Reply) -> None:
+def _partition(supervisor: Controllable, request: dict[str, Any], reply: Reply) -> None:
     names, apart_from = request.get("names"), request.get("apart_from")
     if not _are_names(names) or not (apart_from is None or _are_names(apart_from)):
         reply.error("partition needs a list of names, and optionally a list for the other side", exit_status=2)
@@ -131,7 +151,7 @@ def _partition(supervisor: Supervisor, request: dict[str, Any], reply: Reply) ->
     supervisor.partitions.add(partition, _responsive_nodes(supervisor), reply)
 
 
-def _reachability(supervisor: Supervisor) -> dict[str, bool | None]:
+def _reachability(supervisor: Controllable) -> dict[str, bool | None]:
     """Return for each node whether it can reach the manager, as `Partitions.reaches_manager`; False if it is paused."""
     children = supervisor.nodes.children()
     return {
@@ -139,7 +159,7 @@ def _reachability(supervisor: Supervisor) -> dict[str, bool | None]:
     }
 
 
-def _responsive_nodes(supervisor: Supervisor) -> dict[int, str]:
+def _responsive_nodes(supervisor: Controllable) -> dict[int, str]:
     """Return boot id -> name of the nodes that can confirm a partition change. A paused node applies it on resuming."""
     return {
         child.boot_id: child.name

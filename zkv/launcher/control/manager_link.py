@@ -84,9 +84,8 @@ class ManagerLink:
         self._thread.join(2 * _ATTEMPT_TIMEOUT_S)
 
     def _run(self) -> None:
-        from zkv.runtime.client.admin_link import (
-            AdminLink,  # imported in the thread: loading ZeroMQ takes as long as starting a node
-        )
+        # Imported in the thread, because loading ZeroMQ takes as long as starting a node.
+        from zkv.runtime.client.admin_link import AdminLink
 
         link: AdminLink | None = None
         link_generation = 0
@@ -103,16 +102,14 @@ class ManagerLink:
                     link_generation = generation
                 if request is not None and not self._send(link, request):
                     link_generation = 0
-        except Exception as error:  # noqa: BLE001  # the launcher goes on without (deaths are found by silence), and says so
+        except Exception as error:  # noqa: BLE001  # deaths are still detected by timeout
             self._on_error(f"the launcher's link to the manager has failed: {type(error).__name__}: {error}")
         finally:
             if link is not None:
                 link.close()
 
     def _next(self, link_generation: int) -> tuple[str, int, _Request | None] | None:
-        """Wait for work, and return (endpoint, manager generation, oldest request or None). Return None after
-        `close`.
-        """
+        """Wait for work and return (endpoint, manager generation, oldest request if any), or None after `close`."""
         with self._changed:
             while not self._closed:
                 # Connect before there is a request, so that connecting does not delay a death report.

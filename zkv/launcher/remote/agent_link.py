@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import signal
 import threading
+from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
-from zkv.core.manager.state.election import Read, Swap
+from zkv.core.manager.state.election import Read, StoreReply, Swap
 from zkv.launcher.files.logfile import last_line
+from zkv.launcher.files.rundir import RunDir
 from zkv.launcher.loop import Loop
 from zkv.launcher.processes import Process
 from zkv.launcher.remote.agent import EXIT_TIMEOUT_S, VERSION
@@ -19,8 +21,21 @@ from zkv.launcher.remote.backends import spawn, stop_command
 from zkv.launcher.remote.hostfile import Host
 from zkv.launcher.remote.pipes import Pipes
 
-if TYPE_CHECKING:
-    from zkv.launcher.remote.supervisor import RemoteSupervisor
+
+class LinkOwner(Protocol):
+    """The part of `zkv.launcher.remote.supervisor.RemoteSupervisor` to which an `AgentLink` reports."""
+
+    run_dir: RunDir
+
+    @property
+    def phase(self) -> str: ...
+    def on_agent_started(self, machine: AgentLink) -> None: ...
+    def on_agent_ready(self, machine: AgentLink) -> None: ...
+    def on_agent_lost(self, machine: AgentLink) -> None: ...
+    def on_ports_closed(self, stack: int, ports: Sequence[int]) -> None: ...
+    def on_child_ready(self, child: Process) -> None: ...
+    def on_child_exit(self, child: Process) -> None: ...
+    def serve_store_request(self, request: Read | Swap) -> StoreReply: ...
 
 
 class RemoteProcess(Process):
@@ -58,7 +73,7 @@ class AgentLink:
     Each `on_` method handles one message from the agent; its name and parameters are the protocol.
     """
 
-    def __init__(self, launcher: RemoteSupervisor, loop: Loop, name: str, host: Host, command: list[str]) -> None:
+    def __init__(self, launcher: LinkOwner, loop: Loop, name: str, host: Host, command: list[str]) -> None:
         self._launcher, self._loop = launcher, loop
         self.name, self.host = name, host
         self.is_queued = not host.name
@@ -68,6 +83,7 @@ class AgentLink:
         """Names of the processes that the agent found already running."""
         self.processes: dict[str, RemoteProcess] = {}
         self.stack = 0
+        """Identifies the network stack of the machine, within which a port number is unique."""
         self.missed_pings = 0
         """Number of consecutive pings without a reply."""
         self.is_closing = False

@@ -400,9 +400,7 @@ class RemoteSupervisor(Supervisor):
                 node.start("zkv.cli.node", ["--manager", self._manager_endpoint, *where], {})
 
     def _reconcile_managers(self, ready: Sequence[AgentLink]) -> None:
-        """Keep three managers on different hosts, preferring those that are already running, then the first
-        machines.
-        """
+        """Keep three managers on different hosts. Prefer those that are already running, then the first machines."""
         for machine in sorted(ready, key=lambda one: _manager_of(one) not in one.running):
             name, hosts = _manager_of(machine), {one.machine.host.name for one in self._managers()}
             is_wanted = len(hosts) < MANAGERS and machine.host.name not in hosts and name not in self._manager_processes
