@@ -15,9 +15,10 @@ from zkv.cli.common.options import CONTEXT, MANAGER_HELP, SECRET_OPTION, Command
 from zkv.cli.common.output import echo
 from zkv.core.settings import WILDCARDS, is_loopback, join_endpoint
 from zkv.errors import SettingError
+from zkv.launcher.dashboard import PORT, derive_token, page_url
+from zkv.launcher.spec import check_web_installed
 from zkv.runtime.client.discovery import default_run_dir, find_secret, is_launched
 from zkv.runtime.transport.resolver import wait_for_addresses
-from zkv.web import PORT, check_installed
 
 EPILOG = """\
 Examples:
@@ -63,9 +64,8 @@ def main(
     ready_fd: int | None,
 ) -> None:
     """Serve a live page of a cluster, and /metrics for Prometheus."""
-    check_installed()
+    check_web_installed()
     from zkv.launcher.files.rundir import RunDir
-    from zkv.web.access import derive_token, page_url
 
     host = host.removeprefix("[").removesuffix("]")
     location, run_dir = resolve_location(manager), RunDir(Path(default_run_dir()))

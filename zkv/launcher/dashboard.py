@@ -1,14 +1,18 @@
 """Runs `zkv-web` with a cluster, and restarts it when it exits.
 
 The launcher owns the listening socket, so the page's address accepts connections immediately and during restarts.
+`zkv-web` uses the functions here too, so that both print the same URL.
 """
 
 from __future__ import annotations
 
+import hmac
 import signal
 import time
 from collections.abc import Callable
+from typing import Final
 
+from zkv.core.settings import join_endpoint
 from zkv.errors import LaunchError
 from zkv.launcher.backoff import Backoff
 from zkv.launcher.files.rundir import RunDir
@@ -16,7 +20,21 @@ from zkv.launcher.loop import Loop
 from zkv.launcher.ports import reserve
 from zkv.launcher.processes import Child, python_command
 from zkv.launcher.spec import ClusterSpec
-from zkv.web import PORT
+
+PORT: Final = 8550
+"""The default port of the page."""
+
+
+def derive_token(secret: str) -> str:
+    """Return the access token for the secret file `secret`, or "" without a secret. Raises SettingError."""
+    from zkv.runtime.transport.secret import read_secrets
+
+    return secret and hmac.digest(read_secrets(secret, of_member=True)[0].content, b"zkv web", "sha256").hex()[:32]
+
+
+def page_url(host: str, port: int, token: str) -> str:
+    """Return the URL of the page, with the access token if there is one."""
+    return join_endpoint(host, port).replace("tcp", "http", 1) + "/" + f"?token={token}" * bool(token)
 
 
 class Dashboard:
@@ -44,8 +62,6 @@ class Dashboard:
         return {"address": self._address, "pid": self._child.pid if self._child and self._child.up else None}
 
     def _start(self) -> None:
-        from zkv.web.access import derive_token, page_url
-
         fd, secret = self._listener.fileno(), self._spec.secret_file
         flags = [f"--manager={self._manager()}", f"--secret={secret}", f"--listen-fd={fd}", *(self._spec.web or ())]
         self._backoff.record_start(time.monotonic())

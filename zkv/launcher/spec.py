@@ -10,6 +10,7 @@ import json
 import os
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -17,9 +18,17 @@ from zkv.core.placement.layout import LayoutError, parse
 from zkv.core.settings import ClusterSettings, NodeConfig, settings_of
 from zkv.errors import SettingError
 from zkv.runtime.manager.placement_file import read_layout
-from zkv.web import check_installed
 
-__all__ = ["MANAGER", "Autoscale", "ClusterSpec", "Remote", "NodeTraits", "node_names", "nodes_of_shard_map"]
+__all__ = [
+    "MANAGER",
+    "Autoscale",
+    "ClusterSpec",
+    "Remote",
+    "NodeTraits",
+    "check_web_installed",
+    "node_names",
+    "nodes_of_shard_map",
+]
 
 MANAGER: Final = "manager"
 """The process name of the manager. The nodes are `server1` … `serverN`."""
@@ -34,6 +43,12 @@ def web_flags(web: bool, allow_changes: bool, allow_faults: bool) -> list[str] |
     """Return the value for `ClusterSpec.web`. Either permission implies `web`."""
     flags = ["--allow-changes"] * bool(allow_changes) + ["--allow-faults"] * bool(allow_faults)
     return flags if web or flags else None
+
+
+def check_web_installed() -> None:
+    """Raise SettingError unless the packages of the extra `web` are installed."""
+    if not all(map(find_spec, ("nicegui", "prometheus_client"))):
+        raise SettingError("the web page needs the extra `web`: run pip install '.[web]' in a clone of zkv")
 
 
 class NodeTraits(NamedTuple):
@@ -138,7 +153,7 @@ class ClusterSpec:
 
     def __post_init__(self) -> None:
         if self.web is not None:
-            check_installed()
+            check_web_installed()
         if not 0 <= self.port <= 65535:
             raise SettingError(f"port must be from 0 (any free one) to 65535, not {self.port}")
         for name, path in (("run_dir", self.run_dir), ("shard_map", self.shard_map), ("data_dir", self.data_dir)):

@@ -9,18 +9,3 @@ faults    the fault injection controls
 metrics   the Prometheus collector
 widgets   UI elements that the sections share
 """
-
-from __future__ import annotations
-
-from importlib.util import find_spec
-from typing import Final
-
-from zkv.errors import SettingError
-
-PORT: Final = 8550
-
-
-def check_installed() -> None:
-    """Raise SettingError unless the packages of the extra `web` are installed."""
-    if not all(map(find_spec, ("nicegui", "prometheus_client"))):
-        raise SettingError("the web page needs the extra `web`: run pip install '.[web]' in a clone of zkv")

@@ -13,20 +13,10 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from zkv.core.settings import is_loopback, join_endpoint
-from zkv.runtime.transport.secret import read_secrets
 
 App = Callable[[Any, Any, Any], Awaitable[None]]
 METRICS_PATH: Final = "/metrics"
 """This path needs no token, because metrics expose neither keys nor values."""
-
-
-def derive_token(secret: str) -> str:
-    """Return the access token for the secret file `secret`, or "" without a secret. Raises SettingError."""
-    return secret and hmac.digest(read_secrets(secret, of_member=True)[0].content, b"zkv web", "sha256").hex()[:32]
-
-
-def page_url(host: str, port: int, token: str) -> str:
-    return join_endpoint(host, port).replace("tcp", "http", 1) + "/" + f"?token={token}" * bool(token)
 
 
 def with_access_control(app: App, token: str, *, any_name: bool) -> App:

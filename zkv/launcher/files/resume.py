@@ -14,9 +14,8 @@ from typing import Any, Final, Literal
 
 from zkv.core.settings import DEFAULT_MANAGER, split_endpoint
 from zkv.errors import SettingError, ZkvError
-from zkv.launcher.spec import MANAGER, Autoscale, nodes_of_shard_map
+from zkv.launcher.spec import MANAGER, Autoscale, check_web_installed, nodes_of_shard_map
 from zkv.runtime.files.atomic import write_atomically
-from zkv.web import check_installed
 
 DEFAULT_PORT: Final = split_endpoint(DEFAULT_MANAGER)[1]
 
@@ -132,7 +131,7 @@ def _web(given: Options, last: Sequence[str] | None, result: Resumed) -> Sequenc
     if given.web is not None or last is None:
         return None if given.web is False else given.web
     try:
-        check_installed()
+        check_web_installed()
     except ZkvError as error:
         result.notes.append(f"--web is not kept: {error}")
         return None
