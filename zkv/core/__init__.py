@@ -1,1 +1,25 @@
-"""The pure state machines of zkv, and their parts. No socket, clock, thread or randomness of their own."""
+"""The pure state machines ("cores") of zkv and the definitions that they share.
+
+Nothing here has a socket, a clock, a thread or its own source of randomness. A runtime passes frames and the time to a
+core's `step` and sends the frames that it returns: `zkv.runtime` does so on ZeroMQ, and `zkv.sim` in virtual time.
+
+    node/        the storage node
+    manager/     the manager, which owns membership and the shard map
+    client/      the client's routing, batching and retries
+    placement/   the algorithms that assign replicas to nodes
+    protocol/    frames, messages and access rules
+    transport/   fragmentation, round-trip estimates and rate limits
+    mapsync/     distribution of the shard map
+
+    operations   the table of operations; start here to add one
+    shardmap     the shard map, its deltas and the key hash
+    settings     every setting, with its bounds and help text
+    limits       fixed limits on the resources that one peer can use
+    features     features that are enabled once all members support them
+    epochs       the first epoch and counter of a cluster, and counter exhaustion
+    namespaces   the stored form of keys in a namespace
+    locations    parsing of cluster addresses and URLs
+    units        parsing and formatting of byte sizes
+    durations    conversion of `timedelta` arguments to seconds
+    text         decoding and escaping of text
+"""

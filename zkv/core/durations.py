@@ -1,4 +1,4 @@
-"""Lets every argument that is given in seconds be a `timedelta`, too."""
+"""Accept a `timedelta` wherever an argument is given in seconds."""
 
 from __future__ import annotations
 

@@ -1,13 +1,13 @@
-"""Chooses the first epoch and counter of a new cluster's versions, and defines when an epoch's counter is used up.
+"""Choose the first epoch and counter of a new cluster, and define when an epoch's counter is exhausted.
 
-A client can outlive a cluster and go on with a new one in its place. Versions that it kept from the old cluster must
-not match in the new one: a `cas` with an old version has to fail, and a lock's fencing token has to be greater than all
-earlier ones. So the first epoch is the minute in which the cluster forms, and a node's counter begins with the
-milliseconds within the minute, both by the wall clock. (Versions grow from one cluster to the next, unless a shard's
-epoch was raised more than once a minute on average, or the clock was set back.)
+A client can outlive a cluster and continue with a new one at the same address. Versions that it kept from the old
+cluster must not match in the new one: a `cas` with an old version must fail, and a lock's fencing token must be greater
+than all earlier ones. The first epoch is therefore the wall-clock minute in which the cluster forms, and a node's
+counter starts at the milliseconds within the minute. Versions increase from one cluster to the next unless a shard's
+epoch was raised more than once a minute on average, or the clock was set back.
 
-A primary has 2**40 versions in an epoch, enough for twelve days at a million writes a second. Before they are used up
-it asks the manager for new epochs for all its shards, and its counter starts again.
+A primary has 2**40 versions in an epoch, enough for twelve days at a million writes a second. Before they run out, it
+asks the manager for new epochs for all its shards, and its counter starts again.
 """
 
 from __future__ import annotations
@@ -17,25 +17,25 @@ from typing import Final
 from zkv.core.protocol.wire import COUNTER_MASK
 
 ORIGIN_MS: Final = 1_767_225_600_000
-"""The beginning of 2026, UTC. A clock that shows less was never set, and counts as this."""
+"""The start of 2026, UTC. A clock that shows an earlier time was never set, and is treated as showing this time."""
 MINUTE_MS: Final = 60_000
 EPOCH_LIMIT: Final = 2**23
-"""Highest first epoch, reached in 2041. The other half of all epochs is left for changes."""
+"""Highest first epoch, reached in 2041. The upper half of the epoch range is reserved for reconfigurations."""
 WRITES_PER_MS_BITS: Final = 16
-"""Counter values for each millisecond, in bits. No node makes more versions than that."""
+"""Bits of the counter for each millisecond. No node assigns more versions than that in a millisecond."""
 COUNTER_LIMIT: Final = COUNTER_MASK - 2**32
-"""From here on a primary takes no writes. The rest is for deletes of expired and evicted entries."""
+"""Counter at which a primary stops accepting writes. The rest is reserved for deleting expired and evicted entries."""
 COUNTER_RENEW_AT: Final = COUNTER_LIMIT - 2**36
-"""From here on a primary asks for new epochs: 19 hours before it needs them, at a million writes a second."""
+"""Counter at which a primary requests new epochs: 19 hours before the limit, at a million writes a second."""
 
 
 def first_epoch(wall_ms: int) -> int:
-    """The first epoch of all shards of a cluster that forms now."""
+    """Return the first epoch of all shards of a cluster that forms at `wall_ms`."""
     return min(1 + max(0, wall_ms - ORIGIN_MS) // MINUTE_MS, EPOCH_LIMIT)
 
 
 def first_counter(cluster_ms: int) -> int:
-    """The first counter of a node that becomes a primary."""
+    """Return the initial counter of a node that becomes a primary at `cluster_ms`."""
     return max(0, cluster_ms - ORIGIN_MS) % MINUTE_MS << WRITES_PER_MS_BITS
 
 

@@ -1,11 +1,12 @@
-"""Names the messages, operations and formats that were added after the first release of protocol 9.
+"""Name the messages, operations and formats that were added after the first release of protocol 9.
 
 Every node announces the features that it supports. The manager enables a feature once all members support it
-(`zkv.core.manager.membership.feature_negotiation`), and no process uses a feature before that. Processes of different releases can therefore
-share a cluster during an upgrade.
+(`zkv.core.manager.membership.feature_negotiation`), and no process uses a feature before that. Processes of different
+releases can therefore share a cluster during an upgrade.
 
-To add a feature, give it a name here and guard its use: a node checks `Contact.features`, and an operation names its
-feature in the table of `zkv.core.operations`. Names are stored and sent, so they never change their meaning.
+To add a feature, name it here, list it in `SUPPORTED` and in docs/PROTOCOL.md, and guard its use: a node checks the
+`features` of its link to the manager, and an operation names its feature in the table of `zkv.core.operations`. The
+names are stored and sent, so their meaning must never change.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""Limits on what one peer may cost a process, whoever it is and whatever it sends.
+"""Fixed limits on the memory and time that one peer can cost a process.
 
-Even a peer with a secret may do harm, and most is done by mistake: by a program of another protocol, a client that was
-stopped in the middle, or a network that loses data. So each limit holds for one connection, unless it says otherwise,
-and is checked before data is copied. docs/SETTINGS.md lists them, and docs/PROTOCOL.md those of single requests.
+Even an authenticated peer can do harm, usually by accident: a program that speaks another protocol, a client that was
+suspended in the middle of a call, or a lossy network. Each limit applies to one connection unless it says otherwise,
+and is checked before data is copied. docs/SETTINGS.md lists these limits; docs/PROTOCOL.md lists those on single
+requests.
 """
 
 from __future__ import annotations
@@ -13,62 +14,65 @@ KIB: Final = 1024
 MIB: Final = 1024 * KIB
 
 SHORT_BYTES: Final = 16 * KIB
-"""Longest frame, except for the kinds in `wire.LONG`."""
+"""Maximum size of a frame, except for the kinds in `wire.LONG`."""
 TRANSFER_BYTES: Final = 1024 * MIB
-"""Longest frame that is sent in pieces."""
+"""Maximum size of a fragmented frame."""
 REQUEST_BYTES: Final = 72 * MIB
-"""Longest REQUEST that is sent in pieces: the largest value that a cluster may allow, with some overhead."""
+"""Maximum size of a fragmented REQUEST: the largest value that a cluster can allow, plus overhead."""
 REASSEMBLY_BYTES: Final = 512 * MIB
-"""Memory for all incomplete frames. Beyond it, those that have not grown for the longest time are dropped."""
+"""Memory for all incomplete frames. Beyond it, the frames that have been stalled longest are dropped."""
 REASSEMBLY_TIMEOUT_MS: Final = 10_000.0
-"""An incomplete frame that has not grown for this long is dropped."""
+"""Time without a new fragment after which an incomplete frame is dropped."""
 UNREAD_BYTES: Final = 8 * MIB
-"""Long answers that are sent whole before the connection has to show that it reads."""
+"""Bytes of large replies that are sent unfragmented before the peer must show that it reads them."""
 UNREAD_TOTAL_BYTES: Final = 256 * MIB
-"""The same for all connections together. Beyond it, the limit for each is `UNREAD_BYTES` / 16."""
+"""Unread bytes over all connections beyond which the limit for each falls to `UNREAD_BYTES` / 16."""
 UNREAD_PEERS: Final = 4096
-"""Connections whose unread answers are counted."""
+"""Maximum number of connections whose unread replies are tracked."""
 QUEUE_BYTES: Final = 256 * MIB
-"""What may wait for a node behind a long frame. Beyond it frames are dropped, and sent again later."""
+"""Bytes that can be queued for a node behind a fragmented frame. Further frames are dropped and resent later."""
 REPLY_QUEUE_BYTES: Final = 64 * MIB
-"""The same for answers to one connection; a single one may be longer. If the peer reads none, all are dropped."""
+"""Bytes of replies that can be queued for one connection; a single reply may be larger.
+
+If the peer stops reading, all of them are dropped.
+"""
 
 STEP_BYTES: Final = 8 * MIB
-"""What a process takes from one socket in a turn, unless one frame is longer. Copying it takes some milliseconds."""
+"""Bytes read from one socket in a step, unless a single frame is larger. Copying them takes a few milliseconds."""
 STEP_FRAMES: Final = 1000
-"""The same in frames, so that a busy socket cannot starve the others."""
+"""Frames read from one socket in a step, so that a busy socket cannot starve the others."""
 CONNECTION_STEP_FRAMES: Final = 16
-"""The same for one connection to a node."""
+"""Frames that a node reads from one connection in a step."""
 CLIENT_BACKLOG_FRAMES: Final = 256
-"""Questions that a client with a secret may have under way. Ours have eight."""
+"""Requests that an authenticated client can have in flight. zkv's own client has at most eight."""
 NODE_FRAMES: Final = 64
-"""Frames of one connection that may wait at a node. Beyond it the sender waits."""
+"""Frames of one connection that can be queued at a node. Beyond it, the sender blocks."""
 MANAGER_FRAMES: Final = 256
-"""The same at the manager, which after a pause has to receive all that was sent meanwhile."""
+"""Frames of one connection that can be queued at the manager, which must catch up on all of them after a pause."""
 REPLY_QUEUE_FRAMES: Final = 1024
-"""Short answers that may wait for a connection. Beyond it they are dropped, and the peer asks again."""
+"""Small replies that can be queued for a connection. Further ones are dropped, and the peer retries."""
 HEARTBEAT_BYTES: Final = 4 * KIB
 SUBSCRIPTION_BYTES: Final = 64
 SUBSCRIPTIONS: Final = 16
-"""Subscriptions of one connection that may wait. Our subscribers send one, for everything."""
+"""Subscriptions that can be queued for one connection. zkv's subscribers send one, for all topics."""
 HANDSHAKE_BYTES: Final = 512
-"""Longest frame of an encrypted handshake."""
+"""Maximum size of a frame in an encrypted handshake."""
 UNAUTHENTICATED_BYTES: Final = 4 * KIB
-"""What a connection may send before its handshake is over."""
+"""Bytes that a connection can send before its handshake is complete."""
 CLIENT_BACKLOG_BYTES: Final = 24 * MIB
-"""What may wait of a client's connection, or of a message that does not end. Our clients have 16 MiB under way."""
+"""Unprocessed bytes of a client's connection, or of an unterminated message. zkv's client has 16 MiB in flight."""
 TOTAL_BACKLOG_BYTES: Final = 256 * MIB
-"""By how much a process may grow while frames wait all the time, before it lets no further client in."""
+"""Memory growth under a continuous backlog of frames beyond which a process admits no more clients."""
 BAD_FRAMES_PER_S: Final = 32
-"""Malformed or forbidden frames in a second."""
+"""Malformed or forbidden frames per second beyond which a connection is closed."""
 WAITING_FRAMES: Final = 1024
-"""Requests that wait for their turn at a node."""
+"""Requests of one connection that can wait for execution at a node."""
 NEW_SESSIONS: Final = 4
-"""Client ids under which a connection may begin to write; then one more each second. Ours use one."""
+"""Client ids that a connection can start writing with at once; then one more per second. zkv's client uses one."""
 CONNECTIONS: Final = 10_000
-"""Of one process, if it has so many descriptors."""
+"""Maximum number of connections of one process, if it has enough file descriptors."""
 RESERVED_DESCRIPTORS: Final = 256
-"""File descriptors that a node or manager keeps free for itself. Connections may use the others."""
+"""File descriptors that a node or manager reserves for itself. Connections can use the others."""
 
 
 class Limit(NamedTuple):
@@ -81,35 +85,50 @@ class Limit(NamedTuple):
 
 
 TABLE: Final = (
-    Limit("A frame, unless it speaks of many shards, members or keys", SHORT_BYTES, "bytes", "the connection ends"),
-    Limit("Frames that wait at a node without a secret", NODE_FRAMES, "", "the sender waits"),
-    Limit("The same at the manager", MANAGER_FRAMES, "", "the sender waits"),
-    Limit("What is taken in one turn", STEP_BYTES, "bytes", "the rest waits for the next"),
-    Limit("A request in pieces", REQUEST_BYTES, "bytes", "it is dropped"),
-    Limit("Any other frame in pieces", TRANSFER_BYTES, "bytes", "it is dropped"),
     Limit(
-        "Incomplete frames, of all connections", REASSEMBLY_BYTES, "bytes", "those go that have not grown for longest"
+        "Size of a frame, unless it lists many shards, members or keys",
+        SHORT_BYTES,
+        "bytes",
+        "the connection is closed",
+    ),
+    Limit("Frames queued at a node without a secret", NODE_FRAMES, "", "the sender blocks"),
+    Limit("Frames queued at the manager", MANAGER_FRAMES, "", "the sender blocks"),
+    Limit("Bytes read in one step", STEP_BYTES, "bytes", "the rest is read in the next step"),
+    Limit("Size of a fragmented request", REQUEST_BYTES, "bytes", "the request is dropped"),
+    Limit("Size of any other fragmented frame", TRANSFER_BYTES, "bytes", "the frame is dropped"),
+    Limit(
+        "Incomplete frames, over all connections", REASSEMBLY_BYTES, "bytes", "the frames stalled longest are dropped"
+    ),
+    Limit("Time that an incomplete frame can be stalled", REASSEMBLY_TIMEOUT_MS / 1000, "s", "the frame is dropped"),
+    Limit("Frames queued for a node behind a fragmented frame", QUEUE_BYTES, "bytes", "further frames are dropped"),
+    Limit(
+        "Large replies that the peer has not confirmed reading",
+        2 * UNREAD_BYTES,
+        "bytes",
+        "no more large replies are sent",
     ),
     Limit(
-        "How long an incomplete frame is kept that does not grow", REASSEMBLY_TIMEOUT_MS / 1000, "s", "it is dropped"
+        "Unconfirmed large replies, over all connections",
+        UNREAD_TOTAL_BYTES,
+        "bytes",
+        "each peer must confirm 16 times sooner",
     ),
-    Limit("What waits for a node behind a frame in pieces", QUEUE_BYTES, "bytes", "it is dropped"),
-    Limit("Long answers without a sign that they are read", 2 * UNREAD_BYTES, "bytes", "no more long answers"),
-    Limit("The same of all connections", UNREAD_TOTAL_BYTES, "bytes", "each has to show it sixteen times sooner"),
-    Limit("Long answers that wait", REPLY_QUEUE_BYTES, "bytes", "they are dropped"),
-    Limit("Short answers that wait", REPLY_QUEUE_FRAMES, "", "they are dropped"),
-    Limit("Requests that wait for their turn", WAITING_FRAMES, "", "BUSY, with a time to come back"),
-    Limit("New client ids at once, then one a second", NEW_SESSIONS, "", "BUSY, with a time to come back"),
-    Limit("Malformed or forbidden frames in a second", BAD_FRAMES_PER_S, "", "the connection ends"),
-    Limit("What comes before a handshake is over", UNAUTHENTICATED_BYTES, "bytes", "the connection ends"),
+    Limit("Queued large replies", REPLY_QUEUE_BYTES, "bytes", "further replies are dropped"),
+    Limit("Queued small replies", REPLY_QUEUE_FRAMES, "", "further replies are dropped"),
+    Limit("Requests waiting for execution", WAITING_FRAMES, "", "BUSY, with a retry delay"),
+    Limit("New client ids at once (then one per second)", NEW_SESSIONS, "", "BUSY, with a retry delay"),
+    Limit("Malformed or forbidden frames per second", BAD_FRAMES_PER_S, "", "the connection is closed"),
+    Limit("Bytes sent before the handshake is complete", UNAUTHENTICATED_BYTES, "bytes", "the connection is closed"),
     Limit(
-        "What waits of a client with a secret, or of a message without end",
+        "Backlog of an authenticated client, or of an unterminated message",
         CLIENT_BACKLOG_BYTES,
         "bytes",
-        "the connection ends",
+        "the connection is closed",
     ),
-    Limit("Questions of such a client that wait to be read", CLIENT_BACKLOG_FRAMES, "", "the connection ends"),
-    Limit("What waits of all connections", TOTAL_BACKLOG_BYTES, "bytes", "new clients are told to come back"),
-    Limit("Connections of one process", CONNECTIONS, "", "those without handshake end; clients' keys are refused"),
-    Limit("Descriptors that connections leave free", RESERVED_DESCRIPTORS, "", "the newest connection ends"),
+    Limit("Unread requests of an authenticated client", CLIENT_BACKLOG_FRAMES, "", "the connection is closed"),
+    Limit("Backlog of all connections", TOTAL_BACKLOG_BYTES, "bytes", "new clients are told to retry later"),
+    Limit(
+        "Connections of one process", CONNECTIONS, "", "unauthenticated connections are closed; new clients are refused"
+    ),
+    Limit("File descriptors reserved for other uses", RESERVED_DESCRIPTORS, "", "the newest connection is closed"),
 )

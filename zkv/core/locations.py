@@ -1,6 +1,6 @@
-"""Parses the text by which users name a cluster, in `Client`, `--manager`, ZKV_MANAGER and the adapters.
+"""Parse the address of a cluster, as given to `Client`, `--manager`, ZKV_MANAGER and the integrations.
 
-[zkv:// or tcp://]HOST:PORT[,HOST:PORT…][/NAMESPACE][?secret=FILE&timeout_s=SECONDS]
+The syntax is `[zkv:// or tcp://]HOST:PORT[,HOST:PORT…][/NAMESPACE][?secret=FILE&timeout_s=SECONDS]`.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ _SCHEMES: Final = re.compile(r"(^|,)\s*(zkv|tcp)://", re.IGNORECASE)
 
 
 class Location(NamedTuple):
-    """A parsed name of a cluster."""
+    """A parsed cluster address."""
 
     managers: str
-    """Endpoints `tcp://HOST:PORT`, separated by commas. Empty for `zkv://`, which means the cluster that is found."""
+    """Comma-separated `tcp://HOST:PORT` endpoints. Empty for a bare `zkv://`, which selects the default cluster."""
     namespace: str | None = None
     secret: str | None = None
     timeout_s: float | None = None
 
 
 def parse_location(text: str, name: str = "manager") -> Location:
-    """Parse the name of a cluster. Raises SettingError, whose message calls the text `name`."""
+    """Parse a cluster address. Raises SettingError, whose message refers to the text as `name`."""
     invalid = SettingError(
         f"{name} is {text!r}: write zkv://HOST:PORT, tcp://HOST:PORT or HOST:PORT, for example 127.0.0.1:5550; "
         "separate several managers with commas"

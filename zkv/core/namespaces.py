@@ -1,11 +1,11 @@
-"""Defines how the keys of a namespace are stored: MARKER, the name, a colon, and the key. This format never changes.
+"""Define the stored form of a key in a namespace: MARKER, the name, a colon, and the key. This format never changes.
 
-A bytes key has the same prefix as bytes. Two invariants keep applications apart:
+A bytes key has the same prefix, as bytes. Two invariants keep applications apart:
 
 1. A stored key belongs to at most one namespace. A name has no colon, so no prefix begins with another, and clients
    refuse keys that begin with MARKER.
 2. A scan or a watch selects keys of a namespace only if its own prefix begins with MARKER (`hidden_from`). The one
-   exception is the frozen scan with an empty prefix, by which a dump reads every key.
+   exception is the frozen scan with an empty prefix, which a dump uses to read every key.
 """
 
 from __future__ import annotations

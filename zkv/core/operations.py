@@ -1,13 +1,22 @@
-"""Defines each operation once: its number, its arguments, its effect on an entry, and its answer.
+"""The table of operations: each operation's number, arguments, effect on an entry, and result.
 
-To add an operation, write its evaluation function and a line in the table at the end, with a new feature from
-`zkv.core.features`. Then give users a method (`zkv/client/operations.py`) and a command (`zkv/cli/commands/keys.py`, with
-its `COMMANDS`), have the simulator's clients ask for it (`zkv/sim/run.py`), add its row to docs/PROTOCOL.md, and
-run `make reference`; tests fail where one of the last three is missing. All else follows the table: an operation that
-writes is applied once however often it is sent, because the table says so.
+To add an operation on a single key:
 
-The evaluation functions are pure. Only the primary calls them, and it replicates their outcomes: backups never see a
-condition or an increment (SAFETY 9). An answer whose status, version or result depends on the former state waits until
+1. Write its evaluation function here, and call `add` for it at the end of this module with an unused number. The
+   fields of `Operation` explain the arguments.
+2. Name a new feature in `zkv.core.features` and pass it to `add`, so that clients do not send the operation to nodes
+   of an older release.
+3. Add a client method in zkv/client/operations.py, and run `make reference`.
+4. Add a command in zkv/cli/commands/keys.py, and list it in `COMMANDS` there.
+5. Have the simulator's clients issue it (zkv/sim/run.py). If none of the existing effects describes it, also extend
+   the model in zkv/linearizability.py.
+6. Add it to the tables of operations and features in docs/PROTOCOL.md.
+
+The node needs no change: request validation, replication, deduplication of retries and the loading of spilled values
+all follow from the table. Only the replica reads and the shard reads have code of their own, in `zkv.core.node`.
+
+Evaluation functions are pure. Only the primary calls them, and it replicates their outcomes, so backups never see a
+condition or an increment (SAFETY 9). A reply whose status, version or result depends on the previous state waits until
 that state is committed.
 """
 
@@ -23,22 +32,22 @@ from zkv.core.protocol import wire
 INT_MIN: Final = -(2**63)
 INT_MAX: Final = 2**64 - 1
 MISSING_VERSION: Final = 0
-"""The version of a key that was never written. As a condition it matches any key that does not exist."""
+"""The version of a key that was never written. As a condition, it matches any missing key."""
 
 
 class Outcome(NamedTuple):
-    """The outcome of one operation."""
+    """The outcome of evaluating one operation."""
 
     status: int = wire.OK
-    """OK, or one of `wire.FAILED`: then nothing changes."""
+    """OK, or one of `wire.FAILED`, in which case nothing changes."""
     changes: bool = False
-    """Whether the entry gets a new version, with `value`."""
+    """Whether `value` is written, under a new version."""
     value: Any = None
-    """The new value; None: a tombstone."""
+    """The new value, or None for a tombstone."""
     result: Any = None
-    """What the caller is told besides the version."""
+    """The result returned to the caller in addition to the version."""
     expires_ms: int = 0
-    """When the new entry expires, in cluster time; 0: never."""
+    """Expiry of the new entry in cluster time, or 0 for none."""
 
 
 UNMET: Final = Outcome(wire.UNMET)
@@ -53,17 +62,17 @@ class Arguments(NamedTuple):
     value: Any
     operand: int
     expires_ms: int
-    """When the entry that it writes expires, in cluster time; 0: never."""
+    """Requested expiry of the written entry in cluster time, or 0 for none."""
     limit_bytes: int
-    """Longest value allowed."""
+    """Maximum size of a value."""
     now_ms: int
-    """Cluster time."""
+    """Current cluster time."""
 
 
 Evaluation = Callable[[int, Any, int, Arguments], Outcome]
-"""Takes version, value (None: missing) and expiry of the entry, and the operation's arguments."""
+"""A function of the entry's version, value (None if missing) and expiry, and of the operation's arguments."""
 NO_EXPIRY: Final = -1
-"""What `TTL` says of an entry without an expiry."""
+"""The result of `TTL` for an entry that does not expire."""
 
 
 def _write(args: Arguments, result: Any = None) -> Outcome:
@@ -91,8 +100,10 @@ def _put_if_present(version: int, value: Any, expires_ms: int, args: Arguments) 
 
 
 def matches_version(version: int, value: Any, operand: int) -> bool:
-    """Whether an entry has the version that a condition names. A missing key matches `MISSING_VERSION`, and the version
-    of its tombstone while that is kept (SAFETY 10)."""
+    """Return whether an entry has the version that a condition expects.
+
+    A missing key matches `MISSING_VERSION`, and also the version of its tombstone while that is kept (SAFETY 10).
+    """
     return version == operand or (value is None and operand == MISSING_VERSION)
 
 
@@ -120,7 +131,7 @@ def _incr(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome
         return WRONG_TYPE
     try:
         total = value + given
-    except OverflowError:  # an int that no float can hold, plus a float
+    except OverflowError:  # an int beyond the range of float was added to a float
         return TOO_LARGE
     if not (INT_MIN <= total <= INT_MAX if type(total) is int else isfinite(total)):
         return TOO_LARGE
@@ -161,38 +172,40 @@ def _ttl(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
 
 
 class Operation(NamedTuple):
-    """A row of the table. docs/PROTOCOL.md has the same table for authors of clients."""
+    """A row of the operations table. docs/PROTOCOL.md has the same table for authors of clients."""
 
     number: int
-    """On the wire."""
+    """The operation's code on the wire."""
     name: str
     effect: str
-    """Its effect in the history of its key: get, put, delete, incr, append or touch."""
+    """How the linearizability checker models it: get, put, delete, incr, append or touch."""
     result: str
-    """What it returns besides a version; "": nothing."""
+    """A description of what it returns in addition to a version, or "" for nothing."""
     compares: bool
-    """Whether it has a condition: its operand is the version that the entry must have."""
+    """Whether it is a compare-and-swap, whose operand is the expected version."""
     takes_value: bool
     takes_ttl: bool
     replica_read: bool
-    """Whether any in-sync replica may answer it."""
+    """Whether any in-sync replica may serve it."""
     shard_read: bool
-    """Whether it reads whole shards; its keys are prefixes then."""
+    """Whether it reads whole shards, in which case its keys are prefixes."""
 
     @property
     def writes(self) -> bool:
-        """Whether it may change something: then it is replicated, and a retry is recognised (SAFETY 24)."""
+        """Whether it can change an entry. Writes are replicated, and their retries are deduplicated (SAFETY 24)."""
         return self.effect != "get"
 
 
 TABLE: Final[dict[int, Operation]] = {}
-# The same table by property, for the hot paths. `add` fills these.
+# Indexes of the table by property, for the hot paths. `add` maintains them.
 EVALUATIONS: Final[dict[int, Evaluation]] = {}
-"""The functions of operations on one entry. A request may mix these. `Executor` executes the others separately."""
+"""Evaluation functions of the single-entry operations, which a request may mix. The node executes the others
+separately.
+"""
 WRITES: Final[set[int]] = set()
 COMPARING: Final[set[int]] = set()
 RETURNING: Final[set[int]] = set()
-"""Writes that return more than a version. Their results are kept in the session, for retries."""
+"""Writes that return more than a version. The session keeps their results for retries."""
 TAKES_VALUE: Final[set[int]] = set()
 TAKES_TTL: Final[set[int]] = set()
 REPLICA_READS: Final[set[int]] = set()
@@ -215,8 +228,8 @@ def add(
     shard_read: bool = False,
     feature: str = "",
 ) -> int:
-    """Enter an operation into the table; returns its number."""
-    assert number not in TABLE and 0 < number < 256, "numbers are bytes, and each has one meaning"
+    """Add an operation to the table and its indexes, and return its number."""
+    assert number not in TABLE and 0 < number < 256, f"operation number {number} is taken or not in 1..255"
     operation = TABLE[number] = Operation(number, name, effect, result, compares, value, ttl, replica_read, shard_read)
     if evaluate is not None:
         EVALUATIONS[number] = evaluate
@@ -236,16 +249,16 @@ def add(
     return number
 
 
-PREVIOUS_VALUE: Final = "the former value"
+PREVIOUS_VALUE: Final = "the previous value"
 
 GET: Final = add(1, "get", _get, result="the value")
 PUT: Final = add(2, "put", _put, effect="put", value=True, ttl=True)
 DELETE: Final = add(3, "delete", _delete, effect="delete")
 EXISTS: Final = add(4, "exists", _exists, result="whether it exists")
 GET_ANY: Final = add(5, "get any", replica_read=True, result="the value")
-"""A get that any in-sync replica may answer. A backup that cannot guarantee its answer says MOVED (SAFETY 13, 14)."""
+"""A get that any in-sync replica may serve. A backup that cannot guarantee its value replies MOVED (SAFETY 13, 14)."""
 GET_STALE: Final = add(6, "get stale", replica_read=True, result="the value")
-"""A get that any in-sync replica may answer with a committed value that need not be the newest."""
+"""A get that any in-sync replica may serve with a committed value, which need not be the newest."""
 PUT_IF_ABSENT: Final = add(7, "put if absent", _put_if_absent, effect="put", value=True, ttl=True)
 PUT_IF_PRESENT: Final = add(8, "put if present", _put_if_present, effect="put", value=True, ttl=True)
 PUT_IF_VERSION: Final = add(9, "put if version", _put_if_version, effect="put", compares=True, value=True, ttl=True)
@@ -254,14 +267,14 @@ INCR: Final = add(11, "incr", _incr, effect="incr", value=True, result="the sum"
 APPEND: Final = add(12, "append", _append, effect="append", value=True, result="the new length")
 GETSET: Final = add(13, "getset", _getset, effect="put", value=True, ttl=True, result=PREVIOUS_VALUE)
 SCAN: Final = add(14, "scan", shard_read=True, value=True, result="a page")
-"""A page of a shard's keys with a prefix, in the order of their hashes."""
+"""Read one page of a shard's keys that have a prefix, in hash order."""
 WATCH: Final = add(15, "watch", shard_read=True, result="events")
-"""What a shard committed after a version, for keys with a prefix. The answer may wait until there is something."""
+"""Long poll for the changes that a shard committed after a version, to keys that have a prefix."""
 TOUCH: Final = add(16, "touch", _touch, effect="touch", ttl=True)
-"""Gives an existing entry a new time to live, or none."""
-TTL: Final = add(17, "ttl", _ttl, result="the time that it has left")
+"""Set or clear the time to live of an existing entry."""
+TTL: Final = add(17, "ttl", _ttl, result="the remaining time to live")
 SURVEY: Final = add(18, "survey", shard_read=True, value=True, result="pages, or counts")
-"""The keys with a prefix in many shards. Shards with many keys are left out."""
+"""A multi-shard scan: read the keys that have a prefix from many shards at once. Shards with many keys are skipped."""
 INCR_WITH_TTL: Final = add(
     19,
     "incr with ttl",
@@ -289,5 +302,5 @@ BLIND_WRITES: Final = frozenset((PUT,))
 
 
 def label_of(op: int) -> str:
-    """Its name in metrics; "mixed" for what is not one operation."""
+    """Return the operation's label in metrics, or "mixed" if `op` is not a single operation."""
     return TABLE[op].name.replace(" ", "_") if op in TABLE else "mixed"

@@ -1,15 +1,14 @@
-"""Every setting of zkv, defined once.
+"""Define every setting of zkv once.
 
-A setting is one field of one of the three dataclasses below. From its metadata (help, unit, bounds) follow the flags of
-the command lines, the names of environment variables, the checks of the constructors, and the tables of
-`docs/SETTINGS.md` (`python -m zkv.core.settings` prints that file). So these four always agree, and a new setting is
-one line here.
+A setting is a field of one of the three dataclasses below. Its metadata (help, unit, bounds) generates the command-line
+flag, the environment variable, the constructor's checks, and the row in docs/SETTINGS.md (`python -m zkv.core.settings`
+prints that file). These four therefore always agree, and a new setting needs only a new field.
 
-An object of these classes is always valid: its constructor checks each bound and each relation between settings.
-Otherwise it raises `SettingError`, with both names, both values and the relation in the message.
+An instance of these classes is always valid: its constructor checks every bound and every constraint between settings,
+and raises `SettingError` with the names, the values and the violated constraint.
 
-The manager stores the `ClusterSettings` and hands them to each node that joins. All members must agree on them, for
-example on the length of leases.
+The manager stores the `ClusterSettings` and sends them to each node that joins, because all members must agree on them,
+for example on the lease duration.
 """
 
 from __future__ import annotations
@@ -47,14 +46,16 @@ __all__ = [
 DEFAULT_MANAGER: Final = "tcp://127.0.0.1:5550"
 MAX_KEY_BYTES: Final = 64 * 2**10
 MAX_VALUE_BYTES: Final = 64 * 2**20
-"""The highest `key_limit_bytes` and `value_limit_bytes` that a cluster may have. Nodes that copy values of twice this
-length are busy for so long that they lose their leases."""
+"""Upper bounds of `key_limit_bytes` and `value_limit_bytes`.
+
+Copying a value of twice this size blocks a node for so long that it loses its leases.
+"""
 BOOT_ID_LOW: Final = 2**32
 BOOT_ID_HIGH: Final = 2**63 - 1
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 WILDCARDS: Final = frozenset({"*", "0.0.0.0", "::"})
-# The annotation of a field, as it is written below -> the type that parses it.
+# Maps a field's annotation, as written below, to the type that parses it.
 _KINDS: Final[dict[str, type]] = {
     "int": int,
     "int | None": int,
@@ -66,46 +67,46 @@ _KINDS: Final[dict[str, type]] = {
 
 
 class Setting(NamedTuple):
-    """What is known about one setting; see `settings_of`."""
+    """The metadata of one setting; see `settings_of`."""
 
     name: str
-    """The field's name, and with dashes the flag's: `lease_ms`, `--lease-ms`."""
+    """The field name, such as `lease_ms`."""
     kind: type
     """int, float, str or bool."""
     default: Any
-    """`...` where a value must be given."""
+    """The default value, or `...` if the setting is required."""
     optional: bool
-    """Whether None is a value."""
+    """Whether None is a valid value."""
     help: str
     unit: str
     low: float | None
     high: float | None
     env: str | None
-    """The environment variable. None for what identifies one process, since child processes would inherit it."""
+    """The environment variable. None for settings that identify one process, which child processes must not inherit."""
     choices: tuple[str, ...]
-    """The values that a string may have; empty if it may have any."""
+    """The allowed values of a string setting; empty if any value is allowed."""
     flag: str
-    """The flag on command lines."""
+    """The command-line flag, such as `--lease-ms`."""
 
     def check(self, value: object) -> None:
         """Raise SettingError unless `value` has the right type and lies within the bounds."""
         if value is None and self.optional:
             return
-        # bool is an int to isinstance(), yet `--shards true` would be a mistake.
+        # isinstance() would accept a bool as an int, but `--shards true` is a mistake.
         if type(value) is not self.kind and not (self.kind is float and type(value) is int):
             raise SettingError(f"{self.name} must be {_TYPE_NAMES[self.kind]}, not {value!r}")
         if self.choices and value not in self.choices:
-            raise SettingError(f"{self.name} is {value!r}, it must be one of {', '.join(self.choices)}")
+            raise SettingError(f"{self.name} must be one of {', '.join(self.choices)}, not {value!r}")
         if isinstance(value, int | float) and self.kind is not bool:
             if not math.isfinite(value):
                 raise SettingError(f"{self.name} must be a finite number, not {value}")
             if self.low is not None and value < self.low:
                 raise SettingError(
-                    f"{self.name} is {value}, it must be at least {_format_number(self.low)} {self.unit}".rstrip()
+                    f"{self.name} is {value} but must be at least {_format_number(self.low)} {self.unit}".rstrip()
                 )
             if self.high is not None and value > self.high:
                 raise SettingError(
-                    f"{self.name} is {value}, it must be at most {_format_number(self.high)} {self.unit}".rstrip()
+                    f"{self.name} is {value} but must be at most {_format_number(self.high)} {self.unit}".rstrip()
                 )
 
 
@@ -127,14 +128,16 @@ def _setting(
     choices: tuple[str, ...] = (),
     flag: str = "",
 ) -> Any:
-    """A dataclass field with its metadata. `env`: "" for ZKV_ and the field's name, None for no variable; `flag`: ""
-    for the field's name."""
+    """Return a dataclass field with the metadata of a setting.
+
+    `env` and `flag` are derived from the field name unless given. With `env=None` there is no environment variable.
+    """
     metadata = {"help": help, "unit": unit, "low": low, "high": high, "env": env, "choices": choices, "flag": flag}
     return field(default=default, metadata=metadata)
 
 
 def settings_of(cls: type) -> Iterator[Setting]:
-    """The settings that the dataclass `cls` defines, in order; fields without metadata are skipped."""
+    """Yield the settings of the dataclass `cls` in order, skipping fields without metadata."""
     for entry in fields(cls):
         meta = entry.metadata
         if "help" not in meta:
@@ -156,28 +159,30 @@ def settings_of(cls: type) -> Iterator[Setting]:
 
 
 def split_endpoint(endpoint: str, name: str = "the endpoint") -> tuple[str, int]:
-    """`tcp://HOST:PORT` -> (host, port); port 0 means any free one. Raises SettingError, which calls the endpoint
-    `name`."""
+    """Split `tcp://HOST:PORT` into host and port. Port 0 means any free port.
+
+    Raises SettingError, whose message refers to the endpoint as `name`.
+    """
     scheme, _, rest = endpoint.partition("://")
     host, _, port = rest.rpartition(":")
     if scheme != "tcp" or not host or not (port.isascii() and port.isdigit()) or int(port) > 65535:
-        raise SettingError(f"{name} is {endpoint!r}, it must be tcp://HOST:PORT, for example {DEFAULT_MANAGER}")
+        raise SettingError(f"{name} is {endpoint!r} but must be tcp://HOST:PORT, for example {DEFAULT_MANAGER}")
     return host.removeprefix("[").removesuffix("]"), int(port)
 
 
 def join_endpoint(host: str, port: int) -> str:
-    """The inverse of `split_endpoint`."""
+    """Return the endpoint `tcp://HOST:PORT`; the inverse of `split_endpoint`."""
     return f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
 
 
-@lru_cache(maxsize=8192)  # each JOIN asks this of all members
+@lru_cache(maxsize=8192)  # the manager calls this for every member on each JOIN
 def is_loopback(endpoint: str) -> bool:
-    """Whether `endpoint` is a loopback address, to which no other machine can connect."""
+    """Return whether `endpoint` is a loopback address, which other machines cannot reach."""
     return re.fullmatch(r"tcp://(127(\.\d+){3}|localhost|\[::1\]):\d+", endpoint) is not None
 
 
 class _Constraint(NamedTuple):
-    """A relation that must hold between settings: `text` over their names, why, and the test."""
+    """A constraint between settings: its formula, the settings involved, its reason and its predicate."""
 
     text: str
     names: tuple[str, ...]
@@ -189,68 +194,68 @@ _CONSTRAINTS: Final = (
     _Constraint(
         "replicas <= nodes",
         ("replicas", "nodes"),
-        "two copies on one node would die together",
+        "two replicas on one node would fail together",
         lambda s: s.replicas <= s.nodes,
     ),
     _Constraint(
         "min_in_sync <= replicas",
         ("min_in_sync", "replicas"),
-        "no write could ever be taken",
+        "otherwise no write could be accepted",
         lambda s: s.min_in_sync <= s.replicas,
     ),
     _Constraint(
         "scatter_width >= replicas - 1",
         ("scatter_width", "replicas"),
-        "a primary needs that many peers for one shard alone",
+        "a primary needs that many peers for a single shard",
         lambda s: s.scatter_width >= s.replicas - 1,
     ),
     _Constraint(
         "2 * heartbeat_ms < suspect_ms",
         ("heartbeat_ms", "suspect_ms"),
-        "one lost heartbeat must not make a suspect",
+        "one lost heartbeat must not make a node suspected",
         lambda s: 2 * s.heartbeat_ms < s.suspect_ms,
     ),
     _Constraint(
         "suspect_ms < dead_ms",
         ("suspect_ms", "dead_ms"),
-        "a node is suspected before it is given up",
+        "a node must be suspected before it is declared down",
         lambda s: s.suspect_ms < s.dead_ms,
     ),
     _Constraint(
         "lease_ms >= 3 * heartbeat_ms",
         ("lease_ms", "heartbeat_ms"),
-        "a lease must outlive two lost renewals, which go out at the heartbeat's pace",
+        "a lease must survive two lost renewals, which are sent at the heartbeat interval",
         lambda s: s.lease_ms >= 3 * s.heartbeat_ms,
     ),
     _Constraint(
         "suspect_ms > heartbeat_ms + round_trip_ms",
         ("suspect_ms", "heartbeat_ms", "round_trip_ms"),
-        "what the way to a member and back takes is no silence",
+        "network latency must not be mistaken for silence",
         lambda s: s.suspect_ms > s.heartbeat_ms + s.round_trip_ms,
     ),
     _Constraint(
         "dead_ms >= 5 * round_trip_ms",
         ("dead_ms", "round_trip_ms"),
-        "a connection that broke takes four round trips until there is an answer again",
+        "a broken connection needs four round trips before it delivers a reply again",
         lambda s: s.dead_ms >= 5 * s.round_trip_ms,
     ),
     _Constraint(
         "lease_ms >= 2 * round_trip_ms",
         ("lease_ms", "round_trip_ms"),
-        "a lease counts from its request: it must not be used up when it comes, nor end with one that is lost",
+        "a lease starts when it is requested, and must outlast the round trip and one lost renewal",
         lambda s: s.lease_ms >= 2 * s.round_trip_ms,
     ),
     _Constraint(
         "lease_ms * (1 + drift_margin) <= dead_ms",
         ("lease_ms", "drift_margin", "dead_ms"),
-        "by the time a silent node is given up its lease should have run out",
-        # The margin is for rounding: in floats 600 * (1 + 0.1) is 660.0000000000001, and 660 is allowed.
+        "the lease of a silent node should have expired by the time the node is declared down",
+        # The tolerance is for rounding: 600 * (1 + 0.1) is 660.0000000000001 in floats, and 660 is allowed.
         lambda s: s.lease_ms * (1 + s.drift_margin) <= s.dead_ms + 1e-6,
     ),
     _Constraint(
         "session_ttl_ms > 2 * timeout_limit_ms * (1 + drift_margin)",
         ("session_ttl_ms", "timeout_limit_ms", "drift_margin"),
-        "a write must be remembered for longer than any client retries it",
+        "a write must be remembered for longer than any client can retry it",
         lambda s: s.session_ttl_ms > 2 * s.timeout_limit_ms * (1 + s.drift_margin),
     ),
 )
@@ -258,82 +263,99 @@ _CONSTRAINTS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class ClusterSettings:
-    """Settings that all members of a cluster share. They are set at its creation and kept by the manager."""
+    """Settings that all members of a cluster share. They are set when it is created, and the manager stores them."""
 
-    nodes: int = _setting("Nodes that join before the cluster forms.", 5, low=1, high=4096)
-    replicas: int = _setting("Copies of each shard, its primary included.", 3, low=1, high=16)
-    shards: int = _setting("Number of shards that the keys are hashed onto. Fixed for ever.", 1024, low=1, high=65536)
+    nodes: int = _setting("Number of nodes that must join before the cluster forms.", 5, low=1, high=4096)
+    replicas: int = _setting("Number of replicas of each shard, including its primary.", 3, low=1, high=16)
+    shards: int = _setting(
+        "Number of shards that keys are hashed to. Cannot be changed later.", 1024, low=1, high=65536
+    )
     scatter_width: int = _setting(
-        "Number of distinct peers that a primary replicates to. More of them share the work after a death; "
-        "fewer make fuller replication batches.",
+        (
+            "Number of distinct peers that a primary replicates to. A higher value spreads the work after a failure; "
+            "a lower value gives fuller replication batches."
+        ),
         4,
         low=0,
         high=4096,
     )
     heartbeat_ms: int = _setting(
-        "Interval of heartbeats and lease renewals; while nobody uses the cluster there are fewer.",
+        "Interval between heartbeats and lease renewals. An idle cluster sends them less often.",
         100,
         unit="ms",
         low=5,
         high=60_000,
     )
     round_trip_ms: int = _setting(
-        "Longest round trip between two members, the manager included; 0: too short to matter. The other times are "
-        "checked against it.",
+        (
+            "Longest round-trip time between two members, including the manager; 0 means negligible. The other timing "
+            "settings are validated against it."
+        ),
         0,
         unit="ms",
         low=0,
         high=60_000,
     )
-    suspect_ms: int = _setting("Silence after which a node is suspected.", 400, unit="ms", low=11, high=600_000)
-    dead_ms: int = _setting("Silence after which a node is taken for dead.", 800, unit="ms", low=12, high=600_000)
+    suspect_ms: int = _setting(
+        "Time without a heartbeat after which a node is suspected.", 400, unit="ms", low=11, high=600_000
+    )
+    dead_ms: int = _setting(
+        "Time without a heartbeat after which a node is declared down.", 800, unit="ms", low=12, high=600_000
+    )
     lease_ms: int = _setting(
-        "How long a primary may serve on one grant of its backups.", 600, unit="ms", low=15, high=600_000
+        "How long a primary may serve on one lease from its backups.", 600, unit="ms", low=15, high=600_000
     )
     drift_margin: float = _setting(
-        "By how much the rates of two clocks may differ, as a fraction: 0.1 is ten per cent.", 0.1, low=0.0, high=1.0
+        "Maximum difference between the rates of two clocks, as a fraction: 0.1 is 10 percent.", 0.1, low=0.0, high=1.0
     )
     session_ttl_ms: int = _setting(
-        "How long replicas remember a client's writes in order to recognise a retry.",
+        "How long replicas remember a client's writes in order to deduplicate retries.",
         300_000,
         unit="ms",
         low=1000,
         high=86_400_000,
     )
     tombstone_ms: int = _setting(
-        "How long the version of a deleted key is remembered at least.", 60_000, unit="ms", low=0, high=86_400_000
+        "Minimum time for which the version of a deleted key is kept.", 60_000, unit="ms", low=0, high=86_400_000
     )
     timeout_limit_ms: int = _setting(
-        "Longest deadline that a request may carry.", 120_000, unit="ms", low=100, high=3_600_000
+        "Longest timeout that a request may have.", 120_000, unit="ms", low=100, high=3_600_000
     )
-    key_limit_bytes: int = _setting("Longest key, encoded as UTF-8.", 4096, unit="bytes", low=16, high=MAX_KEY_BYTES)
+    key_limit_bytes: int = _setting(
+        "Maximum size of a key, encoded as UTF-8.", 4096, unit="bytes", low=16, high=MAX_KEY_BYTES
+    )
     value_limit_bytes: int = _setting(
-        "Largest value, as encoded for the wire.", 16 * 2**20, unit="bytes", low=1024, high=MAX_VALUE_BYTES
+        "Maximum size of a value, as encoded for the wire.", 16 * 2**20, unit="bytes", low=1024, high=MAX_VALUE_BYTES
     )
 
     ack: str = _setting(
-        "When a write is acknowledged: by all in-sync copies, or by its primary alone, whose crash may then lose it. "
-        "Each request may say otherwise.",
+        (
+            "When a write is acknowledged. all: once all in-sync replicas have it; primary: once the primary has it, "
+            "so a crash of the primary can lose it. Each request can override this."
+        ),
         "all",
         choices=("all", "primary"),
     )
     min_in_sync: int = _setting(
-        "In-sync copies that a shard must have for its writes to be taken and acknowledged.", 1, low=1, high=16
+        "Number of in-sync replicas that a shard needs to accept and acknowledge writes.", 1, low=1, high=16
     )
     fill_bytes_per_s: int = _setting(
-        "Most that a node sends to fill others with copies; a part of it while clients keep the node busy.",
+        "Maximum rate at which a node sends backfill data. A node that is busy with clients uses only part of it.",
         64 * 2**20,
         unit="bytes",
         low=64 * 1024,
         high=2**40,
     )
     on_loss: str = _setting(
-        "What becomes of a shard whose every copy is proven dead: keep it, unavailable, or reset it, empty.",
+        (
+            "What happens to a shard when all its replicas are proven dead. keep: it stays unavailable; reset: it is "
+            "recreated empty."
+        ),
         "keep",
         choices=("keep", "reset"),
     )
     loss_grace_s: float = _setting(
-        "How long a lost shard is unavailable before it is reset.",
+        "How long a lost shard stays unavailable before it is reset.",
         10.0,
         unit="s",
         low=0,
@@ -341,7 +363,7 @@ class ClusterSettings:
         flag="--loss-grace",
     )
     memory_limit_bytes: int = _setting(
-        "What the entries of each node may take in memory; 0: no limit. A node may have a limit of its own.",
+        "Memory limit for the entries of each node; 0 means no limit. A node can override it.",
         0,
         unit="bytes",
         low=0,
@@ -350,19 +372,23 @@ class ClusterSettings:
         flag="--memory-limit",
     )
     eviction: str = _setting(
-        "What a node at its limit does: refuse the write, or make room by removing what was not used for longest, or "
-        "what expires soonest.",
+        (
+            "What a node does at its memory limit. none: refuse the write; lru: evict the least recently used entries; "
+            "ttl: evict the entries that expire soonest."
+        ),
         "none",
         choices=("none", "lru", "ttl"),
     )
     overflow: str = _setting(
-        "What becomes of values beyond the memory limit: nothing, or those not used for longest are on the disk only, "
-        "where nodes have one. Keys, and values of up to 256 bytes, always stay in memory.",
+        (
+            "Where values go beyond the memory limit. none: nowhere; disk: nodes with a data directory keep the least "
+            "recently used values on disk only. Keys, and values of up to 256 bytes, always stay in memory."
+        ),
         "none",
         choices=("none", "disk"),
     )
     history_bytes: int = _setting(
-        "What each node remembers of the last writes, so that watches can go on after a failure.",
+        "Size of each node's history of recent writes, from which watches resume after a failure.",
         16 * 2**20,
         unit="bytes",
         low=1,
@@ -374,7 +400,7 @@ class ClusterSettings:
         self.check()
 
     def check(self) -> None:
-        """Raise SettingError if a bound or a relation does not hold."""
+        """Raise SettingError if a bound or a constraint is violated."""
         _check_bounds(self)
         for constraint in _CONSTRAINTS:
             if not constraint.holds(self):
@@ -382,16 +408,19 @@ class ClusterSettings:
                 raise SettingError(f"{values}, but {constraint.text} must hold: {constraint.reason}")
 
     def amended(self, others: ClusterSettings) -> ClusterSettings:
-        """These settings, with those of `others` that may change. Raises SettingError."""
+        """Return these settings with the `CHANGEABLE` ones taken from `others`. Raises SettingError."""
         return replace(self, **{name: getattr(others, name) for name in CHANGEABLE})
 
     def to_wire(self) -> dict[str, int | float | str]:
-        """Plain values by name, for MessagePack, JSON and the manager's database."""
+        """Return the settings as a plain dict, for MessagePack, JSON and the manager's state store."""
         return {entry.name: getattr(self, entry.name) for entry in settings_of(ClusterSettings)}
 
     @classmethod
     def from_wire(cls, wire: Mapping[str, Any]) -> ClusterSettings:
-        """The inverse. Unknown names are ignored (a newer manager may know more), missing ones take their default."""
+        """Build settings from the result of `to_wire`.
+
+        Unknown names are ignored, because a newer manager may have more settings. Missing ones take their defaults.
+        """
         if not isinstance(wire, Mapping):
             raise SettingError(f"settings must be a map, not {type(wire).__name__}")
         return cls(**{entry.name: wire[entry.name] for entry in settings_of(cls) if entry.name in wire})
@@ -400,56 +429,71 @@ class ClusterSettings:
 CHANGEABLE: Final = frozenset(
     ("replicas", "on_loss", "loss_grace_s", "memory_limit_bytes", "eviction", "overflow", "fill_bytes_per_s")
 )
-"""Settings that a cluster may get anew when its manager starts: members with different ones do no harm."""
+"""Settings that can be changed when the manager restarts, because it is safe for members to disagree on them."""
 
 
 SECRET_ENV: Final = "ZKV_SECRET_FILE"
 _SECRET: Final = (
-    "File with the cluster's secret, as `zkv-admin secret new` makes it: all connections are encrypted, and need it."
+    "File with the cluster's secret, created by `zkv-admin secret new`. Turns on encryption and authentication."
 )
 _INSECURE: Final = (
-    "Listen on other addresses than loopback without a secret. Whoever reaches them can read and delete everything."
+    "Allow listening beyond loopback without a secret. Anyone who can connect can then read and delete all data."
 )
 
 
 @dataclass(frozen=True, slots=True)
 class NodeConfig:
-    """Settings of one storage node, given at its start."""
+    """Settings of one storage node, given when it starts."""
 
-    name: str = _setting("The node's name, unique in the cluster: server1.", env="ZKV_NODE_NAME")
+    name: str = _setting("Name of the node, unique in the cluster, for example server1.", env="ZKV_NODE_NAME")
     manager: str = _setting(
-        "Endpoint of the manager; several with commas. `zkv-node` looks for it as all commands do: see README.md.",
+        (
+            "Manager endpoint, or several separated by commas. If not given, `zkv-node` finds it like the other "
+            "commands (see README.md)."
+        ),
         DEFAULT_MANAGER,
     )
     bind: str | None = _setting(
-        "Endpoint to listen on; port 0 takes any free one. If not given: the address by which this machine reaches its "
-        "manager, since others can reach it there.",
+        (
+            "Endpoint to listen on; port 0 selects a free port. Defaults to the local address that is used to reach "
+            "the manager."
+        ),
         None,
         env="ZKV_NODE_BIND",
     )
     advertise: str | None = _setting(
-        "Endpoint that clients and peers connect to, where it differs from the one bound: behind a forwarder, or where "
-        "they know this machine by another address.",
+        (
+            "Endpoint that clients and peers connect to, if it differs from the bound one, for example behind a port "
+            "forwarder or NAT."
+        ),
         None,
         env="ZKV_NODE_ADVERTISE",
     )
     zone: str = _setting(
-        "What fails together with this node: a rack, a building. Copies are spread over zones; nodes without one count "
-        "as one zone. If not given, under Slurm: the leaf switch.",
+        (
+            "Failure domain of the node, such as a rack or a building. Replicas are spread over zones; nodes without a "
+            "zone count as one zone. Under Slurm, defaults to the leaf switch."
+        ),
         "",
         env="ZKV_NODE_ZONE",
     )
     host: str | None = _setting(
-        "The machine that this node runs on. No two copies of a shard are on one while there are enough. If not given: "
-        "the name that Slurm has for it, else its hostname.",
+        (
+            "Machine that the node runs on. Replicas of a shard are placed on different hosts if there are enough. "
+            "Defaults to the Slurm node name, or else the hostname."
+        ),
         None,
         env="ZKV_NODE_HOST",
     )
     weight: float = _setting(
-        "Share of the shards, relative to the other nodes.", 1.0, low=0.01, high=1000, env="ZKV_NODE_WEIGHT"
+        "Share of the shards that the node holds, relative to other nodes.",
+        1.0,
+        low=0.01,
+        high=1000,
+        env="ZKV_NODE_WEIGHT",
     )
     memory_limit_bytes: int | None = _setting(
-        "What this node's entries may take in memory; 0: no limit; if not given, what the cluster's settings say.",
+        "Memory limit for this node's entries; 0 means no limit. Defaults to the cluster's setting.",
         None,
         unit="bytes",
         low=0,
@@ -458,14 +502,18 @@ class NodeConfig:
         flag="--memory-limit",
     )
     data_dir: str | None = _setting(
-        "Directory in which this node keeps its data, so that its next start has them; if not given, they end with the "
-        "process.",
+        (
+            "Directory in which the node stores its data across restarts. Without it, the data is lost when the "
+            "process exits."
+        ),
         None,
         env="ZKV_NODE_DATA_DIR",
     )
     durability: str = _setting(
-        "What a write has survived when it is acknowledged, where there is a data directory. process: the death of all "
-        "processes, and a second later a power cut; disk: a power cut of all machines at once.",
+        (
+            "What an acknowledged write survives, given a data directory. process: a crash of all processes (a power "
+            "failure can lose the last second); disk: a simultaneous power failure of all machines."
+        ),
         "process",
         choices=("process", "disk"),
         env="ZKV_NODE_DURABILITY",
@@ -473,7 +521,10 @@ class NodeConfig:
     secret: str | None = _setting(_SECRET, None, env=SECRET_ENV)
     insecure: bool = _setting(_INSECURE, False)
     ready_fd: int | None = _setting(
-        "Inherited pipe; one line with the endpoint is written to it once the node listens.", None, low=0, env=None
+        "Inherited pipe to which the node writes its endpoint, as one line, once it is listening.",
+        None,
+        low=0,
+        env=None,
     )
 
     def __post_init__(self) -> None:
@@ -485,15 +536,15 @@ class NodeConfig:
         self.check()
 
     def check(self) -> None:
-        """Raise SettingError if a setting is out of its bounds or malformed."""
+        """Raise SettingError if a setting is out of bounds or malformed."""
         _check_bounds(self)
         if not _NAME.fullmatch(self.name):
             raise SettingError(
-                f"name is {self.name!r}, it must be 1 to 64 letters, digits, dots, dashes and underscores"
+                f"name is {self.name!r} but must be 1 to 64 letters, digits, dots, dashes and underscores"
             )
         for what, word in (("zone", self.zone), ("host", self.host or "")):
             if not word.isprintable() or len(word.split()) > 1 or word != word.strip():
-                raise SettingError(f"{what} is {word!r}, it must be one word")
+                raise SettingError(f"{what} is {word!r} but must be a single word")
         check_managers(self.manager)
         if self.bind is not None:
             split_endpoint(self.bind, "bind")
@@ -503,49 +554,57 @@ class NodeConfig:
 
 @dataclass(frozen=True, slots=True)
 class ManagerConfig:
-    """Settings of the manager, given at its start. `cluster` is used only if the state holds no cluster yet."""
+    """Settings of the manager, given when it starts. `cluster` is used only if the state holds no cluster yet."""
 
-    bind: str = _setting("Endpoint to listen on; port 0 takes any free one.", DEFAULT_MANAGER, env="ZKV_MANAGER_BIND")
+    bind: str = _setting("Endpoint to listen on; port 0 selects a free port.", DEFAULT_MANAGER, env="ZKV_MANAGER_BIND")
     advertise: str | None = _setting(
-        "Endpoint at which others find this one of several managers. If not given: the one bound, or for 0.0.0.0 "
-        "this machine's name.",
+        (
+            "Endpoint at which other processes reach this manager, if there are several. Defaults to the bound "
+            "endpoint, with this machine's hostname in place of 0.0.0.0."
+        ),
         None,
         env="ZKV_MANAGER_ADVERTISE",
     )
     state: str | None = _setting(
-        "Where the state is kept: sqlite:DIRECTORY for one manager; etcd://HOST:PORT,HOST:PORT/NAME (with TLS "
-        "etcds://) for several, of which one leads.",
+        (
+            "State store: sqlite:DIRECTORY for a single manager, or etcd://HOST:PORT,HOST:PORT/NAME (etcds:// for TLS) "
+            "for several managers that elect a leader."
+        ),
         None,
         env="ZKV_MANAGER_STATE",
     )
     state_dir: str | None = _setting(
-        "Directory of the manager's durable state: short for sqlite:DIRECTORY.", None, env="ZKV_MANAGER_STATE_DIR"
+        "Directory for the manager's state; short for --state sqlite:DIRECTORY.", None, env="ZKV_MANAGER_STATE_DIR"
     )
     in_memory: bool = _setting(
-        "Keep the state in memory instead: the next manager has to learn it from the nodes.",
+        "Keep the state in memory only. The next manager must recover it from the nodes.",
         False,
         env="ZKV_MANAGER_IN_MEMORY",
     )
     founding: bool = _setting(
-        "Where the state holds no cluster this is a new one, also if nodes with the data of another one speak here. "
-        "Without it their cluster is taken over: its state was lost.",
+        (
+            "If the state is empty, create a new cluster even if nodes of another cluster connect. Without this flag, "
+            "the manager assumes that its state was lost and adopts their cluster."
+        ),
         False,
         env=None,
     )
     amend: bool = _setting(
-        "Where the state holds a cluster, change its settings to those given here, as far as they may change: "
+        "If the state holds a cluster, apply the settings given here to it. These settings can be changed: "
         + ", ".join(sorted(CHANGEABLE))
         + ".",
         False,
         env=None,
     )
     shard_map: str | None = _setting(
-        "JSON file that says which nodes hold which shard, watched while the manager runs; without it the manager "
-        "places the shards itself.",
+        (
+            "JSON file that assigns shards to nodes; reloaded when it changes. Without it, the manager places the "
+            "shards itself."
+        ),
         None,
     )
     listen_fd: int | None = _setting(
-        "Inherited socket that listens at the endpoint already, and goes on while the manager is started again.",
+        "Inherited socket that already listens on the endpoint, and stays open while the manager restarts.",
         None,
         low=0,
         env=None,
@@ -553,7 +612,10 @@ class ManagerConfig:
     secret: str | None = _setting(_SECRET, None, env=SECRET_ENV)
     insecure: bool = _setting(_INSECURE, False)
     ready_fd: int | None = _setting(
-        "Inherited pipe; one line with the endpoint is written to it once the manager listens.", None, low=0, env=None
+        "Inherited pipe to which the manager writes its endpoint, as one line, once it is listening.",
+        None,
+        low=0,
+        env=None,
     )
     cluster: ClusterSettings = field(default_factory=ClusterSettings)
 
@@ -561,15 +623,15 @@ class ManagerConfig:
         self.check()
 
     def check(self) -> None:
-        """Raise SettingError if a setting is out of its bounds or malformed."""
+        """Raise SettingError if a setting is out of bounds or malformed."""
         _check_bounds(self)
         split_endpoint(self.bind, "bind")
         if self.in_memory and self.state_dir is not None:
-            raise SettingError(f"state_dir is {self.state_dir} and in_memory is true: give one of the two")
+            raise SettingError(f"state_dir ({self.state_dir}) cannot be combined with in_memory: give only one of them")
         if self.state is not None and (self.in_memory or self.state_dir is not None):
-            raise SettingError("state is given, and so is state_dir or in_memory: give one of them")
+            raise SettingError("state cannot be combined with state_dir or in_memory: give only one of them")
         if not (self.in_memory or self.state_dir or self.state):
-            raise SettingError("neither state_dir nor in_memory is given: say where the manager keeps its state")
+            raise SettingError("the manager has no state store: give state_dir, state or in_memory")
         if self.advertise is not None:
             check_connectable("advertise", self.advertise)
 
@@ -580,45 +642,45 @@ def _check_bounds(config: ClusterSettings | NodeConfig | ManagerConfig) -> None:
 
 
 def check_connectable(name: str, endpoint: str) -> None:
-    """Raise SettingError unless `endpoint`, the setting `name`, is one that can be connected to."""
+    """Raise SettingError unless `endpoint`, the value of the setting `name`, has a specific host and port."""
     host, port = split_endpoint(endpoint, name)
     if port == 0 or host in WILDCARDS:
-        raise SettingError(f"{name} is {endpoint}, which cannot be connected to: name a host and a port")
+        raise SettingError(f"{name} is {endpoint}, which cannot be connected to: give a specific host and port")
 
 
 def managers_in(text: str) -> list[str]:
-    """`tcp://A:1,tcp://B:2` or `tcp://A:1,B:2` -> their endpoints, unchecked."""
+    """Split `tcp://A:1,tcp://B:2` or `tcp://A:1,B:2` into distinct endpoints, without validating them."""
     first, *others = map(str.strip, text.split(","))
     return list(dict.fromkeys([first, *(one if "://" in one else f"tcp://{one}" for one in others)]))
 
 
 def check_managers(text: str) -> None:
-    """Raise SettingError unless this names one manager or several."""
+    """Raise SettingError unless `text` lists one or more valid manager endpoints."""
     for endpoint in managers_in(text):
         check_connectable("manager", endpoint)
 
 
 def to_markdown() -> str:
-    """The text of docs/SETTINGS.md."""
+    """Return the text of docs/SETTINGS.md."""
     lines = [
         "# Settings",
         "",
-        "<!-- Made by `python -m zkv.core.settings > docs/SETTINGS.md`; a test keeps it true. -->",
+        "<!-- Generated by `python -m zkv.core.settings > docs/SETTINGS.md`; a test checks that it is current. -->",
         "",
-        "Each setting is a flag and an environment variable; the flag wins. All are checked at start, each",
-        "against its bounds and against the others. Sizes are plain numbers of bytes, or have a unit: `512MiB`, `2GB`.",
+        "Each setting has a flag, and most have an environment variable; the flag takes precedence. Bounds and",
+        "constraints are checked at startup. Sizes are numbers of bytes, or have a unit: `512MiB`, `2GB`.",
     ]
     for title, cls, introduction in (
         (
             "The cluster",
             ClusterSettings,
-            "Flags of `zkv-manager`, which keeps them and hands them to each node that joins.",
+            "Flags of `zkv-manager`, which stores these settings and sends them to each node that joins.",
         ),
         ("The manager", ManagerConfig, "Flags of `zkv-manager`."),
         ("A node", NodeConfig, "Flags of `zkv-node`."),
     ):
         lines += ["", f"## {title}", "", introduction, ""]
-        lines += ["| flag | environment | default | bounds | what it is |", "|---|---|---|---|---|"]
+        lines += ["| flag | environment | default | bounds | description |", "|---|---|---|---|---|"]
         for entry in settings_of(cls):
             bounds = ""
             if entry.choices:
@@ -630,16 +692,16 @@ def to_markdown() -> str:
             unit = f" {entry.unit}" if entry.unit not in ("", "bytes") else ""
             env = f"`{entry.env}`" if entry.env else ""
             lines.append(f"| `{entry.flag}` | {env} | {default}{unit} | {bounds} | {entry.help} |")
-    lines += ["", "## What must hold between them", "", "| relation | why |", "|---|---|"]
+    lines += ["", "## Constraints between settings", "", "| relation | why |", "|---|---|"]
     lines += [f"| `{constraint.text}` | {constraint.reason} |" for constraint in _CONSTRAINTS]
     lines += [
         "",
-        "## What a peer may cost",
+        "## Fixed limits for each peer",
         "",
-        "Not to be set. Each bound holds for one connection, whoever it is, but where it says otherwise. What is",
-        "dropped is asked for again, by whoever still wants it. PROTOCOL.md has the limits of single requests.",
+        "These limits cannot be configured. Each applies to one connection unless it says otherwise. A peer retries",
+        "a request whose frame or reply was dropped. PROTOCOL.md lists the limits on single requests.",
         "",
-        "| what | most | beyond it |",
+        "| limit | maximum | when exceeded |",
         "|---|---|---|",
     ]
     for limit in limits.TABLE:

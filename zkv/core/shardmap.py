@@ -1,12 +1,14 @@
-"""The shard map: which nodes hold which shard, under which epoch. It is an immutable value with a version.
+"""The shard map: an immutable, versioned record of which nodes hold each shard, and under which epoch.
 
-Only the manager changes the map (SAFETY 1); all others replace theirs by a newer one, and ignore older ones. A shard's
-`changed` is the map version at which its entry last changed. A lease grant counts for the shard only if the grantor
-knew that version (SAFETY 12). The map says which nodes *should* hold a shard; the members decide when it is served.
+Only the manager changes the map (SAFETY 1); other processes replace theirs with a newer one and ignore older ones. A
+shard's `changed` is the map version at which its entry last changed. A lease grant counts for the shard only if the
+grantor knew that version (SAFETY 12). The map says which nodes *should* hold a shard; the replicas decide when it is
+served.
 
-No version number is used twice. A manager that starts with an old copy of its state, or without its last change, would
-repeat the numbers of its predecessor. So each manager begins a new *line* of versions, far above the newest that it
-found, and a map lists the lines that led to it. By this list a process sees whether a new map descends from its own.
+No version number is used twice. A manager that starts from an old copy of its state, or without its last change, would
+repeat the numbers of its predecessor. Each manager therefore starts a new *timeline*: a range of versions far above the
+newest one that it found. A map lists the timelines that led to it, so that a process can tell whether a new map
+descends from its own.
 """
 
 from __future__ import annotations
@@ -27,30 +29,35 @@ from zkv.core.protocol.wire import Malformed, pack_u64, unpack_u64
 
 UP: Final = 0
 DOWN: Final = 1
-"""Silent for too long, or accused: suspicion only."""
+"""Suspected, because it was silent for too long or was reported by others. It may still be running."""
 DEAD: Final = 2
-"""Proven dead (SAFETY 32), so it can use no lease any more."""
+"""Proven dead (SAFETY 32), so it can no longer use a lease."""
 
 STATE_NAMES: Final = ("up", "down", "dead")
 
 MAX_MAP_VERSION: Final = 2**62
-"""Highest version of a map: the manager's state holds 63 bits."""
+"""Highest map version; the manager's state store holds 63 bits."""
 MAX_ADOPTED_VERSION: Final = MAX_MAP_VERSION // 2
-"""Highest version that a manager takes over. Its own lines begin above it, however often it is started."""
+"""Highest version that a manager adopts. This leaves room above it for the timelines of any number of restarts."""
 TIMELINES_LIMIT: Final = 2 * 256 + 1
-"""Most versions in the `line` of a map."""
+"""Maximum length of `ShardMap.timelines`."""
 TIMELINE_GAP: Final = 2**20
-"""A new line begins at least this far above the former. How far depends on the manager's boot id, so that two lines
-which go on from the same version differ."""
+"""Minimum distance between a new timeline and the previous one.
+
+The actual distance depends on the manager's boot id, so that two timelines that fork from the same version differ.
+"""
 LARGE: Final = 32 * 1024
-"""Nodes times shards: see `is_large`."""
+"""Threshold on nodes times shards; see `is_large`."""
 
 
 COMPRESS_ABOVE_BYTES: Final = 1024
-"""A longer column is sent compressed. Its values repeat, so a map of a thousand shards fits into the first packets of a
-connection, and arrives a round trip earlier."""
+"""Size above which a column is compressed.
+
+Column values repeat, so a compressed map of a thousand shards fits into the first packets of a connection and arrives
+one round trip earlier.
+"""
 DEFLATED: Final = 1
-"""MessagePack's type of a compressed column."""
+"""MessagePack extension type of a compressed column."""
 COLUMN_LIMIT_BYTES: Final = 8 * 65_536
 
 
@@ -64,36 +71,44 @@ class Member(NamedTuple):
     weight: float
     state: int
     draining: bool = False
-    """Asked to leave: it gets no new shards, and leaves once others hold those that it has."""
+    """Whether it was asked to leave. It gets no new shards, and leaves once other nodes hold its shards."""
     owns_port: bool = False
-    """Whether the process itself has bound the port of `endpoint`. Otherwise the port may be a forwarder's, which can
-    end without the node."""
+    """Whether the process itself bound the port of `endpoint`.
+
+    If not, the port may belong to a forwarder, which can exit while the node keeps running.
+    """
     stack: int = 0
-    """Identity of the network stack in which it runs; 0: not known. If a port of a stack is closed, or bound by another
-    process, the process that had bound it is dead (SAFETY 32)."""
+    """Identity of its network stack, or 0 if unknown.
+
+    If a port of that stack is closed or bound by another process, the process that had bound it is dead (SAFETY 32).
+    """
     disk: bool = False
-    """Whether a later start of it has its data."""
+    """Whether it has a data directory, so that its data survives a restart."""
     former_boots: tuple[int, ...] = ()
-    """Earlier members whose data it had when it joined (SAFETY 35)."""
+    """Boot ids of the earlier members whose data it had when it joined (SAFETY 35)."""
     host: str = ""
-    """The machine that it runs on; "": not known."""
+    """The machine that it runs on, or "" if unknown."""
 
 
 class Shard(NamedTuple):
-    """The entry of one shard. `replicas[0]` is the primary; all of `replicas` are in sync."""
+    """The map entry of one shard. `replicas` are the in-sync replicas, and the first of them is the primary."""
 
     epoch: int
     changed: int
     replicas: tuple[int, ...]
     learners: tuple[int, ...] = ()
     wait_list: tuple[int, ...] = ()
-    """Members of all sets since the last activation that a primary reported, without those of the present set (SAFETY
-    1)."""
+    """Former replicas that may still hold a lease (SAFETY 1).
+
+    These are all replicas since the last activation that a primary reported, except the current ones.
+    """
     created_epoch: int = 1
-    """Epoch at which the shard was last created empty: at formation, or by a reset (SAFETY 33). A node that last knew
-    an earlier epoch deletes its data of the shard."""
+    """Epoch at which the shard was last created empty, at cluster formation or by a reset (SAFETY 33).
+
+    A node that last knew an earlier epoch deletes its data of the shard.
+    """
     withheld: bool = False
-    """The operator's placement names no holder: `replicas` keep the data, but no node serves it."""
+    """Whether the operator's placement assigns the shard to no node. `replicas` keep the data, but do not serve it."""
 
     @property
     def primary(self) -> int:
@@ -102,18 +117,17 @@ class Shard(NamedTuple):
 
 
 def is_large(nodes: int, shards: int) -> bool:
-    """Whether a cluster is so large that it pays to plan in slices, to log changes instead of whole maps, and to have
-    nodes pass maps on."""
+    """Return whether a cluster is large enough for incremental placement, storing deltas, and relaying maps."""
     return nodes * shards > LARGE
 
 
 def shard_of(key: str | bytes, shards: int) -> int:
-    """The shard of a key: xxh3-64 of its bytes (a str key hashes as UTF-8), modulo the number of shards."""
+    """Return the shard of a key: the xxh3-64 hash of its bytes (UTF-8 for a str), modulo the number of shards."""
     return xxhash.xxh3_64_intdigest(key.encode() if isinstance(key, str) else key) % shards
 
 
 def shards_of(keys: Sequence[str | bytes], shards: int) -> list[int]:
-    """`shard_of` for a column of keys."""
+    """Return `shard_of` for each key, with less overhead per key."""
     digest = xxhash.xxh3_64_intdigest
     kinds = set(map(type, keys))
     if kinds == {str}:
@@ -125,19 +139,19 @@ def shards_of(keys: Sequence[str | bytes], shards: int) -> list[int]:
 
 @dataclass(frozen=True, slots=True)
 class ShardMap:
-    """A version of the map. `version` 0 with no shards is the map before the cluster has formed."""
+    """One version of the shard map. Version 0, with no shards, is the map before the cluster has formed."""
 
     cluster: int
     version: int
     members: Mapping[int, Member]
     shards: tuple[Shard, ...]
     timelines: tuple[int, ...] = (1,)
-    """First and last version of each line that led to the present one, then the first version of the present one."""
+    """The first and last version of each earlier timeline, followed by the first version of the current one."""
     _by_primary: dict[int, array[int]] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     @property
     def by_primary(self) -> Mapping[int, Sequence[int]]:
-        """The shards of each primary, ready to be packed. Computed on first use, since most maps never need it."""
+        """The shards of each primary, as arrays. Computed on first use, because most maps never need it."""
         if not self._by_primary and self.shards:
             found: dict[int, list[int]] = defaultdict(list)
             for number, shard in enumerate(self.shards):
@@ -147,69 +161,71 @@ class ShardMap:
 
     @classmethod
     def empty(cls, cluster: int = 0) -> ShardMap:
-        """The map of a process that knows none yet."""
+        """Return the placeholder that a process uses until it receives a map."""
         return cls(cluster, 0, {}, ())
 
     def check(self, delta: Delta | None = None) -> None:
-        """Raise `Malformed` if the map contradicts itself. `delta`: the change that led to it from a map that was
-        checked."""
+        """Raise `Malformed` if the map is inconsistent.
+
+        If the map was made by applying `delta` to a checked map, pass the delta to skip the unchanged shards.
+        """
         if not all(0 < boot < 2**63 and member.stack < 2**63 for boot, member in self.members.items()):
-            raise Malformed("a member of the map has an impossible identity")
+            raise Malformed("invalid shard map: a member's boot id or network stack id is out of range")
         shards = self.shards if delta is None or delta.removed else delta.shards.values()
         checked: set[tuple[Any, ...]] = set()
-        """Holders that were checked already."""
+        """Combinations of replicas, learners and wait list that have been checked."""
         for shard in shards:
             roles = shard.replicas, shard.learners, shard.wait_list
             if roles not in checked:
                 copies = (*shard.replicas, *shard.learners)
                 if not self.members.keys() >= set(copies) or len(set(copies)) < len(copies):
-                    raise Malformed("a shard of the map is held by somebody who is no member, or twice by one")
+                    raise Malformed("invalid shard map: a shard lists an unknown member, or one member twice")
                 if not set(shard.replicas).isdisjoint(shard.wait_list):
-                    raise Malformed("a shard of the map waits for its own members")
+                    raise Malformed("invalid shard map: a shard's wait list contains one of its replicas")
                 checked.add(roles)
             if (
                 not 1 <= shard.created_epoch <= shard.epoch
                 or shard.changed > self.version
                 or (shard.withheld and shard.learners)
             ):
-                raise Malformed("a shard of the map has epochs or versions that cannot be")
+                raise Malformed("invalid shard map: a shard has inconsistent epochs, versions or learners")
 
     def descends_from(self, version: int) -> bool:
-        """Whether this map descends from `version`."""
+        """Return whether `version` is this map's version or that of one of its ancestors."""
         if version >= self.timelines[-1]:
             return version <= self.version
         position = bisect_right(self.timelines, version)
-        # True if `version` is in a line, its first and last version included, or older than all known lines.
+        # True if `version` lies within a timeline, including its bounds, or is older than all known timelines.
         return position == 0 or position % 2 == 1 or self.timelines[position - 1] == version
 
     @property
     def fork_version(self) -> int:
-        """The last version of the line before this one; 0 if there is none."""
+        """The last version of the previous timeline, or 0 if there is none."""
         return self.timelines[-2] if len(self.timelines) > 1 else 0
 
     def follows(self, other: ShardMap) -> bool:
-        """Whether this map is newer than `other`, and descends from it."""
+        """Return whether this map is newer than `other` and descends from it."""
         return self.version > other.version and self.descends_from(other.version)
 
     @property
     def living(self) -> set[int]:
-        """The members to keep connections to: all that are not proven dead."""
+        """Boot ids of the members that are not proven dead, to which connections are kept."""
         return {boot for boot, member in self.members.items() if member.state != DEAD}
 
     def name_of(self, boot: int) -> str:
-        """A member's name, or its boot id in hex where it is not in the map."""
+        """Return a member's name, or its boot id in hex if it is not in the map."""
         member = self.members.get(boot)
         return member.name if member else f"{boot:016x}"
 
     def endpoint_of(self, boot: int) -> str | None:
-        """A node's endpoint; None if it has left the map."""
+        """Return a member's endpoint, or None if it is not in the map."""
         member = self.members.get(boot)
         return None if member is None else member.endpoint
 
     def with_changes(self, delta: Delta) -> ShardMap:
-        """This map with `delta` applied, which must start from this version."""
+        """Return the result of applying `delta`, whose base must be this map's version."""
         if delta.base != self.version or delta.cluster != self.cluster:
-            raise ValueError(f"a delta from version {delta.base} does not fit a map of version {self.version}")
+            raise ValueError(f"cannot apply a delta from version {delta.base} to a map of version {self.version}")
         members = dict(self.members)
         for boot in delta.removed:
             members.pop(boot, None)
@@ -227,29 +243,33 @@ class ShardMap:
         return ShardMap(self.cluster, delta.version, members, tuple(shards), timelines)
 
     def to_wire(self) -> list[Any]:
-        """As a MessagePack body. Sets repeat (placement uses few), so shards name them by position in a table."""
+        """Return the map as a MessagePack body. Few distinct replica lists occur, so shards refer to a table of
+        them.
+        """
         members = _encode_members(self.members.values())
         return [self.cluster, self.version, pack_u64(self.timelines), members, *_encode_shards(self.shards)]
 
     @classmethod
     def from_wire(cls, body: Any) -> ShardMap:
-        """The inverse of `to_wire`; raises `Malformed`."""
+        """Build a map from the result of `to_wire`. Raises `Malformed`."""
         try:
             cluster, version, packed_timelines, members, *columns = body
             table = {member.boot: member for member in _decode_members(members)}
             timelines = tuple(unpack_u64(packed_timelines))
             if len(timelines) % 2 == 0 or list(timelines) != sorted(timelines):
-                raise Malformed("the way to a map begins and ends with the first version of a line")
+                raise Malformed("timelines must be an odd number of ascending versions")
             wire.number(version, MAX_MAP_VERSION)
             return cls(wire.number(cluster), version, table, tuple(_decode_shards(*columns)), timelines)
         except (TypeError, ValueError, IndexError, OverflowError) as error:
-            raise Malformed(f"a shard map does not parse: {error}") from error
+            raise Malformed(f"cannot parse the shard map: {error}") from error
 
 
 @dataclass(frozen=True, slots=True)
 class Delta:
-    """The changes from map version `base` to `version`: entries of shards, members added or altered, members removed. A
-    delta whose version is not `base` + 1 begins a line."""
+    """The changes from map version `base` to `version`: shard entries, new or changed members, and removed members.
+
+    A delta whose version is not `base` + 1 starts a new timeline.
+    """
 
     cluster: int
     base: int
@@ -259,7 +279,7 @@ class Delta:
     removed: tuple[int, ...] = ()
 
     def to_wire(self) -> list[Any]:
-        """As a MessagePack body."""
+        """Return the delta as a MessagePack body."""
         numbers = sorted(self.shards)
         return [
             self.cluster,
@@ -273,7 +293,7 @@ class Delta:
 
     @classmethod
     def from_wire(cls, body: Any) -> Delta:
-        """The inverse of `to_wire`; raises `Malformed`."""
+        """Build a delta from the result of `to_wire`. Raises `Malformed`."""
         try:
             cluster, base, version, members, removed, numbers, *columns = body
             shards = dict(zip(unpack_u64(numbers), _decode_shards(*columns), strict=True))
@@ -282,14 +302,14 @@ class Delta:
                 cluster, base, version, shards, tuple(_decode_members(members)), tuple(map(wire.number, removed))
             )
         except (TypeError, ValueError, IndexError, OverflowError) as error:
-            raise Malformed(f"a map delta does not parse: {error}") from error
+            raise Malformed(f"cannot parse the map delta: {error}") from error
 
 
 _MEMORY_MEMBER_FIELDS: Final = Member._fields.index("disk")
-"""How many fields are sent of a member that keeps its data in memory only, and names no host."""
+"""Number of fields sent for a member that has neither a data directory nor a host."""
 _DISK_MEMBER_FIELDS: Final = Member._fields.index("host")
 _DEFAULT_EXTRAS: Final = Shard(0, 0, ())[3:]
-"""The usual learners, wait list, birth and withholding of an entry. They are not sent."""
+"""The default learners, wait list, creation epoch and `withheld` flag of a shard. Defaults are not sent."""
 
 
 def _encode_members(members: Iterable[Member]) -> list[list[Any]]:
@@ -313,7 +333,7 @@ def _decode_members(rows: Any) -> list[Member]:
 
 
 def _encode_shards(shards: Iterable[Shard]) -> list[Any]:
-    """Columns: epochs, map versions of the last change, index into the table of sets, the table, rare extras."""
+    """Return the epochs, the `changed` versions, indices into a table of replica lists, that table, and rare extras."""
     shards = list(shards)
     table: dict[tuple[int, ...], int] = {}
     chosen = [table.setdefault(shard.replicas, len(table)) for shard in shards]
@@ -337,19 +357,19 @@ def _encode_column(values: Sequence[int]) -> bytes | ExtType:
 
 
 def _decode_column(packed: object) -> list[int]:
-    """Raises `Malformed`."""
+    """Decode a column that may be compressed. Raises `Malformed`."""
     if isinstance(packed, ExtType) and packed.code == DEFLATED:
         try:
             packed = zlib.decompressobj().decompress(packed.data, COLUMN_LIMIT_BYTES)
         except zlib.error as error:
-            raise Malformed(f"a column cannot be inflated: {error}") from error
+            raise Malformed(f"cannot decompress a column: {error}") from error
     return unpack_u64(packed)
 
 
 def _decode_shards(epochs: object, changed: object, chosen: object, table: Any, extras: Any) -> list[Shard]:
     sets = [tuple(unpack_u64(row)) for row in table]
     if not all(sets):
-        raise Malformed("a shard without replicas")
+        raise Malformed("a shard has no replicas")
     columns = _decode_column(epochs), _decode_column(changed), _decode_column(chosen)
     wire.number(max(columns[0], default=0), wire.MAX_EPOCH)
     shards = [Shard(epoch, version, sets[position]) for epoch, version, position in zip(*columns, strict=True)]

@@ -1,4 +1,4 @@
-"""Decodes text that people have saved, and escapes text that is shown to them."""
+"""Decode text files that users provide, and escape text that is displayed to them."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Parses and writes amounts of memory: "512MiB", "2GB", or a plain number of bytes.
+"""Parse and format byte sizes: "512MiB", "2GB", or a plain number of bytes.
 
-kB, MB, GB and TB are powers of 1000, KiB, MiB, GiB and TiB are powers of 1024 (IEC 80000-13). Upper and lower case are
-the same. "512M" is refused, because some tools count it in powers of 1000 and others in powers of 1024.
+kB, MB, GB and TB are powers of 1000; KiB, MiB, GiB and TiB are powers of 1024 (IEC 80000-13). Units are
+case-insensitive. "512M" is rejected, because some tools read it in powers of 1000 and others in powers of 1024.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ UNITS: Final = {
     **{f"{prefix}B": 1000**power for power, prefix in enumerate(_PREFIXES, start=1)},
     **{f"{prefix.upper()}iB": 1024**power for power, prefix in enumerate(_PREFIXES, start=1)},
 }
-"""Bytes by unit."""
+"""The number of bytes in each unit."""
 _BY_LOWER: Final = {unit.lower(): factor for unit, factor in UNITS.items()}
 _SIZE: Final = re.compile(r"([0-9]+(?:\.[0-9]+)?|\.[0-9]+)\s*([A-Za-z]*)")
 
 
 def parse_size(text: str) -> int:
-    """The bytes that `text` means, rounded down. Raises `SettingError`."""
+    """Return the number of bytes that `text` specifies, rounded down. Raises `SettingError`."""
     found = _SIZE.fullmatch(text.strip())
     factor = _BY_LOWER.get(found[2].lower() or "b") if found else None
     if found is None or factor is None:
@@ -33,16 +33,16 @@ def parse_size(text: str) -> int:
 
 
 def as_bytes(size: int | str) -> int:
-    """`size`, a number of bytes or a text as `parse_size` takes it. Raises `SettingError`."""
+    """Return `size` in bytes, given a number of bytes or a string for `parse_size`. Raises `SettingError`."""
     if isinstance(size, str):
         return parse_size(size)
     if type(size) is not int or size < 0:
-        raise SettingError(f"{size!r} is not a size: it must be a number of bytes, 0 or more, or a text: '512MiB'")
+        raise SettingError(f"{size!r} is not a size: give a non-negative number of bytes or a string such as '512MiB'")
     return size
 
 
 def exact_size(size: int) -> str:
-    """Write `size` bytes in the largest binary unit that divides it, so that `parse_size` returns exactly `size`."""
+    """Format `size` in the largest binary unit that divides it, so that `parse_size` returns exactly `size`."""
     for unit in ("TiB", "GiB", "MiB", "KiB"):
         if size and size % UNITS[unit] == 0:
             return f"{size // UNITS[unit]}{unit}"

@@ -1,1 +1,18 @@
-"""The client's core: it sends operations in batches, retries them, and finds out what is certain."""
+"""The client's core: it batches operations, sends and retries them, and determines their outcome.
+
+client              `ClientCore`: the step, and the handling of replies and maps
+state               the state that the parts share
+calls               calls of the API, with their results and failures
+batches             batches, attempts, and queues of small operations
+routing             assigns operations to nodes and batches
+replica_selection   chooses the replica for a read, and budgets hedged reads
+sending             sends attempts, times them out and retries them
+retry_policy        backoff and the retry budget
+links               the state of the link to one node
+fast_path           sends a single operation when nothing else is in flight
+feature_gate        holds back operations until their feature is enabled
+liveness            pings the manager and silent nodes
+pending_peers       tracks the peers that owe a reply, and the probes of their ports
+unanswered          fails operations that will get no result
+failure_outcome     describes such a failure, and decides whether its outcome is unknown
+"""

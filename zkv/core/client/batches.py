@@ -1,11 +1,11 @@
-"""Batches (operations under one identity), tries (the requests that carry them), and operations that wait for a batch.
+"""Batches (operations under one identity), attempts (the requests that carry them), and queues of small operations.
 
-Operations of small calls are queued in a `OpQueue`, by node and kind. The next request takes all of them as one batch:
-those that were submitted at once, or while earlier ones were under way. A single operation is sent at once, and none
-waits for longer than some milliseconds.
+Operations of small calls are queued in an `OpQueue` by node and kind. The next request takes all of them as one batch:
+those that were submitted together, or while earlier ones were in flight. A single operation is sent immediately, and no
+operation waits for more than a few milliseconds.
 
-Each operation of a shared batch ends by itself, at the deadline of its own call. But the node answers the batch as a
-whole: an operation that waits for a silent member delays the others.
+Each operation of a shared batch finishes independently, at the latest at the deadline of its own call. The node replies
+to the batch as a whole, however, so an operation that waits for a silent replica delays the others.
 """
 
 from __future__ import annotations
@@ -23,20 +23,20 @@ _DEADLINE_MS: Final = attrgetter("deadline_ms")
 
 
 class BatchKind(NamedTuple):
-    """What operations of one batch have in common."""
+    """The properties that operations must share to be sent in one batch."""
 
     op: int
     ack: int
     any_replica: bool
-    """Whether other replicas may answer as well."""
+    """Whether any in-sync replica may serve the operations."""
     timeout_class: int
-    """Magnitude of the calls' timeouts: a batch has one deadline, which must suit all."""
+    """Binary order of magnitude of the calls' timeouts. A batch has one deadline, which must suit all of them."""
 
 
 class Batch:
-    """Operations for one primary (or for replicas that may answer instead), under one identity.
+    """Operations for one primary (or for a replica that may serve them instead), under one identity.
 
-    All belong to one call, or each to any call. The batch hands each answer to its call.
+    A batch either belongs to one call or is shared by several. It delivers each result to the operation's call.
     """
 
     __slots__ = (
@@ -81,7 +81,7 @@ class Batch:
         any_replica: bool = False,
     ) -> None:
         self.call = call
-        """The call of all operations; None: `calls` has one for each."""
+        """The call that owns all operations, or None for a shared batch, in which `calls` has one call for each."""
         self.calls = calls
         self.op = op
         self.ack = ack
@@ -96,36 +96,36 @@ class Batch:
         self.ttls = ttls
         self.any_replica = any_replica
         self.next: Batch | None = None
-        """The batch to be sent when this one is over, to keep the order of operations."""
+        """The batch to send after this one is done, to preserve the order of operations."""
         self.under_replicated = False
-        """Whether a try was refused because its shard has too few in-sync copies."""
+        """Whether an attempt was refused because a shard has too few in-sync replicas."""
         self.attempts = 0
         self.latest_attempt: dict[int, int] = {}
-        """index -> newest attempt, for operations that were tried more than once."""
+        """The latest attempt number by index, for operations that were attempted more than once."""
         self.in_doubt: set[int] = set()
-        """Indices that some try may have done."""
+        """Indices of operations that some attempt may have executed."""
         self.remaining: set[int] | None = None
-        """Indices of open operations; None: all of them, and no try has been answered in part."""
+        """Indices of unfinished operations; None while all are unfinished and no partial reply has arrived."""
         self.versions: Sequence[int] = ()
         self.values: Sequence[Any] = ()
         self.statuses: Sequence[int] = ()
         self.sources: Sequence[int] = ()
-        """Boot id of the node that answered, by operation."""
+        """For each operation, the boot id of the node that replied."""
 
     def open_indices(self) -> Sequence[int]:
-        """Return the indices of open operations."""
+        """Return the indices of the unfinished operations."""
         return range(len(self.keys)) if self.remaining is None else sorted(self.remaining)
 
     @property
     def done(self) -> bool:
-        """Whether every operation has ended."""
+        """Whether every operation has finished."""
         return self.remaining is not None and not self.remaining
 
     def owner(self, index: int) -> Call:
         return self.call if self.call is not None else self.calls[index]
 
     def open_indices_of(self, call: Call) -> Sequence[int]:
-        """Return the indices of the call's open operations."""
+        """Return the indices of the unfinished operations of `call`."""
         return (
             self.open_indices()
             if self.call is call
@@ -133,8 +133,10 @@ class Batch:
         )
 
     def deadline_ms(self) -> float:
-        """Return the earliest deadline of the open calls: nothing may be done after its caller was told that it
-        failed."""
+        """Return the earliest deadline of the unfinished calls.
+
+        No operation may be executed after its caller has been told that it failed.
+        """
         if self.call is not None:
             return self.call.deadline_ms
         if self.remaining is None:
@@ -146,15 +148,15 @@ class Batch:
         return self.op if isinstance(self.op, int) else self.op[index]
 
     def is_latest(self, index: int, attempt: int) -> bool:
-        """Whether `attempt` is the newest try of this operation."""
+        """Return whether `attempt` is the number of this operation's latest attempt."""
         return self.latest_attempt.get(index, 1) == attempt
 
-    # --- answers ---------------------------------------------------------------------------------------------------
+    # --- results ------------------------------------------------------------------------------------------------------
 
     def complete_all(
         self, versions: Sequence[int], values: Sequence[Any] | None, sender: int, finished: list[Call]
     ) -> None:
-        """Take an answer to the whole batch, with everything done. Calls that end with it are added to `ended`."""
+        """Record a reply in which every operation of the batch succeeded. Append completed calls to `finished`."""
         self.remaining = set()
         count = len(self.keys)
         if values is None:
@@ -183,7 +185,7 @@ class Batch:
         values: Sequence[Any] | None,
         finished: list[Call],
     ) -> list[int]:
-        """Take the results of one try, one by one (SAFETY 24, 25); returns the indices to be tried again."""
+        """Record the results of one attempt individually, and return the indices to retry (SAFETY 24, 25)."""
         self._track_individually()
         assert self.remaining is not None
         to_retry: list[int] = []
@@ -192,7 +194,8 @@ class Batch:
                 continue
             status = statuses[position]
             latest = self.is_latest(index, attempt.number)
-            # A failed condition counts only as the answer to the newest try: that may yet succeed after an older one.
+            # A failed condition is final only for the latest attempt, which could still succeed after an older one
+            # failed.
             if status == wire.OK or (status in wire.FAILED and latest):
                 value = None if values is None else values[position]
                 self._complete(index, OpResult(status, versions[position], value, sender), finished)
@@ -204,7 +207,7 @@ class Batch:
         return to_retry
 
     def _track_individually(self) -> None:
-        """Prepare for operations that end one by one."""
+        """Prepare for operations that finish one at a time."""
         if self.remaining is None:
             count = len(self.keys)
             self.remaining = set(range(count))
@@ -224,7 +227,7 @@ class Batch:
         self._on_finished(index, finished)
 
     def fail(self, indices: Sequence[int], failures: Sequence[Failure], finished: list[Call]) -> None:
-        """End some open operations without an answer. A large call may end with a hundred thousand at once."""
+        """Fail some unfinished operations. This must be fast: a large call can fail a hundred thousand at once."""
         self._track_individually()
         assert self.remaining is not None
         self.remaining.difference_update(indices)
@@ -238,7 +241,7 @@ class Batch:
             self._on_finished(index, finished)
 
     def _on_finished(self, index: int, finished: list[Call]) -> None:
-        """Note that an operation has ended. With the last one its call ends, too."""
+        """Update the call of a finished operation, and append the call to `finished` if it is now done."""
         if self.call is not None and self.remaining:
             return
         call = self.owner(index)
@@ -248,7 +251,7 @@ class Batch:
 
 
 class Attempt:
-    """One request under way."""
+    """One request that carries a batch, or some of its operations, to one node."""
 
     __slots__ = ("batch", "hedged", "indices", "kind", "large", "number", "offset_ms", "op", "sent_ms", "timeout_ms")
 
@@ -257,27 +260,27 @@ class Attempt:
     ) -> None:
         self.batch = batch
         self.op = op
-        """That of the batch, unless another replica is asked."""
+        """The batch's operation, or its variant for the replica that is asked."""
         self.indices = indices
-        """A range stands for the whole batch."""
+        """Indices of the operations in the batch. A `range` means the whole batch."""
         self.number = attempt
         self.kind = kind
-        """Set if the operations are those of small calls."""
+        """Set if the operations come from small calls."""
         self.hedged = False
-        """Whether another replica was asked as well."""
+        """Whether the read was also sent to another replica."""
         self.large = False
-        """Whether it is large: the node alternates it with those of other clients."""
+        """Whether the request is large, so that the node interleaves it with those of other clients."""
         self.sent_ms = 0.0
         self.timeout_ms = 0.0
         self.offset_ms = 0.0
-        """By how much the node's clock was thought to be ahead when this was sent."""
+        """The estimated offset of the node's clock when the request was sent."""
 
     def mark_in_doubt(self) -> None:
-        """Note that the try was sent and not answered: it may be done, now or later."""
+        """Record that the attempt was sent and got no reply, so it may have been executed or may still be."""
         self.batch.in_doubt.update(self.indices)
 
     def still_open(self) -> list[int]:
-        """Return the indices that are open and have no newer try."""
+        """Return the indices that are unfinished and have no newer attempt."""
         remaining, is_latest = self.batch.remaining, self.batch.is_latest
         return [
             index
@@ -287,7 +290,7 @@ class Attempt:
 
 
 class OpQueue:
-    """Operations that are queued for the next request to their node, as columns."""
+    """Operations of small calls that are queued for the next request to their node, stored as columns."""
 
     __slots__ = ("calls", "keys", "operands", "positions", "shards", "ttls", "values")
 
@@ -328,7 +331,7 @@ class OpQueue:
         return first
 
     def without_finished_calls(self) -> OpQueue:
-        """Return the operations whose calls are open."""
+        """Return a queue of the operations whose calls are not done."""
         kept = OpQueue()
         for call, position, shard in zip(self.calls, self.positions, self.shards, strict=True):
             if call.pending:
@@ -337,7 +340,7 @@ class OpQueue:
 
 
 def picker(chosen: Sequence[int]) -> Callable[[Sequence[Any]], Sequence[Any]]:
-    """A function that takes the chosen places of a column."""
+    """Return a function that selects the items at the indices `chosen` from a column."""
     if len(chosen) == 1:
         (only,) = chosen
         return lambda column: (column[only],)
@@ -347,8 +350,10 @@ def picker(chosen: Sequence[int]) -> Callable[[Sequence[Any]], Sequence[Any]]:
 def split_batches(
     positions: Sequence[int], values: Sequence[Any] | None, max_ops: int, max_bytes: int
 ) -> Iterator[Sequence[int]]:
-    """Cut `positions` into batches of at most `most` operations, and of `most_bytes` unless one value is larger.
-    `values`: None if all of them are so small that their number alone counts."""
+    """Split `positions` into batches of at most `max_ops` operations and `max_bytes` of values.
+
+    A larger value gets a batch of its own. Pass None for `values` if they are so small that only their number matters.
+    """
     if values is None:
         for start in range(0, len(positions), max_ops):
             yield positions[start : start + max_ops]
@@ -366,13 +371,13 @@ def split_batches(
 
 
 def are_small(values: Sequence[Any], limit: int) -> bool:
-    """Whether all values are certainly at most `limit` long. This is quick for columns of text and bytes."""
+    """Return whether all values are strings or bytes of at most `limit` in length. This is a fast check."""
     kinds = set(map(type, values))
     return kinds <= {bytes, str} and max(map(len, values), default=0) <= limit
 
 
 def _size(value: Any) -> int:
-    """About how many bytes a value takes on the wire."""
+    """Return the approximate size of a value on the wire."""
     if isinstance(value, bytes | str):
         return len(value)
     return len(value.data) if isinstance(value, ExtType) else 9

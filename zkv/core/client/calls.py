@@ -1,7 +1,7 @@
-"""Calls of the API, as the core keeps them: operations that are submitted together, and their answers.
+"""Calls of the client API: operations that are submitted together, with their results and failures.
 
-A large call gets batches of its own. Operations of small calls share batches with those of others (`batches`). Each
-operation ends by itself, with an answer or with a failure.
+A large call gets batches of its own. Operations of small calls share batches with those of other calls (`batches`).
+Each operation finishes independently, with a result or a failure.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ if TYPE_CHECKING:
 
 
 class Failure(NamedTuple):
-    """Why an operation has no answer."""
+    """The reason why an operation has no result."""
 
     kind: str
     """One of the constants below."""
     text: str
     unknown: bool
-    """Whether it may have been done all the same (SAFETY 25)."""
+    """Whether the operation may nevertheless have been executed (SAFETY 25)."""
     shard: int | None = None
     endpoint: str = ""
     """Endpoint of the shard's primary."""
@@ -33,38 +33,38 @@ class Failure(NamedTuple):
 
 UNREACHABLE: Final = "manager unreachable"
 ABSENT: Final = "manager absent"
-"""It is certain that no manager is available there."""
+"""It is certain that no manager is available at the endpoint."""
 NOT_FORMED: Final = "not formed"
 UNAVAILABLE: Final = "shard unavailable"
 TIMED_OUT: Final = "timed out"
 REFUSED: Final = "refused"
 DENIED: Final = "denied"
-"""The secret is missing, wrong, or does not allow this."""
+"""The secret is missing or wrong, or does not permit the operation."""
 UNSUPPORTED: Final = "unsupported"
 """The cluster lacks a feature, or does not speak this client's protocol."""
 OUT_OF_DESCRIPTORS: Final = "helpless"
-"""This process can open no more connections."""
+"""This process cannot open any more connections."""
 GONE: Final = "gone"
-"""The whole cluster is gone; there may be another in its place."""
+"""The whole cluster is gone; another cluster may have replaced it."""
 
 
 class OpResult(NamedTuple):
-    """The answer to one operation."""
+    """The result of one operation."""
 
     status: int
     """`wire.OK` or one of `wire.FAILED`."""
     version: int
     value: Any
-    """What it returns besides the version: the value read, a counter, a former value; None if there is nothing."""
+    """What the operation returns in addition to the version (the value read, a sum, the previous value), or None."""
     source: int
-    """Boot id of the node that answered."""
+    """Boot id of the node that replied."""
 
 
 class Call:
-    """Operations on `keys`: the same for all, or one for each. In the second case those on one key take effect in their
-    order.
+    """Operations on `keys`: either the same operation for all keys, or one for each key.
 
-    The call is `done` when every operation has its answer or its failure.
+    In the second case, operations on the same key take effect in order. The call is `done` when every operation has a
+    result or a failure.
     """
 
     __slots__ = (
@@ -102,41 +102,44 @@ class Call:
         """One operation for all keys, or one for each."""
         self.keys = keys
         self.values = values
-        """As they are sent; None if the operations take none."""
+        """The values as encoded for the wire, or None if the operations take none."""
         self.operands = operands
-        """Versions that conditions compare with, cursors; None if there are none."""
+        """Expected versions or cursors, or None if there are none."""
         self.ttls = ttls
-        """Milliseconds to live, 0: for ever; None if no operation has any."""
+        """Times to live in milliseconds (0 for no expiry), or None if no operation has one."""
         self.shards = shards
-        """Those of operations on whole shards; None: the keys decide."""
+        """The shards of operations that read whole shards, or None if the keys determine the shards."""
         self.started_ms = started_ms
         self.deadline_ms = deadline_ms
         self.ack = ack
         """When writes are acknowledged: one of `wire.ACK_…`."""
         self.count = len(keys)
         self.pending = 1
-        """Number of missing parts: the call itself until it is routed, then its own batches, and its operations in
-        shared batches."""
+        """Number of unfinished parts: the call itself until it is routed, then its own batches and its operations in
+        shared batches.
+        """
         self.batches: list[Batch] = []
-        """Batches that have operations of this call."""
+        """The batches that contain operations of this call."""
         self.results: dict[int, OpResult] = {}
-        """Place -> answer, for operations in shared batches."""
+        """Results by position, for operations in shared batches."""
         self.failures: dict[int, Failure] = {}
-        """Place -> failure."""
+        """Failures by position."""
         self.waiter: Any = None
-        """For the host: what waits for this call."""
+        """For the runtime: the object that waits for this call."""
         self.user: Any = None
-        """For the host: whose call it is, where clients share a core."""
+        """For the runtime: the client that made the call, if several clients share a core."""
 
     @property
     def done(self) -> bool:
-        """Whether every operation has ended."""
+        """Whether every operation has finished."""
         return not self.pending
 
     @property
     def failure(self) -> Failure | None:
-        """The first operation's failure; None if none failed. It is `unknown` if any of them is, or if other operations
-        of the call wrote something."""
+        """The failure of the first failed operation, or None.
+
+        Its outcome is `unknown` if that of any failure is, or if other operations of the call wrote something.
+        """
         if not self.failures:
             return None
         unknown = any(failure.unknown for failure in self.failures.values())
@@ -146,15 +149,18 @@ class Call:
 
     @property
     def can_resubmit(self) -> bool:
-        """Whether the cluster is gone and nothing of the call can have been done, so that another cluster may be
-        asked."""
+        """Whether the cluster is gone and no operation can have been executed, so the call can go to another
+        cluster.
+        """
         return len(self.failures) >= self.count and all(
             failure.kind == GONE and not failure.unknown for failure in self.failures.values()
         )
 
     def columns(self) -> tuple[Sequence[int], Sequence[Any], Sequence[int], Sequence[int]]:
-        """(versions, values, statuses, boot ids of the nodes that answered) in the order of the operations; zeros and
-        None where one failed."""
+        """Return the versions, values, statuses and replying nodes, in the order of the operations.
+
+        Failed operations have zeros and None.
+        """
         if len(self.batches) == 1 and not self.results:
             batch = self.batches[0]
             if batch.call is self and len(batch.positions) == self.count:
@@ -173,7 +179,7 @@ class Call:
         return versions, values, statuses, sources
 
     def single_result(self) -> OpResult:
-        """The answer of a call of one operation that did not fail."""
+        """Return the result of a call that has one operation and did not fail."""
         if self.results:
             return self.results[0]
         versions, values, statuses, sources = self.columns()
@@ -181,10 +187,12 @@ class Call:
 
 
 def _in_order(batches: Sequence[Batch]) -> tuple[Sequence[Any], Sequence[Any], Sequence[Any], Sequence[Any]]:
-    """The columns of batches that hold all operations of a call, in the order of the call. The loops run in C, since
-    all operations of large calls pass here."""
+    """Return the result columns, in call order, of batches that together hold all operations of a call.
+
+    The loops run in C, because every operation of a large call passes through here.
+    """
     positions = list(chain.from_iterable(batch.positions for batch in batches))
-    in_order = itemgetter(*sorted(range(len(positions)), key=positions.__getitem__))  # quick: they ascend in each batch
+    in_order = itemgetter(*sorted(range(len(positions)), key=positions.__getitem__))  # fast: each batch is sorted
 
     def column(name: str) -> Any:
         return in_order(list(chain.from_iterable(map(attrgetter(name), batches))))

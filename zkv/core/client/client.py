@@ -1,8 +1,8 @@
-"""The core of a client: operations in, frames out, results when they are certain. No socket, no clock, no thread.
+"""The client's state machine: it accepts calls and frames, and returns frames to send. It does no I/O.
 
-`routing` queues a call's operations for their nodes. `sending` sends them in requests, and retries what fails. This
-module takes the answers. `ending` ends operations without an answer, and says whether they may have been done (SAFETY
-25). `contact` finds out which peers are still running.
+`routing` queues a call's operations for their nodes, and `sending` sends them and retries those that fail. This module
+runs the step and handles replies. `unanswered` fails operations that get no result and reports whether they may have
+been executed (SAFETY 25). `liveness` determines which peers are still running.
 """
 
 from __future__ import annotations
@@ -45,18 +45,19 @@ from zkv.core.transport.fragments import Fragments
 
 RESULT_LOST: Final = {
     wire.EXPIRED: "the session expired on the server",
-    wire.OVERTAKEN: "its answer is lost: an earlier try has come to it",
+    wire.OVERTAKEN: "the result is lost: an earlier attempt already executed the operation",
 }
-"""Statuses after which no retry can find out the result."""
+"""Statuses after which no retry can determine the result, with their error messages."""
 
 
 class ClientCore:
     """The client's side of the protocol.
 
-    `submit` starts a call, or `ask` if nothing else is under way (`alone`). The host repeats `step` until the call is
-    done, or looks at `finished` after each step.
-    `hedging`: ask a second replica where a read is late; `sticky`: always prefer the same replica of a shard. Both
-    concern reads that any replica may answer.
+    `submit` starts a call; `send_fast` does so if nothing else is in flight (`fast_path`). The runtime calls `step`
+    until the call is done, or reads `finished` after each step.
+
+    Two options affect reads that any replica may serve: `hedging` sends a slow read to a second replica, and `sticky`
+    always prefers the same replica of a shard.
     """
 
     router_class = Router
@@ -70,17 +71,18 @@ class ClientCore:
         self._fragments = Fragments()
         self.sender = self.sender_class(self.state, self.router, self.liveness, self._fragments, rng, hedging=hedging)
         self.calls: dict[Call, None] = {}
-        """Calls that have not ended."""
+        """The unfinished calls, as an ordered set."""
         self.fast_path = FastPath(self.state, self.router, self.sender, self.calls)
         self.send_fast, self.receive_fast = self.fast_path.send, self.fast_path.receive
         self._next_wake_ms = 0.0
         self.gone = False
-        """Whether the whole cluster is gone. The host then needs a new core, since a core works with one cluster
-        only."""
+        """Whether the whole cluster is gone. The runtime then needs a new core, because a core is tied to one
+        cluster.
+        """
         self._paused_ms = 0.0
-        """Time since the turn before this one. What arrived in this time has not been read yet."""
+        """Time since the previous step. Frames that arrived during it have not been read yet."""
         self._unrouted: list[Call] = []
-        """Calls that have not been routed."""
+        """Calls that have not been routed yet."""
         self._deadline_ms = float("inf")
         """Lower bound of the calls' deadlines."""
         self._handlers: dict[int, Callable[[Address, wire.Header, bytes], None]] = {
@@ -102,38 +104,38 @@ class ClientCore:
 
     @property
     def map(self) -> ShardMap:
-        """The newest shard map that it knows."""
+        """The newest known shard map."""
         return self.state.map
 
     @property
     def map_endpoint(self) -> str:
-        """Where the manager publishes changes of the map."""
+        """The endpoint at which the manager publishes map changes."""
         return self.liveness.map_endpoint
 
     @property
     def next_wake_ms(self) -> float:
-        """When the host is to take the next turn, if nothing arrives before."""
+        """The time at which the runtime must call `step`, unless a frame arrives earlier."""
         return self._next_wake_ms if self.fast_path.in_flight is None else self.fast_path.wake_ms
 
     @property
     def finished(self) -> list[Call]:
-        """Calls that ended in the last step."""
+        """The calls that finished in the last step."""
         return self.state.finished
 
     @property
     def counts(self) -> Counter[str]:
-        """What was sent: requests, operations, retries, hedges."""
+        """Counters of requests, operations, retries and hedged reads."""
         return self.state.counts
 
     @property
     def pending_peers(self) -> PendingPeers:
-        """Names the peers that the host has to knock on."""
+        """The peers that owe a reply, including those that the runtime must probe."""
         return self.liveness.pending_peers
 
     # --- calls -----------------------------------------------------------------------------------------------------
 
     def submit(self, call: Call) -> Call:
-        """Start a call; it leaves with the next `step`."""
+        """Start a call. Its requests are sent by the next `step`."""
         if self.fast_path.in_flight is not None:
             self._leave_fast_path()
         self.calls[call] = None
@@ -142,14 +144,14 @@ class ClientCore:
         primaries, op = self.router.primaries, call.op
         plain = type(op) is int and op not in operations.REPLICA_READS and op not in self.state.gate.closed_ops
         if plain and call.count == 1 and primaries and call.shards is None:
-            # Most calls: their operation is queued for the next request to its node, and needs no further routing.
+            # The common case: queue the operation for the next request to its node, without further routing.
             self.router.queue_small_op(call, 0, shard_of(call.keys[0], len(primaries)))
         else:
             self._unrouted.append(call)
         return call
 
     def _leave_fast_path(self) -> None:
-        """The call of `ask` goes on by the general way."""
+        """Move the call that is on the fast path to the general path."""
         for call in self.calls:
             self._deadline_ms = min(self._deadline_ms, call.deadline_ms)
         self.fast_path.hand_over()
@@ -167,29 +169,27 @@ class ClientCore:
                 self._unrouted.append(call)
                 self.state.tick_due = True
                 continue
-            # The call counts as open until it is routed: other threads may check at any moment whether it is done.
+            # The call stays pending until it is routed, because other threads can check `done` at any time.
             if call.shards is not None and max(call.shards, default=0) >= len(self.map.shards):
-                failure = Failure(
-                    UNAVAILABLE, "there are no such shards in the cluster that is there now", unknown=False
-                )
+                failure = Failure(UNAVAILABLE, "the cluster was replaced and does not have these shards", unknown=False)
             if failure is not None:
                 call.failures = dict.fromkeys(range(call.count), failure)
             else:
                 self.router.route(call)
             call.pending -= 1
             if not call.pending:
-                self.finished.append(call)  # no operations, or no such shards
+                self.finished.append(call)  # it has no operations, or it failed above
 
     def abandon(self, call: Call) -> None:
-        """End a call whose caller gave up (an interrupt), and retry nothing of it."""
+        """Fail a call whose caller was interrupted, and retry none of its operations."""
         if self.fast_path.in_flight is not None:
             self._leave_fast_path()
         if not call.done:
-            self._fail(call, lambda shard, _, unknown: Failure(TIMED_OUT, "given up by the caller", unknown, shard))
+            self._fail(call, lambda shard, _, unknown: Failure(TIMED_OUT, "abandoned by the caller", unknown, shard))
         self.calls.pop(call, None)
 
     def fail_all(self, kind: str, reason: str) -> None:
-        """End all calls, because waiting is useless."""
+        """Fail all calls, because no reply can be expected."""
         if self.fast_path.in_flight is not None:
             self._leave_fast_path()
         for call in [call for call in self.calls if not call.done]:
@@ -198,7 +198,7 @@ class ClientCore:
         self.liveness.reset()
 
     def _fail(self, call: Call, make_failure: Callable[[int | None, Batch | None, bool], Failure]) -> None:
-        """End the open operations of a call. `why` makes a failure of (shard, batch, whether it is in doubt)."""
+        """Fail the unfinished operations of a call with `make_failure(shard, batch, is in doubt)`."""
         if call in self._unrouted:
             self._unrouted.remove(call)
             call.failures = dict.fromkeys(range(max(call.count, 1)), make_failure(None, None, False))
@@ -219,7 +219,7 @@ class ClientCore:
     def _expiry_failure(self, call: Call, shard: int | None, batch: Batch | None, unknown: bool) -> Failure:
         if shard is None:
             if self.map.version and (feature := self.state.gate.missing(call)):
-                text = f"it has not confirmed in time that the cluster has the feature {feature!r}"
+                text = f"it did not confirm in time that the cluster has the feature {feature!r}"
                 return Failure(UNREACHABLE, text, unknown=False)
             welcomed = self.liveness.welcomed_ms is not None
             return failure_outcome.unrouted(call, welcomed=welcomed, mapped=bool(self.map.version))
@@ -228,22 +228,25 @@ class ClientCore:
         absence = self.pending_peers.absent.get(self.map.shards[shard].primary)
         return failure_outcome.expired(call, shard, batch, self.map, unknown=unknown, silent=silent, absence=absence)
 
-    # --- a turn ----------------------------------------------------------------------------------------------------
+    # --- the step -----------------------------------------------------------------------------------------------------
 
     def step(self, frames: Iterable[tuple[Address, bytes]], now_ms: float) -> list[tuple[Address, bytes]]:
-        """One turn: handle `frames` (source: MANAGER or a boot id), then timers; returns (destination, frame)."""
+        """Handle `frames`, then timers, and return the (destination, frame) pairs to send.
+
+        The source of each frame is MANAGER or a boot id.
+        """
         if self.fast_path.in_flight is not None:
             self._leave_fast_path()
         state = self.state
         self._paused_ms, state.now_ms = now_ms - state.now_ms, now_ms
         state.finished = []
-        # A client that wakes from a pause looks at its deadlines before anything else (SAFETY 24).
+        # A client that resumes after a pause must check its deadlines before anything else (SAFETY 24).
         if now_ms >= self._deadline_ms:
             self._expire_calls()
         for source, frame in frames:
             self._receive(source, frame)
-        # Most turns only send new calls or take answers. The periodic tasks run when one is due, or after something
-        # unusual.
+        # Most steps only send new calls or handle replies. Periodic tasks run only when one is due, or after an unusual
+        # event.
         should_tick = state.tick_due or now_ms >= state.due_ms
         state.tick_due = False
         if should_tick:
@@ -261,11 +264,11 @@ class ClientCore:
         return self._fragments.outgoing(out, now_ms)
 
     def _tick(self) -> float:
-        """Ask peers that owe an answer, while there are open calls. Return when something is due next."""
+        """Check on peers that owe a reply while calls are pending. Return the time at which the next task is due."""
         liveness, unanswered, now_ms = self.liveness, self.unanswered, self.state.now_ms
         due_ms = [self._fragments.next_wake_ms()]
         if self.calls:
-            if not self.map.version or self._unrouted:  # calls wait for the map, or for a feature
+            if not self.map.version or self._unrouted:  # calls are waiting for the map or for a feature
                 liveness.ping_manager()
                 due_ms.append(liveness.next_manager_ping_ms())
             if unanswered.unavailable:
@@ -273,7 +276,7 @@ class ClientCore:
                 if now_ms >= liveness.follower.pulls.next_ms(MANAGER) and unanswered.needs_unavailable_shard(
                     self.calls
                 ):
-                    liveness.pull_map()  # hopeless operations fail with its answer, unless that map helps
+                    liveness.pull_map()  # if the reply still shows the shards unavailable, the operations fail
                 due_ms.append(max(liveness.follower.pulls.next_ms(MANAGER), now_ms + PULL_MS))
         liveness.report_silent_nodes()
         if self.calls:
@@ -285,7 +288,7 @@ class ClientCore:
         return min(self.sender.next_ms(has_calls=bool(self.calls)), *due_ms)
 
     def _fail_if_cluster_gone(self) -> None:
-        """End all calls at once if no peer is left that could answer them."""
+        """Fail all calls immediately if no peer is left that could serve them."""
         reason = self.pending_peers.absent.get(MANAGER)
         if reason is not None and not self.map.version:
             self.fail_all(DENIED if isinstance(reason, Denial) else ABSENT, reason)
@@ -297,11 +300,11 @@ class ClientCore:
             if denials:
                 self.fail_all(DENIED, denials[0])
             else:
-                self.fail_all(GONE, f"nobody of the cluster is there any more (its manager: {reason})")
+                self.fail_all(GONE, f"no process of the cluster is reachable (manager: {reason})")
         self.pending_peers.queue_due_probes(self.state.now_ms)
 
     def disconnected(self, peer: int) -> None:
-        """The host calls this when the connection to a peer broke. Tries that are under way there are given up."""
+        """Abandon the attempts in flight to `peer`. The runtime calls this when the connection breaks."""
         self.state.tick_due = True
         if self.liveness.is_relevant(peer):
             self.pending_peers.on_disconnect(peer, self.state.now_ms)
@@ -310,7 +313,7 @@ class ClientCore:
             self.sender.abandon_attempts(peer)
 
     def on_probe_result(self, peer: int, reason: str | None) -> None:
-        """The host calls this after it knocked on a peer. `why`: why the peer is gone; None: it may be there."""
+        """Record the runtime's probe of a peer. `reason` says why the peer is gone, or is None if it may be running."""
         self.state.tick_due = True
         self.pending_peers.on_probe_result(peer, reason)
         if isinstance(reason, Denial) and peer != MANAGER:
@@ -335,11 +338,14 @@ class ClientCore:
             if handler is not None:
                 handler(source, header, frame)
         except wire.UNPARSABLE:
-            return  # a peer's error: the try it was meant for times out
+            return  # the peer's error; the attempt that the frame was meant for times out
 
     def _accept_other_cluster(self, source: Address, cluster: int) -> bool:
-        """Whether to handle a frame of another cluster than ours. Until there is a map the manager says which cluster
-        is ours. After that, the frame shows that a process of another cluster has taken the place of our peer."""
+        """Return whether to handle a frame whose cluster id differs from ours.
+
+        Until there is a map, the manager determines our cluster id. After that, such a frame shows that a process of
+        another cluster has replaced our peer.
+        """
         if not self.map.version:
             if source == MANAGER:
                 self.state.map = ShardMap.empty(cluster)
@@ -356,7 +362,7 @@ class ClientCore:
         if link is None or attempt is None:
             return
         if len(versions) != len(attempt.indices):
-            raise Malformed("a reply of another length than its request")  # the try stays open, and in doubt
+            raise Malformed("the reply and its request differ in length")  # the attempt stays in flight and in doubt
         was_timed_out = request in link.late
         link.remove_attempt(request)
         if attempt.large:
@@ -372,7 +378,7 @@ class ClientCore:
             link.record_latency(latency_ms)
             self.router.selector.record_latency(latency_ms)
         if was_timed_out and type(batch.op) is bytes:
-            pass  # taking a part of it, and retrying the rest, would break the order of operations on one key
+            pass  # accepting part of it and retrying the rest would reorder operations on the same key
         elif statuses is None and type(attempt.indices) is range and batch.remaining is None:
             batch.complete_all(versions, values, header.sender, state.finished)
         elif not batch.done:
@@ -386,7 +392,7 @@ class ClientCore:
     def _merge(
         self, attempt: Attempt, sender: int, statuses: bytes, versions: Sequence[int], values: Sequence[Any] | None
     ) -> None:
-        """Take an answer that is not simply "all done"."""
+        """Handle a reply that covers only part of a batch, or in which some operation did not succeed."""
         batch = attempt.batch
         batch.under_replicated = wire.THIN in statuses
         to_retry = batch.merge(attempt, sender, statuses, versions, values, self.finished)
@@ -398,13 +404,11 @@ class ClientCore:
                         self.unanswered.fail_result_lost(TIMED_OUT, text, batch, index, unknown=unknown)
         link = self.state.links[sender]
         if wire.FAR in statuses and link.offset_ms is not None and attempt.offset_ms <= link.offset_ms:
-            # The estimate of its clock was right, so the call's timeout is too long.
-            self.unanswered.refuse(batch, to_retry, "its timeout is longer than this cluster allows (timeout_limit_ms)")
+            # The estimate of the node's clock was correct, so the call's timeout is too long.
+            self.unanswered.refuse(batch, to_retry, "the timeout exceeds the cluster's limit (timeout_limit_ms)")
         to_retry = [index for index in to_retry if batch.remaining is None or index in batch.remaining]
         if to_retry and attempt.op in operations.REPLICA_READS:
-            self.router.retry(
-                batch, to_retry
-            )  # ask the primary at once: for replica reads this is normal, and no retry
+            self.router.retry(batch, to_retry)  # go to the primary at once; for replica reads this is not a retry
         elif to_retry and wire.BUSY in statuses:
             self.sender.schedule_retry(
                 batch, to_retry, versions[statuses.index(wire.BUSY)], made_progress=wire.OK in statuses
@@ -417,7 +421,8 @@ class ClientCore:
         links = self.state.links
         link = links.get(header.sender) or (links.get(source) if isinstance(source, int) else None)
         if code == wire.WRONG_BOOT and isinstance(source, int):
-            # Another process answers on that port, so it has not executed this try, which was meant for the former one.
+            # Another process replied on that port. It did not execute this attempt, which was meant for its
+            # predecessor.
             self.liveness.pull_map()
             self.sender.drop_link(source, BACKOFF_MAX_MS)
         elif code == wire.UNSUPPORTED:
@@ -438,7 +443,7 @@ class ClientCore:
         sent_ms, node_ms, _ = read(HelloAck, frame)
         if source == MANAGER and not self.map.version:
             self.state.map = ShardMap.empty()
-            self.fail_all(ABSENT, "a node of a cluster listens there, not its manager")
+            self.fail_all(ABSENT, "the endpoint belongs to a node, not to a manager")
             return
         link = self.state.links.get(header.sender)
         if link is not None:
@@ -459,7 +464,7 @@ class ClientCore:
             self.liveness.pull_map()
 
     def _on_map_pull(self, source: Address, header: wire.Header, frame: bytes) -> None:
-        """A peer that has seen our newer map asks for it (SAFETY 4)."""
+        """Send the map to a peer that has seen that ours is newer (SAFETY 4)."""
         for kind, body in self.liveness.follower.replies_to_pull(header, self.map):
             self.state.send_packed(source, kind, body)
 
@@ -471,12 +476,12 @@ class ClientCore:
             self.unanswered.fail_unavailable(self.calls)
 
     def _install(self, new: ShardMap) -> bool:
-        """Use `new` if it is newer. Return whether it is."""
+        """Install `new` if it is newer than the current map, and return whether it was."""
         old = self.map
         if new.version <= old.version or (old.cluster and new.cluster != old.cluster):
             return False
         if not new.shards or (old.shards and len(new.shards) != len(old.shards)):
-            raise Malformed("a map with another number of shards than the cluster has")
+            raise Malformed("the map has a different number of shards than the cluster")
         self.state.map = new
         self.unanswered.unavailable = failure_outcome.unavailable_shards(new)
         self.router.follow_map()

@@ -1,4 +1,4 @@
-"""Decides what to tell a caller whose operation got no answer: why, and whether it may have been done (SAFETY 25)."""
+"""Describe the failure of an operation that got no result: why, and whether it may have been executed (SAFETY 25)."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from zkv.errors import NOT_LISTENING
 
 
 def in_doubt(batch: Batch, in_flight: Mapping[Batch, Set[int]]) -> Set[int]:
-    """Indices of operations that may have been done, if they have no answer: a try was sent and not definitely refused.
+    """Return the indices of the writes that may have been executed: an attempt was sent and not definitely refused.
 
-    `under_way`: batch -> indices of tries that have not been answered.
+    `in_flight` maps each batch to the indices in its unanswered attempts.
     """
     if not batch.number:
         return frozenset()  # reads change nothing
@@ -23,13 +23,17 @@ def in_doubt(batch: Batch, in_flight: Mapping[Batch, Set[int]]) -> Set[int]:
 
 
 def unrouted(call: Call, *, welcomed: bool, mapped: bool) -> Failure:
-    """The failure of a call whose deadline passed before it was routed. `greeted`: the manager has answered; `mapped`:
-    there was a map, but no time to send the call."""
+    """Return the failure of a call whose deadline passed before it was routed.
+
+    `welcomed` means that the manager has replied. `mapped` means that there was a map, but no time to send the call.
+    """
     waited = _after(call)
     if mapped:
-        return Failure(TIMED_OUT, f"it was not sent {waited}: this process was paused, or busy", unknown=False)
+        return Failure(
+            TIMED_OUT, f"the request was still unsent {waited}: this process was paused or busy", unknown=False
+        )
     if not welcomed:
-        return Failure(UNREACHABLE, f"whatever listens there has said nothing {waited}", unknown=False)
+        return Failure(UNREACHABLE, f"no reply to the handshake {waited}", unknown=False)
     return Failure(NOT_FORMED, f"the cluster has not formed {waited}", unknown=False)
 
 
@@ -43,40 +47,43 @@ def expired(
     silent: bool,
     absence: str | None = None,
 ) -> Failure:
-    """The failure of an operation on `shard` whose deadline passed. `silent`: the primary does not answer this
-    client. `absence`: why a probe could not connect to the primary."""
+    """Return the failure of an operation on `shard` whose deadline passed.
+
+    `silent` means that the primary does not reply to this client's pings. `absence` is the reason why a probe could not
+    connect to the primary.
+    """
     waited = _after(call)
     entry = shard_map.shards[shard]
-    kind, text = TIMED_OUT, f"no answer {waited}"
+    kind, text = TIMED_OUT, f"no reply {waited}"
     if all(state_of(shard_map, boot) != UP for boot in entry.replicas):
         names = ", ".join(map(shard_map.name_of, entry.replicas))
-        kind, text = UNAVAILABLE, f"no copy of shard {shard} is reachable {waited}; {names} held it"
+        kind, text = UNAVAILABLE, f"no replica of shard {shard} is reachable {waited}; its replicas were {names}"
     elif batch is not None and batch.under_replicated:
-        kind, text = UNAVAILABLE, f"too few in-sync copies to take a write {waited} (min_in_sync)"
+        kind, text = UNAVAILABLE, f"too few in-sync replicas to accept a write {waited} (min_in_sync)"
     elif absence is not None:
         name, endpoint = shard_map.name_of(entry.primary), shard_map.endpoint_of(entry.primary)
         problem = "refuses connections" if absence == NOT_LISTENING else "cannot be reached"
-        text = f"no answer {waited}: {name} {problem} at {endpoint} ({absence})"
+        text = f"no reply {waited}: {name} {problem} at {endpoint} ({absence})"
     elif silent:
-        text = f"{shard_map.name_of(entry.primary)} gives no sign of life {waited}"
+        text = f"{shard_map.name_of(entry.primary)} is not responding {waited}"
     return located(kind, text, shard, batch, shard_map, unknown=unknown)
 
 
 def located(kind: str, text: str, shard: int, batch: Batch | None, shard_map: ShardMap, *, unknown: bool) -> Failure:
-    """A failure that says where and how often the operation was tried."""
+    """Return a failure that includes the primary's endpoint and the number of attempts."""
     member = shard_map.members.get(shard_map.shards[shard].primary)
     endpoint = "" if member is None else member.endpoint
     return Failure(kind, text, unknown, shard, endpoint, 0 if batch is None else batch.attempts)
 
 
 def unavailable_shards(shard_map: ShardMap) -> dict[int, str]:
-    """Shards for which waiting is useless, and why."""
+    """Return the shards that no node will serve under this map, with the reason for each."""
     reasons = {}
     dead = {boot for boot, member in shard_map.members.items() if member.state == DEAD}
     with_disk = {boot for boot in dead if shard_map.members[boot].disk}
     for shard, entry in enumerate(shard_map.shards):
         if entry.withheld:
-            reasons[shard] = f"the operator's placement names no holder for shard {shard}; its data is kept"
+            reasons[shard] = f"the operator's placement assigns no node to shard {shard}; its data is kept"
         elif dead.issuperset(entry.replicas):
             disks = sorted(shard_map.members[boot].name for boot in entry.replicas if boot in with_disk)
             rest = f"its keys were on the disks of {', '.join(disks)}" if disks else "its keys are lost"
@@ -85,7 +92,7 @@ def unavailable_shards(shard_map: ShardMap) -> dict[int, str]:
 
 
 def state_of(shard_map: ShardMap, boot: int) -> int:
-    """A member's state; DEAD for one that has left the map."""
+    """Return a member's state, or DEAD if it is no longer in the map."""
     member = shard_map.members.get(boot)
     return member.state if member else DEAD
 

@@ -1,9 +1,11 @@
-"""The fast path for a single operation, while nothing else is under way.
+"""The fast path for a single operation while nothing else is in flight.
 
-Most programs begin with one `get` or `put` after the other. For these the general way costs more than the work: queues,
-batches, tries and their timers. Here a call is packed and sent at once, and only its numbers are remembered. A plain
-answer ends it. Whatever else happens (another frame, another call, no answer in a few milliseconds), `go_on` enters it
-as what it has been on the wire all along: the first try of a batch. From then on the general way takes care of it.
+Many programs issue one `get` or `put` at a time. For these, the general path's queues, batches, attempts and timers
+cost more than the work itself. The fast path encodes and sends the call immediately and records only its numbers. A
+plain successful reply completes it.
+
+On any other event (another frame, another call, a timeout), `hand_over` registers the call as the first attempt of a
+batch, which is what it looks like on the wire. The general path handles it from then on.
 """
 
 from __future__ import annotations
@@ -24,13 +26,13 @@ from zkv.core.protocol.messages import pack_single_request, read_single_reply
 from zkv.core.shardmap import shard_of
 
 CLOCK_MS: Final = 1000.0
-"""After this time a call goes the general way, which learns the node's clock anew."""
+"""Age of a node's clock estimate beyond which a call takes the general path, which refreshes the estimate."""
 MAX_FAST_VALUE_BYTES: Final = 2048
-"""Longer values gain nothing."""
+"""Largest value on the fast path. Larger values gain nothing from it."""
 
 
 class SentCall(NamedTuple):
-    """A call that was sent by the short way."""
+    """A call that was sent on the fast path."""
 
     call: Call
     boot: int
@@ -42,22 +44,24 @@ class SentCall(NamedTuple):
 
 
 class FastPath:
-    """The short way of one client."""
+    """The fast path of one client."""
 
     def __init__(self, state: ClientState, router: Router, sender: Sender, calls: dict[Call, None]) -> None:
-        """`calls`: those of the client that have not ended."""
+        """`calls` is the client's set of unfinished calls."""
         self.state = state
         self.router = router
         self.sender = sender
         self.calls = calls
         self.in_flight: SentCall | None = None
-        """The call that is under way here."""
+        """The call that is in flight on the fast path."""
         self.wake_ms = 0.0
-        """When it has to go on by the general way."""
+        """The time at which that call must move to the general path."""
 
     def send(self, call: Call, now_ms: float) -> tuple[int, bytes] | None:
-        """Start a call of one operation: return (node, request), to be sent at once. None: nothing was done, and it has
-        to go the general way."""
+        """Start a single-operation call, and return (node, frame) to send immediately.
+
+        Return None, without any effect, if the call must take the general path.
+        """
         state, op, primaries = self.state, call.op, self.router.primaries
         if (
             self.calls
@@ -108,7 +112,9 @@ class FastPath:
         )
 
     def receive(self, frame: bytes) -> bool:
-        """End the call with its answer. False: `frame` is something else, or not a plain answer: pass it to `step`."""
+        """Complete the call if `frame` is its plain successful reply. Otherwise return False: pass the frame to
+        `step`.
+        """
         sent, shard_map = self.in_flight, self.state.map
         if sent is None or (found := read_single_reply(frame)) is None:
             return False
@@ -129,7 +135,7 @@ class FastPath:
         return True
 
     def hand_over(self) -> None:
-        """Enter the call among those of the general way."""
+        """Register the call in flight with the general path."""
         assert self.in_flight is not None
         (call, _, link, shard, request, number, sent_ms), self.in_flight = self.in_flight, None
         assert isinstance(call.op, int)

@@ -1,7 +1,7 @@
-"""Holds back operations that need a feature until the manager has confirmed that the cluster uses it.
+"""Hold back operations that need a feature until the manager has confirmed that the cluster has enabled it.
 
-An enabled feature stays enabled, so a client learns of it once. A feature that was missing may have been enabled since,
-so a call fails only after a WELCOME that arrived during that call has denied it again.
+An enabled feature stays enabled, so a client needs to learn of it only once. A missing feature may have been enabled
+since, so a call fails only if a WELCOME that arrived during that call still lacks it.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ class FeatureGate:
         self._learned_ms = float("-inf")
 
     def learn(self, enabled: frozenset[str], now_ms: float) -> None:
-        """Take the enabled features from the WELCOME of a cluster that has formed."""
+        """Record the enabled features from the WELCOME of a cluster that has formed."""
         self.closed_ops = frozenset(op for op, feature in operations.FEATURE_OF.items() if feature not in enabled)
         self._learned_ms = now_ms
 

@@ -1,7 +1,7 @@
-"""Finds out which peers are still running: the manager until there is a map, and nodes that do not answer.
+"""Determine which peers are still running: the manager until there is a map, and nodes that do not reply.
 
-A node that owes an answer is greeted (HELLO), and reported to the manager if it stays silent (SAFETY 32). Nodes can
-serve without the manager: if it is gone, calls are given up only when the nodes are gone, too.
+A node that owes a reply is pinged with HELLO, and reported to the manager if it stays silent (SAFETY 32). Nodes can
+serve without the manager, so if the manager is gone, calls fail only when the nodes are gone too.
 """
 
 from __future__ import annotations
@@ -18,21 +18,21 @@ from zkv.core.shardmap import UP
 
 HELLO_MS: Final = 100.0
 REPORT_AFTER_MS: Final = 300.0
-"""A node that does not answer a greeting within this time and a round trip is reported to the manager."""
+"""A node that does not reply to a ping within this time plus a round trip is reported to the manager."""
 REPORT_INTERVAL_MS: Final = 150.0
-"""Interval of these reports. A longer gap would look as if the node answered again."""
+"""Interval between these reports. A longer gap would look as if the node had recovered."""
 CONTACT_MAX_MS: Final = 5000.0
-"""Highest estimate of a first contact with a node, or of a round trip. What took longer has waited somewhere."""
+"""Cap on the estimates of a first contact and of a round trip. A reply that took longer was queued somewhere."""
 PULL_MS: Final = 50.0
 MANAGER_MS: Final = 200.0
 MANAGER_MAX_MS: Final = 1000.0
-"""Shortest and longest interval of greetings to the manager."""
+"""Maximum interval between pings to the manager; `MANAGER_MS` is the minimum."""
 SAMPLED_NODES: Final = 16
-"""Nodes that are looked for if the manager is gone. If none of them is there, the cluster is gone."""
+"""Number of nodes to check if the manager is gone. If none of them is running, the cluster is considered gone."""
 
 
 class Liveness:
-    """One client's contact with its cluster."""
+    """Pings a client's peers, reports silent nodes, and requests maps."""
 
     def __init__(self, state: ClientState) -> None:
         self.state = state
@@ -40,11 +40,11 @@ class Liveness:
         self.follower = Follower(self._send_map_pull, PULL_MS)
         self.map_endpoint = ""
         self.welcomed_ms: float | None = None
-        """When the last WELCOME came."""
+        """Arrival time of the last WELCOME."""
         self._first_hello_ms: float | None = None
-        """When the manager was first greeted."""
+        """Send time of the first HELLO to the manager."""
         self._contact_ms = 0.0
-        """How long the manager's first answer took, with the time to connect. A node's may take as long."""
+        """How long the manager's first reply took, including the connection setup. A node's may take as long."""
         self._last_hello_ms = float("-inf")
         self._searched_ms = float("-inf")
         self._reported_ms = float("-inf")
@@ -52,7 +52,7 @@ class Liveness:
     # --- the manager -----------------------------------------------------------------------------------------------
 
     def pull_map(self, *shown_by: Address) -> None:
-        """Ask for a newer map: the manager, and the peers that showed it."""
+        """Request a newer map from the manager and from the peers whose frames showed it."""
         self.follower.pull(dict.fromkeys((MANAGER, *shown_by)), self.state.now_ms)
 
     def _send_map_pull(self, peer: Address) -> None:
@@ -64,7 +64,7 @@ class Liveness:
         self.state.send(peer, Hello(self.state.now_ms))
 
     def ping_manager(self) -> None:
-        """Greet the manager, if that is due."""
+        """Send a HELLO to the manager if one is due."""
         if self.state.now_ms >= self.next_manager_ping_ms():
             self._last_hello_ms = self.state.now_ms
             if self._first_hello_ms is None:
@@ -72,20 +72,22 @@ class Liveness:
             self._send_hello(MANAGER)
 
     def on_manager_changed(self) -> None:
-        """The host has turned to another manager: ask that one for its map, and where it publishes."""
+        """Ask the new manager that the runtime has switched to for its map and its broadcast endpoint."""
         self.map_endpoint = ""
         self._send_hello(MANAGER)
 
     def next_manager_ping_ms(self) -> float:
-        """Return when the manager is to be greeted again. Each greeting may be answered with a whole map, so the
-        interval grows while the first answer is missing."""
+        """Return the time at which the next HELLO to the manager is due.
+
+        Each HELLO may be answered with a whole map, so the interval grows until the first reply arrives.
+        """
         waited_ms = 0.0
         if self.welcomed_ms is None and self._first_hello_ms is not None:
             waited_ms = self._last_hello_ms - self._first_hello_ms
         return self._last_hello_ms + min(max(MANAGER_MS, waited_ms), MANAGER_MAX_MS)
 
     def on_welcome(self, map_endpoint: str) -> None:
-        """Note that the manager has answered."""
+        """Record the manager's reply to a HELLO."""
         now_ms = self.state.now_ms
         self.map_endpoint = map_endpoint
         if self.welcomed_ms is None and self._first_hello_ms is not None:
@@ -95,20 +97,23 @@ class Liveness:
     # --- nodes -----------------------------------------------------------------------------------------------------
 
     def ping(self, boot: int, link: Link) -> None:
-        """Ask a node for a sign of life, and for its clock."""
+        """Send a HELLO to a node, to check that it is running and to read its clock."""
         if link.pinged_ms is None:
             link.pinged_ms = self.state.now_ms
         link.hello_ms = self.state.now_ms
         self._send_hello(boot)
 
     def silent_ms(self, link: Link, timeout_ms: float) -> float:
-        """Return when a greeted node has been silent for `patience_ms` and a round trip. Before its first answer, the
-        first contact with the manager stands for the round trip: that, too, needed a new connection."""
+        """Return the time at which a pinged node will have been silent for `timeout_ms` plus a round trip.
+
+        Before the node's first reply, the first contact with the manager stands in for the round trip, because that
+        also needed a new connection.
+        """
         assert link.pinged_ms is not None
         return link.pinged_ms + timeout_ms + (link.round_trip.bound_ms or self._contact_ms)
 
     def report_silent_nodes(self) -> None:
-        """Report nodes that are up by the map, but do not answer this client."""
+        """Report to the manager the nodes that are up according to the map but do not reply to this client."""
         state = self.state
         if state.now_ms - self._reported_ms < REPORT_INTERVAL_MS:
             return
@@ -124,14 +129,16 @@ class Liveness:
                 self.ping(boot, state.links[boot])
 
     def next_report_ms(self) -> float:
-        """Return when `accuse` is needed again."""
+        """Return the time at which `report_silent_nodes` is next due."""
         return max(self._reported_ms, self.state.now_ms) + REPORT_INTERVAL_MS
 
-    # --- whether anybody is there ----------------------------------------------------------------------------------
+    # --- detecting that the cluster is gone ---------------------------------------------------------------------------
 
     def is_relevant(self, peer: Address) -> TypeGuard[int]:
-        """Whether it matters if a peer answers: the dead have been replaced. (One may show a newer map, by which it
-        lives.)"""
+        """Return whether a reply from `peer` matters.
+
+        Dead nodes have been replaced, although a peer that is not in our map may be alive in a newer one.
+        """
         return peer == MANAGER or peer in self.state.map.living
 
     def _expect_reply(self, peer: Address) -> None:
@@ -139,21 +146,23 @@ class Liveness:
             self.pending_peers.expect_reply(peer, self.state.now_ms)
 
     def on_frame(self, source: int) -> None:
-        """Note that a frame came from `source`."""
+        """Record that a frame arrived from `source`."""
         if self.pending_peers.awaited:
             self.pending_peers.on_frame(MANAGER if source == PUBLISH else source)
         if (link := self.state.links.get(source)) is not None:
             link.pinged_ms = None
 
     def on_foreign_cluster(self, source: int) -> None:
-        """Note that another cluster has taken the place of `source`."""
+        """Record that a process of another cluster has replaced `source`."""
         gone = MANAGER if source == PUBLISH else source
         self._expect_reply(gone)
         self.pending_peers.on_probe_result(gone, REPLACED)
 
     def cluster_gone_reason(self) -> str | None:
-        """Return why the whole cluster is gone; None: some of it may be left. If the manager is gone, look for its
-        nodes."""
+        """Return why the whole cluster is gone, or None if part of it may still be running.
+
+        If the manager is gone, ping a sample of the nodes to find out.
+        """
         reason = self.pending_peers.absent.get(MANAGER)
         if reason is None:
             return None
@@ -172,6 +181,6 @@ class Liveness:
         return [boot for boot, member in self.state.map.members.items() if member.state == UP][:SAMPLED_NODES]
 
     def reset(self) -> None:
-        """Forget who is gone, after all calls were given up: the next call checks again."""
+        """Forget which peers are gone after all calls have failed, so that the next call checks again."""
         self.pending_peers.reset()
         self._last_hello_ms = float("-inf")

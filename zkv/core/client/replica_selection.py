@@ -1,13 +1,13 @@
-"""Chooses the replica that a read goes to, and decides when a second one is asked as well.
+"""Choose the replica for a read, and decide when to hedge the read.
 
-A read that any replica may answer goes to the one with the least (operations under way + 1) x smoothed latency. That is
-the replica ranking of C3 (Suresh et al., NSDI 2015) without its cubic term, on Finagle's peak EWMA. Slow or small nodes
-therefore get fewer reads. A node that got none would never be seen to recover, so it gets one read after `PROBE_EVERY`
-reads that went elsewhere.
+A read that any replica may serve goes to the one with the lowest (operations in flight + 1) x smoothed latency. This is
+the replica ranking of C3 (Suresh et al., NSDI 2015) without its cubic term, using Finagle's peak EWMA. Slow or small
+nodes therefore get fewer reads. A node that got none would never be seen to recover, so it gets one read after
+`PROBE_EVERY` reads have gone elsewhere.
 
-A hedged read (Dean & Barroso, "The Tail at Scale", CACM 2013) is sent to a second replica when it has waited for much
-longer than usual, and the first answer counts. Hedges may make at most `HEDGE_SHARE` of all reads, since a cluster that
-is slow everywhere must not get more work.
+A hedged read (Dean & Barroso, "The Tail at Scale", CACM 2013) is also sent to a second replica once it has waited much
+longer than usual, and the first reply wins. At most `HEDGE_SHARE` of all reads are hedged, so that a uniformly slow
+cluster does not get more work.
 """
 
 from __future__ import annotations
@@ -21,35 +21,37 @@ from zkv.core.client.links import Link
 PROBE_EVERY: Final = 200
 HEDGE_SHARE: Final = 0.05
 HEDGE_FACTOR: Final = 3.0
-"""A read is late after this many times the usual latency."""
+"""A read is hedged after this multiple of the median latency."""
 HEDGE_MIN_MS: Final = 0.5
 HEDGE_BURST: Final = 20.0
-"""Most hedges that may be saved up."""
+"""Capacity of the token bucket for hedges."""
 MEDIAN_STEP: Final = 0.05
 UNKNOWN_MS: Final = 0.0
-"""Latency assumed for a node that was never asked: it is tried first."""
+"""Latency assumed for a node that has served no read yet, so that it is chosen first."""
 
 
 class ReplicaSelector:
-    """Choices among replicas, for one client."""
+    """Chooses replicas and keeps the hedging budget of one client."""
 
     def __init__(self, rng: random.Random, *, sticky: int | None) -> None:
         self.rng = rng
         self.sticky = sticky
-        """A number by which this client always prefers the same replica of a shard, while that answers; None: no."""
+        """If set, a number that makes this client prefer the same replica of a shard for as long as it responds."""
         self.median_ms: float | None = None
-        """Median of the latencies of reads, estimated by small steps (Robbins & Monro, 1951)."""
+        """Running estimate of the median read latency, by stochastic approximation (Robbins & Monro, 1951)."""
         self._hedge_tokens = 1.0
         self._scores: dict[int, float] = {}
         self._loads: dict[int, int] = {}
 
     def reset_loads(self) -> None:
-        """Forget the loads that were seen in the former turn."""
+        """Forget the loads and scores that were cached in the previous step."""
         self._scores.clear()
         self._loads.clear()
 
     def choose(self, shard: int, replicas: Sequence[int], links: Mapping[int, Link]) -> int:
-        """The replica to ask; `replicas`: boot ids of those that are up, the primary first, at least one."""
+        """Return the replica to read from. `replicas` are the boot ids of those that are up, primary first; at least
+        one.
+        """
         usable = [boot for boot in replicas if (link := links.get(boot)) is None or link.pinged_ms is None] or replicas
         if len(usable) == 1:
             return usable[0]
@@ -71,7 +73,7 @@ class ReplicaSelector:
         return best
 
     def _score(self, boot: int, links: Mapping[int, Link]) -> float:
-        """Expected wait at a node; the lower the better."""
+        """Return the expected wait at a node. Lower is better."""
         link = links.get(boot)
         if boot not in self._loads:
             self._loads[boot] = link.load() if link is not None else 0
@@ -86,11 +88,11 @@ class ReplicaSelector:
     # --- hedging ---------------------------------------------------------------------------------------------------
 
     def earn_hedges(self, operations: int) -> None:
-        """Note that reads were sent for the first time, which adds to the budget."""
+        """Add to the hedging budget for reads that were sent for the first time."""
         self._hedge_tokens = min(HEDGE_BURST, self._hedge_tokens + HEDGE_SHARE * operations)
 
     def record_latency(self, latency_ms: float) -> None:
-        """Note the latency of a read."""
+        """Update the median with the latency of a read."""
         if self.median_ms is None:
             self.median_ms = latency_ms
         else:
@@ -98,11 +100,11 @@ class ReplicaSelector:
 
     @property
     def hedge_delay_ms(self) -> float:
-        """After how long a read is late enough for a hedge."""
+        """How long a read waits before it is hedged."""
         return float("inf") if self.median_ms is None else max(HEDGE_MIN_MS, HEDGE_FACTOR * self.median_ms)
 
     def take_hedges(self, operations: int) -> bool:
-        """Return whether the budget allows these hedges, and charge it."""
+        """Return whether the budget allows hedging this many operations, and charge it if so."""
         if self._hedge_tokens < operations:
             return False
         self._hedge_tokens -= operations

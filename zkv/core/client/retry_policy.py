@@ -1,8 +1,8 @@
-"""Limits retries: a jittered, growing pause before each, and a budget for all. (`sending` decides what is tried again.)
+"""Limit retries with jittered exponential backoff and a retry budget. `sending` decides what is retried.
 
-The budget keeps retries from crowding out first tries when a cluster is in trouble: each first try earns a part of a
-retry, a few are granted each second, and some may be saved up (the retry budget of Finagle; Google's SRE book, chapter
-21). A retry that it does not allow waits, at most until its deadline.
+The budget keeps retries from crowding out first attempts when a cluster is overloaded: each first attempt earns a
+fraction of a retry, a few retries are granted each second, and some can be saved up (the retry budget of Finagle;
+Google's SRE book, chapter 21). A retry that exceeds the budget waits, at most until its deadline.
 """
 
 from __future__ import annotations
@@ -11,36 +11,36 @@ import random
 from typing import Final
 
 BACKOFF_MS: Final = 4.0
-"""Pause before a definitely refused operation is tried again; doubled with each, with jitter, up to the maximum."""
+"""Backoff before the first retry of a refused operation. It doubles with each attempt, up to `BACKOFF_MAX_MS`."""
 BACKOFF_MAX_MS: Final = 100.0
 HINT_MAX_MS: Final = 500.0
-"""The longest pause that a busy node can ask for: its shards may have moved by then."""
+"""Cap on the retry delay that a busy node can request, because its shards may have moved by then."""
 RETRY_SHARE: Final = 0.2
-"""Retries that a first try earns."""
+"""Tokens that a first attempt earns."""
 RETRIES_PER_S: Final = 50.0
 RETRY_BURST: Final = 100.0
 
 
 def backoff_ms(attempt: int, rng: random.Random, hint_ms: float = 0) -> float:
-    """How long to wait after a try that was refused."""
+    """Return the jittered delay after a refused attempt. `hint_ms` is the delay that the node requested."""
     own_ms = min(BACKOFF_MS * 2.0 ** min(attempt - 1, 10), BACKOFF_MAX_MS)
     return max(own_ms, 2 * min(hint_ms, HINT_MAX_MS)) * rng.uniform(0.5, 1.0)
 
 
 class RetryBudget:
-    """Tokens: one for each request that is sent again."""
+    """A token bucket from which each retried request takes one token."""
 
     def __init__(self) -> None:
         self._tokens = RETRY_BURST
         self._earned_ms: float | None = None
 
     def on_first_attempt(self) -> None:
-        """Note that a request is sent for the first time."""
+        """Earn tokens for a request that is sent for the first time."""
         if self._tokens < RETRY_BURST:
             self._tokens = min(RETRY_BURST, self._tokens + RETRY_SHARE)
 
     def take(self, now_ms: float) -> bool:
-        """Return whether a request may be sent again now. If so, it costs a token."""
+        """Take a token for a retry, and return whether there was one."""
         if self._earned_ms is not None:
             earned = RETRIES_PER_S * max(0.0, now_ms - self._earned_ms) / 1000
             self._tokens = min(RETRY_BURST, self._tokens + earned)
@@ -52,5 +52,5 @@ class RetryBudget:
 
     @property
     def wait_ms(self) -> float:
-        """How long until the next is allowed, if nothing is sent meanwhile."""
+        """Time until the next retry is allowed, if nothing is sent in the meantime."""
         return max(1.0, (1.0 - self._tokens) * 1000 / RETRIES_PER_S)

@@ -1,8 +1,8 @@
-"""Decides for each operation, new or tried again, to which node it goes, in which batch, and under which identity.
+"""Assign each new or retried operation to a node, a batch and an identity.
 
-A large call is cut into *batches* by primary. Operations of small calls are queued by node and kind, and the next
-request takes all that are queued there as one batch. A batch of writes has a number, and (client id, batch, index)
-names an operation for ever (SAFETY 24).
+A large call is split into *batches* by primary. Operations of small calls are queued by node and kind, and the next
+request takes a whole queue as one batch. A batch of writes has a number, and (client id, batch, index) identifies an
+operation permanently, so that nodes can deduplicate retries (SAFETY 24).
 """
 
 from __future__ import annotations
@@ -23,12 +23,15 @@ from zkv.core.protocol import wire
 from zkv.core.shardmap import UP, shard_of, shards_of
 
 BATCH_OPS: Final = 1024
-"""Most operations of one batch: enough to make its overhead small, few enough for a node to work on one while the next
-is under way."""
+"""Maximum number of operations in a batch.
+
+It is large enough to amortize the overhead, and small enough for a node to execute one batch while the next is in
+flight.
+"""
 BATCH_BYTES: Final = 1024 * 1024
-"""Most bytes of values in one batch, unless a single value is larger."""
+"""Maximum size of the values in a batch, unless a single value is larger."""
 SMALL_OPS: Final = 64
-"""A call of at most so many operations shares batches with others."""
+"""Calls with at most this many operations share batches with other calls."""
 
 
 class Router:
@@ -40,13 +43,13 @@ class Router:
         self.primaries: list[int] = []
         """The primary of each shard."""
         self._readers: dict[int, Sequence[int]] = {}
-        """shard -> replicas that may be read, by this map."""
+        """Cache of the replicas that can serve reads under the current map, by shard."""
         self._batches = 0
         self.open_writes: dict[int, Batch] = {}
         """Batches of writes that may still be retried, lowest first (SAFETY 24)."""
 
     def follow_map(self) -> None:
-        """Use a new map."""
+        """Update the routing tables after a map change."""
         self.primaries = [shard.primary for shard in self.state.map.shards]
         self._readers.clear()
         self.selector.reset_loads()
@@ -84,7 +87,7 @@ class Router:
         queued.add(call, position, shard)
 
     def _route_own_batches(self, call: Call) -> None:
-        """Cut a call into batches of its own, by node."""
+        """Split a call into batches of its own, by node."""
         op, keys, values, operands, ttls = call.op, call.keys, call.values, call.operands, call.ttls
         shards = shards_of(keys, len(self.primaries)) if call.shards is None else call.shards
         by_target: dict[tuple[int, int | bytes], list[int]] = defaultdict(list)
@@ -97,8 +100,7 @@ class Router:
             add_to = {primary: by_target[primary, op].append for primary in dict.fromkeys(primaries)}
             for position, primary in enumerate(primaries):
                 add_to[primary](position)
-        # If a key occurs twice, the batches to a node are sent one after the other, to keep the order of its
-        # operations.
+        # If a key occurs twice, send the batches for a node one after another, to keep its operations in order.
         ordered = isinstance(op, bytes) and len(set(keys)) < len(keys)
         sized = None if values is None or are_small(values, BATCH_BYTES // BATCH_OPS) else values
         for (target, target_op), positions in by_target.items():
@@ -127,7 +129,10 @@ class Router:
                 last = batch
 
     def gather(self, link: Link, kind: BatchKind) -> Attempt | None:
-        """Make a batch of queued operations of small calls; None if all their calls have ended."""
+        """Turn queued operations of small calls into a batch, and return its first attempt.
+
+        Return None if all their calls are already done.
+        """
         queued = link.small_ops[kind]
         for call in queued.calls:
             if not call.pending:
@@ -166,22 +171,22 @@ class Router:
             call.batches.append(batch)
 
     def new_number(self) -> int:
-        """The number of the next batch of writes."""
+        """Allocate the number of the next batch of writes."""
         self._batches += 1
         return self._batches
 
     def close(self, batch: Batch) -> None:
-        """End a batch without open operations: the watermark may rise, and the next batch may be sent."""
+        """Retire a batch that is done, so that the watermark can rise, and queue its successor."""
         self.open_writes.pop(batch.number, None)
-        batch.calls = ()  # breaks a reference cycle, so that the memory is free at once
+        batch.calls = ()  # break a reference cycle, so that the memory is freed immediately
         successor, batch.next = batch.next, None
         if successor is not None and not successor.done:
             self.retry(successor, successor.open_indices())
 
-    # --- tries -----------------------------------------------------------------------------------------------------
+    # --- attempts -----------------------------------------------------------------------------------------------------
 
     def retry(self, batch: Batch, indices: Sequence[int]) -> None:
-        """Queue operations of a batch again, for the present primaries of their shards."""
+        """Queue a new attempt of some operations of a batch, for the current primaries of their shards."""
         by_primary: dict[int, list[int]] = defaultdict(list)
         for index in indices:
             by_primary[self.primaries[batch.shards[index]]].append(index)
@@ -204,7 +209,7 @@ class Router:
         return Attempt(batch, op, range(len(indices)) if whole else indices, batch.attempts, kind)
 
     def reroute_small_ops(self, link: Link) -> None:
-        """Move queued operations of small calls from this node to the present primaries."""
+        """Route the queued small operations of `link` again, under the current map."""
         waiting, link.small_ops = link.small_ops, {}
         for queued in waiting.values():
             self._requeue(queued)
@@ -214,10 +219,10 @@ class Router:
             if call.pending:
                 self.queue_small_op(call, position, shard)
 
-    # --- reads that any replica may answer -------------------------------------------------------------------------
+    # --- reads that any replica may serve -----------------------------------------------------------------------------
 
     def _any_replica(self, shard: int) -> int:
-        """Boot id of the replica that a read is sent to."""
+        """Return the boot id of the replica to send a read to."""
         readers = self._readers.get(shard)
         if readers is None:
             replicas = self.state.map.shards[shard].replicas
@@ -226,13 +231,13 @@ class Router:
         return self.selector.choose(shard, readers, self.state.links)
 
     def _read_op_for(self, boot: int, shard: int, op: int | bytes) -> int:
-        """Return the operation by which a replica is asked. The primary gets a normal GET in place of GET_ANY."""
+        """Return the operation to send to the replica `boot`. The primary gets a normal GET instead of GET_ANY."""
         if op == operations.GET_STALE:
             return operations.GET_STALE
         return operations.GET if boot == self.primaries[shard] else operations.GET_ANY
 
     def hedge(self, batch: Batch, first_replica: int, indices: Sequence[int]) -> None:
-        """Send reads to another replica than `asked`, too."""
+        """Also send these reads to a replica other than `first_replica`."""
         links = self.state.links
         by_target: dict[tuple[int, int], list[int]] = defaultdict(list)
         for index in indices:
@@ -241,7 +246,7 @@ class Router:
             others = [boot for boot in readers if boot != first_replica]
             if others:
                 boot = self.selector.choose(shard, others, links)
-                if (link := links.get(boot)) is None or not link.broken:  # on a broken link it would only wait
+                if (link := links.get(boot)) is None or not link.broken:  # on a broken link the read would only wait
                     by_target[boot, self._read_op_for(boot, shard, batch.op)].append(index)
         for (boot, op), chosen in by_target.items():
             self._queue(batch, boot, op, chosen).hedged = True

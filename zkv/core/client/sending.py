@@ -1,12 +1,12 @@
-"""Sends requests to nodes, limits how many are under way, and retries what fails.
+"""Send requests to nodes, limit the number in flight, and retry the operations that fail.
 
-A *try* carries a batch, or the open part of it, to one node. Operations that it leaves open (refused, timed out, node
-gone) are tried again under the same identity, at the primary of that moment. Parts of one batch may go to several
-primaries, and their answers are merged by index. A try that was sent and not definitely refused leaves its operations
-in *doubt* (SAFETY 25).
+An *attempt* carries a batch, or its unfinished part, to one node. Operations that it leaves unfinished (refused, timed
+out, node gone) are retried under the same identity at the current primary. Parts of one batch can go to several
+primaries, and their results are merged by index. An attempt that was sent and not definitely refused leaves its
+operations *in doubt* (SAFETY 25).
 
-Every try names its deadline by the clock of its node, which the client learns from HELLO (SAFETY 26). The node drops
-late work, so that nothing of this client is executed after it has given up.
+Every attempt states its deadline in terms of its node's clock, which the client learns from HELLO (SAFETY 26). The node
+drops late requests, so that nothing is executed after the client has given up.
 """
 
 from __future__ import annotations
@@ -30,25 +30,29 @@ from zkv.core.shardmap import DEAD, UP
 from zkv.core.transport.fragments import Fragments
 
 WINDOW: Final = 8
-"""Most tries under way to one node; further batches wait here."""
+"""Maximum number of attempts in flight to one node. Further batches are queued."""
 SHARED_WINDOW: Final = 1
-"""Most tries of one kind under way to one node with operations of small calls. Meanwhile the next ones gather."""
+"""Maximum number of shared batches of one kind in flight to one node. Further operations accumulate meanwhile."""
 HOLD_MS: Final = 10.0
-"""Operations gather no longer than this: what delays one try need not delay the next."""
+"""Maximum time for which operations accumulate, because whatever delays one attempt need not delay the next."""
 ATTEMPT_MS: Final = 500.0
-"""Timeout of a try, besides a round trip. Then the manager is asked for a newer map, and the rest is sent again. The
-timeout doubles with each try."""
+"""Timeout of the first attempt, plus a round trip. It doubles with each attempt.
+
+After a timeout, the client requests a newer map from the manager and retries the unfinished operations.
+"""
 REPLICA_ATTEMPT_MS: Final = 150.0
-"""Timeout at a replica other than the primary, which can always be asked instead."""
+"""Timeout at a backup. It is short because the primary can always be asked instead."""
 ATTEMPT_MAX_MS: Final = 2000.0
-"""Longest timeout of a small try, and the first of a large one, which waits for those of other clients. The latter
-doubles with each try: retries slow down a busy node further."""
+"""Maximum timeout of a small attempt, and initial timeout of a large one, which queues behind other clients.
+
+The timeout of a large attempt keeps doubling, because retries slow down a busy node further.
+"""
 MIB_MS: Final = 100.0
 """Additional timeout for each MiB of a request."""
 
 
 class Sender:
-    """All tries of one client. `hedging`: ask a second replica where a read is late."""
+    """Sends and retries the attempts of one client. With `hedging`, a slow read also goes to a second replica."""
 
     def __init__(
         self,
@@ -68,46 +72,46 @@ class Sender:
         self._hedging = hedging
         self._requests = 0
         self._retries: list[tuple[float, Batch, Sequence[int], bool]] = []
-        """Operations to be tried again: (when, batch, indices, whether they were never sent)."""
+        """Scheduled retries: (due time, batch, indices, whether the operations were never sent)."""
         self._budget = RetryBudget()
 
-    # --- what leaves -----------------------------------------------------------------------------------------------
+    # --- sending ------------------------------------------------------------------------------------------------------
 
     def send(self) -> None:
-        """Send to every node what may be sent now."""
+        """Send to each node whatever its window allows."""
         for boot, link in self.state.links.items():
             if link.small_ops or link.queue or link.pinged_ms is not None:
                 self._send_to(boot, link)
 
     def _send_to(self, boot: int, link: Link) -> None:
-        """Send what the window allows, or only a greeting if the link is broken."""
+        """Send what the window allows, or only a HELLO if the link is broken."""
         state = self.state
         if state_of(state.map, boot) == DEAD:
             state.tick_due = True
-            self.liveness.pull_map()  # nobody takes its place yet; the news of it may have been missed
+            self.liveness.pull_map()  # the node has no replacement yet, or we missed the map that names one
             return
         if link.broken:
             state.tick_due = True
             if state.now_ms - link.hello_ms >= HELLO_MS:
                 if link.pinged_ms is not None and state.now_ms >= self.liveness.silent_ms(link, HELLO_MS):
-                    self.liveness.pull_map()  # it does not answer: perhaps it is no longer there
+                    self.liveness.pull_map()  # the node is silent, so it may have been replaced
                 self.liveness.ping(boot, link)
             return
-        # Small calls first: large ones would keep the window full.
+        # Send small calls first, because large ones would keep the window full.
         for kind in list(link.small_ops):
             if self._may_send_shared(link, kind) and (attempt := self.router.gather(link, kind)) is not None:
                 self._send_attempt(boot, link, attempt)
         while link.queue and (link.queue[0].op == operations.WATCH or self._occupied(link) < WINDOW):
             self._send_attempt(boot, link, link.queue.pop(0))
         if link.small_ops:
-            state.tick_due = True  # they wait for the tries under way, up to `HOLD_MS`
+            state.tick_due = True  # they wait for the attempts in flight, for up to `HOLD_MS`
 
     def _occupied(self, link: Link) -> int:
-        """Return how many tries keep a node busy. Watches do not."""
+        """Return the number of attempts that count against the window. Watches do not."""
         return len(link.in_flight) - sum(attempt.op == operations.WATCH for attempt in link.in_flight.values())
 
     def _may_send_shared(self, link: Link, kind: BatchKind) -> bool:
-        """Whether queued operations of `kind` may be sent now."""
+        """Return whether the queued small operations of `kind` can be sent now."""
         if not link.in_flight:
             return True
         sent_ms = [attempt.sent_ms for attempt in link.in_flight.values() if attempt.kind == kind]
@@ -116,12 +120,12 @@ class Sender:
         return len(sent_ms) < WINDOW and self.state.now_ms - sent_ms[-1] >= HOLD_MS
 
     def new_number(self) -> int:
-        """The number of the next request."""
+        """Allocate the number of the next request."""
         self._requests += 1
         return self._requests
 
     def register(self, link: Link, request: int, attempt: Attempt, sent_ms: float) -> None:
-        """Note that a try is under way."""
+        """Record an attempt as in flight, and set its timeout."""
         state = self.state
         assert link.offset_ms is not None
         attempt.sent_ms, attempt.offset_ms = sent_ms, link.offset_ms
@@ -142,7 +146,7 @@ class Sender:
         if batch.done:
             return
         if batch.remaining is not None and not batch.remaining.issuperset(attempt.indices):
-            # Some ended while this try was queued. They may have been reported as not done, so they must not be sent.
+            # Drop operations that finished while the attempt was queued: they may have been reported as not executed.
             attempt.indices = [index for index in attempt.indices if index in batch.remaining]
             if not attempt.indices:
                 return
@@ -185,7 +189,7 @@ class Sender:
     # --- periodic tasks --------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Give up tries that take too long, and send again what is due."""
+        """Time out attempts, hedge slow reads, and queue the retries that are due."""
         self._time_out()
         if self._hedging:
             self._hedge()
@@ -198,7 +202,7 @@ class Sender:
             self.state.tick_due = True
 
     def next_ms(self, *, has_calls: bool) -> float:
-        """Return when `tend` is needed next. `calling`: calls are open, so nodes are asked for signs of life."""
+        """Return the time at which `tick` is next due. Nodes are pinged only while the client `has_calls`."""
         now_ms, selector = self.state.now_ms, self.router.selector
         due_ms = [due_ms for due_ms, *_ in self._retries]
         hedge_delay_ms = selector.hedge_delay_ms if self._hedging else float("inf")
@@ -223,8 +227,11 @@ class Sender:
     def schedule_retry(
         self, batch: Batch, indices: Sequence[int], hint_ms: float = 0, *, made_progress: bool = False
     ) -> None:
-        """Try operations again after a pause, because they were refused, definitely or not. `hint_ms`: how long
-        the node has asked for. `goes_on`: it has done a part, so the pause does not grow."""
+        """Schedule a retry, after a backoff, of operations that were refused, definitely or not.
+
+        `hint_ms` is the delay that the node requested. If the node `made_progress` on the batch, the backoff does not
+        grow.
+        """
         self._retries.append(
             (
                 self.state.now_ms + backoff_ms(1 if made_progress else batch.attempts, self._rng, hint_ms),
@@ -235,7 +242,7 @@ class Sender:
         )
 
     def _queue_due_retries(self) -> None:
-        """Send what is due and still open again, within the budget."""
+        """Queue the retries that are due and still unfinished, within the retry budget."""
         now_ms = self.state.now_ms
         due = [item for item in self._retries if item[0] <= now_ms]
         if not due:
@@ -254,7 +261,7 @@ class Sender:
                 self._retries.append((now_ms + self._budget.wait_ms, batch, still_open, False))
 
     def _hedge(self) -> None:
-        """Ask a second replica where a read is later than usual."""
+        """Send reads that take longer than usual to a second replica."""
         selector, counts = self.router.selector, self.state.counts
         hedge_delay_ms = selector.hedge_delay_ms
         for boot, link in list(self.state.links.items()):
@@ -276,19 +283,22 @@ class Sender:
         now_ms = self.state.now_ms
         for boot, link in self.state.links.items():
             late = [request for request, attempt in link.in_flight.items() if now_ms >= link.expiry_ms(attempt)]
-            if late and self._fragments.is_progressing(boot, now_ms):  # a large request or reply is still being sent
+            if late and self._fragments.is_progressing(boot, now_ms):  # a large request or reply is still in transit
                 for attempt in map(link.in_flight.__getitem__, late):
-                    # Sending it again would take as long again, so it gets more time.
+                    # A retry would take just as long, so extend the timeout instead.
                     elapsed_ms = now_ms - attempt.sent_ms
                     attempt.timeout_ms = elapsed_ms + max(ATTEMPT_MS + link.round_trip.bound_ms, elapsed_ms / 2)
             elif late:
                 self.abandon_attempts(boot, late)
 
-    # --- failed tries ----------------------------------------------------------------------------------------------
+    # --- failed attempts ----------------------------------------------------------------------------------------------
 
     def abandon_attempts(self, boot: int, requests: Sequence[int] | None = None) -> None:
-        """Give up tries without an answer (by default all that are under way to a node). The rest is sent again once
-        the node has answered a greeting, or to another node if the map names one."""
+        """Stop waiting for attempts to a node, by default for all that are in flight.
+
+        Their unfinished operations are retried once the node has replied to a HELLO, or at another node if the map
+        names one.
+        """
         link = self.state.links[boot]
         for request in list(link.in_flight) if requests is None else requests:
             attempt = link.mark_late(request)
@@ -297,11 +307,10 @@ class Sender:
                 link.record_latency(attempt.timeout_ms)
             self._retries.append((self.state.now_ms, attempt.batch, attempt.still_open(), False))
         self.liveness.pull_map()
-        self.liveness.ping(boot, link)  # a reply may wait for a commit; a greeting is answered at once
+        self.liveness.ping(boot, link)  # a reply may wait for a commit, but a HELLO is answered at once
 
     def drop_link(self, boot: int, pause_ms: float = 0.0) -> None:
-        """Drop the link to a node that is gone. What was under way there is tried elsewhere, under the same
-        identity."""
+        """Drop the link to a node that is gone, and retry its operations elsewhere under the same identity."""
         link = self.state.links.pop(boot, None)
         if link is None:
             return
@@ -314,8 +323,11 @@ class Sender:
         self.router.reroute_small_ops(link)
 
     def follow_map(self) -> None:
-        """Use a new map. What waits, or was under way to a node that is gone, is tried again at once. Queued tries move
-        to the new primaries of their shards. Tries that are under way are answered by their node."""
+        """React to a map change.
+
+        Scheduled retries, and attempts in flight to a node that is gone, are retried immediately. Queued attempts move
+        to the new primaries of their shards. Other attempts in flight wait for their replies.
+        """
         now_ms, primaries = self.state.now_ms, self.router.primaries
         for boot, link in list(self.state.links.items()):
             if state_of(self.state.map, boot) != UP:

@@ -1,4 +1,4 @@
-"""What the parts of a client's core share: identity, clock, shard map, links to nodes, and frames to be sent."""
+"""The state that the parts of a client's core share: identity, time, shard map, links, and outgoing frames."""
 
 from __future__ import annotations
 
@@ -15,23 +15,23 @@ from zkv.core.shardmap import ShardMap
 
 
 class ClientState:
-    """Data without logic. The parts read and write it during a step."""
+    """Shared state that the parts read and write during a step."""
 
     def __init__(self, client: int) -> None:
         self.client = client
         self.map = ShardMap.empty()
         self.now_ms = 0.0
         self.links: dict[int, Link] = {}
-        """By boot id of the node."""
+        """The link to each node, by boot id."""
         self.gate = FeatureGate()
         self.finished: list[Call] = []
-        """Calls that ended in the last step."""
+        """The calls that finished in the last step."""
         self.counts: Counter[str] = Counter()
-        """What was sent: requests, operations, retries, hedges."""
+        """Counters of requests, operations, retries and hedged reads."""
         self.tick_due = False
-        """Whether this turn, or the next, must run the periodic tasks, although none of them is due."""
+        """Whether this step or the next must run the periodic tasks, even if `due_ms` has not been reached."""
         self.due_ms = float("-inf")
-        """When a periodic task is due."""
+        """The time at which the next periodic task is due."""
         self.out: list[tuple[Address, bytes]] = []
 
     def send(self, to: Address, message: tuple[Any, ...]) -> None:
@@ -39,6 +39,6 @@ class ClientState:
         self.send_packed(to, KIND_OF[type(message)], packed(message))
 
     def send_packed(self, to: Address, kind: int, body: bytes) -> None:
-        """Queue one message whose body is packed already."""
+        """Queue one message whose body is already encoded."""
         target = to if isinstance(to, int) and to != MANAGER else 0
         self.out.append((to, wire.encode_header(kind, self.map.cluster, self.client, target, self.map.version) + body))

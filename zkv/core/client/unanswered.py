@@ -1,7 +1,7 @@
-"""Ends operations that have no answer. `verdicts` says what their callers are told.
+"""Fail operations that will get no result. `failure_outcome` decides what their callers are told.
 
-An operation that was reported as certainly not done must not be done afterwards. So operations that end here leave all
-queues (SAFETY 25).
+An operation that was reported as not executed must never be executed later, so operations that fail here are removed
+from all queues (SAFETY 25).
 """
 
 from __future__ import annotations
@@ -16,20 +16,20 @@ from zkv.core.client.state import ClientState
 from zkv.core.shardmap import shard_of
 
 FailureFactory = Callable[[int, Batch | None, bool], Failure]
-"""Makes a failure of (shard, batch, whether the operation is in doubt)."""
+"""Builds a failure from (shard, batch, whether the operation is in doubt)."""
 
 
 class Unanswered:
-    """Ends the operations of one client."""
+    """Fails the operations of one client that will get no result."""
 
     def __init__(self, state: ClientState, router: Router) -> None:
         self.state = state
         self.router = router
         self.unavailable: dict[int, str] = {}
-        """Shards that no node will serve under this map, and why."""
+        """The shards that no node will serve under the current map, with the reason for each."""
 
     def _in_flight(self, batches: Container[Batch]) -> dict[Batch, set[int]]:
-        """Return batch -> indices in its unanswered tries, for batches of writes."""
+        """Return the indices that are in flight, for each batch of writes in `batches`."""
         found: dict[Batch, set[int]] = {}
         for link in self.state.links.values():
             for attempt in link.in_flight.values():
@@ -43,12 +43,12 @@ class Unanswered:
             self.router.close(batch)
 
     def fail(self, call: Call, make_failure: FailureFactory) -> None:
-        """End the open operations of a call."""
+        """Fail the unfinished operations of a call."""
         in_flight = self._in_flight(call.batches if len(call.batches) < 8 else set(call.batches))
         known: dict[tuple[int, bool, int, bool], Failure] = {}
 
         def failure(shard: int, batch: Batch | None, unknown: bool) -> Failure:
-            # A failure shows only these two properties of its batch.
+            # A failure depends only on these two properties of its batch, so equal failures can be shared.
             name = shard, unknown, 0 if batch is None else batch.attempts, batch is not None and batch.under_replicated
             found = known.get(name)
             if found is None:
@@ -61,7 +61,7 @@ class Unanswered:
             self._fail_indices(
                 batch, indices, [failure(batch_shards[index], batch, index in in_doubt) for index in indices]
             )
-        if call.pending:  # the rest is queued for the next request, which leaves out ended calls
+        if call.pending:  # the rest is queued for the next request, which skips calls that are done
             shards = len(self.state.map.shards)
             for position, key in enumerate(call.keys):
                 if position not in call.results and position not in call.failures:
@@ -71,23 +71,23 @@ class Unanswered:
             self.state.finished.append(call)
 
     def refuse(self, batch: Batch, indices: Sequence[int], text: str, kind: str = REFUSED) -> None:
-        """End operations that a node has refused for ever. (Another try of them may have been done all the same.)"""
+        """Fail operations that a node has refused permanently. Another attempt may still have executed them."""
         in_doubt = failure_outcome.in_doubt(batch, self._in_flight((batch,)))
         self._fail_indices(
             batch, indices, [self._failure(kind, text, batch, index, index in in_doubt) for index in indices]
         )
 
     def fail_result_lost(self, kind: str, text: str, batch: Batch, index: int, *, unknown: bool) -> None:
-        """End an operation whose result cannot be found out any more."""
+        """Fail an operation whose result can no longer be determined."""
         batch.fail((index,), (self._failure(kind, text, batch, index, unknown),), self.state.finished)
 
     def _failure(self, kind: str, text: str, batch: Batch, index: int, unknown: bool) -> Failure:
         return failure_outcome.located(kind, text, batch.shards[index], batch, self.state.map, unknown=unknown)
 
-    # --- shards that waiting will not bring back -------------------------------------------------------------------
+    # --- unavailable shards -------------------------------------------------------------------------------------------
 
     def needs_unavailable_shard(self, calls: Iterable[Call]) -> bool:
-        """Whether an open operation needs a hopeless shard."""
+        """Return whether an unfinished operation needs an unavailable shard."""
         unavailable = self.unavailable
         return any(
             batch.shards[index] in unavailable for batch in _open_batches(calls) for index in batch.open_indices()
@@ -98,7 +98,7 @@ class Unanswered:
         )
 
     def fail_unavailable(self, calls: Iterable[Call]) -> None:
-        """End the operations on hopeless shards."""
+        """Fail the operations on unavailable shards."""
         unavailable = self.unavailable
         if not unavailable:
             return
@@ -124,7 +124,7 @@ class Unanswered:
                     del link.small_ops[kind]
 
     def _without_unavailable(self, queued: OpQueue) -> OpQueue:
-        """End queued operations on hopeless shards; return the others."""
+        """Fail the queued operations on unavailable shards, and return a queue of the others."""
         kept = OpQueue()
         for call, position, shard in zip(queued.calls, queued.positions, queued.shards, strict=True):
             reason = self.unavailable.get(shard)
@@ -143,5 +143,5 @@ class Unanswered:
 
 
 def _open_batches(calls: Iterable[Call]) -> dict[Batch, None]:
-    """The batches of these calls that are not over."""
+    """Return the batches of these calls that are not done."""
     return {batch: None for call in calls for batch in call.batches if not batch.done}

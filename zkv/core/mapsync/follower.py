@@ -1,8 +1,8 @@
-"""Keeps the shard map of a node or client up to date: asks for newer maps, checks them, and passes them on.
+"""Keep the shard map of a node or client up to date: request newer maps, validate them, and forward them.
 
-If a frame shows a newer map, its sender and the manager are asked for it (SAFETY 4). The pause between two questions to
-the same process doubles until it answers. With a fixed pause dozens of answers would queue on a slow network, and delay
-all other news from the manager by seconds.
+When a frame shows a newer map version, the map is requested from the frame's sender and from the manager (SAFETY 4).
+Requests to the same process back off exponentially until it replies. With a fixed interval, dozens of replies would
+queue up on a slow network and delay all other messages from the manager by seconds.
 """
 
 from __future__ import annotations
@@ -17,28 +17,28 @@ from zkv.core.protocol.wire import Header
 from zkv.core.shardmap import Delta, ShardMap
 
 MAX_BACKOFF_MS: Final = 640.0
-"""The longest pause: questions may be lost."""
+"""Maximum backoff. It is bounded because requests can be lost."""
 SOURCES_LIMIT: Final = 1024
-"""Processes that are remembered as asked."""
+"""Maximum number of sources whose backoff is remembered."""
 
 
 class PullBackoff:
-    """Remembers who was asked for a map, and when."""
+    """Exponential backoff of map requests, for each source."""
 
     __slots__ = ("_last_pull", "_min_backoff_ms")
 
     def __init__(self, min_backoff_ms: float) -> None:
         self._min_backoff_ms = min_backoff_ms
         self._last_pull: dict[Any, tuple[float, float]] = {}
-        """source -> (when it was asked, how long to wait before it is asked again)"""
+        """For each source, the time of the last request and the backoff before the next."""
 
     def next_ms(self, source: Any) -> float:
-        """Return when `source` may be asked next."""
+        """Return the earliest time of the next request to `source`."""
         pulled_ms, backoff_ms = self._last_pull.get(source, (float("-inf"), 0.0))
         return pulled_ms + backoff_ms
 
     def begin(self, source: Any, now_ms: float) -> bool:
-        """Return whether to ask `source` now. If so, it counts as asked."""
+        """Return whether a request can be sent to `source` now. If so, record it and double the backoff."""
         if now_ms < self.next_ms(source):
             return False
         if len(self._last_pull) >= SOURCES_LIMIT:
@@ -48,24 +48,27 @@ class PullBackoff:
         return True
 
     def on_reply(self, source: Any) -> None:
-        """Shorten the pause of `source`, which has sent a map."""
+        """Reset the backoff of `source`, which has sent a map."""
         if source in self._last_pull:
             self._last_pull[source] = self._last_pull[source][0], self._min_backoff_ms
 
 
 class MapUpdate(NamedTuple):
-    """A newer map than the one that is known."""
+    """A received map that is newer than the known one."""
 
     map: ShardMap
     delta: Delta | None
-    """What changed; None if the map came as a whole."""
+    """The delta that produced it, or None if the whole map was received."""
     body: bytes
     """The body of the delta as received."""
 
 
 class Follower:
-    """Follows the shard map for one process. `ask` sends a MAP_PULL; `least_ms`: shortest pause between two to the same
-    address."""
+    """Follows the shard map for one process.
+
+    `send_pull` sends a MAP_PULL to an address. `min_backoff_ms` is the minimum interval between two to the same
+    address.
+    """
 
     __slots__ = ("_deltas", "_packed", "_send_pull", "pulls")
 
@@ -73,11 +76,11 @@ class Follower:
         self._send_pull = send_pull
         self._deltas = DeltaCache()
         self._packed: tuple[ShardMap, bytes] | None = None
-        """The map that was sent last: packing it takes a millisecond, and anybody may ask."""
+        """The last map sent and its encoding. Encoding takes a millisecond, and any peer can request it."""
         self.pulls = PullBackoff(min_backoff_ms)
 
     def pull(self, sources: Iterable[Address], now_ms: float) -> None:
-        """Ask `sources` for a newer map, except those that were asked just now."""
+        """Request a newer map from each of `sources` whose backoff has elapsed."""
         for source in sources:
             if self.pulls.begin(source, now_ms):
                 self._send_pull(source)
@@ -85,12 +88,14 @@ class Follower:
     def read_update(
         self, source: Address, header: Header, frame: bytes, known: ShardMap, now_ms: float
     ) -> MapUpdate | None:
-        """Return the newer map that a MAP or a MAP_DELTA brings, if any. If changes before it are missing, ask the
-        manager. Raises `Malformed`."""
+        """Return the newer map that a MAP or MAP_DELTA provides, or None.
+
+        If earlier deltas are missing, request the map from the manager. Raises `Malformed`.
+        """
         if header.kind == wire.MAP:
             if header.map_version <= known.version and header.cluster == known.cluster:
-                # Not newer, so the body is not parsed. On a slow link it has waited behind others like it. Asking again
-                # at once would keep it so, and every map would come seconds late.
+                # The map is not newer, so skip parsing it and keep the backoff. On a slow link it was queued behind
+                # other stale maps; an immediate new request would keep that queue full and delay every map by seconds.
                 return None
             self.pulls.on_reply(source)
             new = ShardMap.from_wire(wire.decode_body(frame))
@@ -107,15 +112,14 @@ class Follower:
         return None
 
     def on_installed(self, update: MapUpdate) -> None:
-        """Note that the process now uses the map of `news`."""
+        """Update the delta cache after the process has installed the map of `update`."""
         if update.delta is None:
             self._deltas.clear()
         else:
             self._deltas.add(update.delta, update.body, update.map)
 
     def replies_to_pull(self, request: Header, known: ShardMap) -> list[tuple[int, bytes]]:
-        """(kind, body) of what answers a MAP_PULL: the changes that its sender lacks, or the whole map where that is
-        shorter."""
+        """Return (kind, body) of the replies to a MAP_PULL: the missing deltas, or the whole map if that is smaller."""
         if not known.version:
             return []
         missing = self._deltas.since(request.map_version)

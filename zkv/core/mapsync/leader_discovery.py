@@ -1,9 +1,10 @@
-"""Finds the manager that leads, for a node, a client or a tool (pure).
+"""Find the leading manager for a node, a client or a tool.
 
-A process talks to one manager. If it needs that one and has not heard it lately, it asks all that it knows whether they
-lead, and turns to the one that does. Their answers name further managers, so one address is enough to begin with.
+A process talks to one manager. If it needs that manager and has not heard from it recently, it asks all known managers
+whether they lead, and switches to the one that does. The replies list further managers, so one initial address is
+enough.
 
-Nothing depends on being right: a manager that only believes to lead can change nothing (SAFETY 39).
+Safety does not depend on the result: a manager that wrongly believes that it leads cannot change anything (SAFETY 39).
 """
 
 from __future__ import annotations
@@ -16,38 +17,42 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Leader, LeaderPull, encode, read
 
 SILENT_MS: Final = 600.0
-"""Longer than a cluster at rest goes without a beacon."""
+"""Silence after which the search starts. It exceeds the beacon interval of a cluster in idle mode."""
 POLL_MS: Final = 80.0
 PREFERENCE_MS: Final = 150.0
-"""How long a process without a cluster waits for those that stand earlier in its list."""
+"""How long a process without a cluster waits for the managers that come earlier in its list."""
 MAX_MANAGERS: Final = 9
 
 
 class LeaderDiscovery:
-    """The managers that one process knows, by their endpoints."""
+    """The manager endpoints that a process knows, and the one that it currently uses."""
 
     def __init__(self, given: Sequence[str]) -> None:
         self._given = given
         self.known = list(given)
         self.current = given[0]
         self.no_leader_reason = ""
-        """Why nobody leads, if a standby has answered since a leader was heard."""
+        """Why there is no leader, if a standby has replied since a leader was last heard; otherwise ""."""
         self._own_header = wire.encode_header(wire.LEADER_PULL, 0, 0, 0, 0)
-        """The last header of this process, which says who it is."""
+        """The last header that this process sent, from which its cluster and sender ids are taken."""
         self._heard_ms = self._polled_ms = self._replied_ms = self._search_start_ms = -inf
         self._named: dict[bool, Sequence[str]] = {True: (), False: ()}
-        """The managers of our cluster, and of another: that may be ours, which has lost its state."""
+        """The managers reported for our cluster (True) and for another (False), which may be ours after a state
+        loss.
+        """
         self._deferred = "", b"", -inf
-        """The word of a leader that came before that of the first in the list, and when."""
+        """(endpoint, frame, time) of a leader's reply that arrived before that of a preferred manager."""
         self._clusters: dict[str, tuple[int, float]] = {}
-        """Of those that were given: whose they are, and when they said so."""
+        """For each configured manager, the cluster that it reported and when."""
 
     def is_searching(self, now_ms: float) -> bool:
-        """Whether another manager may lead."""
+        """Return whether the current manager has been silent for so long that another one may be the leader."""
         return len(self.known) > 1 and now_ms - self._heard_ms >= SILENT_MS
 
     def requests(self, now_ms: float, sent: bytes | None = None) -> list[tuple[str, bytes]]:
-        """(endpoint, frame) to send now. `sent`: what the process has just sent to its manager."""
+        """Return the (endpoint, frame) pairs to send now. `sent` is a frame that the process just sent to its
+        manager.
+        """
         if sent is not None:
             self._own_header = sent[: wire.HEADER.size]
         if not self.is_searching(now_ms) or now_ms - self._polled_ms < POLL_MS:
@@ -60,13 +65,13 @@ class LeaderDiscovery:
         return [(endpoint, request) for endpoint in self.known]
 
     def receive(self, endpoint: str, frame: bytes, now_ms: float) -> bool:
-        """Note a frame of a manager, which may change `current`. Returns whether it is for the process's core."""
+        """Handle a frame from a manager, which may change `current`. Return whether to pass it on to the core."""
         try:
             header = wire.decode_header(frame)
             reply = read(Leader, frame) if header.kind == wire.LEADER else None
         except wire.UNPARSABLE:
             return endpoint == self.current
-        # The leader of another cluster is better than none: the core has to learn that its own may be gone.
+        # Prefer the leader of another cluster to no leader: the core must learn that its own cluster may be gone.
         own = wire.decode_header(self._own_header).cluster
         is_ours = own in (0, header.cluster)
         if reply is not None:
@@ -81,7 +86,7 @@ class LeaderDiscovery:
             self._named[is_ours] = reply.managers[:MAX_MANAGERS] or self._named[is_ours]
             self.known = list(dict.fromkeys([self.current, *self._given, *self._named[True], *self._named[False]]))
             if not reply.leads:
-                self.no_leader_reason = reply.store_error or "it stands by, and no leader answers"
+                self.no_leader_reason = reply.store_error or "it is a standby, and no leader responds"
         if endpoint != self.current:
             return False
         self._replied_ms = now_ms
@@ -95,7 +100,10 @@ class LeaderDiscovery:
         return reply is None
 
     def _is_preferred(self, cluster: int, now_ms: float) -> bool:
-        """If a list names several clusters by mistake its order decides, and not who is quicker."""
+        """Return whether to accept a manager of `cluster` now.
+
+        If the configured list spans several clusters by mistake, its order decides, not the fastest reply.
+        """
         for endpoint in self._given:
             reported_cluster, received_ms = self._clusters.get(endpoint, (0, -inf))
             if now_ms - received_ms < SILENT_MS:

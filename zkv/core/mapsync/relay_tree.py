@@ -1,11 +1,11 @@
-"""In a large cluster nodes pass maps on in a tree, so that nobody sends one more than a few times (pure).
+"""Relay maps through a tree of nodes in a large cluster, so that no process sends a map more than a few times.
 
-The map grows with the number of nodes, so to send it to each would cost the manager their square. Instead it names each
-node a *relay*, a member that has joined before it, and of a long change it publishes only the version. Then all ask
-their relays at once, and each relay answers as soon as it knows the change itself.
+The map grows with the number of nodes, so sending it to every node would cost the manager quadratic work. Instead, the
+manager assigns each node a *relay*, a member that joined before it, and publishes only the version of a large change.
+All nodes then request the change from their relays, and each relay replies as soon as it has the change itself.
 
 Safety does not depend on the tree: a map may come from any member, or late (SAFETY 4). Nor does progress: a node still
-asks the peers that show a newer map, and the manager if its relay takes too long.
+asks peers that show a newer map, and asks the manager if its relay takes too long.
 """
 
 from __future__ import annotations
@@ -21,23 +21,25 @@ from zkv.core.protocol.wire import Header
 from zkv.core.shardmap import UP, Delta, Member, ShardMap, is_large
 
 FAN_OUT: Final = 16
-"""So many nodes ask the manager, and each relay."""
+"""Number of children of the manager and of each relay."""
 SHORT_BYTES: Final = 1024
 URGENT_BYTES: Final = 64 * 1024
 RELAY_TIMEOUT_MS: Final = 400.0
-"""How long a node waits for its relay."""
+"""How long a node waits for its relay before it asks the manager."""
 WAITING_LIMIT: Final = 1024
 
 
 def is_published(delta: Delta, size: int, map: ShardMap) -> bool:
-    """Whether the manager sends everybody a change of `size` bytes itself. One that tells of failures may be longer:
-    clients wait for it, and the tree has holes."""
+    """Return whether the manager broadcasts a delta of `size` bytes itself.
+
+    A delta that reports failures may be larger, because clients are waiting for it and the tree has gaps.
+    """
     is_urgent = any(member.state != UP for member in delta.members)
     return size <= (URGENT_BYTES if is_urgent else SHORT_BYTES) or not is_large(len(map.members), len(map.shards))
 
 
 class RelayTree:
-    """The members as a heap, in the order in which they have joined."""
+    """The members as an array-backed tree, in the order in which they joined."""
 
     def __init__(self) -> None:
         self._boots: list[int] = []
@@ -49,7 +51,7 @@ class RelayTree:
         self._boots.append(boot)
 
     def relay_of(self, boot: int, members: Mapping[int, Member]) -> Relay:
-        """The nearest ancestor that is up."""
+        """Return the nearest ancestor that is up, or an empty `Relay` if that is the manager."""
         position = self._positions[boot]
         while (position := position // FAN_OUT - 1) >= 0:
             if (member := members[self._boots[position]]).state == UP:
@@ -58,7 +60,7 @@ class RelayTree:
 
 
 class RelayingFollower(Follower):
-    """A node's `Follower`: asks its relay instead of the manager, and keeps the questions of those that ask it."""
+    """A node's `Follower`, which asks its relay instead of the manager and defers the requests of its children."""
 
     __slots__ = ("_behind_ms", "_waiting", "relay")
 
@@ -66,7 +68,7 @@ class RelayingFollower(Follower):
         super().__init__(send_pull, min_backoff_ms)
         self.relay = Relay()
         self._behind_ms = inf
-        """Since when it has asked for a newer map."""
+        """The time of the first request for a newer map since the last one was installed."""
         self._waiting: dict[Address, Header] = {}
 
     def pull(self, sources: Iterable[Address], now_ms: float) -> None:
@@ -77,27 +79,29 @@ class RelayingFollower(Follower):
         super().pull(sources, now_ms)
 
     def bypass(self) -> None:
-        """Ask the manager itself for the next map."""
+        """Request the next map directly from the manager."""
         self._behind_ms = -inf
 
     def on_installed(self, update: MapUpdate) -> None:
         super().on_installed(update)
         self._behind_ms = inf
         if self.relay.boot:
-            self.pulls.on_reply(self.relay.boot)  # a peer may have been quicker
+            self.pulls.on_reply(self.relay.boot)  # a peer may have delivered the map first
             member = update.map.members.get(self.relay.boot)
             if member is None or member.state != UP:
                 self.relay = Relay()
 
     def defer_pull(self, source: Address, request: Header) -> None:
-        """Keep a MAP_PULL until it is `due`."""
+        """Hold a MAP_PULL until `take_due_pulls` finds a map that satisfies it."""
         self._waiting[source] = request
         if len(self._waiting) > WAITING_LIMIT:
             del self._waiting[next(iter(self._waiting))]
 
     def take_due_pulls(self, known: ShardMap) -> list[tuple[Address, Header]]:
-        """Take out the questions to which `known` is an answer. A node's first map has to name it: another one is older
-        than its JOIN, or was not made by its manager."""
+        """Remove and return the deferred requests that `known` satisfies.
+
+        A node's first map must list that node. Any other map predates its JOIN or was not made by its manager.
+        """
         return [
             (source, self._waiting.pop(source))
             for source, request in list(self._waiting.items())

@@ -1,8 +1,9 @@
-"""Who may send what, and what becomes of those who send something else (SAFETY 38).
+"""Decide which peer may send which message, and count the frames that are rejected (SAFETY 38).
 
-The host knows with which key a connection was made, and says so by the type of its route. With a client's key a frame
-counts only if it asks for data or for the map, and does not claim to be a member's. Between nodes a frame counts only
-if it names this cluster and comes from a boot id in the map; an answer, only on the connection to that very member.
+The runtime knows which CURVE key authenticated a connection, and conveys it in the type of the route. A frame from a
+client connection is accepted only if it requests data or the map and does not claim to come from a member. A frame
+between nodes is accepted only if it names this cluster and comes from a boot id in the map; a reply must also arrive on
+the connection to that member.
 """
 
 from __future__ import annotations
@@ -27,41 +28,41 @@ PEER_REQUESTS: Final = frozenset(
 PEER_REPLIES: Final = frozenset((wire.ACK, wire.GRANT, wire.TAILS, wire.FENCED, wire.READ_GRANT, wire.READ_RETURN))
 PEER_KINDS: Final = PEER_REQUESTS | PEER_REPLIES
 
-ONLY_DATA: Final = "this secret is a client's, and opens nothing but data: use that of the cluster's members"
-ONLY_READS: Final = "this secret is read-only: `zkv-admin secret client FILE` makes one that can write"
+ONLY_DATA: Final = "a client secret only gives access to data: use the cluster's member secret"
+ONLY_READS: Final = "this secret is read-only: create one that can write with `zkv-admin secret client FILE`"
 NOISE: Final = "noise"
-"""The kind of what is no frame at all."""
+"""The kind under which data that is not a zkv frame is counted."""
 PROTOCOL_KIND: Final = "protocol "
-"""Followed by the version, the kind of a frame of another protocol."""
+"""Prefix of the kind under which frames of another protocol version are counted. The version follows it."""
 PROTOCOLS_COUNTED: Final = 8
-"""Frames of further protocol versions count as noise, because the counts must fit into a heartbeat."""
+"""Number of protocol versions counted separately. The rest count as noise, so that the counts fit into a heartbeat."""
 
 
 class Forbidden(wire.Malformed):
-    """A frame that its sender may not send."""
+    """The sender is not authorized to send this frame."""
 
 
 def check_client(header: wire.Header, kinds: Container[int], members: Container[int]) -> None:
-    """Raise `Forbidden` unless a client may send this."""
+    """Raise `Forbidden` unless the frame is one of `kinds` and its sender id is not that of a member."""
     if header.kind not in kinds or header.sender in members:
         raise Forbidden(ONLY_DATA)
 
 
 def is_from_peer(source: Address, header: wire.Header, shard_map: ShardMap) -> bool:
-    """Whether a frame of `PEER_KINDS` comes from another node of this map."""
+    """Return whether a frame of one of the `PEER_KINDS` comes from a member of `shard_map`."""
     is_member = header.cluster == shard_map.cluster and header.sender in shard_map.members
     return is_member and (header.kind in PEER_REQUESTS or source == header.sender)
 
 
 def code_of(error: Exception) -> int:
-    """The code of the REFUSED that tells of this error."""
+    """Return the REFUSED code that reports `error`."""
     return wire.FORBIDDEN if isinstance(error, Forbidden) else wire.BAD_REQUEST
 
 
 def protocol_refusal(frame: bytes) -> bytes | None:
-    """Return the REFUSED for a frame of another protocol version, or None if the frame needs no such answer.
+    """Return the REFUSED for a frame of another protocol version, or None if the frame needs no such reply.
 
-    The header and REFUSED have the same layout in every version. The answer repeats the peer's protocol version and
+    The header and REFUSED have the same layout in every version. The reply repeats the peer's protocol version and
     cluster id, so that the peer does not drop it.
     """
     protocol = wire.other_protocol(frame)
@@ -79,17 +80,17 @@ def protocol_refusal(frame: bytes) -> bytes | None:
 
 
 class Rejections:
-    """What one process did not take."""
+    """Counts the frames that a process rejects, and finds connections that send too many of them."""
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()
-        """Frames by their kind; the host adds handshakes and connections."""
+        """Rejected frames by kind. The runtime adds rejected handshakes and connections."""
         self.offenders: set[bytes] = set()
-        """Routes whose connections the host is to end. It takes them out."""
+        """Routes whose connections must be closed. The runtime closes them and removes them from this set."""
         self._allowance = TokenBuckets(BAD_FRAMES_PER_S, every_ms=1000 / BAD_FRAMES_PER_S)
 
     def add(self, source: Address, frame: bytes, now_ms: float) -> None:
-        """Count a frame that is malformed or forbidden."""
+        """Count a malformed or forbidden frame, and mark its connection for closing if it exceeds the allowance."""
         self.counts[self._kind_of(frame)] += 1
         if isinstance(source, bytes) and not self._allowance.take(source, now_ms):
             self.offenders.add(source)

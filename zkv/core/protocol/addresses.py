@@ -1,24 +1,26 @@
-"""Addresses: how a core names where a frame goes, or came from. The host maps them to sockets."""
+"""Addresses, by which a core names the source or destination of a frame. The runtime maps them to sockets."""
 
 from __future__ import annotations
 
 from typing import Final
 
 Address = int | bytes
-"""A member's boot id, the route of a connection at the host's ROUTER (bytes), `MANAGER` or `PUBLISH`."""
+"""A member's boot id, the route (bytes) of a connection to the runtime's ROUTER socket, `MANAGER` or `PUBLISH`."""
 MANAGER: Final = 0
 PUBLISH: Final = 1
-"""The broadcasts: heartbeats of nodes; for nodes and clients, changes of the map."""
+"""The broadcast channel: nodes send heartbeats to it, and nodes and clients receive map changes from it."""
 
 
 class ClientRoute(bytes):
-    """The route of a connection that was made with a client's key: it opens nothing but data (`access`). Plain routes
-    are those of members, or of anybody where a cluster has no secret."""
+    """The route of a connection authenticated with a client's CURVE key, which only gives access to data (`access`).
+
+    A plain `bytes` route belongs to a member, or to any peer if the cluster has no secret.
+    """
 
     __slots__ = ()
 
 
 class ReaderRoute(ClientRoute):
-    """The same with a key that cannot write."""
+    """The route of a client connection that is read-only."""
 
     __slots__ = ()

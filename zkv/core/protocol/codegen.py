@@ -1,10 +1,10 @@
-"""Makes the functions that pack and read the records of messages, from the fields of named tuples.
+"""Generate the functions that encode and decode message records, from the fields of named tuples.
 
-The annotation of a field has a `Codec`, which says how the field is packed, and how it is checked when it arrives. The
-columns of a record must all have the same length.
+The annotation of a field carries a `Codec`, which says how the field is encoded and how it is validated on arrival. All
+columns of a record must have the same length.
 
-The two functions of a record are compiled once, from text, as `namedtuple` itself does it. A loop over the fields would
-take 2 µs more for each message.
+The two functions of a record are compiled once from source text, as `namedtuple` does. A loop over the fields would add
+2 µs to each message.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ from zkv.core.protocol.wire import Malformed
 
 
 class Codec(NamedTuple):
-    """How a field is packed and read."""
+    """The encoding and validation of one field."""
 
     pack: Callable[[Any], Any] | None = None
-    """Turns the field into what MessagePack can pack; None: it can be packed as it is."""
+    """Converts the field to a type that MessagePack supports; None if no conversion is needed."""
     read: Callable[[Any], Any] | None = None
-    """The inverse, which raises `Malformed`; None: the field is taken as it is."""
+    """The inverse of `pack`, which raises `Malformed`; None if no conversion is needed."""
     test: str = ""
-    """Instead of `read`: a condition on `{0}`, which must hold."""
+    """An inline alternative to `read`: a Python expression over `{0}` that must be true."""
     is_column: bool = False
 
 
 def number_up_to(maximum: int) -> Codec:
-    """The codec of a whole number from 0 to `most`."""
+    """Return the codec of an integer from 0 to `maximum`."""
     return Codec(test=f"type({{0}}) is int and 0 <= {{0}} <= {maximum}")
 
 
@@ -42,7 +42,7 @@ Numbers = Annotated[Sequence[int], Codec(list, lambda item: [wire.number(one) fo
 """An array of numbers."""
 Texts = Annotated[Sequence[str], Codec(list, lambda item: [wire.text(one) for one in _as_list(item)])]
 Table = Annotated[dict[str, Any], Codec(test="type({0}) is dict")]
-"""Names with values that their reader checks."""
+"""A map with string keys, whose values the receiver must validate."""
 Counts = Annotated[
     dict[str, int],
     Codec(
@@ -53,20 +53,23 @@ U8s = Annotated[bytes, Codec(bytes, test="type({0}) is bytes", is_column=True)]
 U16s = Annotated[Sequence[int], Codec(wire.pack_u16, wire.unpack_u16, is_column=True)]
 U64s = Annotated[Sequence[int], Codec(wire.pack_u64, wire.unpack_u64, is_column=True)]
 Items = Annotated[Sequence[Any], Codec(test="type({0}) is list", is_column=True)]
-"""A column of any objects."""
+"""A column of arbitrary objects."""
 Keys = Annotated[Sequence[Any], Codec(test="type({0}) is list and are_keys(map(type, {0}))", is_column=True)]
 
 
 class RecordCodec(NamedTuple):
-    """The two functions of a record: to and from what MessagePack packs."""
+    """The functions that convert a record to and from its MessagePack body."""
 
     encode: Callable[[Any], Any]
     decode: Callable[[Any], Any]
     """Raises one of `wire.UNPARSABLE`."""
 
 
-def as_array(record: type[tuple[Any, ...]], apart: Collection[str] = ()) -> RecordCodec:
-    """Compile the functions of a record that is sent as an array. `apart`: columns that have a length of their own."""
+def as_array(record: type[tuple[Any, ...]], own_length: Collection[str] = ()) -> RecordCodec:
+    """Compile the codec of a record that is sent as an array.
+
+    The columns named in `own_length` must have equal lengths, but may differ in length from the other columns.
+    """
     hints = get_type_hints(record, include_extras=True)
     scope: dict[str, Any] = {"new": tuple.__new__, "record": record, "listed": _as_list, "refuse": _refuse}
     scope["are_keys"] = frozenset((str, bytes)).issuperset
@@ -77,7 +80,7 @@ def as_array(record: type[tuple[Any, ...]], apart: Collection[str] = ()) -> Reco
     for name in record._fields:  # type: ignore[attr-defined]
         codec, may_be_nil = _codec_of(hints[name])
         scope[f"pack_{name}"], scope[f"read_{name}"] = codec.pack, codec.read
-        field = f"_{name}"  # so it cannot hide another name
+        field = f"_{name}"  # the prefix avoids shadowing a name in `scope`
         fields += f"{field}, "
         unless_nil, or_nil = (f"None if {field} is None else ", f"{field} is None or ") if may_be_nil else ("", "")
         packed.append(field if codec.pack is None else f"{unless_nil}pack_{name}({field})")
@@ -86,7 +89,7 @@ def as_array(record: type[tuple[Any, ...]], apart: Collection[str] = ()) -> Reco
         if codec.test:
             steps.append(f"{or_nil}{codec.test.format(field)} or refuse(record, {name!r})")
         if codec.is_column:
-            columns[name in apart].append((may_be_nil, name))
+            columns[name in own_length].append((may_be_nil, name))
     for (_, first), *others in map(sorted, filter(None, columns.values())):
         for may_be_nil, name in others:
             or_nil = f"_{name} is None or " if may_be_nil else ""
@@ -104,7 +107,7 @@ _IDENTITY: Final = Codec()
 
 
 def _codec_of(hint: Any) -> tuple[Codec, bool]:
-    """The codec of a field, and whether it may be nil."""
+    """Return the codec of a field, and whether the field may be nil."""
     for one in (hint, *get_args(hint)):
         for annotation in getattr(one, "__metadata__", ()):
             if isinstance(annotation, Codec):
@@ -119,39 +122,42 @@ def _refuse(record: type[tuple[Any, ...]], name: str) -> None:
 def _as_list(item: object) -> list[Any]:
     if type(item) is list:
         return item
-    raise Malformed("an array is wanted")
+    raise Malformed("expected an array")
 
 
-# --- other shapes ---------------------------------------------------------------------------------------------------
+# --- other encodings --------------------------------------------------------------------------------------------------
 
 
 def array_of(record: type[tuple[Any, ...]]) -> Codec:
-    """The codec of a field that is an array of `record`."""
+    """Return the codec of a field that is an array of `record`."""
     fields_of, record_of = as_array(record)
     return Codec(lambda rows: list(map(fields_of, rows)), lambda item: list(map(record_of, _as_list(item))))
 
 
 def as_single_field(record: type[tuple[Any, ...]]) -> RecordCodec:
-    """The functions of a record that is sent as its only field, without an array around it."""
+    """Return the codec of a record that is sent as its only field, without an enclosing array."""
     fields_of, record_of = as_array(record)
     return RecordCodec(lambda one: fields_of(one)[0], lambda body: record_of([body]))
 
 
 def open_ended(record: type[tuple[Any, ...]]) -> RecordCodec:
-    """The functions of a record that is sent as an array to which later releases may append fields."""
+    """Return the codec of a record that is sent as an array to which later releases may append fields."""
     length = len(record._fields)  # type: ignore[attr-defined]
     fields_of, record_of = as_array(record)
     return RecordCodec(fields_of, lambda body: record_of(_as_list(body)[:length]))
 
 
 def as_nil(record: type[tuple[Any, ...]]) -> RecordCodec:
-    """The functions of a record without fields."""
+    """Return the codec of a record without fields, which is sent as nil."""
     return RecordCodec(lambda _: None, lambda _: record())
 
 
 def as_map(record: type[tuple[Any, ...]]) -> RecordCodec:
-    """The functions of a record that is sent as a map from the names of its fields. Fields that are None are left out,
-    and readers ignore unknown names, so fields can be added later."""
+    """Return the codec of a record that is sent as a map keyed by its field names.
+
+    Fields that are None are omitted, and receivers ignore unknown names, so fields can be added later. The field names
+    are part of the wire format.
+    """
     names: tuple[str, ...] = record._fields  # type: ignore[attr-defined]
     fields_of, record_of = as_array(record)
 
@@ -160,7 +166,7 @@ def as_map(record: type[tuple[Any, ...]]) -> RecordCodec:
 
     def one_of(body: Any) -> Any:
         if type(body) is not dict:
-            raise Malformed("a map is wanted")
+            raise Malformed("expected a map")
         return record_of(list(record(**{name: body[name] for name in names if name in body})))
 
     return RecordCodec(map_of, one_of)

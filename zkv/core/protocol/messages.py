@@ -1,10 +1,10 @@
-"""Defines every message as a record: its fields, how they are packed, and how they are checked on arrival.
+"""Define every message as a record: its fields, their encoding, and their validation on arrival.
 
-The records have the order of docs/PROTOCOL.md, which explains them; a test compares the two. `packed` makes the body of
-a message, and `read` takes it from a frame. Every number is checked for its range here, but not whether the shard,
-member or epoch exists: that is for the receiver.
+The records are in the order of docs/PROTOCOL.md, which explains them; a test compares the two. `packed` encodes the
+body of a message, and `read` decodes it from a frame. Decoding checks the range of every number, but the receiver must
+check that a shard, member or epoch exists.
 
-The shard map packs itself (`ShardMap.to_wire`, `Delta.to_wire`), because its parts are kept in files, too.
+The shard map has its own encoding (`ShardMap.to_wire`, `Delta.to_wire`), because its parts are also stored in files.
 """
 
 from __future__ import annotations
@@ -46,12 +46,14 @@ from zkv.core.protocol.wire import Malformed
 M = TypeVar("M", bound=tuple[Any, ...])
 Record = type[tuple[Any, ...]]
 KIND_OF: Final[dict[Record, int]] = {}
-"""Record -> the kind of frame in whose body it travels."""
+"""The frame kind of each record."""
 
 
 class _Codecs(dict[Record, RecordCodec]):
-    """Record -> its functions, made when they are first needed. To make all takes 25 ms, an eighth of the start of
-    `zkv-client`, which needs few."""
+    """Compiles the codec of a record on first use.
+
+    Compiling all of them takes 25 ms, an eighth of the startup time of `zkv-client`, which needs only a few.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -63,11 +65,11 @@ class _Codecs(dict[Record, RecordCodec]):
 
 
 CODECS: Final = _Codecs()
-"""The functions of each record. The key is the record's type."""
+"""The codec of each record type."""
 
 
 def _body(kind: int, make: Callable[[Any], RecordCodec] = as_array) -> Callable[[type[M]], type[M]]:
-    """Register a record as the body of frames of this kind."""
+    """Return a decorator that registers a record as the body of frames of `kind`."""
 
     def enter(record: type[M]) -> type[M]:
         KIND_OF[record], CODECS.factories[record] = kind, make
@@ -77,12 +79,12 @@ def _body(kind: int, make: Callable[[Any], RecordCodec] = as_array) -> Callable[
 
 
 def packed(message: tuple[Any, ...]) -> bytes:
-    """The body of a message."""
+    """Return the encoded body of a message."""
     return wire.pack(CODECS[type(message)].encode(message))
 
 
 def encode(message: tuple[Any, ...], cluster: int, sender: int, target: int, map_version: int) -> bytes:
-    """A message as a whole frame."""
+    """Return a message as a complete frame."""
     return wire.encode_header(KIND_OF[type(message)], cluster, sender, target, map_version) + packed(message)
 
 
@@ -93,12 +95,12 @@ def read(record: type[M], frame: bytes) -> M:
 
 
 MAX_COUNT: Final = 2**50
-"""Highest count or measurement. The sum over all members still fits 64 bits."""
+"""Highest count or measurement, chosen so that the sum over all members fits into 64 bits."""
 _Count = Annotated[int, number_up_to(MAX_COUNT)]
 _Id = Annotated[int, number_up_to(2**63 - 1)]
-"""An identifier. Some places store it as a signed number."""
+"""An identifier. It has 63 bits because some stores hold it as a signed integer."""
 _ShortText = Annotated[str, Codec(test="type({0}) is str and len({0}) <= 64")]
-"""A short text that the manager keeps for each member."""
+"""A short string that the manager keeps for each member."""
 
 
 # --- any link (section 3) -------------------------------------------------------------------------------------------
@@ -106,17 +108,17 @@ _ShortText = Annotated[str, Codec(test="type({0}) is str and len({0}) <= 64")]
 
 @_body(wire.REFUSED)
 class Refused(NamedTuple):
-    """A whole message was refused."""
+    """Reports that a whole message was refused."""
 
     request: Number
-    """Number of the REQUEST; 0 for other messages."""
+    """Number of the refused REQUEST, or 0 for other messages."""
     code: Number
     text: Text
 
 
 @_body(wire.FRAGMENT)
 class Fragment(NamedTuple):
-    """A piece of a long frame."""
+    """One fragment of a large frame."""
 
     number: Number
     index: Number  # type: ignore[assignment]  # (a tuple has methods of these names)
@@ -126,7 +128,7 @@ class Fragment(NamedTuple):
 
 @_body(wire.FRAGMENT_ACK)
 class FragmentAck(NamedTuple):
-    """The first `received` pieces have come."""
+    """Acknowledges the first `received` fragments of transfer `number`."""
 
     number: Number
     received: Number
@@ -137,32 +139,32 @@ class FragmentAck(NamedTuple):
 
 @_body(wire.BEACON)
 class Beacon(NamedTuple):
-    """The manager is running."""
+    """The manager's heartbeat."""
 
     manager_boot: Number
 
 
 @_body(wire.REST)
 class Rest(NamedTuple):
-    """The manager is running, and the cluster is idle."""
+    """The manager's heartbeat in idle mode."""
 
     manager_boot: Number
-    duration_ms: Annotated[float, Codec(read=partial(wire.real, most=MAX_COUNT))]
+    duration_ms: Annotated[float, Codec(read=partial(wire.real, maximum=MAX_COUNT))]
 
 
 @_body(wire.LEADER_PULL, as_nil)
 class LeaderPull(NamedTuple):
-    """Asks a manager whether it leads."""
+    """Asks a manager whether it is the leader."""
 
 
 @_body(wire.LEADER)
 class Leader(NamedTuple):
-    """The answer, and all that a standby says."""
+    """The reply to LEADER_PULL. A standby also sends it in reply to other requests."""
 
     leads: Flag
     managers: Texts = ()
     store_error: Text = ""
-    """Why its register does not answer."""
+    """Why the manager cannot reach its state store, or ""."""
 
 
 @_body(wire.VERSION_PULL, as_nil)
@@ -179,15 +181,15 @@ class Version(NamedTuple):
 
 @_body(wire.MAP_PULL, as_single_field)
 class MapPull(NamedTuple):
-    """Asks for the changes since the map in the header."""
+    """Requests the changes since the map version in the header."""
 
     waits: Flag | None = None
-    """Whether a node that has no news yet is to answer once it has."""
+    """Whether a node that has no newer map should defer its reply until it has one."""
 
 
 @_body(wire.RELAY)
 class Relay(NamedTuple):
-    """Whom a node of a large cluster asks for maps, instead of the manager. `boot` 0: nobody."""
+    """Tells a node of a large cluster which member to request maps from. `boot` 0 means the manager itself."""
 
     boot: _Id = 0
     endpoint: Text = ""
@@ -198,15 +200,15 @@ class Relay(NamedTuple):
 
 @_body(wire.HELLO, as_single_field)
 class Hello(NamedTuple):
-    """Asks for the receiver's clock."""
+    """The handshake, also used as a ping. A node replies with its clock, and the manager with WELCOME."""
 
     sent: Any
-    """The answer repeats it."""
+    """An opaque value that the reply echoes."""
 
 
 @_body(wire.HELLO_ACK)
 class HelloAck(NamedTuple):
-    """A node's answer to HELLO."""
+    """A node's reply to HELLO."""
 
     echo: Any
     node_ms: Real
@@ -215,7 +217,7 @@ class HelloAck(NamedTuple):
 
 @_body(wire.WELCOME)
 class Welcome(NamedTuple):
-    """The manager's answer to HELLO and JOIN."""
+    """The manager's reply to HELLO and JOIN."""
 
     settings: Table
     heartbeat_endpoint: Text
@@ -226,7 +228,7 @@ class Welcome(NamedTuple):
 
 @_body(wire.REQUEST)
 class Request(NamedTuple):
-    """Operations for one node."""
+    """One attempt of a batch of operations, sent to one node."""
 
     request: _Id
     attempt: _Id
@@ -245,19 +247,19 @@ class Request(NamedTuple):
 
 @_body(wire.REPLY)
 class Reply(NamedTuple):
-    """The answer to a REQUEST."""
+    """The reply to a REQUEST."""
 
     request: Number
     attempt: Number
     node_ms: Real
     statuses: U8s | None
     versions: U64s
-    """Of an operation that is BUSY: after how many milliseconds to try again."""
+    """The version for each operation; for the status BUSY, the retry delay in milliseconds."""
     values: Items | None
 
 
-# Most requests have one operation, and most of these go alone (`client.alone`, `node.alone`). These functions do for
-# them what `packed` and `read` do for all, in a part of the time.
+# Most requests have one operation and take the fast path (`client.fast_path`, `node.fast_path`). The following
+# functions are faster special cases of `packed` and `read` for them.
 
 
 def pack_single_request(
@@ -273,7 +275,7 @@ def pack_single_request(
     operands: Sequence[int] | None,
     ttls: Sequence[int] | None,
 ) -> bytes:
-    """The body of a REQUEST, the first try of a single operation."""
+    """Return the body of a REQUEST for the first attempt of a single operation."""
     if operands is not None:
         operands = wire.ONE_U64.pack(*operands)
     if ttls is not None:
@@ -283,8 +285,10 @@ def pack_single_request(
 
 
 def read_single_reply(frame: bytes) -> tuple[int, int, int, int, int, Any] | None:
-    """What a REPLY says to a single operation: cluster, sender, map version, request, version, value. None if it is not
-    simply done, or `frame` is no such reply."""
+    """Return (cluster, sender, map version, request, version, value) from a successful REPLY to a single operation.
+
+    Return None for any other frame.
+    """
     try:
         magic, protocol, kind, cluster, sender, _, map_version = wire.HEADER.unpack_from(frame)
         if kind != wire.REPLY or protocol != wire.PROTOCOL or magic != wire.MAGIC:
@@ -302,13 +306,15 @@ _KEYS: Final = Request._fields.index("keys")
 
 
 def has_single_key(body: Any) -> bool:
-    """Whether the body of a REQUEST has a single operation. Raises one of `wire.UNPARSABLE`."""
+    """Return whether the body of a REQUEST has exactly one operation. Raises one of `wire.UNPARSABLE`."""
     return len(body[_KEYS]) == 1
 
 
 def read_single_get(body: Any) -> tuple[int, int, float, int, Any] | None:
-    """What the body of a REQUEST of a single get says: request, attempt, deadline, shard and key. None for any other.
-    Raises one of `wire.UNPARSABLE`."""
+    """Return (request, attempt, deadline, shard, key) if the body of a single-key REQUEST is a GET, or else None.
+
+    Raises one of `wire.UNPARSABLE`.
+    """
     request, attempt, _, _, deadline_ms, op, indices, shards, keys, _, _, _, _ = body
     if op != GET or indices is not None or type(request) is not int or type(attempt) is not int:
         return None
@@ -318,14 +324,16 @@ def read_single_get(body: Any) -> tuple[int, int, float, int, Any] | None:
 
 
 def read_request(body: Any) -> Request:
-    """The record of a REQUEST's body. Raises one of `wire.UNPARSABLE`."""
+    """Return the record for the unpacked body of a REQUEST. Raises one of `wire.UNPARSABLE`."""
     request: Request = CODECS[Request].decode(body)
     return request
 
 
 def read_single_write(frame: bytes) -> tuple[int, int, WritesPart] | None:
-    """What a BATCH of a single write says: its number, the stream's commit point, and the write. None for any other.
-    Raises one of `wire.UNPARSABLE`."""
+    """Return (sequence number, commit point, write) if a BATCH contains exactly one write, or else None.
+
+    Raises one of `wire.UNPARSABLE`.
+    """
     seq, committed = wire.STREAM.unpack_from(frame, wire.HEADER.size)
     parts = wire.decode_body(frame, wire.HEADER.size + wire.STREAM.size)
     if len(parts) != 1 or parts[0][0] != _NUMBER_OF[WritesPart] or len(parts[0][7]) != 1:
@@ -334,7 +342,7 @@ def read_single_write(frame: bytes) -> tuple[int, int, WritesPart] | None:
 
 
 def pack_plain_ack(received: int) -> bytes:
-    """The body of an ACK without gap and refusals."""
+    """Return the body of an ACK that reports no gap and no refusals."""
     return wire.pack((received, False, ()))
 
 
@@ -343,11 +351,11 @@ class Page(NamedTuple):
 
     keys: Sequence[str | bytes] | None = None
     versions: bytes | None = None
-    """Packed, as are the expiries: some only pass them on."""
+    """A packed column, like `expiries`, because some callers only forward it."""
     values: Sequence[Any] | None = None
     expiries: bytes | None = None
     next: Any = None
-    """The cursor of the next page; in a survey, the shards left out."""
+    """The cursor of the next page; in a multi-shard scan, the shards that were skipped."""
     count: int | None = None  # type: ignore[assignment]
 
 
@@ -366,7 +374,7 @@ class WatchEvents(NamedTuple):
 
 @_body(wire.JOIN, as_map)
 class Join(NamedTuple):
-    """A node asks to become a member, or to stay one."""
+    """A node's request to become or remain a member. It is sent as a map, so the field names must not change."""
 
     name: Text
     endpoint: Text
@@ -378,20 +386,20 @@ class Join(NamedTuple):
     lives: Flag = False
     settings: Table | None = None
     disk: Flag | None = None
-    """Whether its data outlives it."""
+    """Whether the node has a data directory."""
     formers: Numbers | None = None
-    """Earlier starts whose data it has from its disk (SAFETY 35)."""
+    """Boot ids of earlier members whose data the node recovered from its disk (SAFETY 35)."""
     shards: U64s | None = None
-    """The shards that it has from them,"""
+    """The shards that it recovered."""
     positions: U64s | None = None
-    """and how far."""
+    """Its position in each of these shards."""
     reading: Real | None = None
-    """It does not join yet: it is still reading its data, and has read this part of it."""
+    """If set, the node is not joining yet: it is still replaying its WAL, and this is the fraction done."""
     host: Text | None = None
     version: _ShortText | None = None
-    """The version of zkv that it runs; None: 0.1."""
+    """The version of zkv that the node runs; None means 0.1."""
     features: Texts | None = None
-    """The features that it supports (`zkv.core.features`)."""
+    """The features that the node supports (`zkv.core.features`)."""
 
 
 @_body(wire.HELLO, open_ended)
@@ -401,68 +409,68 @@ class Announcement(NamedTuple):
     version: _ShortText
     features: Texts
     disk_error: _ShortText
-    """As in `NodeState`."""
+    """The problem with the node's disk, or "" if there is none."""
 
 
 @_body(wire.HEARTBEAT)
 class Load(NamedTuple):
-    """The state of a node. Counts grow from the start of the process."""
+    """A node's load report, sent as its heartbeat. Counters start at zero when the process starts."""
 
     keys: _Count = 0
-    """Entries held, tombstones included, over all shards and roles."""
+    """Number of entries, including tombstones, over all shards and roles."""
     bytes: _Count = 0
-    """Memory of these entries, overhead included."""
+    """Memory used by these entries, including overhead."""
     operations: _Count = 0
-    """Operations of clients executed, counted."""
+    """Counter of client operations executed."""
     busy_permille: _Count = 0
-    """Part of the last second or so in which the process computed instead of waiting."""
+    """Share of about the last second that the process spent working rather than waiting."""
     rss_bytes: _Count = 0
-    """Memory of the process; 0 where the host does not know it."""
+    """Resident memory of the process, or 0 if unknown."""
     free_bytes: _Count = 0
-    """Memory that its machine has left; 0 where the host does not know it."""
+    """Available memory of the machine, or 0 if unknown."""
     fill_keys: _Count = 0
-    """Entries sent to learners, counted."""
+    """Counter of entries sent to learners."""
     fill_bytes: _Count = 0
-    """Bytes of the frames that carried them, counted."""
+    """Counter of bytes in the frames that carried them."""
     fill_left_keys: _Count = 0
-    """Entries still to be sent to learners."""
+    """Number of entries that remain to be sent to learners."""
     expiring_keys: _Count = 0
-    """Entries that have an expiry."""
+    """Number of entries that have an expiry."""
     expired: _Count = 0
-    """Entries that expired and were reclaimed, counted."""
+    """Counter of expired entries that were reclaimed."""
     evicted: _Count = 0
-    """Entries that were evicted, counted."""
+    """Counter of evicted entries."""
     refused: _Count = 0
-    """Writes refused for want of memory, counted."""
+    """Counter of writes refused for lack of memory."""
     lag_us: _Count = 0
-    """How long after its expiry an entry was reclaimed: p99 of the last seconds, in microseconds."""
+    """Delay between the expiry of an entry and its reclamation: p99 over the last seconds, in microseconds."""
     limit_bytes: _Count = 0
-    """Limit of `bytes`; 0: no limit."""
+    """The limit on `bytes`, or 0 for none."""
     cluster_ms: _Count = 0
-    """Cluster time as this node has it; 0: not known yet."""
+    """The node's cluster time, or 0 if not yet known."""
     durability: _Count = 0
-    """What its writes survive when they are acknowledged: 0: nothing, 1: the end of all processes, 2: a power cut."""
+    """What acknowledged writes survive: 0 for nothing, 1 for a crash of all processes, 2 for a power failure."""
     log_bytes: _Count = 0
-    """Size of its log on the disk."""
+    """Size of the WAL on disk."""
     away_bytes: _Count = 0
-    """Values that are on the disk only."""
+    """Size of the values that are only on disk."""
     loose_bytes: _Count = 0
-    """Part of `bytes` that may leave memory, as it is on the disk as well."""
+    """The part of `bytes` that can be spilled, because it is also on disk."""
     fetched: _Count = 0
-    """Values read from the disk, counted."""
+    """Counter of values read from disk."""
     secrets: _Count = 0
-    """Fingerprint of the secrets that it uses; 0: none."""
+    """Fingerprint of the secrets in use, or 0 if there are none."""
     rejected: Counts | None = None
-    """What it did not take, counted by kind."""
+    """Counters of rejected frames and connections, by kind."""
 
 
 @_body(wire.REST, as_nil)
 class Awake(NamedTuple):
-    """A node's answer to REST if clients use it."""
+    """A node's reply to REST if clients are using the node."""
 
 
 class _Epochs(NamedTuple):
-    """Shards, and the epoch of each."""
+    """A list of shards with the epoch of each."""
 
     shards: U64s
     epochs: U64s
@@ -470,28 +478,28 @@ class _Epochs(NamedTuple):
 
 @_body(wire.ACTIVE)
 class Active(_Epochs):
-    """The sender serves these shards."""
+    """Reports that the sender has activated these shards."""
 
     __slots__ = ()
 
 
 @_body(wire.ACTIVE_ACK)
 class ActiveAck(_Epochs):
-    """The manager's answer to ACTIVE."""
+    """The manager's reply to ACTIVE."""
 
     __slots__ = ()
 
 
 @_body(wire.RENEW)
 class Renew(NamedTuple):
-    """A primary needs new epochs: its counter is nearly used up."""
+    """A primary's request for new epochs, because its counter is nearly exhausted."""
 
     counter: Number
 
 
 @_body(wire.FILLED)
 class Filled(NamedTuple):
-    """A learner has all data of these shards, says their primary."""
+    """A primary's report that the backfill of these shards to a learner is complete."""
 
     learner: Number
     shards: U64s
@@ -500,7 +508,7 @@ class Filled(NamedTuple):
 
 @_body(wire.FILLED_ACK)
 class FilledAck(Filled):
-    """The manager's answer to FILLED."""
+    """The manager's reply to FILLED."""
 
     __slots__ = ()
 
@@ -515,7 +523,7 @@ class Admin(NamedTuple):
 
 @_body(wire.ADMIN_REPLY)
 class AdminReply(NamedTuple):
-    """The result of an ADMIN, or why it failed."""
+    """The result of an ADMIN request, or the reason why it failed."""
 
     ok: Flag
     result: Any
@@ -523,28 +531,28 @@ class AdminReply(NamedTuple):
 
 @_body(wire.ACCUSE)
 class Accuse(NamedTuple):
-    """These members do not answer the sender."""
+    """A peer report or client report: these members do not reply to the sender."""
 
     boots: Numbers
 
 
 @_body(wire.DEAD, as_single_field)
 class Dead(NamedTuple):
-    """The sender has seen these processes end."""
+    """Reports that the sender has seen these processes exit."""
 
     boots: Numbers
 
 
 @_body(wire.DEAD_ACK, as_single_field)
 class DeadAck(Dead):
-    """The manager has stored this."""
+    """Confirms that the manager has stored a DEAD report."""
 
     __slots__ = ()
 
 
 @_body(wire.STATUS_PULL, as_nil)
 class StatusPull(NamedTuple):
-    """Asks for the status of the cluster."""
+    """Requests the status of the cluster."""
 
 
 @_body(wire.STATUS, as_single_field)
@@ -558,7 +566,7 @@ class Status(NamedTuple):
 
 
 class NoOpResult(NamedTuple):
-    """The answer of an operation that changed nothing."""
+    """The recorded result of an operation that changed nothing."""
 
     index: Number  # type: ignore[assignment]
     status: Number
@@ -578,10 +586,10 @@ class Row(NamedTuple):
     place: Number
     """Index of the operation in its batch."""
     result: Any = None
-    """What it returned besides the version."""
+    """The result of the write, in addition to its version."""
     expires_ms: Number = 0
     no_op_results: Annotated[Sequence[NoOpResult], array_of(NoOpResult)] = ()
-    """In the first row of a batch: the answers of its other operations on this shard that changed nothing."""
+    """In the first row of a batch, the results of its operations on this shard that changed nothing."""
 
 
 Rows = Annotated[Sequence[Row], array_of(Row)]
@@ -594,19 +602,19 @@ class WritesPart(NamedTuple):
     batch: Number
     watermark: Number
     indices: U16s | None
-    """Place of each operation in the client's batch; None: 0…n-1."""
+    """Index of each operation in the client's batch; None means 0…n-1."""
     shards: U16s
     versions: U64s
     keys: Keys
     values: Items
-    """None: a delete."""
+    """The new values; an item that is None is a delete."""
     results: Items | None = None
-    """What each returns besides its version; None: nothing."""
+    """The result of each write in addition to its version, or None if no write has one."""
     expiries: U64s | None = None
-    """When each expires, in cluster time, 0: never; None: none of them does."""
+    """The expiry of each entry in cluster time (0 for none), or None if no entry expires."""
 
     def pick(self, chosen: Sequence[int]) -> WritesPart:
-        """Return the rows at `chosen`, of which there is at least one."""
+        """Return the rows at the indices `chosen`, which must not be empty."""
         columns = (None if column is None else _picked(column, chosen) for column in self[4:])
         return WritesPart(*self[:3], chosen if self.indices is None else _picked(self.indices, chosen), *columns)  # type: ignore[arg-type]
 
@@ -616,7 +624,7 @@ def _picked(column: Sequence[Any], chosen: Sequence[int]) -> Sequence[Any]:
 
 
 class MissingRows(NamedTuple):
-    """Entries that a member of a shard's new set lacks."""
+    """The tail entries of a shard that one of its new in-sync replicas lacks."""
 
     shard: Number
     epoch: Number
@@ -624,7 +632,7 @@ class MissingRows(NamedTuple):
 
 
 class AdoptPart(NamedTuple):
-    """Entries that the receiver lacks, from a takeover."""
+    """The entries that the receiver lacks, sent during a takeover."""
 
     missing: Annotated[Sequence[MissingRows], array_of(MissingRows)]
 
@@ -638,7 +646,7 @@ class ActivePart(NamedTuple):
 
 
 class DropPart(NamedTuple):
-    """Tombstones that the receiver drops."""
+    """Tombstones that the receiver must drop."""
 
     shards: U16s
     versions: U64s
@@ -646,7 +654,7 @@ class DropPart(NamedTuple):
 
 
 class BackfillPart(NamedTuple):
-    """A chunk of a shard's copy, for a learner."""
+    """A chunk of a shard's entries, sent to a learner."""
 
     shard: Number
     epoch: Number
@@ -657,14 +665,14 @@ class BackfillPart(NamedTuple):
 
 
 class BatchRecord(NamedTuple):
-    """The outcome of a client's batch."""
+    """The recorded outcome of a client's batch, for deduplicating retries."""
 
     batch: Number
     indices: U64s
     shards: U64s
     versions: U64s
     results: Any
-    """None: there are none; False: they were dropped."""
+    """The results of the writes; None if there are none, and False if they were discarded."""
     no_op_results: Annotated[Sequence[NoOpResult], array_of(NoOpResult)]
 
 
@@ -677,7 +685,7 @@ class Session(NamedTuple):
 
 
 class SessionsPart(NamedTuple):
-    """Sessions of the primary's clients, for shards that are being filled."""
+    """The sessions of the primary's clients, for shards that are being backfilled."""
 
     shards: U64s
     epochs: U64s
@@ -685,7 +693,7 @@ class SessionsPart(NamedTuple):
 
 
 class HistoryPart(NamedTuple):
-    """Earlier events of shards that are being filled, above each shard's floor."""
+    """The watch history of shards that are being backfilled, above each shard's floor."""
 
     shards: U64s
     epochs: U64s
@@ -700,8 +708,11 @@ class HistoryPart(NamedTuple):
 
 
 class NoOpResultsPart(NamedTuple):
-    """Answers of operations that changed nothing, and were followed by a write of the same key in the same batch. A
-    retry gets the same answers: executed again, the operations would see the later write."""
+    """Results of operations that changed nothing and were followed by a write to the same key in the same batch.
+
+    They are replicated so that a retry gets the same results. If executed again, the operations would see the later
+    write.
+    """
 
     client: Number
     batch: Number
@@ -713,36 +724,36 @@ class NoOpResultsPart(NamedTuple):
     results: Items
 
     def pick(self, chosen: Sequence[int]) -> NoOpResultsPart:
-        """Its rows at `chosen`, of which there is at least one."""
+        """Return the rows at the indices `chosen`, which must not be empty."""
         return NoOpResultsPart(*self[:3], *(_picked(column, chosen) for column in self[3:]))  # type: ignore[arg-type]
 
 
 Part = WritesPart | AdoptPart | ActivePart | DropPart | BackfillPart | SessionsPart | HistoryPart | NoOpResultsPart
 PARTS: Final = (WritesPart, AdoptPart, ActivePart, DropPart, BackfillPart, SessionsPart, HistoryPart, NoOpResultsPart)
-"""By number, which comes first in each."""
+"""The part types, indexed by the number that precedes each part on the wire."""
 _EVENT_COLUMNS: Final = ("of", "versions", "kinds", "keys", "values", "expiries")
 _NUMBER_OF: Final = {part: number for number, part in enumerate(PARTS)}
 CODECS.factories.update(dict.fromkeys(PARTS, as_array))
-CODECS.factories[HistoryPart] = partial(as_array, apart=_EVENT_COLUMNS)
+CODECS.factories[HistoryPart] = partial(as_array, own_length=_EVENT_COLUMNS)
 
 
 def packed_parts(parts: Iterable[Part]) -> bytes:
-    """The body of a BATCH, behind the header of its stream."""
+    """Return the body of a BATCH, which follows the stream header."""
     return wire.pack([[_NUMBER_OF[type(part)], *CODECS[type(part)].encode(part)] for part in parts])
 
 
 def read_parts(frame: bytes) -> list[Part]:
-    """Read the parts of a BATCH. Raises one of `wire.UNPARSABLE`."""
+    """Return the parts of a BATCH. Raises one of `wire.UNPARSABLE`."""
     parts = []
     for number, *fields in wire.decode_body(frame, wire.HEADER.size + wire.STREAM.size):
         if type(number) is not int or not 0 <= number < len(PARTS):
-            raise Malformed(f"there is no part {number}")
+            raise Malformed(f"unknown batch part {number}")
         parts.append(CODECS[PARTS[number]].decode(fields))
     return parts
 
 
 class Refusal(NamedTuple):
-    """A backup refuses a shard's entries from `batch` on, because it knows `epoch`."""
+    """Reports that a backup refuses a shard's entries from `batch` onward, because it knows `epoch`."""
 
     shard: Number
     batch: Number
@@ -751,7 +762,7 @@ class Refusal(NamedTuple):
 
 @_body(wire.ACK)
 class Ack(NamedTuple):
-    """A backup's answer to batches."""
+    """A backup's cumulative acknowledgement of batches."""
 
     received: Number
     gap: Flag
@@ -760,36 +771,36 @@ class Ack(NamedTuple):
 
 @_body(wire.LEASE)
 class Lease(NamedTuple):
-    """A primary asks for a lease."""
+    """A primary's request for a lease."""
 
     token: Number
     committed: Number
 
 
 class _Token(NamedTuple):
-    """Identifies a question."""
+    """A token that matches a reply to its request."""
 
     token: Number
 
 
 @_body(wire.GRANT)
 class Grant(NamedTuple):
-    """A backup grants the lease."""
+    """A backup's grant of a lease."""
 
     token: Number
     synced: Number
-    """The last end of a fill in the asker's stream that is on the backup's disk, if it has one."""
+    """The last backfill completion in the requester's stream that the backup has synced to disk, if it has a disk."""
 
 
 @_body(wire.TAIL_PULL)
 class TailPull(_Epochs):
-    """A new primary asks for the tails of its shards."""
+    """A new primary's request for the tails of its shards."""
 
     __slots__ = ()
 
 
 class Tail(NamedTuple):
-    """A member's tail of one shard."""
+    """A replica's tail of one shard."""
 
     shard: Number
     epoch: Number
@@ -799,35 +810,35 @@ class Tail(NamedTuple):
 
 @_body(wire.TAILS, as_single_field)
 class Tails(NamedTuple):
-    """The answer to TAIL_PULL, where both know the same epoch."""
+    """The reply to TAIL_PULL, for the shards in which both nodes know the same epoch."""
 
     tails: Annotated[Sequence[Tail], array_of(Tail)]
 
 
 @_body(wire.FENCE)
 class Fence(_Epochs):
-    """A new primary asks whether these epochs are known."""
+    """A new primary's request to confirm that the receiver knows these epochs."""
 
     __slots__ = ()
 
 
 @_body(wire.FENCED)
 class Fenced(_Epochs):
-    """The sender knows these epochs, and serves under no older ones."""
+    """Confirms that the sender knows these epochs and no longer serves under older ones."""
 
     __slots__ = ()
 
 
 @_body(wire.READ_LEASE)
 class ReadLease(_Token):
-    """A backup asks for a read lease."""
+    """A backup's request for a read lease."""
 
     __slots__ = ()
 
 
 @_body(wire.READ_GRANT)
 class ReadGrant(NamedTuple):
-    """The primary grants a read lease for these shards."""
+    """A primary's grant of a read lease for these shards."""
 
     token: Number
     duration_ms: Real
@@ -837,21 +848,21 @@ class ReadGrant(NamedTuple):
 
 @_body(wire.READ_RECALL)
 class ReadRecall(_Token):
-    """The primary asks for its read leases back."""
+    """A primary's request that a backup give up its read leases."""
 
     __slots__ = ()
 
 
 @_body(wire.READ_RETURN)
 class ReadReturn(_Token):
-    """The backup has given up its read leases."""
+    """Confirms that the backup has given up its read leases."""
 
     __slots__ = ()
 
 
 @_body(wire.OFFER)
 class Offer(NamedTuple):
-    """A learner has these values from an earlier start: its fill under this epoch may name them instead."""
+    """Digests of the values that a learner kept from before a restart, which the backfill under `epoch` can reuse."""
 
     shard: Number
     epoch: Number

@@ -1,12 +1,13 @@
-"""The frames that travel between processes: one fixed header, then a MessagePack body.
+"""The frame format: a fixed header followed by a MessagePack body.
 
-Every message is self-contained. The header names the cluster, the sender's boot id (or client id), the boot id that the
-frame is meant for, and the sender's map version. So a receiver recognises by the header alone a frame for another
-cluster, for an earlier process on its port, or from a sender with another map (SAFETY 2, 3, 4). No connection state is
-needed to read a frame, so ZeroMQ may reconnect at any moment.
+Every frame is self-contained. The header names the cluster, the sender's boot id (or client id), the boot id of the
+intended receiver, and the sender's map version. From the header alone, a receiver recognises a frame for another
+cluster, for an earlier process on its port, or from a sender with another map (SAFETY 2, 3, 4). Reading a frame needs
+no connection state, so ZeroMQ may reconnect at any time.
 
-Columns of integers are packed little-endian (`pack_u16` and friends): decoding them costs a tenth of decoding a
-MessagePack list. docs/PROTOCOL.md describes every body, byte by byte.
+Integer columns are packed little-endian (`pack_u16`, `pack_u64`), which decodes ten times faster than a MessagePack
+array. docs/PROTOCOL.md specifies every body. The names of message kinds and statuses appear in JSON and in metrics, so
+they must not change.
 """
 
 from __future__ import annotations
@@ -29,20 +30,24 @@ MAGIC: Final = b"zk"
 PROTOCOL: Final = 9
 
 HEADER: Final = struct.Struct("<2sBBQQQQ")
-"""magic, protocol version, kind, cluster id, sender (boot or client id), target boot id (0: anyone), map version."""
+"""Magic, protocol version, kind, cluster id, sender (boot or client id), target boot id (0 for any), map version."""
 
 STREAM: Final = struct.Struct("<QQ")
-"""Follows the header of a BATCH: sequence number in this stream, newest committed sequence number of this stream."""
+"""The stream header, after the header of a BATCH: its sequence number and the newest committed sequence number."""
 
 FRAGMENT_BYTES: Final = 256 * 1024
-"""Longest fragment. Longer frames are sent in fragments, so that leases get through; `fragments.py` has the
-exceptions."""
+"""Maximum size of a fragment.
+
+Larger frames are fragmented so that they do not delay leases; see `zkv.core.transport.fragments` for the exceptions.
+"""
 
 SMALL_BYTES: Final = 4096
-"""A REQUEST up to this length does not wait for larger ones. It has some dozens of short keys, and takes a part of a
-millisecond."""
+"""Size up to which a REQUEST is executed ahead of larger ones.
 
-# Anyone <-> manager
+Such a request has a few dozen short keys and takes a fraction of a millisecond.
+"""
+
+# Any process <-> manager
 MAP_PULL: Final = 1
 MAP: Final = 2
 MAP_DELTA: Final = 3
@@ -82,19 +87,19 @@ READ_GRANT: Final = 39
 # Any link
 FRAGMENT: Final = 40
 FRAGMENT_ACK: Final = 41
-# Node <-> node, once more
+# Node <-> node, continued
 READ_RECALL: Final = 42
 READ_RETURN: Final = 43
-# Node -> manager, once more
+# Node -> manager, continued
 RENEW: Final = 44
 # Learner -> primary
 OFFER: Final = 45
-# Anyone <-> one of several managers
+# Any process <-> one of several managers
 LEADER_PULL: Final = 46
 LEADER: Final = 47
 # Manager -> node of a large cluster
 RELAY: Final = 48
-# Operator <-> a manager that stands by
+# Operator <-> standby manager
 VERSION_PULL: Final = 49
 VERSION: Final = 50
 
@@ -134,79 +139,89 @@ LONG: Final = frozenset(
         FRAGMENT,
     )
 )
-"""Kinds whose frames may be longer than `SHORT_BYTES`, because they name many shards, members or keys."""
+"""Kinds whose frames may exceed `SHORT_BYTES`, because they list many shards, members or keys."""
 
-# When a write is acknowledged (SAFETY 27)
+# Values of `Request.ack`: when a write is acknowledged (SAFETY 27)
 ACK_DEFAULT: Final = 0
-"""As the cluster's settings say."""
+"""Use the cluster's `ack` setting."""
 ACK_ALL: Final = 1
 ACK_PRIMARY: Final = 2
 WATCH_NO_WAIT: Final = ACK_PRIMARY
-"""In that place of a WATCH: it does not wait for events."""
+"""As the `ack` of a WATCH: reply without waiting for events."""
 WATCH_IDLE_POLL: Final = 3
 IDLE_POLL_MS: Final = 10_000.0
-"""In that place of a WATCH: its first try waits this long, and lets the cluster rest."""
+"""How long the first attempt of a WATCH with the `ack` WATCH_IDLE_POLL waits. It does not prevent idle mode."""
 ACK_LEVELS: Final = {"all": ACK_ALL, "primary": ACK_PRIMARY}
 
-# What a SCAN returns: the two lowest bits of its value. The other bits identify one walk of a client.
+# Scan modes: the two lowest bits of a SCAN's value. The other bits identify one scan of a client.
 SCAN_KEYS: Final = 0
 SCAN_ENTRIES: Final = 1
 SCAN_FROZEN: Final = 2
-"""Entries as they were at one moment, the same for all pages."""
+"""Return the entries of a snapshot, which is the same for all pages."""
 SCAN_COUNT: Final = 3
 SCAN_MODE_BITS: Final = 2
 
 NOW: Final = 2**64 - 1
-"""Token of a WATCH that wants no earlier events."""
-# What happened to a key (events of a WATCH)
+"""The token of a WATCH that starts at the present, without earlier events."""
+# Event kinds of a WATCH
 PUT_EVENT: Final = 0
 DELETE_EVENT: Final = 1
 EXPIRE_EVENT: Final = 2
 EVICT_EVENT: Final = 3
 
-# Status of an operation
+# Statuses of an operation
 OK: Final = 0
 UNMET: Final = 1
-"""A condition did not hold, or the key of a delete was missing. Nothing was changed. It counts only as the answer to
-the latest try (SAFETY 24)."""
+"""A condition was false, or the key of a delete was missing, and nothing changed.
+
+It is final only in the reply to the latest attempt (SAFETY 24).
+"""
 MOVED: Final = 2
-"""Not done here: this node does not serve the shard (definite)."""
+"""Not executed: this node does not serve the shard (definite)."""
 NOT_READY: Final = 3
-"""Not done here: primary, but not active or without a lease just now (definite; try again soon)."""
+"""Not executed: the primary has not activated the shard or lacks a lease (definite; retry soon)."""
 OLD_ROUTE: Final = 4
-"""Not done: the request was routed by a map older than this primary's reign (definite, SAFETY 19)."""
+"""Not executed: the request was routed by a map older than the current primary term (definite, SAFETY 19)."""
 BUSY: Final = 5
-"""Not done: a queue is full (definite; back off)."""
+"""Not executed: a queue is full (definite; back off)."""
 LATE: Final = 6
-"""Not done: the deadline had passed before the node looked at the request (definite, SAFETY 26)."""
+"""Not executed: the deadline passed before the node processed the request (definite, SAFETY 26)."""
 EXPIRED: Final = 7
-"""Refused: below the session's watermark; whether an earlier try was done is unknown (SAFETY 24, 25)."""
+"""Refused: the batch is below the session's watermark, so the outcome of earlier attempts is unknown (SAFETY 24,
+25).
+"""
 MAYBE: Final = 8
-"""The primary was demoted while the reply waited for its commit: maybe done, ask again under the same identity
-(SAFETY 18)."""
+"""Outcome unknown: the primary was demoted while the reply waited for its commit (SAFETY 18).
+
+The client retries under the same identity.
+"""
 THIN: Final = 9
-"""Not done: the shard has fewer in-sync copies than `min_in_sync` (definite; try again, SAFETY 27)."""
+"""Not executed: the shard has fewer in-sync replicas than `min_in_sync` (definite; retry, SAFETY 27)."""
 WRONG_TYPE: Final = 10
-"""An increment of what is no number, or an append to another type. It counts like `UNMET`."""
+"""An increment of a non-number, or an append to a value of another type. Treated like `UNMET`."""
 TOO_LARGE: Final = 11
-"""The result would not fit 64 bits, or the key or the value exceeds its limit. It counts like `UNMET`."""
+"""The result would not fit into 64 bits, or the key or value exceeds its limit. Treated like `UNMET`."""
 OVERTAKEN: Final = 12
-"""Done by an earlier try whose answer is lost: a later operation of the request on the same key is done, or memory was
-short."""
+"""An earlier attempt executed the operation, but its result is lost.
+
+Either a later operation of the request has written the same key, or there was no memory to keep the result.
+"""
 NO_ROOM: Final = 13
-"""The write would need memory beyond the node's limit. It counts like `UNMET`."""
+"""The write would exceed the node's memory limit. Treated like `UNMET`."""
 GONE: Final = 14
-"""The node does not remember all events after the version that a WATCH named."""
+"""The node no longer has all events after the version that a WATCH asked for."""
 FAR: Final = 15
-"""Not done: by this node's clock the deadline is further away than the cluster allows. The timeout is too long, or the
-client's estimate of the clock is wrong (definite, SAFETY 26)."""
+"""Not executed: by the node's clock, the deadline is further away than the cluster allows (definite, SAFETY 26).
+
+Either the timeout is too long, or the client's estimate of the node's clock is wrong.
+"""
 FAILED: Final = frozenset((UNMET, WRONG_TYPE, TOO_LARGE, NO_ROOM, GONE))
-"""Answers that depend on the state, changed nothing, and count only for the latest try."""
+"""Statuses that depend on the stored state, change nothing, and are final only for the latest attempt."""
 FINAL_STATUSES: Final = FAILED | {OK}
 DEFINITE: Final = frozenset((MOVED, NOT_READY, OLD_ROUTE, BUSY, LATE, THIN, FAR))
-"""Statuses that say for certain that this try did nothing and never will."""
+"""Statuses that guarantee that this attempt had no effect and never will."""
 
-# Whole-message refusals
+# Codes of REFUSED, which refuses a whole message
 BAD_REQUEST: Final = 1
 WRONG_BOOT: Final = 2
 WRONG_CLUSTER: Final = 3
@@ -216,11 +231,11 @@ UNSUPPORTED: Final = 6
 
 
 REASON_CHARS: Final = 500
-"""Longest text of a REFUSED. It may quote a peer's input, which can be long."""
+"""Maximum length of the text of a REFUSED, which may quote a peer's arbitrarily long input."""
 
 
 class Malformed(ValueError):
-    """A frame that does not parse. This is the peer's error: the frame is dropped or refused."""
+    """A frame cannot be parsed. This is the peer's error, so the frame is dropped or refused."""
 
 
 UNPARSABLE: Final[tuple[type[Exception], ...]] = (
@@ -232,11 +247,11 @@ UNPARSABLE: Final[tuple[type[Exception], ...]] = (
     OverflowError,
     struct.error,
 )
-"""What reading a peer's frame may raise. Our own mistakes are AssertionErrors, and end the process."""
+"""Exceptions that decoding a peer's frame can raise. Internal errors are AssertionErrors, and crash the process."""
 
 
 new_tuple: Final = tuple.__new__
-"""Makes a NamedTuple without running Python code, for types with an object for each frame or operation."""
+"""Builds a NamedTuple without running Python code, for types that are created for every frame or operation."""
 
 
 class Header(NamedTuple):
@@ -250,12 +265,12 @@ class Header(NamedTuple):
 
 
 def encode(kind: int, cluster: int, sender: int, target: int, map_version: int, body: Any) -> bytes:
-    """One frame: header, then `body` as MessagePack."""
+    """Return a frame: the header, followed by `body` as MessagePack."""
     return HEADER.pack(MAGIC, PROTOCOL, kind, cluster, sender, target, map_version) + pack(body)
 
 
 def encode_header(kind: int, cluster: int, sender: int, target: int, map_version: int) -> bytes:
-    """The header alone, for frames whose body is encoded once and sent to several members."""
+    """Return only the header, for a body that is encoded once and sent to several members."""
     return HEADER.pack(MAGIC, PROTOCOL, kind, cluster, sender, target, map_version)
 
 
@@ -266,40 +281,40 @@ def other_protocol(frame: bytes) -> int | None:
 
 
 def decode_header(frame: bytes) -> Header:
-    """The header of `frame`; raises `Malformed`."""
+    """Return the header of `frame`. Raises `Malformed`."""
     if len(frame) < HEADER.size:
         raise Malformed(f"a frame of {len(frame)} bytes is shorter than a header")
     magic, protocol, kind, cluster, sender, target, map_version = HEADER.unpack_from(frame)
     if magic != MAGIC:
         raise Malformed("not a zkv frame")
     if protocol != PROTOCOL:
-        raise Malformed(f"protocol version {protocol}, this side speaks {PROTOCOL}")
+        raise Malformed(f"unsupported protocol version {protocol}: expected {PROTOCOL}")
     if len(frame) > SHORT_BYTES and kind not in LONG:
-        raise Malformed(f"{len(frame)} bytes are too many for a frame of kind {kind}")
+        raise Malformed(f"a frame of kind {kind} is too large: {len(frame)} bytes")
     return new_tuple(Header, (kind, cluster, sender, target, map_version))
 
 
 _FLAT: Final = frozenset((HELLO, MAP_PULL, REQUEST, ACCUSE, FRAGMENT, FRAGMENT_ACK))
-"""What clients may send. These bodies have no maps, and arrays two deep at most."""
+"""Kinds that clients may send. Their bodies have no maps, and arrays are nested at most two deep."""
 _FLAT_ITEMS: Final = (16, 16_384)
-"""Most items of an array in them, by depth."""
+"""Maximum length of an array in such a body, by depth."""
 _UNCHECKED_BYTES: Final = 512
-"""So short a frame cannot cost much, whatever it says."""
+"""Size up to which a frame is decoded without precautions, because it cannot allocate much memory."""
 _ARRAYS: Final = frozenset((*range(0x90, 0xA0), 0xDC, 0xDD))
 
 
 def decode_body(frame: bytes, offset: int = HEADER.size) -> Any:
-    """The MessagePack body that starts at `offset`; raises `Malformed`.
+    """Return the MessagePack body that starts at `offset`. Raises `Malformed`.
 
-    MessagePack makes room for an array before it reads it, and bounds only each single one by the length of the frame:
-    a thousand nested ones that never end take gigabytes. So a long body is first skipped, which shows that all it
-    announces is there; that of a client is read level by level.
+    MessagePack allocates an array before reading its items, and bounds only each single array by the frame size, so a
+    thousand nested, unterminated arrays can allocate gigabytes. A large body is therefore skipped over first, which
+    proves that all announced items are present. A client's body is read level by level instead.
     """
     try:
         if len(frame) <= _UNCHECKED_BYTES:
             return _unpackb(frame[offset:], strict_map_key=False)
         body, size = memoryview(frame)[offset:], len(frame) - offset
-        if frame[3] == REPLY:  # of a node that was asked; a copy would cost a fifth of the time of a long get
+        if frame[3] == REPLY:  # from a node that we called; a copy would add a fifth to a large get
             return _unpackb(body, max_array_len=_FLAT_ITEMS[1], max_map_len=0)
         reader = msgpack.Unpacker(read_size=size, max_buffer_size=size, max_array_len=0, max_map_len=0)
         reader.feed(body)
@@ -308,89 +323,93 @@ def decode_body(frame: bytes, offset: int = HEADER.size) -> Any:
             return _unpackb(body, strict_map_key=False)
         found = _read_flat(reader, body, 0)
         if reader.tell() < size:
-            raise ValueError("something follows on it")
+            raise ValueError("trailing data after the body")
         return found
     except (*UNPARSABLE, msgpack.exceptions.UnpackException, RecursionError) as error:
-        raise Malformed(f"the body does not parse: {error}") from error
+        raise Malformed(f"cannot parse the body: {error}") from error
 
 
 def _read_flat(reader: msgpack.Unpacker, body: memoryview, depth: int) -> Any:
-    """The next item. The reader itself takes no array and no map that has items."""
+    """Read the next item, checking array lengths. `reader` itself must reject non-empty arrays and maps."""
     if body[reader.tell()] not in _ARRAYS:
         return reader.unpack()
     count = reader.read_array_header()
     if count > _FLAT_ITEMS[depth]:
-        raise ValueError(f"an array has {count} items, and may have {_FLAT_ITEMS[depth]}")
+        raise ValueError(f"an array has {count} items, but the limit is {_FLAT_ITEMS[depth]}")
     items = list(islice(reader, count)) if depth else [_read_flat(reader, body, 1) for _ in range(count)]
     if len(items) < count:
-        raise ValueError("it ends within an array")
+        raise ValueError("truncated array")
     return items
 
 
 def first_number(frame: bytes) -> int:
-    """The number with which a body begins, whatever follows on it; raises `Malformed`."""
+    """Return the first item of a body's array, even if the rest is invalid. Raises `Malformed` unless it is a
+    number.
+    """
     reader = msgpack.Unpacker(max_buffer_size=16)
     reader.feed(frame[HEADER.size : HEADER.size + 16])
     try:
         reader.read_array_header()
         return number(reader.unpack())
     except (ValueError, msgpack.exceptions.UnpackException) as error:
-        raise Malformed("the body begins with no number") from error
+        raise Malformed("the body does not start with a number") from error
 
 
 def may_be_frame(head: bytes | memoryview, size: int) -> bool:
-    """Whether a message of `size` bytes that begins with `head` can be a frame of ours. Hosts ask before they copy
-    it."""
+    """Return whether a message of `size` bytes that starts with `head` can be a valid frame.
+
+    The runtime checks this before it copies the message.
+    """
     return size <= SHORT_BYTES or (bytes(head[:2]) == MAGIC and head[3] in LONG)
 
 
-def number(item: object, most: int = 2**64 - 1) -> int:
-    """`item` of a peer's body, which must be an integer from 0 to `most`; raises `Malformed`."""
-    if type(item) is int and 0 <= item <= most:
+def number(item: object, maximum: int = 2**64 - 1) -> int:
+    """Return `item` if it is an integer from 0 to `maximum`. Raises `Malformed` otherwise."""
+    if type(item) is int and 0 <= item <= maximum:
         return item
-    raise Malformed(f"a number from 0 to {most} is wanted")
+    raise Malformed(f"expected an integer from 0 to {maximum}")
 
 
 def text(item: object) -> str:
-    """`item` of a peer's body, which must be text; raises `Malformed`."""
+    """Return `item` if it is a string. Raises `Malformed` otherwise."""
     if type(item) is str:
         return item
-    raise Malformed("text is wanted")
+    raise Malformed("expected a string")
 
 
-def real(item: object, most: float = 2.0**63) -> float:
-    """`item` of a peer's body, which must be a number from 0 to `most`, whole or not; raises `Malformed`."""
-    if type(item) in (int, float) and 0 <= item <= most:  # type: ignore[operator]  # and so no NaN
+def real(item: object, maximum: float = 2.0**63) -> float:
+    """Return `item` as a float if it is a number from 0 to `maximum`. Raises `Malformed` otherwise."""
+    if type(item) in (int, float) and 0 <= item <= maximum:  # type: ignore[operator]  # and so no NaN
         return float(item)  # type: ignore[arg-type]
-    raise Malformed(f"a number from 0 to {most} is wanted")
+    raise Malformed(f"expected a number from 0 to {maximum}")
 
 
 def pack(body: Any) -> bytes:
-    """MessagePack with our one set of options."""
-    packed: bytes = _Packer().pack(body)  # `packb` does the same, in twice the time
+    """Encode `body` as MessagePack."""
+    packed: bytes = _Packer().pack(body)  # equivalent to `packb`, but twice as fast
     return packed
 
 
 def reusable_packer() -> Callable[[Any], bytes]:
-    """Return a `pack` that keeps its buffer, for many small objects. Use it in one loop and one thread."""
+    """Return a `pack` function that reuses its buffer, for many small objects. Use it in one loop and one thread."""
     pack_one: Callable[[Any], bytes] = _Packer().pack
     return pack_one
 
 
 def pack_array(packed: Iterable[bytes], count: int) -> bytes:
-    """An array of `count` items that are MessagePack already."""
+    """Return a MessagePack array of `count` items that are already encoded."""
     head: bytes = msgpack.Packer().pack_array_header(count)
     return head + b"".join(packed)
 
 
 def unpack(packed: bytes) -> Any:
-    """The inverse of `pack`, for what this process has packed itself."""
+    """Decode the result of `pack`. Use it only for trusted data that this process encoded."""
     return msgpack.unpackb(packed, strict_map_key=False)
 
 
 ONE_U16: Final = struct.Struct("<H")
 ONE_U64: Final = struct.Struct("<Q")
-"""Columns of one number: most messages have these, and an array takes three times as long."""
+"""Formats of single-item columns, which most messages have. They are three times faster than `array`."""
 _ONE: Final = {"H": ONE_U16, "Q": ONE_U64}
 
 
@@ -417,22 +436,22 @@ def _unpack_column(code: str, packed: object) -> list[int]:
 
 
 def pack_u16(values: Iterable[int]) -> bytes:
-    """A column of 16-bit numbers (shards, indices in a batch), little-endian."""
+    """Pack 16-bit integers (shards, indices in a batch) into a little-endian column."""
     return _pack_column("H", values)
 
 
 def unpack_u16(packed: object) -> list[int]:
-    """The inverse of `pack_u16`; raises `Malformed`."""
+    """Unpack the result of `pack_u16`. Raises `Malformed`."""
     return _unpack_column("H", packed)
 
 
 def pack_u64(values: Iterable[int]) -> bytes:
-    """A column of 64-bit numbers (versions, boot ids, epochs), little-endian."""
+    """Pack 64-bit integers (versions, boot ids, epochs) into a little-endian column."""
     return _pack_column("Q", values)
 
 
 def unpack_u64(packed: object) -> list[int]:
-    """The inverse of `pack_u64`; raises `Malformed`."""
+    """Unpack the result of `pack_u64`. Raises `Malformed`."""
     return _unpack_column("Q", packed)
 
 
@@ -443,5 +462,5 @@ MAX_EPOCH: Final = (1 << (64 - COUNTER_BITS)) - 1
 
 
 def epoch_of(version: int) -> int:
-    """The epoch half of a version."""
+    """Return the epoch part of a version."""
     return version >> COUNTER_BITS

@@ -1,1 +1,9 @@
-"""Flow control for frames: fragmentation, reassembly, round-trip estimates and rate limits."""
+"""Flow control for frames.
+
+fragments         sends large frames in fragments, so that they do not delay small ones
+fragment_window   the congestion window and the fragment size of each link
+reassembly        joins received fragments, within a memory limit
+slow_readers      detects connections that do not read their large replies
+rtt               round-trip time estimates, for timeouts
+token_bucket      rate limits for each peer
+"""

@@ -1,12 +1,14 @@
-"""Sends long frames in pieces, so that a large value does not delay the leases and heartbeats on its link.
+"""Send large frames in fragments, so that a large value does not delay the leases and heartbeats on its link.
 
-A window of pieces is under way to each destination, and each acknowledgement releases the next (`pacing.py` says how
-many, and how long they are). Leases, grants and acknowledgements are sent in between. Batches of a numbered stream do
-not overtake a long one before them: the receiver would refuse them as a gap. On a quick link a long frame delays the
-others less than cutting it costs: there batches, requests and replies are sent whole, up to `FAST_WHOLE_FRAGMENTS` pieces.
-Elsewhere requests and replies are cut sooner than others, so that the waiting side sees progress.
+A window of fragments is in flight to each destination, and each acknowledgement releases the next (`fragment_window`
+chooses their number and size). Leases, grants and acknowledgements are sent in between. A batch of a replication stream
+never overtakes an earlier large one, because the receiver would refuse it as a gap.
 
-If a piece is lost its transfer ends after a while. The sender of the frame sends it again, as any lost frame.
+On a fast link, fragmenting costs more than the delay that it avoids, so batches, requests and replies of up to
+`FAST_WHOLE_FRAGMENTS` fragments are sent whole. On other links, requests and replies are fragmented at a smaller size
+than other frames, so that the waiting side sees progress.
+
+Fragments are not retransmitted. If one is lost, the transfer times out, and the frame is resent like any lost frame.
 """
 
 from __future__ import annotations
@@ -25,28 +27,31 @@ from zkv.core.transport.reassembly import Reassembler
 from zkv.core.transport.slow_readers import SlowReaders
 
 ALWAYS_WHOLE_BYTES: Final = 2 * SMALL_FRAGMENT_BYTES
-"""Frames up to this length are sent whole on any link."""
+"""Frames up to this size are sent whole on any link."""
 FAST_WHOLE_FRAGMENTS: Final = 5
 """Enough to send a client's batch (1 MiB of values) whole."""
 STALLED_MS: Final = 1000.0
-"""A transfer without an acknowledgement for this time is given up."""
+"""Time without an acknowledgement after which a transfer is abandoned."""
 CLIENT_STALLED_MS: Final = 5000.0
-"""The same for requests and replies: a client's network may be slow, and no other frames wait for them. (A TCP
-connection starts slowly, and doubles its rate in each round trip.)"""
+"""The stall timeout for requests and replies.
+
+It is longer because a client's network may be slow, a new TCP connection is in slow start, and no other frames wait for
+them.
+"""
 GUARANTEED_REPLY_BYTES: Final = UNREAD_BYTES
-"""Answers that may always wait for one connection, however many wait for others."""
+"""Bytes of replies that can always be queued for one connection, regardless of the other connections."""
 STREAM_KINDS: Final = frozenset((wire.BATCH,))
 CLIENT_KINDS: Final = frozenset((wire.REQUEST, wire.REPLY))
 FAST_WHOLE_KINDS: Final = CLIENT_KINDS | STREAM_KINDS
-"""Kinds that are sent whole where the link is quick, up to `FAST_WHOLE_FRAGMENTS` pieces."""
+"""Kinds that are sent whole on a fast link, up to `FAST_WHOLE_FRAGMENTS` fragments."""
 
 _EMPTY: Final = wire.pack(b"")
 _BIN: Final = struct.Struct(">BI")
-"""The head of a MessagePack `bin 32`: its tag and its length."""
+"""The prefix of a MessagePack `bin 32`: its tag and its length."""
 
 
 class _Transfer:
-    """A long frame that is being sent in pieces."""
+    """A large frame that is being sent in fragments."""
 
     __slots__ = ("acked", "count", "fragment_bytes", "frame", "number", "progress_ms", "sent_ms", "stalled_ms")
 
@@ -57,39 +62,42 @@ class _Transfer:
         self.count = -(-len(frame) // fragment_bytes)
         self.acked = 0
         self.sent_ms: list[float] = []
-        """When each piece left."""
+        """Send time of each fragment sent so far."""
         self.progress_ms = now_ms
-        """When a piece was last acknowledged."""
+        """Time of the last acknowledgement."""
         self.stalled_ms = stalled_ms
 
 
 class _Outbox:
-    """Frames that are being sent in pieces to one destination, or wait behind these."""
+    """The transfers in progress to one destination, and the frames queued behind them."""
 
     __slots__ = ("bytes", "frames", "transfers", "window")
 
     def __init__(self) -> None:
         self.frames: deque[bytes] = deque()
-        """Frames that wait."""
+        """Queued frames."""
         self.transfers: dict[int, _Transfer] = {}
-        """Transfers by number. Only the last one has pieces that are still to be sent."""
+        """Transfers by number. Only the last one has unsent fragments."""
         self.bytes = 0
-        """Length of all these frames."""
+        """Total size of the queued frames and the transfers."""
         self.window = FragmentWindow()
 
     def holds(self, frame: bytes) -> bool:
-        """Whether this frame object is waiting or being sent."""
+        """Return whether this frame object is queued or being sent."""
         return any(frame is one for one in self.frames) or any(frame is one.frame for one in self.transfers.values())
 
     def remove(self, number: int) -> None:
-        """Remove a transfer that is complete or lost."""
+        """Remove a transfer that is complete or abandoned."""
         transfer = self.transfers.pop(number)
         self.bytes -= len(transfer.frame)
         self.window.in_flight -= len(transfer.sent_ms) - transfer.acked
 
 
 class Fragments:
-    """Cuts and joins the long frames of one process. `stalled_ms`: in place of `STALLED_MS`."""
+    """Fragments the outgoing frames of a process and reassembles its incoming ones.
+
+    `stalled_ms` overrides `STALLED_MS`.
+    """
 
     __slots__ = ("_acks", "_outboxes", "_reassembler", "_slow_readers", "_speeds", "_stalled_ms", "_transfers")
 
@@ -103,17 +111,17 @@ class Fragments:
         self._transfers = 0
 
     def acknowledgements(self, now_ms: float) -> list[tuple[Address, bytes]]:
-        """Return the acknowledgements of pieces, where `outgoing` is not used."""
+        """Return the pending fragment acknowledgements. This is for callers that do not use `outgoing`."""
         self._reassembler.drop_stalled(now_ms)
         acks, self._acks = self._acks, []
         return acks
 
     def outgoing(self, out: list[tuple[Address, bytes]], now_ms: float) -> list[tuple[Address, bytes]]:
-        """Return what to send now. The rest of `out` waits."""
-        if self._reassembler.by_source:  # saves a call in every turn
+        """Accept the frames in `out`, and return the frames and fragments to send now. The rest is queued."""
+        if self._reassembler.by_source:  # saves a call in every step
             self._reassembler.drop_stalled(now_ms)
         if not self._outboxes and not self._acks:
-            for _, frame in out:  # faster than `all(…)`: this runs in every turn, mostly for one frame
+            for _, frame in out:  # faster than `all(…)`: this runs in every step, usually for one frame
                 if len(frame) > SHORT_BYTES:
                     break
             else:
@@ -127,7 +135,7 @@ class Fragments:
             if outbox is None:
                 outbox = self._outboxes[to] = _Outbox()
             if outbox.holds(frame):
-                continue  # a stream has sent it again after a timeout, but it is still under way
+                continue  # a stream has resent it after a timeout, but it is still in flight
             if not outbox.bytes or outbox.bytes + len(frame) <= (QUEUE_BYTES if type(to) is int else REPLY_QUEUE_BYTES):
                 outbox.frames.append(frame)
                 outbox.bytes += len(frame)
@@ -136,7 +144,7 @@ class Fragments:
         return to_send
 
     def _admit_whole(self, to: Address, frame: bytes, now_ms: float) -> bool:
-        """Whether a frame is sent whole."""
+        """Return whether a frame can be sent whole. If so, count a large reply as unread."""
         if len(frame) <= SHORT_BYTES:
             return True
         if len(frame) > self._whole_bytes(to, frame, now_ms):
@@ -148,7 +156,7 @@ class Fragments:
         return True
 
     def _whole_bytes(self, to: Address, frame: bytes, now_ms: float) -> int:
-        """How long a frame of this kind may be without being cut, on this link."""
+        """Return the size up to which a frame of this kind is sent whole on this link."""
         if len(frame) <= ALWAYS_WHOLE_BYTES or frame[3] not in FAST_WHOLE_KINDS:
             return FRAGMENT_BYTES
         if self._speeds.is_fast(to, now_ms):
@@ -156,7 +164,7 @@ class Fragments:
         return ALWAYS_WHOLE_BYTES if frame[3] in CLIENT_KINDS else FRAGMENT_BYTES
 
     def _pump(self, to: Address, to_send: list[tuple[Address, bytes]], now_ms: float) -> None:
-        """Send as many pieces as may be under way."""
+        """Abandon stalled transfers to `to`, and send as many fragments as its window allows."""
         outbox, route = self._outboxes[to], to if isinstance(to, bytes) else None
         window, last = outbox.window, None
         for transfer in list(outbox.transfers.values()):
@@ -165,7 +173,7 @@ class Fragments:
             elif route is None:
                 outbox.remove(transfer.number)
             else:
-                del self._outboxes[to]  # the peer asks again when it reads again
+                del self._outboxes[to]  # the peer retries once it reads again
                 self._slow_readers.on_stalled(route, now_ms)
                 return
         while True:
@@ -196,13 +204,13 @@ class Fragments:
         self._transfers += 1
         is_client_kind = frame[3] in CLIENT_KINDS
         fragment_bytes = self._speeds.fragment_bytes(to, now_ms, assume_slow=is_client_kind)
-        if len(frame) <= fragment_bytes:  # short enough to be sent whole, but the receiver has to show that it reads
+        if len(frame) <= fragment_bytes:  # small enough to send whole, but the receiver must show that it reads
             fragment_bytes = -(-len(frame) // 2)
         stalled_ms = max(CLIENT_STALLED_MS, self._stalled_ms) if is_client_kind else self._stalled_ms
         return _Transfer(frame, self._transfers, fragment_bytes, now_ms, stalled_ms)
 
     def _on_ack(self, source: Address, number: int, received: int, now_ms: float) -> None:
-        """The receiver has the first `received` pieces of a transfer."""
+        """Record that the receiver has the first `received` fragments of a transfer."""
         outbox = self._outboxes.get(source)
         transfer = outbox.transfers.get(number) if outbox is not None else None
         if outbox is None or transfer is None or not transfer.acked < received <= len(transfer.sent_ms):
@@ -215,13 +223,15 @@ class Fragments:
             self._speeds.record_rtt(source, outbox.window.min_rtt_ms, now_ms)
 
     def forget(self, peer: Address) -> None:
-        """The connection to a peer broke: what was under way is lost."""
+        """Drop all transfers to and from a peer whose connection broke."""
         self._outboxes.pop(peer, None)
         self._reassembler.forget(peer)
 
     def receive(self, source: Address, frame: bytes, now_ms: float) -> tuple[wire.Header, bytes] | None:
-        """Return (header, frame) if a frame is complete: it came whole, or this was its last piece. Raises
-        `Malformed`."""
+        """Return (header, frame) if `frame` is a whole frame or the last fragment of one, or else None.
+
+        Raises `Malformed`.
+        """
         header = wire.decode_header(frame)
         if header.kind not in (wire.FRAGMENT, wire.FRAGMENT_ACK):
             return header, frame
@@ -229,7 +239,7 @@ class Fragments:
         return None if whole is None else (wire.decode_header(whole), whole)
 
     def incoming(self, source: Address, header: wire.Header, frame: bytes, now_ms: float) -> bytes | None:
-        """Take a piece or an acknowledgement. Return the whole frame if this was its last piece."""
+        """Handle a FRAGMENT or FRAGMENT_ACK. Return the reassembled frame after its last fragment, or else None."""
         if header.kind == wire.FRAGMENT_ACK:
             number, received = read(FragmentAck, frame)
             self._on_ack(source, number, received, now_ms)
@@ -245,7 +255,7 @@ class Fragments:
         return whole
 
     def is_backlogged(self, source: Address, now_ms: float) -> bool:
-        """Whether to make no more answers for `source`: it does not read, or too many wait."""
+        """Return whether to stop producing replies for `source`, because it does not read or too many are queued."""
         if not isinstance(source, bytes):
             return False
         outbox = self._outboxes.get(source)
@@ -255,14 +265,14 @@ class Fragments:
         return outbox.bytes >= REPLY_QUEUE_BYTES // 2 or waiting >= UNREAD_TOTAL_BYTES // 2
 
     def is_progressing(self, peer: Address, now_ms: float) -> bool:
-        """Whether a long frame to or from `peer` makes progress."""
+        """Return whether a transfer to or from `peer` has made progress recently."""
         progress_ms = self._reassembler.progress_ms(peer)
         if (outbox := self._outboxes.get(peer)) is not None:
             progress_ms = max((progress_ms, *(transfer.progress_ms for transfer in outbox.transfers.values())))
         return now_ms - progress_ms < CLIENT_STALLED_MS
 
     def next_wake_ms(self) -> float:
-        """Return when a stalled transfer is to be given up."""
+        """Return the time at which the next transfer times out."""
         wake_ms = self._reassembler.next_wake_ms()
         for outbox in self._outboxes.values():
             for transfer in outbox.transfers.values():
@@ -271,11 +281,11 @@ class Fragments:
 
 
 def _encode_fragment(transfer: _Transfer, index: int) -> bytes:
-    """Make one FRAGMENT, whose header has the addresses of the whole frame."""
+    """Return one FRAGMENT of a transfer. Its header has the addresses of the whole frame."""
     frame, start = transfer.frame, index * transfer.fragment_bytes
     _, _, _, cluster, sender, target, map_version = HEADER.unpack_from(frame)
     chunk = memoryview(frame)[start : start + transfer.fragment_bytes]
-    # If the chunk were packed like any body it would be copied four times: by slice, buffer, body and frame. So an
-    # empty one is packed, and replaced by the real one.
+    # Encoding the chunk normally would copy it four times (slice, buffer, body, frame). Encode an empty chunk instead,
+    # and splice in the real one.
     around = encode(Fragment(transfer.number, index, transfer.count, b""), cluster, sender, target, map_version)
     return b"".join((around[: -len(_EMPTY)], _BIN.pack(0xC6, len(chunk)), chunk))

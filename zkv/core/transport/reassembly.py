@@ -1,9 +1,9 @@
-"""Collects the pieces of long frames until the frames are complete.
+"""Reassemble large frames from their fragments.
 
-A sender finishes one frame before it begins the next, and a connection keeps the order. So each source has at most one
-incomplete frame, and a sender that begins another has given up the former. The frames are kept in the order in which
-they last grew: those to be dropped, for their age or for lack of memory, are always the first. So taking a piece costs
-the same however many sources there are.
+A sender finishes one frame before it starts the next, and a connection preserves order. Each source therefore has at
+most one incomplete frame, and a sender that starts another has abandoned the previous one. Incomplete frames are
+ordered by the time of their last fragment, so those to drop, for age or for lack of memory, are at the front. The cost
+of adding a fragment thus does not depend on the number of sources.
 """
 
 from __future__ import annotations
@@ -35,36 +35,38 @@ class _Partial:
 
 
 class Reassembler:
-    """All incomplete frames of one process."""
+    """Holds the incomplete frames of one process."""
 
     __slots__ = ("_bytes", "by_source")
 
     def __init__(self) -> None:
         self.by_source: dict[Address, _Partial] = {}
-        """The frame that has not grown for the longest time is first."""
+        """The incomplete frame of each source. The one that has been stalled longest is first."""
         self._bytes = 0
 
     def add(
         self, source: Address, sender: int, fragment: Fragment, now_ms: float
     ) -> tuple[FragmentAck, bytes | None] | None:
-        """Take a piece. Return (its acknowledgement, the whole frame if it was the last), or None if it continues no
-        frame. Raises `Malformed`."""
+        """Add a fragment. Return its acknowledgement, with the whole frame if it is now complete.
+
+        Return None if the fragment is out of sequence. Raises `Malformed`.
+        """
         number, index, count, chunk = fragment
         if not index < count <= FRAGMENTS_LIMIT or count < 2 or len(chunk) > FRAGMENT_BYTES:
-            raise Malformed("a fragment with impossible numbers, or one that is too long")
+            raise Malformed("invalid fragment: its index, count or size is out of range")
         partial = self.by_source.get(source)
         if index == 0 and (partial is None or (partial.sender, partial.number) != (sender, number)):
             if partial is not None and partial.sender == sender and number < partial.number:
-                return None  # a late duplicate, of a frame before this one
+                return None  # a delayed duplicate from an earlier frame
             _check_first_fragment(source, chunk, count)
             self.forget(source)
             partial = _Partial(sender, number, count)
         elif partial is None or (partial.sender, partial.number, partial.count) != (sender, number, count):
             return None
         if index != len(partial.chunks):
-            return None  # a piece before this one was lost, or this one is a duplicate
+            return None  # an earlier fragment was lost, or this one is a duplicate
         if index and len(chunk) > len(partial.chunks[0]):
-            raise Malformed("a piece that is longer than the first")
+            raise Malformed("invalid fragment: it is larger than the first fragment")
         self.by_source.pop(source, None)
         self.by_source[source] = partial
         partial.chunks.append(chunk)
@@ -86,28 +88,28 @@ class Reassembler:
             self._bytes -= partial.bytes
 
     def drop_stalled(self, now_ms: float) -> None:
-        """Drop the frames that do not grow any more."""
+        """Drop the frames that have received no fragment for `REASSEMBLY_TIMEOUT_MS`."""
         while self.by_source and now_ms >= self.next_wake_ms():
             self.forget(next(iter(self.by_source)))
 
     def progress_ms(self, source: Address) -> float:
-        """Return when the frame of `source` last grew (-inf: there is none)."""
+        """Return the time of the last fragment from `source`, or -inf if it has no incomplete frame."""
         partial = self.by_source.get(source)
         return float("-inf") if partial is None else partial.progress_ms
 
     def next_wake_ms(self) -> float:
-        """Return when a frame is to be dropped, if no piece arrives."""
+        """Return the time at which the next incomplete frame times out."""
         for partial in self.by_source.values():
             return partial.progress_ms + REASSEMBLY_TIMEOUT_MS
         return float("inf")
 
 
 def _check_first_fragment(source: Address, chunk: bytes, count: int) -> None:
-    """Check by its first piece what the whole frame will be."""
+    """Check the kind and size of a frame from its first fragment. Raises `Malformed`."""
     kind = wire.decode_header(chunk).kind
     if kind not in wire.LONG or kind == wire.FRAGMENT:
-        raise Malformed(f"a frame of kind {kind} does not come in pieces")
+        raise Malformed(f"a frame of kind {kind} cannot be fragmented")
     if kind != wire.REQUEST and isinstance(source, ClientRoute):
         raise Forbidden(ONLY_DATA)
     if kind == wire.REQUEST and (count - 1) * len(chunk) > REQUEST_BYTES:
-        raise Malformed("a request that is longer than any value may be")
+        raise Malformed(f"the request exceeds the limit of {REQUEST_BYTES} bytes")

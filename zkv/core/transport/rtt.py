@@ -1,11 +1,11 @@
-"""Estimates the round-trip time to a peer from its answers.
+"""Estimate the round-trip time to a peer from its replies.
 
-A constant timeout for answers would be wrong on most links. For distant peers it would be too short: everything would
-be sent several times, and running peers would be reported as dead. For near ones it would be too long. So each timeout
-is a constant for the work of the peer, plus the round trip.
+A constant reply timeout would be wrong on most links. For distant peers it would be too short: every frame would be
+sent several times, and running peers would be reported as dead. For nearby peers it would be too long. Each timeout is
+therefore a constant for the peer's work plus the round-trip time.
 
-The estimate follows the *quickest* answers. A mean would grow with every pause of a peer, and a peer that has just
-paused should not get more time. If the link itself becomes slower, the estimate follows within a few answers.
+The estimate follows the *fastest* replies. A mean would grow with every pause of a peer, and a peer that has just
+paused should not get more time. If the link itself becomes slower, the estimate adapts within a few replies.
 """
 
 from __future__ import annotations
@@ -13,24 +13,24 @@ from __future__ import annotations
 from typing import Final
 
 GROWTH: Final = 1.5
-"""Factor by which the estimate may grow with one answer."""
+"""Maximum factor by which one sample can raise the estimate."""
 BOUND_FACTOR: Final = 2.0
-"""An answer that nothing delays takes at most this many times the estimate."""
+"""An undelayed reply is assumed to take at most this multiple of the estimate."""
 
 
 class RoundTrip:
-    """The round trip to one peer."""
+    """The round-trip time estimate for one peer."""
 
     __slots__ = ("bound_ms", "estimate_ms")
 
     def __init__(self) -> None:
         self.estimate_ms = 0.0
-        """The estimate; 0.0 before the first answer."""
+        """The estimate, or 0.0 before the first sample."""
         self.bound_ms = 0.0
-        """An answer that nothing delays arrives within this time."""
+        """The time within which an undelayed reply arrives."""
 
     def record(self, took_ms: float) -> None:
-        """Note that an answer took this long."""
+        """Update the estimate with the round-trip time of one reply."""
         self.estimate_ms = min(took_ms, GROWTH * self.estimate_ms or took_ms)
         self.bound_ms = BOUND_FACTOR * self.estimate_ms
 

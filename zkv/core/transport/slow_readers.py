@@ -1,11 +1,12 @@
-"""Finds connections that are sent long answers and do not read them.
+"""Detect connections that do not read their large replies.
 
-An answer stays in the memory of this process until the peer reads it, and ZeroMQ limits only the number of frames, not
-their bytes. So the bytes of long answers that are sent whole are counted for each connection. At `UNREAD_BYTES` the
-next one is cut into pieces, whatever its length. If the peer acknowledges a piece it has read everything before it,
-since a connection keeps the order. If no acknowledgement comes in time the connection is *deaf*: for a while no long
-answer is made for it or sent to it. Then a few pieces test it again, since a peer that was stopped may have lost the
-former ones.
+A reply stays in this process's memory until the peer reads it, and ZeroMQ limits only the number of queued frames, not
+their size. The bytes of large replies are therefore counted for each connection. Once they reach `UNREAD_BYTES`, the
+next large reply is fragmented regardless of its size. A peer that acknowledges a fragment has read everything before
+it, because a connection preserves order.
+
+If no acknowledgement arrives in time, the connection is *blocked*: for a while, no large reply is produced for it or
+sent to it. After that, a few fragments test it again, because a peer that was suspended may have lost the earlier ones.
 """
 
 from __future__ import annotations
@@ -15,23 +16,23 @@ from typing import Final
 from zkv.core.limits import UNREAD_BYTES, UNREAD_PEERS, UNREAD_TOTAL_BYTES
 
 BLOCK_MS: Final = 10_000.0
-"""How long a connection counts as deaf at first. The time doubles with each repetition."""
+"""How long a connection is blocked the first time. The duration doubles with each repetition."""
 
 
 class _Reader:
-    """One connection that is sent long answers."""
+    """The state of one connection that receives large replies."""
 
     __slots__ = ("block_ms", "blocked_until_ms", "bytes")
 
     def __init__(self) -> None:
         self.bytes = 0
-        """Long answers sent since it last acknowledged a piece."""
+        """Bytes of large replies sent since it last acknowledged a fragment."""
         self.block_ms = BLOCK_MS
         self.blocked_until_ms = float("-inf")
 
 
 class SlowReaders:
-    """All connections of one process that have yet to show that they read."""
+    """Tracks the connections of a process that have not yet confirmed reading their large replies."""
 
     __slots__ = ("_readers", "_total_bytes")
 
@@ -40,7 +41,7 @@ class SlowReaders:
         self._total_bytes = 0
 
     def on_sent(self, route: bytes, size: int, now_ms: float) -> None:
-        """Note that `size` more bytes were sent."""
+        """Count `size` more bytes as sent and unconfirmed."""
         reader = self._readers.pop(route, None) or _Reader()
         self._readers[route] = reader
         reader.bytes += size
@@ -51,28 +52,28 @@ class SlowReaders:
             self.on_ack(next(iter(self._readers)))
 
     def _limit_bytes(self) -> int:
-        """What a connection may be sent before it has to show that it reads."""
+        """Return how many bytes a connection can be sent before it must show that it reads."""
         return UNREAD_BYTES if self._total_bytes < UNREAD_TOTAL_BYTES else UNREAD_BYTES // 16
 
     def is_trusted(self, route: bytes) -> bool:
-        """Whether the connection may be sent more before it shows that it reads."""
+        """Return whether the connection can be sent more without first showing that it reads."""
         reader = self._readers.get(route)
         return reader is None or (reader.bytes < self._limit_bytes() and reader.block_ms == BLOCK_MS)
 
     def on_stalled(self, route: bytes, now_ms: float) -> None:
-        """Note that the connection acknowledged no piece in time."""
+        """Block a connection that did not acknowledge a fragment in time."""
         reader = self._readers.setdefault(route, _Reader())
         if now_ms >= reader.blocked_until_ms:
             reader.blocked_until_ms = now_ms + reader.block_ms
             reader.block_ms *= 2
 
     def is_blocked(self, route: bytes, now_ms: float) -> bool:
-        """Whether the connection is to be sent no long answers."""
+        """Return whether large replies to the connection are suspended."""
         reader = self._readers.get(route)
         return reader is not None and now_ms < reader.blocked_until_ms
 
     def on_ack(self, route: bytes) -> None:
-        """Note that the connection has acknowledged a piece."""
+        """Forget a connection's unread bytes, because it has acknowledged a fragment."""
         reader = self._readers.pop(route, None)
         if reader is not None:
             self._total_bytes -= reader.bytes

@@ -1,4 +1,4 @@
-"""Limits how often each peer gets something that costs much more than asking for it: a token bucket for each."""
+"""Rate-limit each peer with a token bucket, for requests that cost much more to serve than to send."""
 
 from __future__ import annotations
 
@@ -6,20 +6,20 @@ from collections.abc import Hashable
 from typing import Final
 
 PEERS: Final = 4096
-"""Peers that are remembered. The one that was served longest ago begins anew."""
+"""Maximum number of buckets. The least recently used one is dropped, so that peer starts with a full bucket again."""
 
 
 class TokenBuckets:
-    """Each peer gets `burst` at once, and then one for every `every_ms`."""
+    """A token bucket for each peer, which holds up to `burst` tokens and gains one every `every_ms`."""
 
     def __init__(self, burst: int, every_ms: float) -> None:
         self._every_ms = every_ms
         self._ahead_ms = (burst - 1) * every_ms
         self._full_ms: dict[Hashable, float] = {}
-        """Peer -> when its bucket is full again."""
+        """The time at which each peer's bucket is full again."""
 
     def take(self, peer: Hashable, now_ms: float) -> bool:
-        """Whether this peer may have another one now. If so, that counts."""
+        """Take a token from the peer's bucket, and return whether there was one."""
         full_ms = max(now_ms, self._full_ms.pop(peer, now_ms))
         allowed = full_ms - now_ms <= self._ahead_ms
         self._full_ms[peer] = full_ms + allowed * self._every_ms
