@@ -1,13 +1,13 @@
-"""Keeps cluster time at a node: the manager's clock, as an offset to this machine's boot clock (SAFETY 28).
+"""Estimate cluster time, which is the manager's clock, as an offset from this machine's boot clock (SAFETY 28).
 
-The node regularly asks the manager for the time. The answer is made after the question was sent and before the answer
-arrives, so it gives a lower and an upper bound of the offset (Cristian, "Probabilistic clock synchronization", 1989).
-An offset within the bounds stays as it is. Otherwise it moves to the nearer bound, no faster than two clocks may drift
-apart. So setting a wall clock changes nothing, a manager that is suddenly wrong changes little, and without the manager
-time goes on.
+The node requests the time from the manager at regular intervals. The manager reads its clock after the request is sent
+and before the reply arrives, so each exchange gives a lower and an upper bound on the offset (Cristian, "Probabilistic
+clock synchronization", 1989). An offset within the bounds is left unchanged. Otherwise it moves toward the nearer
+bound, no faster than two clocks may drift apart. As a result, setting a wall clock has no effect, a sudden error at the
+manager has little effect, and cluster time advances while the manager is down.
 
-The first offset is the lower bound: the question may have waited long for a manager that was not running yet, and a
-clock that is a little behind expires nothing early.
+The initial offset is the lower bound, because the first request may have waited a long time for the manager to start,
+and a clock that is slightly behind never expires a key early.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from __future__ import annotations
 from typing import Final
 
 SYNC_INTERVAL_MS: Final = 1000.0
-"""Interval of the questions."""
+"""Interval between time requests."""
 LATE_REPLY_MS: Final = 5000.0
-"""After a slow answer, the next question waits as long as the answer took, but no longer than this."""
+"""Upper limit on the pause after a slow reply. The next request waits for as long as that reply took."""
 RETRY_MS: Final = 100.0
-"""Pause before the manager is asked again if it did not know the time, or if its answer was the first."""
+"""Pause before the next request after the first reply, or after a reply in which the manager did not know the time."""
 
 
 class ClusterClock:
-    """Cluster time: milliseconds since the Unix epoch, by a wall clock that was read when the cluster was created."""
+    """Cluster time at one node: milliseconds since the Unix epoch, anchored to a wall clock at cluster creation."""
 
     __slots__ = ("_drift", "_due_ms", "_offset_ms", "_requested_ms", "_synced_ms", "_uncertainty_ms")
 
@@ -31,44 +31,44 @@ class ClusterClock:
         self._drift = drift_margin
         self._offset_ms: float | None = None
         self._requested_ms: float | None = None
-        """When the oldest unanswered question was sent."""
+        """When the oldest pending request was sent."""
         self._due_ms = float("-inf")
         self._synced_ms = 0.0
         self._uncertainty_ms = 0.0
-        """By how much the offset may be wrong because its answer was slow."""
+        """Maximum error of the offset caused by the round-trip time of the exchange."""
 
     def at(self, now_ms: float) -> int:
-        """Cluster time when this node's clock shows `now_ms`; 0: not known yet."""
+        """Return the cluster time at which this node's clock shows `now_ms`, or 0 if cluster time is not known yet."""
         return 0 if self._offset_ms is None else int(now_ms + self._offset_ms)
 
     def is_due(self, now_ms: float) -> bool:
-        """Whether the manager is to be asked now."""
+        """Return whether it is time to send the next request."""
         return now_ms >= self._due_ms
 
     @property
     def due_ms(self) -> float:
-        """When the manager is to be asked next."""
+        """The time at which the next request is due."""
         return self._due_ms
 
     def record_request(self, now_ms: float) -> None:
-        """Note that a question is sent."""
+        """Record that a time request is being sent."""
         self._due_ms = now_ms + SYNC_INTERVAL_MS
         if self._requested_ms is None:
             self._requested_ms = now_ms
 
     def record_reply(self, cluster_ms: int, now_ms: float) -> None:
-        """Take the manager's answer. 0: the manager does not know the time either."""
+        """Adjust the offset from the manager's reply. A `cluster_ms` of 0 means that the manager has no time yet."""
         sent_ms, self._requested_ms = self._requested_ms, None
         if sent_ms is None:
             return
-        # Answers to earlier questions may still arrive. None of them may be taken for the answer to the next question.
+        # Replies to earlier requests may still arrive. Wait, so that none is mistaken for the reply to the next one.
         self._due_ms = max(self._due_ms, now_ms + min(now_ms - sent_ms, LATE_REPLY_MS))
         if not cluster_ms:
             self._due_ms = now_ms + max(RETRY_MS, min(now_ms - sent_ms, LATE_REPLY_MS))
             return
         lowest, highest = cluster_ms - now_ms, cluster_ms - sent_ms
         if self._offset_ms is None:
-            # The first question may have waited for long, and then keys that expire soon would do so early.
+            # Synchronize again soon: if the first request was delayed, keys with a short TTL would expire early.
             self._due_ms = now_ms + min(now_ms - sent_ms, RETRY_MS)
             self._offset_ms = lowest
             self._uncertainty_ms = highest - lowest

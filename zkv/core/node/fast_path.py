@@ -1,10 +1,10 @@
-"""The fast path for frames that concern a single operation, where no special case applies.
+"""Handle frames that carry a single operation without the overhead of the general path.
 
-That is what everybody tries first, one `get` or `put` after the other, and there the general way costs more than the
-work: it deals with columns, retries, waiting and refusals. Here a few comparisons show that none of that is needed, for
-a request, for the batch that brings one write to a backup, and for its acknowledgement. Otherwise `take` returns False
-before it has changed anything, and the general way handles the frame. The data changes by the same methods on both
-ways, and a test compares what they leave and answer.
+A client that issues one `get` or `put` at a time would spend most of the node's time in the general path's handling of
+columns, retries, deferral and refusals. This module uses a few comparisons to establish that none of that is needed for
+a request, for a batch that replicates one write, or for its acknowledgement. If any check fails, `try_handle` returns
+False without having changed anything, and the general path handles the frame. Both paths modify the data through the
+same methods, and a test compares their resulting state and replies.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from zkv.core.shardmap import shard_of
 
 
 class FastPath:
-    """The short way through one node."""
+    """The fast path of one node. Each `try_` method returns False, with no effect, if the general path is needed."""
 
     def __init__(
         self,
@@ -43,7 +43,7 @@ class FastPath:
         manager_link: ManagerLink,
         on_served: Callable[[int], None],
     ) -> None:
-        """`served`: is told the client of each request."""
+        """Create the fast path. `on_served` is called with the client id of each request that it serves."""
         self.state = state
         self.primary = primary
         self.backup = backup
@@ -52,9 +52,9 @@ class FastPath:
         self._on_served = on_served
         settings = state.settings
         self._max_frame_bytes = min(wire.SMALL_BYTES, settings.value_limit_bytes)
-        """Longest frame that may go the short way: no value in it is too long."""
+        """Largest frame that may use the fast path. No value in such a frame can exceed the value limit."""
         self._max_key_chars = settings.key_limit_bytes // 4
-        """A key of so many characters is never too long."""
+        """A key of this many characters cannot exceed the key limit in UTF-8."""
         self._max_timeout_ms = 2 * settings.timeout_limit_ms
         self._acks = {wire.ACK_ALL} | ({wire.ACK_DEFAULT} if wire.ACK_LEVELS[settings.ack] == wire.ACK_ALL else set())
         self._handlers: dict[int, Callable[[Address, int, bytes], bool]] = {
@@ -64,7 +64,7 @@ class FastPath:
         }
 
     def try_handle(self, source: Address, frame: bytes) -> bool:
-        """Handle a frame; False: nothing was done. It is sent under this node's present map, or not taken."""
+        """Try to handle a frame. Only frames sent under this node's current map qualify."""
         shard_map = self.state.map
         if not wire.HEADER.size <= len(frame) <= self._max_frame_bytes:
             return False
@@ -108,7 +108,7 @@ class FastPath:
         return True
 
     def _is_eligible(self, shard: int, key: object, deadline_ms: float) -> bool:
-        """Whether operations on this key need no other checks than these."""
+        """Return whether an operation on this key can run at once, without the checks of the general path."""
         state, primary, now_ms = self.state, self.primary, self.state.now_ms
         return (
             shard in primary.active
@@ -122,7 +122,7 @@ class FastPath:
         )
 
     def try_get(self, source: Address, request: int, attempt: int, deadline_ms: float, shard: int, key: Any) -> bool:
-        """Answer a single get, if that is possible at once."""
+        """Reply to a single get if its entry is small, in memory and committed."""
         if not self._is_eligible(shard, key, deadline_ms):
             return False
         state, primary = self.state, self.primary
@@ -135,7 +135,7 @@ class FastPath:
         return True
 
     def try_write(self, source: Address, client: int, message: messages.Request) -> bool:
-        """Execute a request of a single write, and send or hold its reply."""
+        """Execute a single write that is not a retry, and reply when it commits."""
         state, primary, shards, op, batch = self.state, self.primary, message.shards, message.op, message.batch
         if len(shards) != 1 or type(op) is not int or op not in operations.WRITES or op not in operations.EVALUATIONS:
             return False
@@ -185,7 +185,7 @@ class FastPath:
     # --- replication -----------------------------------------------------------------------------------------------
 
     def _try_batch(self, source: Address, sender: int, frame: bytes) -> bool:
-        """Apply a batch that brings a single write."""
+        """Apply the next batch of a stream if it holds a single write."""
         try:
             found = messages.read_single_write(frame)
         except wire.UNPARSABLE:
@@ -202,7 +202,7 @@ class FastPath:
         return True
 
     def _try_ack(self, source: Address, peer: int, frame: bytes) -> bool:
-        """Take an acknowledgement that refuses nothing, on a stream that has lost nothing."""
+        """Process an acknowledgement that reports no refusal or gap, on a stream with nothing waiting to be sent."""
         try:
             received, gap, refusals = read(Ack, frame)
         except wire.UNPARSABLE:

@@ -1,4 +1,4 @@
-"""What must hold between two steps of a node. The simulator checks it after every turn of every node."""
+"""Check the invariants that hold between two steps of a node. The simulator runs this after every step."""
 
 from __future__ import annotations
 
@@ -11,33 +11,33 @@ if TYPE_CHECKING:
 
 
 def check_node(node: Node) -> None:
-    """Raise AssertionError, naming what is broken."""
+    """Raise AssertionError if `node` violates an invariant."""
     state, primary, store = node.state, node.primary, node.state.store
     shards = state.map.shards
     for shard in primary.active:
         entry = shards[shard]
-        assert entry.primary == node.boot, f"active for shard {shard}, which belongs to another primary"
+        assert entry.primary == node.boot, f"shard {shard} is active here but has another primary"
         assert node.takeovers.activated[shard] == entry.epoch, f"shard {shard} is active under an old epoch"
         assert shard not in node.takeovers.running, f"shard {shard} is active and being taken over"
         group = primary.group_of[shard]
         assert group is not None and set(group.backups) | {node.boot} == set(entry.replicas)
-        assert set(group.learners) == set(entry.learners), f"shard {shard} is in a group with other learners"
+        assert set(group.learners) == set(entry.learners), f"shard {shard} and its group have different learners"
         assert primary.bases[shard] == entry.epoch << wire.COUNTER_BITS
     for shard, entry in enumerate(shards):
         if node.boot in (*entry.replicas, *entry.learners):
             assert store.committed[shard] <= store.positions[shard], f"shard {shard}: committed beyond its position"
-            assert wire.epoch_of(store.positions[shard]) <= entry.epoch, f"shard {shard}: an entry of a future epoch"
+            assert wire.epoch_of(store.positions[shard]) <= entry.epoch, f"shard {shard}: position is in a future epoch"
         elif shard in node.recovered.shards:
-            assert node.recovered.is_assigned(entry), f"shard {shard} is kept for nobody"
+            assert node.recovered.is_assigned(entry), f"recovered shard {shard} belongs to no former boot"
         else:
-            assert not store.tables[shard], f"shard {shard} is held by a node outside its set"
+            assert not store.tables[shard], f"shard {shard} has data on a node that is not a replica"
     ours = {shard for shard, entry in enumerate(shards) if node.boot in (*entry.replicas, *entry.learners)}
-    assert ours == set(node._held), "what this node believes to hold is not what the map says"
+    assert ours == set(node._held), "the set of held shards does not match the map"
     for group in primary.groups:
         assert group.shards and group.committed <= primary.counter
         assert set(group.backups) <= set(group.members) <= set(group.receivers)
-        assert not group.parts, "a batch was left behind at the end of the turn"
+        assert not group.parts, "a batch was not flushed at the end of the step"
     for stream in state.outgoing.values():
         assert stream.acked <= stream.last_seq and stream.committed <= stream.last_seq
     for reply in primary.waiting:
-        assert reply.pending or reply.blocked, "a reply is held for nothing"
+        assert reply.pending or reply.blocked, "a held reply waits for neither a commit nor an activation"

@@ -1,8 +1,9 @@
-"""Counts what a node answers, and how long that took: histograms, and the slowest requests of the last minutes (pure).
+"""Collect a node's operation counts, latency histograms and slowest recent requests.
 
-No clock is read for it during a turn. A request is timed from the turn in which it came to the end of that in which its
-answer left, which the host reports once, when nobody waits any more. A thousand operations in a request count as one
-time. What a frame has waited in its socket, for the turn before to end, is not seen.
+This module reads no clock. A request is timed from the step in which it arrived to the end of the step in which its
+reply was sent; the runtime reports that time once, after it has sent the frames. A request is one sample, however many
+operations it holds. The time that a frame spent in the socket, waiting for the previous step to finish, is not
+measured.
 """
 
 from __future__ import annotations
@@ -16,14 +17,16 @@ from zkv.core import operations
 from zkv.core.protocol import wire
 
 BOUNDS_MS: Final = (0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000)
-"""A histogram has a count up to each of these, one beyond them, and last the sum of all times."""
+"""Upper bounds of the buckets. A histogram has one count for each, then an overflow count, then the sum of all
+samples.
+"""
 SLOWEST: Final = 10
 MINUTES: Final = 5
-"""So many requests are kept of each of the last minutes."""
+"""The `SLOWEST` slowest requests are kept for each of the last `MINUTES` minutes."""
 KEY_CHARS: Final = 100
 MAX_ARRIVALS: Final = 10_000
 REQUEST_ID_BYTES: Final = wire.HEADER.size + 10
-"""So much of a REQUEST names its client and its number."""
+"""Length of the prefix of a REQUEST frame that holds the client id and the request number."""
 MIXED: Final = 0
 REFUSALS: Final = {
     getattr(wire, name): name.lower()
@@ -41,27 +44,27 @@ def _add(counts: list[float], took_ms: float) -> None:
 
 
 class LatencyStats:
-    """Since the start of the node."""
+    """Request statistics since the node started."""
 
     def __init__(self) -> None:
         self.replied: list[tuple[int | bytes, int, Any, float, float, bytearray | None]] = []
-        """Of this turn: (operation, how many, the first key, when it came, when it was executed, statuses)"""
+        """The replies of this step: (operation, count, first key, arrival time, execution time, statuses)."""
         self.arrivals: dict[bytes, float] = {}
-        """Ticket -> when it came, of requests that may have to wait."""
+        """Request id -> arrival time, for requests that may have to wait."""
         self._operations: Counter[int] = Counter()
         self._refusals: Counter[str] = Counter()
         self._requests: defaultdict[int, list[float]] = defaultdict(histogram)
         self._waits, self._commits = histogram(), histogram()
         self._slowest: dict[int, list[tuple[float, float, float, int, int, str]]] = {}
-        """Minute -> a heap."""
+        """Minute -> min-heap of its slowest requests."""
 
     def record_arrival(self, frame: bytes, now_ms: float) -> None:
         if len(self.arrivals) >= MAX_ARRIVALS:
-            self.arrivals.clear()  # most of them were never answered
+            self.arrivals.clear()  # most of these requests never got a reply
         self.arrivals.setdefault(frame[:REQUEST_ID_BYTES], now_ms)
 
     def record_sent(self, now_ms: float) -> None:
-        """The answers of the last turn have left."""
+        """Add the replies of the last step to the statistics. The runtime sent them at `now_ms`."""
         minute = int(now_ms // 60_000)
         if (slowest := self._slowest.get(minute)) is None:
             self._slowest = {one: heap for one, heap in self._slowest.items() if one >= minute - MINUTES}
@@ -72,7 +75,7 @@ class LatencyStats:
                 self._operations.update(kinds)
                 writes, op = not operations.WRITES.isdisjoint(kinds), op[0] if len(kinds) == 1 else MIXED
             elif op == operations.WATCH:
-                continue  # it is meant to wait
+                continue  # a long poll is slow by design
             else:
                 self._operations[op] += 1 if op in operations.SHARD_READS else count
                 writes = op in operations.WRITES
@@ -88,7 +91,7 @@ class LatencyStats:
                 (heappush if len(slowest) < SLOWEST else heappushpop)(slowest, row)
 
     def report(self, now_ms: float) -> dict[str, Any]:
-        """As docs/PROTOCOL.md has it for a node's STATUS."""
+        """Return the statistics in the format of a node's STATUS message (see docs/PROTOCOL.md)."""
         recent = [row for heap in self._slowest.values() for row in heap if now_ms - row[2] < MINUTES * 60_000]
         return {
             "operations": {operations.label_of(op): count for op, count in self._operations.items()},

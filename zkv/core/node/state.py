@@ -1,8 +1,10 @@
-"""Holds what the roles of one storage node share: identity, clock, map, data, streams, and frames to send.
+"""Hold the state that the components of a storage node share: identity, time, map, data, streams and output.
 
-`NodeState` makes no decisions. The roles (`Primary`, `Backup`, and `Takeovers` in between) read and write it during a turn
-of the node. Nothing in it outlives the process, and it reads no clock: `now_ms` is what the host read after it had
-drained its sockets (SAFETY 11).
+The roles (`Primary`, `Backup` and `Takeovers`) make the decisions, and read and modify `NodeState` during a step. The
+methods here that change replicated data, such as `apply`, also queue the matching WAL record in `wal_records`, and WAL
+recovery replays the records through the same methods.
+
+This module reads no clock: `now_ms` is the time that the runtime read after draining its sockets (SAFETY 11).
 """
 
 from __future__ import annotations
@@ -64,8 +66,7 @@ class NodeState:
         self.map = shard_map
         self.now_ms = 0.0
         self.manager_boot = 0
-        """Boot id of the manager that was heard last. Frames to it name it, so that its successor recognises old
-        ones."""
+        """Boot id of the current manager. Frames to the manager carry it, so that a successor can detect stale ones."""
         self.store = Store(settings.shards)
         self.sessions = Sessions(settings.session_ttl_ms)
         self.tails = Tails()
@@ -74,18 +75,21 @@ class NodeState:
         self.clock = ClusterClock(settings.drift_margin)
         self.history = History(settings.history_bytes)
         self.limit_bytes = 0
-        """Memory limit of the entries held here; 0: no limit. It binds this node as a primary: as a backup it takes all
-        it is sent."""
+        """Memory limit for entries, or 0 for none. It restricts this node only as a primary; a backup accepts
+        everything that it is sent.
+        """
         self.overflow = Overflow(self.store)
         self.set_limit(limit_bytes)
         self.disk_full = False
-        """Whether the disk of the log is nearly full. Then writes are refused here, like those without memory. The host
-        sets it."""
+        """Whether the WAL's disk is nearly full, in which case writes are refused as at the memory limit. Set by
+        `Node.report_disk`.
+        """
         self.disk_trouble = ""
-        """The state of the WAL: "" (fine), "full" (writes are refused for lack of space), "failed" (it cannot be
-        written, so data is in memory only) or "rewriting". Set by `Node.report_disk`."""
+        """The health of the WAL: "" (healthy), "full" (writes are refused for lack of space), "failed" (appends fail,
+        so data is in memory only) or "rewriting". Set by `Node.report_disk`.
+        """
         self.refuses_writes = False
-        """Whether no write may be acknowledged here: that would promise a disk which the node does not have."""
+        """Whether writes must not be acknowledged, because this node cannot provide the promised durability."""
         self.leases = Leases(settings.lease_ms)
         self.grants = LeaseGrants()
         self.outgoing: dict[int, OutStream] = {}
@@ -93,50 +97,51 @@ class NodeState:
         self.out: list[tuple[Address, bytes]] = []
         """Frames to send at the end of the step, in order."""
         self.reply_bytes = 0
-        """Of the long replies in it."""
+        """Total size of the large replies in `out`."""
         self.tick_due = True
-        """Whether the end of this turn, or of the next, must run the `tend` of all roles before it is due: something
-        has happened, or may happen with the next frame."""
+        """Whether to run a tick at the end of this step or the next, ahead of its timer. A component sets this when it
+        has new work, or when the next frame may give it some.
+        """
         self.wal_records: list[WalRecord] | None = [] if has_wal else None
-        """What has to be written down before the frames of this turn leave (SAFETY 34); None: there is no log."""
+        """The records to append to the WAL before this step's frames are sent (SAFETY 34). None if there is no WAL."""
         self.wal_appends = 0
-        """How many turns have had notes."""
+        """Number of WAL appends so far. Each step that produces records makes one append."""
         self.wal_synced = 0
-        """The notes of so many turns are on the disk. The host sets it."""
+        """Number of WAL appends that have been synced to disk. Set by the runtime."""
         self.must_sync = False
-        """Whether somebody waits for the notes of this turn to be there. The host resets it."""
+        """Whether a peer is waiting for this step's WAL records to be synced. Reset by the runtime."""
         self.latency = LatencyStats()
         self.rejections = Rejections()
         self.secrets = 0
-        """As in `Load`. The host sets it."""
+        """The value of `Load.secrets`. Set by the runtime."""
         self.usage = Load()
-        """What only the host can measure. It sets this before a turn."""
+        """The load figures that only the runtime can measure. It sets them before a step."""
         self.operations = 0
         self.busy_until_ms = float("-inf")
-        """Fills are throttled until this time: clients have kept this node busy a moment ago."""
+        """Backfills are throttled until this time, because clients were recently active."""
         self.fill_keys = self.fill_bytes = self.fill_left_keys = 0
         self.expired = self.evicted = self.refused = self.lag_us = 0
-        """Entries expired and evicted here, writes refused for want of memory, and how late expiries are."""
+        """Counts of expired entries, evicted entries and writes refused for lack of memory, and the expiration lag."""
         self.counters: Counter[str] = Counter()
-        """How often each of the protocol's rarer paths ran; for status, and for the simulator's summary."""
+        """How often each of the protocol's less common paths has run. Used by status and the simulator's summary."""
 
     def set_limit(self, limit_bytes: int | None) -> None:
-        """Set the memory limit; None: that of the settings."""
+        """Set the memory limit. If `limit_bytes` is None, use the limit in the cluster settings."""
         self.limit_bytes = self.settings.memory_limit_bytes if limit_bytes is None else limit_bytes
         self.overflow.set_limit(self.limit_bytes if self.settings.overflow == "disk" and self.has_wal else 0)
 
     @property
     def cluster_ms(self) -> int:
-        """Cluster time of this turn; 0: not known yet."""
+        """The cluster time of this step, or 0 if it is not known yet."""
         return self.clock.at(self.now_ms)
 
     @property
     def used_bytes(self) -> int:
-        """What counts against the memory limit."""
+        """The memory that counts against the limit."""
         return self.store.bytes + self.overflow.overhead_bytes
 
     def load(self) -> Load:
-        """The load that this node reports in its heartbeat."""
+        """Return the load that this node reports in its heartbeat."""
         return self.usage._replace(
             keys=self.store.count(),
             bytes=self.used_bytes,
@@ -159,7 +164,9 @@ class NodeState:
         )
 
     def apply(self, part: WritesPart) -> None:
-        """Apply outcomes, on any replica, to the store, the sessions, and the history."""
+        """Apply writes to the store, the sessions and the watch history, and queue their WAL record. Used by all
+        roles.
+        """
         store = self.store
         if self.wal_records is not None:
             self.wal_records.append(part)
@@ -181,7 +188,7 @@ class NodeState:
         self.history.add(part, size)
 
     def restore(self, record: Entries) -> None:
-        """Take entries from the log."""
+        """Load entries from the WAL into the store."""
         self.store.replace(record.shards, record.keys, record.versions, record.values, record.expiries)
         if None in record.values:
             deletes = [row[:3] for row in zip(*record[:4], strict=True) if row[3] is None]
@@ -197,7 +204,7 @@ class NodeState:
         self.tombstones.add_deleted(self.now_ms, deleted.shards, deleted.versions, deleted.keys)
 
     def adopt(self, shard: int, rows: Iterable[Row]) -> None:
-        """Apply rows of a tail that a takeover re-sends, if they are new here (SAFETY 16)."""
+        """Apply the rows of a tail received during a takeover, skipping those that are already here (SAFETY 16)."""
         self.history.prepare_append(self.store.positions)
         fresh = self.store.adopt(shard, rows)
         if fresh and self.wal_records is not None:
@@ -210,7 +217,7 @@ class NodeState:
             self.history.add(part, 0)
 
     def apply_chunk(self, part: BackfillPart) -> None:
-        """Take a chunk of a copy that is being made (SAFETY 21)."""
+        """Apply a chunk of a backfill (SAFETY 21)."""
         if self.wal_records is not None:
             self.wal_records.append(part)
         taken = self.store.apply_chunk(part.shard, part.keys, part.versions, part.values, part.expiries)
@@ -223,18 +230,18 @@ class NodeState:
             self.tombstones.add_deleted(self.now_ms, [shard] * len(deletes), *zip(*deletes, strict=True))
 
     def seal_backfill(self, stream: InStream) -> None:
-        """A fill has ended: its primary asks when all of it is on the disk (SAFETY 34)."""
+        """Mark the end of a backfill and request a WAL sync, which the primary is waiting for (SAFETY 34)."""
         stream.seal = stream.received, self.wal_appends + 1
         self.must_sync = True
 
     def synced_seq_of(self, stream: InStream | None) -> int:
-        """The last end of a fill in this stream that is on the disk with all before it; 0: none."""
+        """Return the sequence number of the batch that ended the stream's last backfill, or 0 until it is synced."""
         if stream is None or (self.wal_records is not None and stream.seal[1] > self.wal_synced):
             return 0
         return stream.seal[0]
 
     def clear_shards(self, shards: AbstractSet[int]) -> None:
-        """Clear the copies of `shards`: entries, tombstones, what sessions say of them, and tails (SAFETY 20)."""
+        """Clear the copies of `shards`: their entries, tombstones, session results and tails (SAFETY 20)."""
         if self.wal_records is not None:
             self.wal_records.append(ShardsCleared(sorted(shards)))
         for shard in shards:
@@ -244,19 +251,19 @@ class NodeState:
         self.tails.forget(shards)
 
     def advance_position(self, shard: int, position: int) -> None:
-        """Begin a copy at this position: the history goes on from there (SAFETY 21)."""
+        """Raise a shard's position to the point from which a new copy continues its history (SAFETY 21)."""
         if self.wal_records is not None:
             self.wal_records.append(Positions([shard], [position]))
         self.store.positions[shard] = max(self.store.positions[shard], position)
 
     def record_results(self, part: NoOpResultsPart) -> None:
-        """Remember the answers of operations that changed nothing, on any replica."""
+        """Store the results of operations that changed nothing, for their retries. Used by all roles."""
         if self.wal_records is not None:
             self.wal_records.append(part)
         self.sessions.record_results(part, self.now_ms)
 
     def import_sessions(self, part: SessionsPart, ours: AbstractSet[int]) -> None:
-        """Take the sessions of another replica, as far as they concern the shards `ours` (SAFETY 23)."""
+        """Import the parts of another replica's sessions that concern the shards `ours` (SAFETY 23)."""
         if self.wal_records is not None:
             self.wal_records.append(part._replace(shards=sorted(ours), epochs=[0] * len(ours)))
         for client, watermark, records in part.clients:
@@ -272,32 +279,31 @@ class NodeState:
                     record.noop_results.update((one.index, one) for one in told if one.shard in ours)
 
     def incarnation_floor(self, shard: int) -> int:
-        """A version above all that the shard had before it was last created empty, and below all since (SAFETY 33)."""
+        """Return a version above all of the shard's earlier incarnations and below its current one (SAFETY 33)."""
         born = self.map.shards[shard].created_epoch
         return born << wire.COUNTER_BITS if born > 1 else 0
 
     def _remember_adopted(self, shard: int, row: Row) -> None:
-        """Remember the write that made an adopted entry (SAFETY 24)."""
+        """Record the write behind an adopted entry in its client's session, to deduplicate retries (SAFETY 24)."""
         results = None if row.result is None else (row.result,)
         self.sessions.remember(row.client, row.batch, 0, (row.place,), (shard,), (row.version,), self.now_ms, results)
         if row.no_op_results and (session := self.sessions.find(row.client)) is not None:
             session.record(row.batch).noop_results.update((told.index, told) for told in row.no_op_results)
 
     def send(self, to: Address, message: tuple[Any, ...]) -> None:
-        """Queue one message (`messages`). `to` is a boot id, MANAGER, PUBLISH or a route; the header's target follows
-        from it."""
+        """Queue a message (see `messages`) to a boot id, MANAGER, PUBLISH or a route. `to` also sets the target."""
         self.send_packed(to, KIND_OF[type(message)], packed(message))
 
     def send_packed(self, to: Address, kind: int, packed: bytes) -> None:
-        """Queue one message whose body is packed already."""
+        """Queue a message whose body is already packed."""
         target = 0 if isinstance(to, bytes) else to if to > PUBLISH else self.manager_boot
         header = wire.encode_header(kind, self.map.cluster, self.boot, target, self.map.version)
         self.out.append((to, header + packed))
 
     def send_reply(self, reply: Reply) -> None:
-        """Queue a REPLY, with as many of its values as there is room for."""
+        """Queue a REPLY with as many of its values as the size limits allow."""
         if self.refuses_writes and reply.writes and (reply.statuses is None or wire.OK in reply.statuses):
-            return  # executed before the disk failed: the client retries, or reports an unknown outcome (SAFETY 34)
+            return  # executed before the WAL failed; the client retries or reports an unknown outcome (SAFETY 34)
         if self.reply_bytes > MAX_STEP_REPLY_BYTES and (reply.values or reply.entries):
             reply.withhold()
         reply.truncate()
@@ -311,17 +317,17 @@ class NodeState:
             self.latency.replied.append((op, len(reply.shards), key, arrived_ms, executed_ms, reply.statuses))
 
     def stream_to(self, peer: int) -> OutStream:
-        """The outgoing stream to `peer`."""
+        """Return the outgoing stream to `peer`, creating it if necessary."""
         stream = self.outgoing.get(peer)
         if stream is None:
             stream = self.outgoing[peer] = OutStream()
         return stream
 
     def send_batch(self, peer: int, packed: bytes, *, commits: bool = True) -> int:
-        """Send `packed` parts as the next batch of the stream to `peer`; returns its sequence number.
+        """Send `packed` parts as the next batch of the stream to `peer`, and return its sequence number.
 
-        `commits`: the batch holds entries that the stream's commit point has to wait for. (Entries that a takeover
-        re-sends are committed by a commit position instead.)
+        `commits` means that the stream's commit point must wait for this batch. It is false for entries that are
+        committed by a commit position instead, such as those that a takeover re-sends.
         """
         stream = self.stream_to(peer)
         seq = stream.next_seq()
@@ -342,32 +348,32 @@ class NodeState:
         return seq
 
     def orphan_tails(self, shards: Iterable[int]) -> None:
-        """Keep the tails of `shards` apart from the batches in which they came.
+        """Detach the tails of `shards` from the batches in which they arrived.
 
-        A batch is released when its sender says that it is committed. For a shard whose epoch has changed (or is about
-        to, as a refusal shows) this no longer counts: an entry that one member applied and another refused would be
-        forgotten here, although no commit position covers it (SAFETY 6, 17). Stranded entries are released only by a
-        commit position.
+        A batch is normally released when its sender reports it committed. That report is not valid for a shard whose
+        epoch has changed, or is about to change as a refusal shows: an entry that one replica applied and another
+        refused would be dropped from the tail although no commit position covers it (SAFETY 6, 17). An orphaned tail is
+        released only by a commit position.
         """
         chosen = set(shards)
         tails = self.tails.collect(chosen, self.store.committed.__getitem__)
         self.keep_rows({shard: rows for shard, rows in tails.items() if rows})
 
     def tails_of(self, shards: Iterable[int]) -> dict[int, list[Row]]:
-        """Return the entries of `shards` that are not known to be committed, for other members of their sets."""
+        """Return the entries of `shards` that are not known to be committed, in the form sent to other replicas."""
         tails = self.tails.collect(set(shards), self.store.committed.__getitem__)
         for shard, rows in tails.items():
             batches = set()
-            for place, row in enumerate(rows):
+            for index, row in enumerate(rows):
                 if (row.client, row.batch) not in batches:
                     batches.add((row.client, row.batch))
-                    rows[place] = row._replace(
+                    rows[index] = row._replace(
                         no_op_results=self.sessions.noop_results_of(row.client, row.batch, shard)
                     )
         return tails
 
     def keep_rows(self, tails: dict[int, list[Any]]) -> list[WritesPart]:
-        """Keep rows as adopted entries until a commit position covers them. Returns them as parts."""
+        """Keep rows as adopted entries until a commit position covers them, and return them as parts."""
         parts = [
             WritesPart(
                 row.client,
@@ -389,7 +395,9 @@ class NodeState:
         return parts
 
     def prune_tails(self) -> None:
-        """Drop batches whose every entry is covered by a commit position, or of a shard no longer held here."""
+        """Drop the batches in which every entry is covered by a commit position or belongs to a shard no longer
+        held.
+        """
         committed = self.store.committed
         shards, boot = self.map.shards, self.boot
 

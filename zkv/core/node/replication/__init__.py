@@ -1,1 +1,14 @@
-"""Replication between nodes: primaries, backups, leases, takeover and backfill."""
+"""Replication between nodes. A write is acknowledged to the client in `primary`, once all in-sync replicas have it.
+
+- `primary`: sends writes to the backups, advances the commit point and releases the replies.
+- `backup`: applies and acknowledges batches, and fences off old primaries.
+- `groups`: the shards that share their backups, and therefore their batches and commit point.
+- `streams`: numbered batches between two nodes, with retransmission.
+- `flow_control`: the send window of a stream.
+- `tails`: the entries that are not yet known to be committed.
+- `leases`: the leases that allow a primary to serve.
+- `read_leases`: the leases that allow a backup to serve reads.
+- `takeover`: how a primary activates a shard after its epoch has changed.
+- `backfill`: copies a shard to a learner.
+- `backfill_reuse`: skips large values that a restarted learner already has.
+"""

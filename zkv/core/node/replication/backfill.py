@@ -1,24 +1,24 @@
-"""Makes new copies: a primary fills the learners of its shards while it serves them (SAFETY 20-23).
+"""Create new replicas: a primary copies its shards to their learners while it serves them (SAFETY 20-23).
 
-Theory of operation. The map names a shard's learners under an epoch. When the primary has activated the shard under
-that epoch, nothing in it is uncommitted. From then on a learner is sent all that the backups are sent, in its numbered
-stream (*subscribe first*). The following is sent in the same stream, and so in order with the writes:
+The map lists a shard's learners under an epoch. When the primary activates the shard under that epoch, all of its
+entries are committed. From then on the learner is *subscribed*: its stream carries every batch that the backups
+receive. The backfill uses the same stream, so it is ordered with the writes. It has four phases:
 
-1. *Sessions*: what this primary remembers of its clients, watermarks included; and the shard's *history*, so that
-   watches can go on at the new copy.
-2. *Chunks*: the entries, tombstones included, as they are when the chunk is made. A key that is written between two
-   chunks comes by the subscription; the learner keeps whatever is newer.
-3. *Join*: every chunk is acknowledged and the learner grants leases. From here on its acknowledgements are required, so
-   the commit point cannot run away from a slightly slower learner, and the fill ends even under steady load.
+1. *Sessions*: the primary sends its client sessions, including watermarks, and then the shard's watch history, so that
+   watches can continue at the new replica.
+2. *Chunks*: the primary sends the entries, including tombstones, as they are when each chunk is built. A key that is
+   written between two chunks arrives through the subscription, and the learner keeps the newer version.
+3. *Join*: the learner has acknowledged every chunk and grants leases. Its acknowledgements are now required for
+   commits, so the commit point cannot outrun a slightly slower learner and the backfill finishes even under load.
 4. *Report*: the learner has acknowledged everything up to the commit point. The primary reports this until the manager
-   answers. The manager makes the learner a member of the set with the next epoch. The report is never taken back.
+   replies, and never retracts the report. The manager makes the learner an in-sync replica in the next epoch.
 
-Any change of the shard's epoch ends the fill; the next one starts from empty.
+Any change of the shard's epoch aborts the backfill, and the next one starts from an empty copy.
 
-Fills are throttled: a few chunks to one learner may be in flight, and all together keep to `fill_bytes_per_s`. While
-clients keep the node busy, fills use only what is left (like LEDBAT, RFC 6817): chunks are small, each late
-acknowledgement lowers the rate, down to a minimum, and each one in time raises it. Shards of a learner are filled one
-after the other, learners side by side.
+Backfills are throttled. Only a few chunks per learner may be in flight, and the total rate is limited to
+`fill_bytes_per_s`. While clients keep the node busy, backfills use only spare capacity, as in LEDBAT (RFC 6817): chunks
+are smaller, each late acknowledgement lowers the rate toward a minimum, and each timely one raises it. The shards of
+one learner are sent sequentially, and different learners are served concurrently.
 """
 
 from __future__ import annotations
@@ -49,32 +49,33 @@ from zkv.core.protocol.messages import (
 )
 
 CHUNK_BYTES: Final = 64 * 1024
-"""Keys and values of a chunk, unless one entry alone is longer."""
+"""Target size of the keys and values in a chunk. A single entry may exceed it."""
 CHUNK_ENTRIES: Final = 512
-"""Entries of a chunk, or remembered operations examined for one."""
+"""Maximum number of entries in a chunk, or of session results examined for one batch."""
 BUSY_CHUNK_DIVISOR: Final = 4
-"""While clients keep the node busy, chunks are this many times smaller: clients wait while one is made or applied."""
+"""Chunks are this many times smaller while the node is busy, because clients wait while a chunk is built or applied."""
 WINDOW_CHUNKS: Final = 4
-"""Chunks to one learner that may be unacknowledged, besides those that a long round trip needs."""
+"""Unacknowledged chunks allowed per learner, in addition to those needed to cover the round-trip time."""
 ENTRY_BYTES: Final = 16
-"""What an entry costs beside its key and value."""
+"""Overhead of an entry on the wire, in addition to its key and value."""
 MIN_RATE_DIVISOR: Final = 32
-"""However busy the nodes are, fills get at least `fill_bytes_per_s / FLOOR_PART`, so that every copy is completed."""
+"""Backfills always get at least `fill_bytes_per_s / MIN_RATE_DIVISOR`, so that they finish on a busy node."""
 DELAY_MS: Final = 4.0
-"""A chunk is late if its acknowledgement takes longer than this and a round trip."""
+"""A chunk is late if its acknowledgement takes longer than one round trip plus this delay."""
 BACK_OFF: Final = 0.8
 SPEED_UP: Final = 1.03
-"""The rate is multiplied by `BACK_OFF` for each late chunk, and by `SPEED_UP` for any other. It settles where about one
-in eight is late."""
+"""The rate is multiplied by `BACK_OFF` for each late chunk and by `SPEED_UP` for each other chunk. It converges to the
+rate at which about one chunk in eight is late.
+"""
 BURST_MS: Final = 20.0
-"""Unused bandwidth is saved up for this long."""
+"""Unused bandwidth accumulates for at most this long."""
 REPORT_LIMIT: Final = 8192
 REPORT_MS: Final = 200.0
 """Interval at which reports are repeated until the manager has acknowledged them."""
 
 
 class Backfill:
-    """One learner of one group, on its way to being in sync."""
+    """The backfill of one group's shards to one learner. Shards that joined the group together form a *round*."""
 
     __slots__ = (
         "all_sent",
@@ -99,42 +100,42 @@ class Backfill:
         self.group = group
         self.learner = learner
         self.sent: set[int] = set()
-        """Shards that are sent, or being sent."""
+        """The shards that have been sent or are part of the current round."""
         self.shards: deque[int] = deque()
-        """Shards of this round still to be sent."""
+        """The shards of this round that remain to be sent."""
         self.session_rows: Iterator[tuple[Session, int]] = iter(())
-        """What is still to be sent of sessions, for the shards of this round; see `_pieces`."""
+        """The sessions that remain to be sent in this round; see `Backfills._iter_sessions`."""
         self.history_batches: Iterator[bytes] = iter(())
-        """What is still to be sent of the history of these shards; see `_past`."""
+        """The watch history that remains to be sent in this round; see `Backfills._iter_history`."""
         self.shard = -1
-        """The shard being sent, with its remaining `keys`."""
+        """The shard that is being sent, or -1. `keys` yields its remaining keys."""
         self.keys: Iterator[Any] = iter(())
         self.pending_keys: list[Any] = []
-        """Keys of the next chunk, while some of their values are being read."""
+        """The keys of the next chunk, while some of their values are being read from disk."""
         self.remaining_keys = 0
-        """About how many entries of this round are still to be sent."""
+        """Approximate number of entries that remain to be sent in this round."""
         self.sealed = True
-        """Whether the learner was asked to have all of this round on its disk before it answers (SAFETY 34)."""
+        """Whether the chunk that ends this round was sent. It makes the learner sync its WAL (SAFETY 34)."""
         self.all_sent = False
-        """Whether nothing was left to send when a chunk was last made."""
+        """Whether the last attempt to build a chunk found nothing left to send."""
         self.in_flight: deque[tuple[int, float]] = deque()
-        """(sequence number, when it was sent) of chunks under way."""
+        """(sequence number, send time) of each unacknowledged chunk."""
         self.last_seq = 0
         """The newest batch that the learner must have: the last chunk, or the batch with the shards' activation."""
         self.joined = False
         self.reported = False
 
     def remove_shards(self, shards: AbstractSet[int]) -> None:
-        """Forget that these were sent. If they come back they are sent again, from the start."""
+        """Forget that `shards` were sent. If they return to the group, they are sent again from the start."""
         self.sent -= shards
         self.shards = deque(shard for shard in self.shards if shard not in shards)
         if self.shard in shards:
             self.shard, self.keys, self.pending_keys = -1, iter(()), []
-        self.sealed = False  # the end may have been refused with them
+        self.sealed = False  # the final chunk may have been refused along with these shards
 
 
 class Backfills:
-    """All fills of one node, as a primary."""
+    """The backfills that one node runs as a primary."""
 
     def __init__(self, state: NodeState, primary: Primary) -> None:
         self.state = state
@@ -143,24 +144,26 @@ class Backfills:
         self._budget_bytes = 0.0
         self._refilled_ms = 0.0
         self._busy_rate_fraction = 1 / MIN_RATE_DIVISOR
-        """Part of `fill_bytes_per_s` that is used while clients keep the node busy."""
+        """The fraction of `fill_bytes_per_s` to use while clients keep the node busy."""
         self._unreported: dict[int, dict[int, int]] = defaultdict(dict)
-        """learner -> shard -> epoch of reports that the manager has not acknowledged."""
+        """Learner -> shard -> epoch, for the reports that the manager has not acknowledged."""
         self._reported_ms = float("-inf")
         self._offers: dict[int, dict[int, set[int]]] = {}
-        """shard -> learner -> digests of the values that it has (`remnants`), under the present epoch."""
+        """Shard -> learner -> digests of the values that it has offered in the current epoch (see `backfill_reuse`)."""
 
     def on_offer(self, learner: int, offer: Offer) -> None:
-        """Note values that need not be sent."""
+        """Record the values that a learner already has, so that they need not be sent."""
         entry = self.state.map.shards[offer.shard]
         if entry.epoch == offer.epoch and entry.primary == self.state.boot and learner in entry.learners:
             self._offers.setdefault(offer.shard, {})[learner] = set(offer.digests)
 
-    # --- a turn ----------------------------------------------------------------------------------------------------
+    # --- scheduling ---------------------------------------------------------------------------------------------------
 
     def tick(self) -> float:
-        """Advance every fill, after all batches of the turn were sent, and report filled learners to the manager.
-        Return when this must run next."""
+        """Advance every backfill and report the finished ones to the manager. Return the time of the next tick.
+
+        Call this after the step's batches have been flushed.
+        """
         due_ms = self._advance()
         self._send_reports()
         return min(due_ms, self._reported_ms + REPORT_MS) if self._unreported else due_ms
@@ -168,7 +171,7 @@ class Backfills:
     def _advance(self) -> float:
         if not self.running and not any(group.learners for group in self.primary.groups):
             return float("inf")
-        self.state.tick_due = True  # an acknowledgement makes room for the next chunk
+        self.state.tick_due = True  # any acknowledgement may make room for the next chunk
         self._sync_with_groups()
         self._refill_budget()
         learners: dict[int, list[Backfill]] = defaultdict(list)
@@ -184,7 +187,7 @@ class Backfills:
         return self.state.now_ms + 1.0 - self._budget_bytes / self._rate()
 
     def _sync_with_groups(self) -> None:
-        """Begin fills for new groups, forget those whose groups are gone."""
+        """Start a backfill for each learner of a new group, and drop the backfills of dissolved groups."""
         groups = self.primary.groups
         for key in [key for key in self.running if key[0] not in groups]:
             del self.running[key]
@@ -195,7 +198,7 @@ class Backfills:
                     self.state.counters["fills begun"] += 1
 
     def _refill_budget(self) -> None:
-        """Add the bandwidth since the last turn to the budget, which is negative after too much was sent."""
+        """Add the bandwidth accrued since the last call to the budget. The budget is negative after an overshoot."""
         state = self.state
         rate = self._rate()
         earned = rate * (state.now_ms - self._refilled_ms)
@@ -203,7 +206,7 @@ class Backfills:
         self._budget_bytes = min(self._budget_bytes + earned, rate * BURST_MS)
 
     def _rate(self) -> float:
-        """Bytes per millisecond that may be sent now."""
+        """Return the current rate limit in bytes per millisecond."""
         return self.state.settings.fill_bytes_per_s / 1000 * (self._busy_rate_fraction if self._is_busy else 1.0)
 
     @property
@@ -211,14 +214,14 @@ class Backfills:
         return self.state.now_ms < self.state.busy_until_ms
 
     def _adapt_rate(self, delay_ms: float) -> None:
-        """Adapt the rate for busy times to a chunk that was acknowledged after `delay_ms`."""
+        """Adjust the rate used under load, given that a chunk was acknowledged with a queueing delay of `delay_ms`."""
         if delay_ms > DELAY_MS:
             self._busy_rate_fraction = max(1 / MIN_RATE_DIVISOR, self._busy_rate_fraction * BACK_OFF)
         else:
             self._busy_rate_fraction = min(1.0, self._busy_rate_fraction * SPEED_UP)
 
     def _send_chunks(self, backfills: Iterable[Backfill]) -> None:
-        """Send the learner of these fills as many chunks as it may get now, one fill after the other."""
+        """Send as many chunks as the window and the budget allow. All `backfills` must have the same learner."""
         now_ms, rtt_ms = self.state.now_ms, 0.0
         for backfill in backfills:
             stream = self.state.stream_to(backfill.learner)
@@ -236,10 +239,10 @@ class Backfills:
                 self.state.fill_bytes += len(packed)
                 self.state.counters["chunks sent"] += 1
 
-    # --- what is sent ----------------------------------------------------------------------------------------------
+    # --- building batches ---------------------------------------------------------------------------------------------
 
     def _next_chunk(self, backfill: Backfill) -> bytes | None:
-        """The next batch of a fill, or None if all of it was sent; empty: it cannot be sent yet."""
+        """Return the next batch of a backfill, empty bytes if it is not ready yet, or None if all have been sent."""
         while True:
             if sessions := self._next_sessions_batch(backfill):
                 return sessions
@@ -252,24 +255,24 @@ class Backfills:
                 return None if backfill.sealed else self._seal(backfill)
 
     def _seal(self, backfill: Backfill) -> bytes:
-        """The end of a round: a chunk without entries."""
+        """Return the chunk without entries that marks the end of a round."""
         backfill.sealed = True
         shard = min(backfill.group.shards)
         return packed_parts([BackfillPart(shard, self.state.map.shards[shard].epoch, (), (), (), ())])
 
     def _next_shard(self, backfill: Backfill) -> bool:
-        """Go on to the next shard of the round, or begin a round with new shards. Return False if there are none."""
+        """Move to the next shard of the round, or start a round with new shards. Return False if there are none."""
         if not backfill.shards:
             fresh = sorted(backfill.group.shards - backfill.sent)
             if not fresh:
                 return False
-            # The batch with the activation, where the subscription begins, has left: activations go before fills.
+            # The subscription starts at the activation batch, which is already sent: a tick flushes before backfills.
             backfill.last_seq = self.state.stream_to(backfill.learner).last_seq
             backfill.all_sent = backfill.sealed = False
             backfill.sent.update(fresh)
             backfill.shards.extend(fresh)
             backfill.session_rows = self._iter_sessions(backfill)
-            # With the present epochs: if a shard leaves the fill before this is sent, the learner refuses it.
+            # Use the current epochs, so that the learner refuses the history of a shard that changes before it is sent.
             backfill.history_batches = self._iter_history(
                 fresh, [self.state.map.shards[shard].epoch for shard in fresh]
             )
@@ -281,7 +284,7 @@ class Backfills:
         return True
 
     def _next_sessions_batch(self, backfill: Backfill) -> bytes | None:
-        """Return a batch of sessions as they are now: in each row, watermark and records are of the same moment."""
+        """Return the next batch of sessions, or None. The watermark and records of each row are read together."""
         rows = []
         examined, part = 0, BUSY_CHUNK_DIVISOR if self._is_busy else 1
         for row, cost in backfill.session_rows:
@@ -296,9 +299,12 @@ class Backfills:
         return packed_parts([SessionsPart(shards, epochs, rows)])
 
     def _iter_sessions(self, backfill: Backfill) -> Iterator[tuple[Session, int]]:
-        """Yield each client's session in pieces, each as it is when taken, and how many operations were examined. One
-        client may have many thousands: a piece ends with the record in which `CHUNK_ENTRIES` are reached. Records made
-        meanwhile reach the learner by its subscription."""
+        """Yield each client's session as one or more rows, each with the number of operations examined for it.
+
+        A session may hold many thousands of operations, so a row ends with the record that reaches `CHUNK_ENTRIES`.
+        Each row reflects the session at the time it is yielded. Records added in the meantime reach the learner through
+        its subscription.
+        """
         for client in self.state.sessions.clients():
             session = self.state.sessions.find(client)
             if session is None:
@@ -308,7 +314,7 @@ class Backfills:
             for batch in list(session.records):
                 record = session.records.get(batch)
                 if record is None:
-                    continue  # below the watermark by now
+                    continue  # the watermark has passed this batch in the meantime
                 examined += len(record)
                 part = record.of_shards(backfill.group.shards)
                 if part is not None:
@@ -321,7 +327,7 @@ class Backfills:
             yield Session(client, session.watermark, records), examined
 
     def _iter_history(self, shards: list[int], epochs: list[int]) -> Iterator[bytes]:
-        """Yield batches with the history of these shards from before the learner subscribed under these epochs."""
+        """Yield batches with the watch history of `shards` from before the learner subscribed under `epochs`."""
         history = self.state.history
         head = shards, epochs, list(map(history.floor, shards))
         upto = self.state.store.committed
@@ -338,7 +344,7 @@ class Backfills:
         yield _history_part(head, rows)
 
     def _next_entries_batch(self, backfill: Backfill) -> bytes | None:
-        """The next entries of the shard that is being sent, as they are now. Empty: some values are being read."""
+        """Return the next chunk of the current shard, empty bytes if values are being read, or None at the end."""
         table = self.state.store.tables[backfill.shard]
         chosen = backfill.pending_keys or self._choose_keys(backfill, table)
         found = {key: entry for key in chosen if (entry := table.get(key)) is not None}
@@ -357,7 +363,7 @@ class Backfills:
         return packed_parts([BackfillPart(backfill.shard, epoch, keys, versions, values, expiries)])
 
     def _choose_keys(self, backfill: Backfill, table: dict[str | bytes, StoredEntry]) -> list[Any]:
-        """The next keys, as many as fit into a chunk."""
+        """Return as many of the shard's remaining keys as fit into a chunk."""
         keys: list[Any] = []
         size, part = 0, BUSY_CHUNK_DIVISOR if self._is_busy else 1
         for key in backfill.keys:
@@ -371,10 +377,10 @@ class Backfills:
                 break
         return keys
 
-    # --- from learner to member ------------------------------------------------------------------------------------
+    # --- promotion to replica -----------------------------------------------------------------------------------------
 
     def _promote(self, backfill: Backfill) -> None:
-        """Let a learner join once it has every chunk, and report it once it has all that is committed (SAFETY 22)."""
+        """Join a learner that has every chunk, and report it once it has everything that is committed (SAFETY 22)."""
         state, group = self.state, backfill.group
         acked = state.stream_to(backfill.learner).acked
         complete = backfill.all_sent and group.shards <= backfill.sent and acked >= backfill.last_seq
@@ -393,23 +399,23 @@ class Backfills:
             self._report(backfill)
 
     def is_caught_up(self, backfill: Backfill, acked: int) -> bool:
-        """Whether the learner acknowledged every batch up to the commit point."""
+        """Return whether the learner has acknowledged every batch up to the commit point."""
         return acked >= max(
             backfill.last_seq, backfill.group.committed_seqs[backfill.group.receivers.index(backfill.learner)]
         )
 
     def is_durable(self, backfill: Backfill) -> bool:
-        """Whether the learner has all that it was filled with on its disk, if it has one (SAFETY 34)."""
+        """Return whether the learner has synced the whole backfill to its WAL, or has no WAL (SAFETY 34)."""
         return self.state.stream_to(backfill.learner).synced_seq >= backfill.last_seq
 
     def awaits_sync(self, learner: int) -> bool:
-        """Whether only that is missing."""
+        """Return whether a report is waiting for `learner` to sync its WAL."""
         waiting = (
             backfill for backfill in self.running.values() if backfill.learner == learner and not backfill.reported
         )
         return any(backfill.joined and not self.is_durable(backfill) for backfill in waiting)
 
-    # --- reports ---------------------------------------------------------------------------------------------------
+    # --- reports to the manager ---------------------------------------------------------------------------------------
 
     def _report(self, backfill: Backfill) -> None:
         shards = self.state.map.shards
@@ -419,7 +425,7 @@ class Backfills:
         self._reported_ms = float("-inf")
 
     def _send_reports(self) -> None:
-        """Report filled learners to the manager until it answers."""
+        """Send the unacknowledged reports to the manager if they are due."""
         state = self.state
         if self._unreported and state.now_ms - self._reported_ms >= REPORT_MS:
             self._reported_ms = state.now_ms
@@ -428,7 +434,7 @@ class Backfills:
                 state.send(MANAGER, Filled(learner, shards, [reports[shard] for shard in shards]))
 
     def on_report_acked(self, learner: int, shards: Iterable[int], epochs: Iterable[int]) -> None:
-        """Drop acknowledged reports."""
+        """Drop the reports that the manager has acknowledged."""
         reports = self._unreported.get(learner, {})
         for shard, epoch in zip(shards, epochs, strict=True):
             if reports.get(shard) == epoch:
@@ -436,18 +442,18 @@ class Backfills:
         if not reports:
             self._unreported.pop(learner, None)
         else:
-            self._reported_ms = float("-inf")  # one report did not hold all
+            self._reported_ms = float("-inf")  # the rest did not fit into one report
 
     def report_again(self) -> None:
-        """Repeat all reports to a manager that has started anew."""
+        """Repeat all reports, because the manager has restarted."""
         for backfill in self.running.values():
             if backfill.reported:
                 self._report(backfill)
 
     def abandon(self, shards: Iterable[int]) -> None:
-        """Forget what was sent and reported of these shards, because their epoch has changed.
+        """Forget what was sent and reported for `shards`, because their epoch has changed.
 
-        A shard may come back to a group that exists for other shards, after its learner has cleared it (SAFETY 20).
+        This matters because a shard may return to an existing group after its learner has cleared it (SAFETY 20).
         """
         gone = set(shards)
         for shard in gone:

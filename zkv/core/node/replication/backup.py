@@ -1,8 +1,11 @@
-"""The backup's role: applies batches, acknowledges them, and sends tails to new primaries (SAFETY 3, 6, 7, 16, 17).
+"""The backup role: apply and acknowledge batches, and send tails to new primaries (SAFETY 3, 6, 7, 16, 17).
 
-If a batch was made under this node's present map, its entries need no check: both sides know the same epochs. Otherwise
-each entry is compared with its shard's epoch. For this a batch must leave under the map under which it was made: a node
-flushes before it takes a new map, and a batch that is sent again keeps its header.
+The entries of a batch that was created under this node's current map need no check, because both sides know the same
+epochs. In any other batch, each entry's epoch is compared with that of its shard, and stale entries are refused
+(fencing). This requires that a batch carry the version of the map it was created under: a primary flushes before it
+installs a new map, and a retransmitted batch keeps its header.
+
+Learners receive their backfill through this module as well.
 """
 
 from __future__ import annotations
@@ -38,23 +41,24 @@ from zkv.core.protocol.wire import Malformed
 
 
 class Backup:
-    """The backup's role of one node."""
+    """The backup and learner role of one node."""
 
     def __init__(self, state: NodeState) -> None:
         self.state = state
         self._acks_due: dict[int, Address] = {}
-        """sender -> route of an acknowledgement that is due at the end of this turn."""
+        """Sender -> route, for the acknowledgements to send at the end of this step."""
         self.distrusted: set[int] = set()
-        """Primaries that have sent an impossible commit position. They get no answers, so that the manager separates
-        them from this node."""
+        """Primaries that have sent an impossible commit position. This node stops replying to them, so that the manager
+        separates the two.
+        """
 
     # --- streams ---------------------------------------------------------------------------------------------------
 
     def on_batch(self, route: Address, header: wire.Header, frame: bytes) -> None:
-        """Handle a batch of a primary's stream."""
+        """Handle a batch from a primary's stream."""
         state = self.state
         if len(frame) < wire.HEADER.size + wire.STREAM.size:
-            raise Malformed("a batch without its stream header")
+            raise Malformed("invalid batch: the stream header is missing")
         seq, committed = wire.STREAM.unpack_from(frame, wire.HEADER.size)
         stream = state.incoming.get(header.sender)
         if stream is None:
@@ -66,12 +70,12 @@ class Backup:
         try:
             self._apply_batch(stream, header, seq, frame)
         except wire.UNPARSABLE:
-            stream.received = seq - 1  # so the batch is not acknowledged
+            stream.received = seq - 1  # do not acknowledge the batch
             raise
         self.release(header, committed)
 
     def apply_single_write(self, route: Address, sender: int, seq: int, committed: int, part: WritesPart) -> None:
-        """Handle the next batch of a stream, made under the present map: a single write that is not refused."""
+        """Apply a stream's next batch for the fast path. It holds one write and was created under the current map."""
         state = self.state
         self._acks_due[sender] = route
         state.apply(part)
@@ -108,11 +112,11 @@ class Backup:
             state.tails.keep(header.sender, seq, kept)
 
     def _in_order(self, stream: InStream, seq: int) -> bool:
-        """Refuse gaps and duplicates (SAFETY 7)."""
+        """Accept batch `seq` if it is the next one. Return False for a gap or a duplicate (SAFETY 7)."""
         return stream.accept(seq)
 
     def forget_refusals(self, stream: InStream, map_version: int) -> None:
-        """Drop refusals that the sender knows: it has made a batch under map `map_version` (SAFETY 6)."""
+        """Drop the refusals that the sender knows of, given that it has sent a batch under `map_version` (SAFETY 6)."""
         if stream.refused:
             shards = self.state.map.shards
             stream.refused = {
@@ -120,13 +124,15 @@ class Backup:
             }
 
     def release(self, header: wire.Header, committed: int) -> None:
-        """Take the sender's commit point, unless the sender has a newer map: under that it may have lost shards, whose
-        uncommitted entries must be stranded here first."""
+        """Release the tails up to the sender's commit point, unless the sender has a newer map.
+
+        Under a newer map the sender may have lost shards, whose uncommitted entries must first be orphaned here.
+        """
         if header.map_version <= self.state.map.version:
             self.state.tails.release(header.sender, committed)
 
     def _apply_writes(self, stream: InStream, header: wire.Header, seq: int, part: WritesPart) -> WritesPart | None:
-        """Apply the outcomes that are not refused. Return them, or None."""
+        """Apply the writes that pass the epoch check. Return them, or None if all were refused."""
         state = self.state
         if header.map_version != state.map.version:
             accepted = self._filter_by_epoch(stream, header.sender, seq, part.shards, part.versions)
@@ -138,15 +144,15 @@ class Backup:
         return part
 
     def _apply_results(self, stream: InStream, part: NoOpResultsPart) -> None:
-        """Remember answers for retries, except on shards whose entries were refused."""
-        kept = [place for place, shard in enumerate(part.shards) if shard not in stream.refused]
+        """Store results for retries, except on shards whose entries were refused."""
+        kept = [index for index, shard in enumerate(part.shards) if shard not in stream.refused]
         if kept:
             self.state.record_results(part.pick(kept))
 
     def _filter_by_epoch(
         self, stream: InStream, sender: int, seq: int, shards: Sequence[int], versions: Sequence[int]
     ) -> list[int]:
-        """Return the positions of entries whose epoch is the present one, and refuse the others (SAFETY 3, 6)."""
+        """Return the indices of the entries that are in their shard's current epoch; refuse the rest (SAFETY 3, 6)."""
         accepted = []
         for position, (shard, version) in enumerate(zip(shards, versions, strict=True)):
             if self._is_current_primary(sender, shard, wire.epoch_of(version)):
@@ -156,7 +162,9 @@ class Backup:
         return accepted
 
     def _is_current_primary(self, sender: int, shard: int, epoch: int) -> bool:
-        """Whether `sender` is the primary of `shard` under this very epoch, and this node is a member or learner."""
+        """Return whether `epoch` is current for `shard`, `sender` is its primary, and this node a replica or
+        learner.
+        """
         entry, boot = self.state.map.shards[shard], self.state.boot
         return entry.epoch == epoch and entry.primary == sender and (boot in entry.replicas or boot in entry.learners)
 
@@ -165,7 +173,7 @@ class Backup:
         stream.refuse(shard, seq, self.state.map.shards[shard].epoch)
 
     def _adopt(self, stream: InStream, header: wire.Header, seq: int, part: AdoptPart) -> None:
-        """Take entries that a takeover found missing here, with their original versions (SAFETY 16)."""
+        """Apply the entries that a takeover found missing here, with their original versions (SAFETY 16)."""
         for shard, epoch, rows in part.missing:
             if self._is_current_primary(header.sender, shard, epoch):
                 self.state.adopt(shard, rows)
@@ -173,9 +181,9 @@ class Backup:
                 self._refuse(stream, shard, seq)
 
     def _apply_activation(self, sender: int, part: ActivePart) -> None:
-        """Note the commit positions of shards whose takeover is over (SAFETY 17).
+        """Record the commit positions of shards whose takeover has finished (SAFETY 17).
 
-        For a learner this begins the subscription: its copy is empty, and later batches continue the history from here.
+        For a learner this starts the subscription: its copy is empty, and later batches continue from this position.
         """
         store, shard_map = self.state.store, self.state.map
         for shard, epoch, position in zip(*part, strict=True):
@@ -184,26 +192,26 @@ class Backup:
                     self.state.advance_position(shard, position)
                     self.state.history.begin(shard, max(position, self.state.incarnation_floor(shard)))
                 if store.positions[shard] < position:
-                    # No correct primary sends this. To accept it would lose entries, and to stop here would lose all
-                    # data.
+                    # A correct primary never sends this. Accepting it would lose entries, and crashing would lose all
+                    # of this node's data.
                     self.distrusted.add(sender)
-                    raise Malformed(f"shard {shard} is said to be committed beyond what is held here")
+                    raise Malformed(f"commit position {position} of shard {shard} is beyond this replica's position")
                 store.committed[shard] = max(store.committed[shard], position)
         self.state.prune_tails()
 
     def _drop_tombstones(self, header: wire.Header, part: DropPart) -> None:
-        """Drop tombstones that every member has passed. Under another map they are kept, which is always right.
+        """Drop tombstones that every replica has passed. If the maps differ, keep them, which is always safe.
 
-        (If a shard has learners, its primary drops only tombstones of expired and evicted entries, SAFETY 20.)
+        While a shard has learners, its primary drops only the tombstones of expired and evicted entries (SAFETY 20).
         """
         if header.map_version == self.state.map.version:
             for shard, version, key in zip(*part, strict=True):
                 self.state.store.drop_tombstone(shard, key, version)
 
-    # --- being filled ----------------------------------------------------------------------------------------------
+    # --- backfill -----------------------------------------------------------------------------------------------------
 
     def _apply_chunk(self, stream: InStream, sender: int, seq: int, part: BackfillPart) -> None:
-        """Take a chunk of a shard that is filled here (SAFETY 21)."""
+        """Apply a backfill chunk (SAFETY 21)."""
         shard, state = part.shard, self.state
         if self._is_current_primary(sender, shard, part.epoch):
             whole = state.reusable.resolve_digests(part)
@@ -216,7 +224,7 @@ class Backup:
             self._refuse(stream, shard, seq)
 
     def _apply_history(self, stream: InStream, sender: int, seq: int, part: HistoryPart) -> None:
-        """Take the history of shards from before their fill began here."""
+        """Import the watch history of shards from before their backfill started."""
         shards, epochs, floors, of, *columns = part
         events: dict[int, list[Event]] = defaultdict(list)
         for shard, *event in zip(of, *columns, strict=True):
@@ -228,7 +236,7 @@ class Backup:
                 self.state.history.inherit(shard, max(floor, self.state.incarnation_floor(shard)), events[shard])
 
     def _apply_sessions(self, stream: InStream, sender: int, seq: int, part: SessionsPart) -> None:
-        """Take the primary's client sessions, as far as they concern shards that are filled here (SAFETY 23)."""
+        """Import the primary's client sessions for the shards that are being backfilled (SAFETY 23)."""
         ours = set()
         for shard, epoch in zip(part.shards, part.epochs, strict=True):
             if self._is_current_primary(sender, shard, epoch):
@@ -239,7 +247,7 @@ class Backup:
             self.state.import_sessions(part, ours)
 
     def send_acks(self) -> None:
-        """End of the turn: send one cumulative acknowledgement for each stream, with all its refusals."""
+        """Send one cumulative acknowledgement, with all refusals, for each stream that had a batch in this step."""
         state = self.state
         for sender, route in self._acks_due.items():
             stream = state.incoming.get(sender)
@@ -252,14 +260,15 @@ class Backup:
         self._acks_due.clear()
 
     def refusals(self, stream: InStream) -> list[Refusal]:
-        """Return all refusals. *Every* acknowledgement repeats them until the sender shows that it knows (SAFETY 6)."""
+        """Return a stream's refusals. Every acknowledgement repeats them until the sender has the new map (SAFETY
+        6).
+        """
         return [Refusal(shard, first, epoch) for shard, (first, epoch) in stream.refused.items()]
 
-    # --- a successor's questions -----------------------------------------------------------------------------------
+    # --- requests from a new primary ----------------------------------------------------------------------------------
 
     def on_tail_pull(self, route: Address, header: wire.Header, request: TailPull) -> None:
-        """Send positions and tails to the primary of a new epoch. This node knows that epoch, so it refuses older
-        ones."""
+        """Send positions and tails to the primary of a new epoch. Knowing that epoch, this node refuses older ones."""
         state = self.state
         mine = [
             shard
@@ -272,7 +281,7 @@ class Backup:
             state.send(route, Tails([Tail(one, entries[one].epoch, positions[one], tails[one]) for one in mine]))
 
     def on_fence(self, route: Address, request: Fence) -> None:
-        """Tell a new primary which of its epochs this node knows, so that it need not wait for leases to run out."""
+        """Confirm the epochs that this node knows, so that the new primary need not wait for leases to expire."""
         entries = self.state.map.shards
         known = [(shard, epoch) for shard, epoch in zip(*request, strict=True) if entries[shard].epoch >= epoch]
         if known:

@@ -1,8 +1,8 @@
-"""Replica groups: the unit of replication and of the commit point (SAFETY 5, 8).
+"""Replica groups, the unit of replication and of the commit point (SAFETY 5, 8).
 
-All shards of a primary with the same backups form one group. In a turn of the node their outcomes become one batch,
-encoded once and sent to each member in its stream; the batch commits when *all* members have acknowledged it. The
-commit point is kept per group, never as "the newest batch": a slow member holds up its own groups only.
+The shards of a primary that have the same backups form a group. In each step, the group's writes become one batch,
+which is encoded once and sent in the stream to each receiver. The batch commits when all required receivers have
+acknowledged it. Each group has its own commit point, so a slow backup delays only the groups that it belongs to.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class Group:
-    """The shards of this primary that share one set of backups, and of learners."""
+    """The shards of this primary that have the same backups and the same learners."""
 
     __slots__ = (
         "backups",
@@ -38,43 +38,48 @@ class Group:
 
     def __init__(self, backups: tuple[int, ...], learners: tuple[int, ...], source: int) -> None:
         self.backups = backups
-        """The other in-sync members."""
+        """The other in-sync replicas."""
         self.learners = learners
-        """Members that are being filled with these shards."""
+        """The nodes to which these shards are being backfilled."""
         self.receivers = backups + learners
-        """All nodes that are sent the batches: a learner subscribes before it is filled (SAFETY 21)."""
+        """The nodes that receive the batches. A learner subscribes before its backfill starts (SAFETY 21)."""
         self.members = backups
-        """Nodes whose acknowledgements and grants are required: the backups, and learners once they have joined. None
-        of them ever leaves again (SAFETY 5, 11, 22)."""
+        """The nodes whose acknowledgements and grants are required: the backups and the learners that have joined. No
+        node is ever removed (SAFETY 5, 11, 22).
+        """
         self.required: tuple[int, ...] | None = tuple(range(len(backups))) if learners else None
-        """Places of `members` in `receivers`; None: all."""
+        """The indices of `members` in `receivers`, or None if all receivers are required."""
         self.committed_seqs: tuple[int, ...] = (0,) * len(self.receivers)
         """For each receiver, the sequence number of the newest committed batch in its stream."""
         self.source = source
-        """This group's name in `Tails`: a negative number."""
+        """The negative number that identifies this group in `Tails`."""
         self.shards: set[int] = set()
         self.committed = 0
-        """Counter up to which everything this primary made for the group is committed."""
+        """The counter up to which all of this primary's writes to the group are committed."""
         self.early_acked = 0
-        """Counter of the newest write that was acknowledged early (SAFETY 27)."""
+        """The counter of the newest write that was acknowledged early (SAFETY 27)."""
         self.pending: deque[tuple[int, tuple[int, ...]]] = deque()
-        """(last counter, sequence number in each receiver's stream) of batches not yet committed."""
+        """(last counter, sequence number in each receiver's stream) of each uncommitted batch."""
         self.waiters: deque[tuple[int, Reply]] = deque()
         """(counter, reply that waits for its commit), in counter order."""
         self.parts: list[Part] = []
-        """Outcomes and notices of this turn, to be sent at its end."""
+        """The writes and notices of this step, to be sent at its end."""
         self.changed = 0
-        """Newest map version at which one of its shards changed. A grant covers the group if its sender knew it."""
+        """The newest map version that changed one of the shards. Only grants given under it or later cover the
+        group.
+        """
         self.until_ms = float("-inf")
-        """Until when leases cover every active shard of the group."""
+        """The time until which leases cover every active shard of the group."""
 
     def join(self, learner: int) -> None:
-        """Make `learner` a required member."""
+        """Add `learner` to the required members."""
         self.members = tuple(peer for peer in self.receivers if peer in self.members or peer == learner)
-        places = tuple(place for place, peer in enumerate(self.receivers) if peer in self.members)
+        places = tuple(index for index, peer in enumerate(self.receivers) if peer in self.members)
         self.required = None if len(places) == len(self.receivers) else places
 
     @property
     def joined(self) -> bool:
-        """Whether a learner has joined. Then the group takes no further shards: the learner would lack them."""
+        """Whether a learner has joined. If so, the group accepts no more shards, because the learner would lack
+        them.
+        """
         return len(self.members) > len(self.backups)

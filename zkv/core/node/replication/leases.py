@@ -1,18 +1,19 @@
-"""Leases between peers: they let a primary answer alone, and tell its successor how long to wait (SAFETY 11, 12, 15).
+"""Track the leases that let a primary serve on its own and tell its successor how long to wait (SAFETY 11, 12, 15).
 
-`Node` asks for leases and grants them, this module remembers them, and `Primary` checks them before a request is
-executed and again before its answer leaves.
+`Node` requests and grants leases, this module records them, and `Primary` checks them before a request is executed and
+again before its reply is sent.
 
-A primary asks every peer it replicates to for a *grant*. A grant covers all shards of the pair at once and carries the
-grantor's map version: it counts for a shard only if the grantor knew the shard's latest change, and if the holder's map
-is at least as new as the grantor's. So the grants of a member that knows of a takeover no longer cover that shard for
-the former primary, but still cover the other shards that they share.
+A primary requests a *grant* from every peer to which it replicates. A grant applies to all shards that the two share,
+and carries the grantor's map version. It covers a shard only if the grantor knew the shard's latest change and the
+holder's map is at least as new as the grantor's. Once a grantor knows of a takeover, its grants to the former primary
+therefore stop covering that shard but still cover the others.
 
-The holder measures a lease from the sending of its request, the grantor from its later answer. So the lease ends at the
-holder first. Both clocks count sleep; their rates may differ within the stated margin (SAFETY 29).
+The holder measures a lease from the time it sent the request, and the grantor from the later time of its reply, so the
+lease expires at the holder first. Both clocks keep running during sleep, and their rates may differ by at most the
+drift margin (SAFETY 29).
 
-Source: Gray & Cheriton, "Leases" (SOSP 1989); leases from the replicas instead of a master as in Spanner's and Moraru
-et al.'s "Paxos Quorum Leases" (SoCC 2014).
+See Gray & Cheriton, "Leases" (SOSP 1989). Leases come from the replicas rather than a master, as in Spanner and in
+Moraru et al., "Paxos Quorum Leases" (SoCC 2014).
 """
 
 from __future__ import annotations
@@ -21,34 +22,35 @@ from collections.abc import Iterable
 from typing import Final
 
 MAX_PENDING_REQUESTS: Final = 64
-"""Remembered requests to one peer. Beyond this every second one is forgotten, and its answer ignored. The oldest is
-kept, so that some answers count however late they arrive."""
+"""Maximum number of pending requests per peer. Beyond it, every second request is forgotten and its reply is ignored.
+The oldest is kept, so that some replies count however late they arrive.
+"""
 MAX_FUTURE_GRANTS: Final = 8
-"""Grants kept for each peer whose map is newer than this node's."""
+"""Maximum number of grants kept from a peer whose map is newer than this node's."""
 
 
 class PeerLease:
-    """What one peer has granted to this node."""
+    """The lease that this node holds from one peer."""
 
     __slots__ = ("confirmed_ms", "expiry_ms", "future_grants", "pending", "requested_ms", "version", "waiting_since_ms")
 
     def __init__(self) -> None:
         self.pending: dict[int, float] = {}
-        """Request token -> when it was sent."""
+        """Request token -> send time."""
         self.requested_ms = float("-inf")
         self.confirmed_ms = float("-inf")
-        """When the newest request was sent that was answered."""
+        """The send time of the newest request that got a reply."""
         self.waiting_since_ms = float("inf")
-        """When the oldest request after that was sent."""
+        """The send time of the oldest pending request after that one."""
         self.expiry_ms = float("-inf")
         self.version = -1
-        """Map version of the grantor in the grant that counts now."""
+        """The grantor's map version in the current grant, or -1 if there is none."""
         self.future_grants: list[tuple[int, float]] = []
-        """(map version, expiry) of grants under newer maps than this node's: they count once it has these."""
+        """(map version, expiry) of grants given under newer maps. Each takes effect when this node has its map."""
 
 
 class Leases:
-    """The holder's side: grants from all peers, and until when they cover a shard."""
+    """The holder's side: the grants received from all peers."""
 
     __slots__ = ("_peers", "_token", "lease_ms")
 
@@ -58,7 +60,7 @@ class Leases:
         self._token = 0
 
     def record_request(self, peer: int, now_ms: float) -> int:
-        """Note that a request is sent to `peer` now, and return its token."""
+        """Record that a request is being sent to `peer`, and return its token."""
         lease = self._peers.setdefault(peer, PeerLease())
         self._token += 1
         lease.pending[self._token] = lease.requested_ms = now_ms
@@ -69,35 +71,35 @@ class Leases:
         return self._token
 
     def requested_ms(self, peer: int) -> float:
-        """When `peer` was last asked (-inf: never)."""
+        """Return when the last request was sent to `peer`, or -inf if none was."""
         lease = self._peers.get(peer)
         return lease.requested_ms if lease else float("-inf")
 
     def renew_soon(self, changed: int) -> None:
-        """Have peers asked at once whose grant does not know map version `changed`, because a takeover needs it."""
+        """Make a request due at once for each peer whose grant predates map version `changed`. Used by takeovers."""
         for lease in self._peers.values():
             if lease.version < changed:
                 lease.requested_ms = float("-inf")
 
     def confirmed_ms(self, peer: int) -> float:
-        """When the newest request was sent that `peer` has answered (-inf: none)."""
+        """Return the send time of the newest request to which `peer` has replied, or -inf if there is none."""
         lease = self._peers.get(peer)
         return lease.confirmed_ms if lease else float("-inf")
 
     def waiting_since_ms(self, peer: int) -> float:
-        """Since when `peer` owes an answer (inf: it owes none)."""
+        """Return since when a reply from `peer` has been outstanding, or inf if none is."""
         lease = self._peers.get(peer)
         return lease.waiting_since_ms if lease else float("inf")
 
     def drop_lapsed(self, now_ms: float) -> int:
-        """Forget expired grants, as if there had never been any. Return their number. They will be requested again."""
+        """Forget expired grants, so that they are requested as if for the first time. Return how many there were."""
         lapsed = [lease for lease in self._peers.values() if lease.version >= 0 and lease.expiry_ms <= now_ms]
         for lease in lapsed:
             lease.version = -1
         return len(lapsed)
 
     def record_grant(self, peer: int, token: int, grantor_version: int, own_version: int) -> bool:
-        """Take a grant. Return False if it answers no known request."""
+        """Record a grant. Return False if it matches no pending request."""
         lease = self._peers.get(peer)
         sent_ms = lease.pending.pop(token, None) if lease else None
         if lease is None or sent_ms is None:
@@ -106,14 +108,14 @@ class Leases:
         lease.waiting_since_ms = min(
             (ms for ms in lease.pending.values() if ms > lease.confirmed_ms), default=float("inf")
         )
-        # A grant that does not count yet must not replace one that does.
+        # A grant that is not usable yet must not replace one that is.
         lease.future_grants.append((grantor_version, sent_ms + self.lease_ms))
         self._apply_grants(lease, own_version)
         del lease.future_grants[:-MAX_FUTURE_GRANTS]
         return True
 
     def on_map_installed(self, own_version: int) -> None:
-        """This node has map `own_version` now: count grants under maps up to it."""
+        """Put into effect the grants given under maps up to `own_version`, which this node has just installed."""
         for lease in self._peers.values():
             self._apply_grants(lease, own_version)
 
@@ -127,14 +129,14 @@ class Leases:
         lease.future_grants = waiting
 
     def is_usable(self, grantor_version: int, own_version: int) -> bool:
-        """The holder's map must be at least as new as the grantor's (SAFETY 12)."""
+        """Return whether a grant is usable: the holder's map must be at least as new as the grantor's (SAFETY 12)."""
         return grantor_version <= own_version
 
     def until_ms(self, peers: Iterable[int], changed: int) -> float:
-        """Until when all `peers` cover a shard whose latest change was at map version `changed`.
+        """Return the time until which all `peers` cover a shard that last changed at map version `changed`.
 
-        -inf where one of them has not granted, or granted without knowing that change; inf where `peers` is empty:
-        no other member exists that could take over.
+        Return -inf if some peer has given no grant since it learned of that change. Return inf if `peers` is empty,
+        because then no other replica could take over.
         """
         until = float("inf")
         for peer in peers:
@@ -145,50 +147,52 @@ class Leases:
         return until
 
     def forget(self, peers: Iterable[int]) -> None:
-        """Drop what is known of peers that left the map."""
+        """Forget peers that have left the map."""
         for peer in peers:
             self._peers.pop(peer, None)
 
 
 class LeaseGrants:
-    """The grantor's side: the grants given, and how long this node must wait as a new primary (SAFETY 15)."""
+    """The grantor's side: the grants given, which determine how long this node waits as a new primary (SAFETY 15)."""
 
     __slots__ = ("_grants", "_since", "_wait_from")
 
     def __init__(self) -> None:
         self._grants: dict[int, float] = {}
-        """peer -> when this node last gave it a grant."""
+        """Peer -> when this node last gave it a grant."""
         self._since: dict[int, float] = {}
-        """shard -> when this node learned that it is in sync."""
+        """Shard -> when this node learned that it is an in-sync replica."""
         self._wait_from: dict[int, float] = {}
-        """shard -> when a former primary last got a grant here before this node learned of its successor."""
+        """Shard -> when this node last gave a grant to a former primary before it learned of the successor."""
 
     def record_grant(self, peer: int, now_ms: float) -> None:
-        """Note that a grant is given to `peer` now."""
+        """Record that a grant is being given to `peer`."""
         self._grants[peer] = now_ms
 
     def granted_ms(self, peer: int) -> float:
-        """When `peer` was last given a grant (-inf: never)."""
+        """Return when `peer` was last given a grant, or -inf if it never was."""
         return self._grants.get(peer, float("-inf"))
 
     def on_joined(self, shard: int, now_ms: float) -> None:
-        """Note that this node is now in sync for `shard`."""
+        """Record that this node has become an in-sync replica of `shard`."""
         self._since[shard] = now_ms
 
     def on_primary_changed(self, shard: int, former: int) -> None:
-        """Note that `former` is no longer the primary: later grants to it do not count for this shard."""
+        """Record that `former` is no longer the primary of `shard`, so that later grants to it do not cover the
+        shard.
+        """
         self._wait_from[shard] = max(self._wait_from.get(shard, float("-inf")), self.granted_ms(former))
 
     def on_left(self, shard: int) -> None:
-        """Forget a shard whose set this node has left."""
+        """Forget a shard of which this node is no longer a replica."""
         self._since.pop(shard, None)
         self._wait_from.pop(shard, None)
 
     def wait_from_ms(self, shard: int) -> float:
-        """The moment from which a new primary waits for a lease plus the margin."""
+        """Return the time from which a new primary of `shard` must wait one lease duration plus the drift margin."""
         return max(self._wait_from.get(shard, float("-inf")), self._since.get(shard, float("-inf")))
 
     def forget(self, peers: Iterable[int]) -> None:
-        """Drop what is known of peers that left the map."""
+        """Forget peers that have left the map."""
         for peer in peers:
             self._grants.pop(peer, None)

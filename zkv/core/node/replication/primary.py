@@ -1,7 +1,11 @@
-"""The primary's role: which shards this node serves, what it replicates, and what is committed (SAFETY 5-12, 18, 19).
+"""The primary role: replicate writes, advance the commit point and acknowledge clients (SAFETY 5-12, 18, 19).
 
-A shard is *active* here once its takeover has reconciled it under the present epoch (`Takeovers` says when); only
-active shards are served, and entries are made only for them.
+This is where a write is acknowledged. The executor passes the write to `replicate` and its reply to
+`reply_after_commit`. At the end of the step, `flush` sends one batch per group. When the last backup acknowledges the
+batch, `_advance_commit` commits it, and `_send_reply` checks the leases once more and sends the reply.
+
+A shard is *active* once `Takeovers` has reconciled it under its current epoch. The primary serves and writes only
+active shards.
 """
 
 from __future__ import annotations
@@ -21,57 +25,59 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.messages import ActivePart, DropPart, NoOpResultsPart, WritesPart, packed_parts
 
 REPLIES_LIMIT: Final = 16_384
-"""Replies that may wait for commits before further requests are turned away."""
+"""Maximum number of replies that wait for a commit. Further requests are refused as BUSY."""
 _FULL: Final = attrgetter("full")
 
 
 class Primary:
-    """The primary's role of one node."""
+    """The primary role of one node."""
 
     def __init__(self, state: NodeState) -> None:
         self.state = state
         shards = state.settings.shards
         self.active: set[int] = set()
-        """Shards that are reconciled under their present epoch, and not fenced."""
+        """The shards that are reconciled under their current epoch and not fenced."""
         self.fenced: set[int] = set()
-        """Shards that a member refused under a newer epoch: not served until that epoch is known here."""
+        """The shards for which a replica has reported a newer epoch. They are not served until that epoch is known."""
         self.deactivated: set[int] = set()
-        """Shards that this node has stopped serving since `Watches` last looked."""
+        """The shards that this node has stopped serving since the last `Watches.tick`."""
         self.groups: dict[Group, None] = {}
         self._open: dict[tuple[tuple[int, ...], tuple[int, ...]], Group] = {}
         """(backups, learners) -> the group to which further shards with these are added."""
         self.group_of: list[Group | None] = [None] * shards
         self.bases: list[int] = [0] * shards
-        """epoch << 40 of each active shard: or-ed with a counter it is a version."""
+        """For each active shard, `epoch << COUNTER_BITS`. A version is this base combined with a counter."""
         self.counter = 0
         self.term_start: dict[int, int] = {}
-        """shard -> first map version of this primary's unbroken reign (SAFETY 19)."""
+        """Shard -> the map version since which this node has been its primary without interruption (SAFETY 19)."""
         self.newest_term_start = 0
         self.covered_until_ms = float("-inf")
-        """Until when leases cover all groups: one comparison for most requests."""
+        """The time until which leases cover all groups. It reduces the lease check to one comparison in most cases."""
         self.changed_with: dict[int, int] = {}
-        """peer -> newest map version that its grant has to know to cover all groups it is in."""
+        """Peer -> the map version that its grant must have in order to cover all of its groups."""
         self.waiting: dict[Reply, None] = {}
         self.unleased: dict[Reply, None] = {}
-        """Replies that are committed, but wait for a lease or for enough in-sync copies."""
+        """Replies that are committed but wait for a lease or for enough in-sync replicas."""
         self._under_replicated: set[int] = set()
-        """Active shards with fewer in-sync copies than `min_in_sync`: no write of them is taken or acknowledged."""
+        """Active shards with fewer than `min_in_sync` replicas. Writes to them are neither accepted nor
+        acknowledged.
+        """
         self._uncommitted_groups = 0
         """Number of groups with uncommitted batches."""
         self._dirty: dict[Group, None] = {}
         self._deferred: list[tuple[int, int]] = []
-        """(peer, sequence number) of batches that streams may count as committed once the new map is in place."""
+        """(peer, sequence number) of the batches that streams may count as committed once the new map is installed."""
         self._sources = 0
 
     # --- replies ---------------------------------------------------------------------------------------------------
 
     @property
     def has_uncommitted(self) -> bool:
-        """Whether any group has something uncommitted."""
+        """Whether any group has uncommitted changes."""
         return bool(self._uncommitted_groups or self._dirty)
 
     def reply_after_commit(self, reply: Reply, waits: dict[Group, int]) -> None:
-        """Send a reply once each group has committed up to the counter named for it; at once if there are none."""
+        """Send `reply` once each group in `waits` has committed up to its counter, or at once if `waits` is empty."""
         if not waits:
             self._send_reply(reply)
             return
@@ -80,11 +86,12 @@ class Primary:
         if reply.values is not None or reply.entries is not None:
             self.state.counters["held reads"] += 1
         for group, counter in waits.items():
-            # In counter order, so that commits pop from the head. A read may depend on less than earlier replies.
+            # Keep counter order, so that commits pop from the head. A read may need a lower counter than earlier
+            # replies.
             insort(group.waiters, (counter, reply), key=itemgetter(0))
 
     def _send_reply(self, reply: Reply) -> None:
-        """Send a reply whose versions are all committed, if leases and epochs still stand (SAFETY 5)."""
+        """Send a reply whose versions are all committed, or hold it if its leases or epochs have lapsed (SAFETY 5)."""
         self.waiting.pop(reply, None)
         answered = reply.result_shards() if reply.statuses is not None else reply.shards
         if self.covers(answered) and not (reply.writes and self.is_under_replicated(answered)):
@@ -96,14 +103,14 @@ class Primary:
     # --- replication -----------------------------------------------------------------------------------------------
 
     def depend_on_shard(self, waits: dict[Group, int], shard: int) -> None:
-        """Have a reply wait for the commit of all that was written to `shard` so far."""
+        """Add to `waits` the commit of everything written to `shard` so far."""
         group, version = self.group_of[shard], self.state.store.positions[shard]
         base = self.bases[shard]
         if group is not None and version > base + group.committed:
             waits[group] = max(version - base, waits.get(group, 0))
 
     def depend_on_groups(self, waits: dict[Group, int], shards: Iterable[int]) -> None:
-        """The same for many shards: checks each group, not each shard."""
+        """Do what `depend_on_shard` does for many shards, with one check per group instead of one per shard."""
         if not self.has_uncommitted:
             return
         for group in self.groups:
@@ -111,19 +118,19 @@ class Primary:
                 waits[group] = self.counter if group in self._dirty else group.pending[-1][0]
 
     def next_versions(self, shards: Sequence[int]) -> list[int]:
-        """New versions for operations on `shards`, all of them active."""
+        """Allocate one new version for each item of `shards`, all of which must be active."""
         first = self.counter + 1
         self.counter += len(shards)
-        assert self.counter <= wire.COUNTER_MASK, "the version counter wrapped although it took no more writes"
+        assert self.counter <= wire.COUNTER_MASK, "the version counter overflowed although writes were refused"
         return list(map(or_, map(self.bases.__getitem__, shards), range(first, first + len(shards))))
 
     def replicate(self, waits: dict[Group, int], part: WritesPart) -> None:
-        """Hand each group its share of `part`; it leaves at the end of the turn."""
+        """Queue each group's share of `part` for the next flush, and add the commits that it needs to `waits`."""
         split: dict[Group | None, list[int]] = defaultdict(list)
         for position, group in enumerate(map(self.group_of.__getitem__, part.shards)):
             split[group].append(position)
         for group, positions in split.items():
-            assert group is not None, "entries are made only for active shards"
+            assert group is not None, "writes must go to active shards"
             last = part.versions[positions[-1]] & wire.COUNTER_MASK
             if not group.members:
                 group.committed = last
@@ -139,7 +146,7 @@ class Primary:
                 waits[group] = last
 
     def remove(self, rows: Sequence[tuple[int, str | bytes]], kind: int) -> None:
-        """Delete expired or evicted entries, and replicate this like any write (SAFETY 9). `kind`: of the event."""
+        """Delete expired or evicted entries as a replicated write (SAFETY 9). `kind` is the kind of watch event."""
         shards, keys = [shard for shard, _ in rows], [key for _, key in rows]
         versions = self.next_versions(shards)
         part = WritesPart(SYSTEM, kind, 0, None, shards, versions, keys, [None] * len(rows))
@@ -147,13 +154,13 @@ class Primary:
         self.replicate({}, part)
 
     def notify(self, group: Group, notice: ActivePart | DropPart | NoOpResultsPart) -> None:
-        """Send a part that creates no version in the group's streams."""
+        """Queue a part that creates no version for the group's next batch."""
         if group.receivers:
             group.parts.append(notice)
             self._dirty[group] = None
 
     def flush(self) -> None:
-        """Send one batch for each group, encoded once, to all receivers, under the map under which it was made."""
+        """Encode one batch per group and send it to all receivers. This must happen before the map changes."""
         state = self.state
         for group in self._dirty:
             packed = packed_parts(group.parts)
@@ -164,22 +171,22 @@ class Primary:
                 state.tails.keep(group.source, self.counter, writes)
             group.parts = []
             if not group.members:
-                self._advance_commit(group)  # a set of one: committed as it is made
+                self._advance_commit(group)  # a sole replica commits immediately
         self._dirty.clear()
 
     def on_ack(self, peer: int) -> None:
-        """Commit what an acknowledgement of `peer` completes."""
+        """Commit the batches that were waiting only for the acknowledgement just received from `peer`."""
         for group in list(self.groups):
             if group.pending and peer in group.members:
                 self._advance_commit(group)
 
     def _advance_commit(self, group: Group) -> None:
-        """Commit the batches that *every* member has acknowledged, in order (SAFETY 5, 8)."""
+        """Commit, in order, the batches that every required member has acknowledged, and reply (SAFETY 5, 8)."""
         outgoing = self.state.outgoing
         pending = group.pending
         streams = [outgoing[peer] for peer in group.receivers]
         required = group.required
-        needed = streams if required is None else [streams[place] for place in required]
+        needed = streams if required is None else [streams[index] for index in required]
         moved = False
         while pending:
             counter, seqs = pending[0]
@@ -214,7 +221,9 @@ class Primary:
     # --- leases ----------------------------------------------------------------------------------------------------
 
     def refresh_leases(self) -> None:
-        """Grants or the map changed: compute until when leases cover each group, and send replies that waited."""
+        """Recompute each group's lease expiry after a grant or a map change, and send the replies that waited for
+        it.
+        """
         leases = self.state.leases
         until = float("inf")
         changed_with = self.changed_with = {}
@@ -226,26 +235,26 @@ class Primary:
         self.covered_until_ms = until
         for reply in list(self.unleased):
             if self.state.now_ms > reply.deadline_ms:
-                del self.unleased[reply]  # the client has given up by now, and does not know the outcome
+                del self.unleased[reply]  # the client has timed out and reported an unknown outcome
             else:
                 self._send_reply(reply)
 
     def is_under_replicated(self, shards: Iterable[int]) -> bool:
-        """Whether some of `shards` has too few in-sync copies for a write (SAFETY 27)."""
+        """Return whether any of `shards` has too few in-sync replicas to accept a write (SAFETY 27)."""
         return bool(self._under_replicated) and not self._under_replicated.isdisjoint(shards)
 
     @property
     def is_out_of_versions(self) -> bool:
-        """Whether there are no more versions for writes, until the manager has given our shards new epochs."""
+        """Whether the version counter is exhausted. Writes then wait until the manager assigns new epochs."""
         return self.counter >= COUNTER_LIMIT
 
     @property
     def is_full(self) -> bool:
-        """Whether some backup's stream is full, or there are no more versions."""
+        """Whether some backup's stream is full or the version counter is exhausted."""
         return self.is_out_of_versions or any(map(_FULL, self.state.outgoing.values()))
 
     def is_covered(self, shard: int, group: Group) -> bool:
-        """Whether leases cover `shard` now (SAFETY 11, 12)."""
+        """Return whether leases cover `shard` now (SAFETY 11, 12)."""
         now_ms = self.state.now_ms
         if now_ms < group.until_ms:
             return True
@@ -255,8 +264,10 @@ class Primary:
         return False
 
     def is_activating(self, shards: Sequence[int]) -> bool:
-        """Whether this node is primary of some of `shards` but cannot serve them yet, because their epoch has only
-        begun: they are being reconciled, or no grant covers the change yet."""
+        """Return whether this node is the primary of any of `shards` but cannot serve it yet.
+
+        That is the case at the start of an epoch, while the shard is being reconciled or no grant covers the change.
+        """
         entries, boot = self.state.map.shards, self.state.boot
         for shard in set(shards):
             if shard >= len(entries) or entries[shard].primary != boot or entries[shard].withheld:
@@ -269,7 +280,7 @@ class Primary:
         return False
 
     def covers(self, shards: Sequence[int]) -> bool:
-        """Whether all of `shards` are active here and leased at this moment."""
+        """Return whether all of `shards` are active and covered by leases now."""
         if not self.active.issuperset(shards):
             return False
         if self.state.now_ms < self.covered_until_ms:
@@ -277,13 +288,15 @@ class Primary:
         group_of = self.group_of
         return all((group := group_of[shard]) is not None and self.is_covered(shard, group) for shard in set(shards))
 
-    # --- changes of the map ----------------------------------------------------------------------------------------
+    # --- map changes --------------------------------------------------------------------------------------------------
 
     def fence(self, shard: int) -> None:
-        """Stop serving `shard`: a member refused its entries under a newer epoch, so they cannot commit (SAFETY 6)."""
+        """Stop serving `shard`. A replica with a newer epoch has refused its entries, so they cannot commit (SAFETY
+        6).
+        """
         if shard not in self.active:
             return
-        # The entries of this turn are in no tail yet, and have to be stranded with the rest.
+        # Flush first: this step's entries are not in a tail yet, and must be orphaned with the others.
         self.flush()
         self.state.orphan_tails((shard,))
         self.active.discard(shard)
@@ -292,12 +305,12 @@ class Primary:
         self._block({shard})
 
     def suspend(self, shards: set[int]) -> None:
-        """Stop serving `shards`, whose epoch has changed, until they are activated. Held replies wait for that."""
+        """Stop serving `shards`, whose epoch has changed, and hold their replies until they are activated again."""
         self._remove_shards(shards)
         self._block(shards)
 
     def demote(self, shards: set[int]) -> None:
-        """Give up `shards`: this node is no longer their primary."""
+        """Give up `shards`, because this node is no longer their primary."""
         self._remove_shards(shards)
         for shard in shards:
             self.term_start.pop(shard, None)
@@ -317,8 +330,11 @@ class Primary:
                 self.waiting[reply] = None
 
     def _remove_shards(self, shards: set[int]) -> None:
-        """Take `shards` out of their groups. A group without shards is dissolved, and waits for no acknowledgement: the
-        next takeover sends its entries again."""
+        """Remove `shards` from their groups.
+
+        A group that becomes empty is dissolved without waiting for acknowledgements, because the next takeover re-sends
+        its entries.
+        """
         self.deactivated |= shards & self.active
         self.active -= shards
         self.fenced -= shards
@@ -332,10 +348,12 @@ class Primary:
                 self._dissolve(group)
         self.newest_term_start = max((self.term_start.get(shard, 0) for shard in self.active), default=0)
         if not self.groups:
-            self.counter = 0  # later versions have higher epochs
+            self.counter = 0  # later versions will have higher epochs
 
     def defer(self, settled: Iterable[tuple[int, int]]) -> None:
-        """Let streams count these batches (peer, sequence number) as committed once frames show the new map."""
+        """Count these (peer, sequence number) batches as committed only once outgoing frames carry the new map
+        version.
+        """
         self._deferred.extend(settled)
 
     def _dissolve(self, group: Group) -> None:
@@ -346,7 +364,7 @@ class Primary:
         if group.pending:
             self._uncommitted_groups -= 1
         for _, seqs in group.pending:
-            # Deferred until headers show the map with the shard's new epoch: receivers must strand the entries first.
+            # Receivers must orphan these entries first, which they do when a header shows them the new map version.
             self.defer(zip(group.receivers, seqs, strict=True))
         group.pending.clear()
         waiters, group.waiters = list(group.waiters), type(group.waiters)()
@@ -354,7 +372,7 @@ class Primary:
             self._resolve(reply)
 
     def settle_deferred(self) -> None:
-        """Let the streams' commit points pass the deferred batches: frames show the new map now."""
+        """Advance the streams' commit points past the deferred batches, now that frames carry the new map version."""
         if self.fenced:
             return
         for peer, seq in self._deferred:
@@ -364,7 +382,7 @@ class Primary:
         self._deferred.clear()
 
     def activate(self, shard: int, term_start: int) -> None:
-        """Serve `shard`, which is reconciled under its present epoch."""
+        """Start serving `shard`, which has been reconciled under its current epoch."""
         state = self.state
         entry = state.map.shards[shard]
         key = tuple(sorted(boot for boot in entry.replicas if boot != state.boot)), tuple(sorted(entry.learners))
@@ -390,13 +408,13 @@ class Primary:
         self.refresh_leases()
 
     def unblock(self, shards: set[int]) -> None:
-        """Send replies that waited for the activation of `shards`."""
+        """Send the replies that were waiting for the activation of `shards`."""
         for reply in [reply for reply in self.waiting if reply.blocked]:
             reply.blocked -= shards
             if not reply.blocked and not reply.pending:
                 self._send_reply(reply)
 
     def group_of_committed(self, shard: int, version: int) -> Group | None:
-        """The group of a shard, if the shard is served here and `version` is committed."""
+        """Return the group of `shard` if the shard is active and `version` is committed, and otherwise None."""
         group = self.group_of[shard] if shard in self.active else None
         return group if group is not None and version <= self.bases[shard] + group.committed else None

@@ -1,15 +1,15 @@
-"""Reads at a backup: leases from the primary, and what may be shown under them (SAFETY 13, 14).
+"""Serve linearizable reads at a backup, under a read lease from the primary (SAFETY 13, 14).
 
-A backup with a read lease for a shard answers a read itself if it knows that the version is committed. Otherwise it
-sends the client to the primary. This is linearizable because a write is acknowledged only after this backup has applied
-it: so no client has seen anything newer than the committed version that the backup holds.
+A backup that holds a read lease for a shard serves a read if it knows that the entry's version is committed, and
+otherwise redirects the client to the primary. This is linearizable because a write is acknowledged only after the
+backup has applied it, so no client has seen anything newer than the committed version at the backup.
 
-An early acknowledgement (`ack="primary"`, SAFETY 27) does not wait for backups. So it is given only if no backup holds
-a read lease: the primary has them returned first, and gives no new ones while writes are acknowledged early.
+An early acknowledgement (`ack="primary"`, SAFETY 27) does not wait for the backups, so it is allowed only while no
+backup holds a read lease. The primary first recalls the leases, and grants no new ones while it acknowledges early.
 
-A read lease names shard and epoch, and lasts at most as long as the primary's own lease. After a member is dropped from
-a set, the primary waits for the read leases that it gave to that member (SAFETY 15). A backup asks for read leases only
-while clients read there.
+A read lease names a shard and an epoch, and never outlasts the primary's own lease. When a replica is removed from a
+shard, the primary waits for the read leases that it gave to that replica (SAFETY 15). A backup requests read leases
+only while clients read from it.
 """
 
 from __future__ import annotations
@@ -26,17 +26,18 @@ from zkv.core.protocol.addresses import Address
 from zkv.core.protocol.messages import ReadGrant, ReadLease, ReadRecall, ReadReturn
 
 RENEW_AFTER_READ_MS: Final = 2000.0
-"""How long after the last read at this backup its leases are renewed."""
+"""How long a backup keeps renewing its leases after the last read."""
 TOKENS_LIMIT: Final = 64
 EARLY_ACK_PAUSE_MS: Final = 1000.0
-"""After a write with early acknowledgement, a primary gives no read leases for this long: the next one would have to
-wait until they are returned."""
+"""How long a primary grants no read leases after a request for an early acknowledgement. The next such write would
+otherwise have to wait for a recall.
+"""
 EXPIRY_MARGIN_MS: Final = 100
-"""A backup shows no entry that expires this soon: its cluster time may be a little behind the primary's."""
+"""A backup does not serve an entry that expires this soon, because its cluster time may lag behind the primary's."""
 
 
 class ReadLeases:
-    """Both sides of the read leases of one node: those it holds as a backup, and those it gave as a primary."""
+    """The read leases that one node holds as a backup and has granted as a primary."""
 
     def __init__(self, state: NodeState, primary: Primary) -> None:
         self.state = state
@@ -44,23 +45,22 @@ class ReadLeases:
         self._renew_until_ms = float("-inf")
         self._token = 0
         self._pending: dict[int, float] = {}
-        """Request token -> when it was sent."""
+        """Request token -> send time."""
         self._requested_ms: dict[int, float] = {}
-        """primary -> when it was asked last."""
+        """Primary -> when the last request was sent to it."""
         self._held: dict[int, tuple[int, float]] = {}
-        """shard -> (epoch, until when) of leases held here."""
+        """Shard -> (epoch, expiry) of the lease that this node holds."""
         self._granted_until_ms: dict[int, float] = {}
-        """member -> until when, drift included, it may hold a read lease from this node."""
+        """Backup -> the time until which it may hold a read lease from this node, allowing for clock drift."""
         self._tokens: dict[int, int] = {}
-        """member -> token of the newest read lease from this node."""
+        """Backup -> token of the newest read lease granted to it."""
         self.early_ack_ms = float("-inf")
-        """When a client last asked for an early acknowledgement."""
+        """When a client last requested an early acknowledgement."""
 
     # --- as a backup -----------------------------------------------------------------------------------------------
 
     def tick(self, primaries: Collection[int]) -> float:
-        """While clients read here, ask the primaries of shards backed up here for leases. Return when this must run
-        next."""
+        """Request leases from `primaries` while clients read from this node. Return the time of the next tick."""
         state = self.state
         if state.now_ms >= self._renew_until_ms:
             return float("inf")
@@ -75,7 +75,7 @@ class ReadLeases:
         return min((self._requested_ms[primary] + interval_ms for primary in primaries), default=float("inf"))
 
     def on_grant(self, leases: ReadGrant) -> None:
-        """Take leases from a primary. They last from the moment the request was sent."""
+        """Record the leases granted by a primary. Their duration is measured from the time the request was sent."""
         sent_ms = self._pending.pop(leases.token, None)
         if sent_ms is not None:
             until_ms = sent_ms + leases.duration_ms
@@ -83,28 +83,29 @@ class ReadLeases:
             self._held.update((shard, (epoch, until_ms)) for shard, epoch in epochs)
 
     def on_recall(self, route: Address, token: int) -> None:
-        """Return a primary's leases, up to the one that answers request `token`, which may still be under way."""
-        self._held.clear()  # also those of other primaries: the next request renews them
+        """Give back a primary's leases up to the grant for request `token`, which may still be in flight."""
+        self._held.clear()  # including those of other primaries, which the next request renews
         self._pending = {asked: sent_ms for asked, sent_ms in self._pending.items() if asked > token}
         self.state.send(route, ReadReturn(token))
 
     def may_read(self, shard: int) -> bool:
-        """Whether a read lease covers `shard` now; a newer epoch ends it."""
+        """Return whether a read lease covers `shard` now. A change of epoch invalidates the lease."""
         epoch, until_ms = self._held.get(shard, (0, float("-inf")))
         entry = self.state.map.shards[shard]
         return self.state.now_ms < until_ms and entry.epoch == epoch and self.state.boot in entry.replicas
 
     def read(self, reply: Reply, keys: Sequence[Any], *, stale: bool = False) -> None:
-        """Answer a GET_ANY with what is known to be committed. For the rest, send the client to the primary.
+        """Serve a GET_ANY from entries known to be committed, and redirect the client to the primary for the others.
 
-        `stale`: a GET_STALE, which needs no lease. It may show a committed value that was replaced elsewhere.
+        If `stale` is true, serve a GET_STALE instead. It needs no lease and may return a committed value that has since
+        been overwritten.
         """
         state, store = self.state, self.state.store
         if not stale:
             self._renew_until_ms = state.now_ms + RENEW_AFTER_READ_MS
         reply.versions, reply.values, reply.entries = [0] * len(keys), None, [ABSENT] * len(keys)
         first: dict[int, int] = {}
-        # Only the primary expires entries (SAFETY 28). Without cluster time any entry may be about to expire.
+        # Only the primary expires entries (SAFETY 28). Without cluster time, any entry with a TTL may be expiring.
         near_ms = state.cluster_ms + EXPIRY_MARGIN_MS if state.cluster_ms else float("inf")
         for position, (shard, key) in enumerate(zip(reply.shards, keys, strict=True)):
             entry = store.tables[shard].get(key, ABSENT)
@@ -119,16 +120,18 @@ class ReadLeases:
         state.send_reply(reply)
 
     def is_in_sync(self, shard: int) -> bool:
-        """Whether this node's copy of `shard` is in sync, by the map that it knows."""
+        """Return whether this node is an in-sync replica of `shard` according to its map."""
         return self.state.boot in self.state.map.shards[shard].replicas
 
     def is_committed(self, shard: int, version: int, first: dict[int, int]) -> bool:
-        """Whether this replica knows `version` to be committed under the present epoch (SAFETY 14).
+        """Return whether this replica knows that `version` is committed (SAFETY 14).
 
-        A version of an earlier epoch is committed if the activation's position covers it. One of this epoch is
-        committed if the primary's stream has released every batch that may contain it. `first` caches, for one request,
-        each primary's lowest counter not released. The primary itself knows its group's commit point. That says nothing
-        of a shard that a member has refused under a newer epoch: the group went on without it (SAFETY 6).
+        A version from an earlier epoch is committed if the activation position covers it. A version from the current
+        epoch is committed if the primary's stream has released every batch that may contain it. `first` caches each
+        primary's lowest unreleased counter for the duration of one request.
+
+        The primary itself uses its group's commit point. That does not apply to a fenced shard, because the group has
+        continued without it (SAFETY 6).
         """
         if version <= self.state.store.committed[shard]:
             return True
@@ -147,8 +150,10 @@ class ReadLeases:
     # --- as a primary ----------------------------------------------------------------------------------------------
 
     def grant(self, route: Address, sender: int, token: int) -> None:
-        """Give a backup read leases for what is served here, for no longer than this node's own leases. It gets none
-        while it may lack writes that were acknowledged early."""
+        """Grant a backup read leases on the active shards, for no longer than this node's own leases last.
+
+        The backup gets no lease while it may lack a write that was acknowledged early.
+        """
         state = self.state
         if state.now_ms < self.early_ack_ms + EARLY_ACK_PAUSE_MS:
             return
@@ -163,12 +168,12 @@ class ReadLeases:
         lasting_ms = min(group.until_ms for group in groups) - state.now_ms
         until_ms = state.now_ms + lasting_ms * (1 + state.settings.drift_margin)
         self._granted_until_ms[sender] = max(until_ms, self._granted_until_ms.get(sender, float("-inf")))
-        self._tokens[sender] = max(token, self._tokens.get(sender, 0))  # an older request may arrive again
+        self._tokens[sender] = max(token, self._tokens.get(sender, 0))  # an older request may arrive twice
         epochs = [state.map.shards[shard].epoch for shard in shards]
         state.send(route, ReadGrant(token, lasting_ms, shards, epochs))
 
     def has_backup_readers(self, shards: Iterable[int]) -> bool:
-        """Whether a backup may be reading some of `shards`, so that no write of them may be acknowledged early."""
+        """Return whether a backup may hold a read lease on any of `shards`, which rules out early acknowledgement."""
         return bool(self._granted_until_ms) and self.granted_until_ms(self._backups(shards)) > self.state.now_ms
 
     def recall(self, shards: Iterable[int]) -> None:
@@ -179,7 +184,7 @@ class ReadLeases:
                 state.send(peer, ReadRecall(self._tokens[peer]))
 
     def on_return(self, sender: int, token: int) -> None:
-        """Note that a backup has given up its read leases, up to the one with `token`."""
+        """Record that a backup has given back its read leases up to the one with `token`."""
         if self._tokens.get(sender) == token and self._granted_until_ms.pop(sender, None) is not None:
             self.state.counters["read leases returned"] += 1
 
@@ -188,11 +193,11 @@ class ReadLeases:
         return {peer for group in groups if group is not None for peer in group.backups}
 
     def granted_until_ms(self, members: Iterable[int]) -> float:
-        """Until when any of `members` may hold a read lease from this node (-inf: none can)."""
+        """Return the time until which any of `members` may hold a read lease from this node, or -inf."""
         return max((self._granted_until_ms.get(boot, float("-inf")) for boot in members), default=float("-inf"))
 
     def forget(self, members: Iterable[int]) -> None:
-        """Drop what is known of members that left the map."""
+        """Forget members that have left the map."""
         for boot in members:
             self._granted_until_ms.pop(boot, None)
             self._tokens.pop(boot, None)

@@ -1,11 +1,12 @@
-"""Numbered streams between two members: one for each (primary boot, backup boot) pair (SAFETY 6, 7).
+"""Deliver batches in order from a primary to a backup, with one stream for each pair of boot ids (SAFETY 6, 7).
 
-TCP under ZeroMQ keeps order but may lose what was in flight at a reset, silently and on both sides. So batches are
-numbered, the receiver refuses a gap, acknowledgements are cumulative, and the sender sends again from the last one.
+ZeroMQ over TCP preserves order, but silently loses whatever is in flight when a connection is reset. Batches are
+therefore numbered, the receiver rejects a batch that follows a gap, acknowledgements are cumulative, and the sender
+retransmits from the last acknowledged batch.
 
-A receiver refuses entries below the epoch it knows (fencing), shard by shard. A refusal is repeated in every
-acknowledgement until a batch shows that the sender has learned the newer map: otherwise the acknowledgement that
-carried it could be lost and the next, cumulative, would cover the refused entry.
+For each shard, the receiver refuses entries from an epoch older than the one it knows (fencing). It repeats the refusal
+in every acknowledgement until a batch shows that the sender has the newer map. Otherwise the acknowledgement with the
+refusal could be lost, and the next cumulative one would cover the refused entry.
 """
 
 from __future__ import annotations
@@ -19,19 +20,20 @@ from zkv.core.transport.rtt import RoundTrip
 
 WINDOW_BATCHES: Final = 4096
 WINDOW_BYTES: Final = 64 * 1024 * 1024
-"""What a sender keeps unacknowledged before it refuses further writes for that peer."""
+"""Limits on unacknowledged batches. Beyond either, the sender refuses writes that would go to this peer."""
 RESEND_MS: Final = 100.0
-"""After a round trip and this time without an acknowledgement, batches are sent again. The time doubles up to
-`RESEND_MAX_MS` until one comes."""
+"""Retransmission timeout, in addition to one round trip. It doubles, up to `RESEND_MAX_MS`, until an acknowledgement
+arrives.
+"""
 RESEND_MAX_MS: Final = 800.0
 GAP_MS: Final = 10.0
-"""Shortest interval between two re-sends for a gap; a round trip where that is longer."""
+"""Minimum interval between retransmissions for a gap. If the round trip is longer, that is used instead."""
 RESEND_BATCHES: Final = 64
-"""Maximum batches in one re-send: the peer may only be slow."""
+"""Maximum number of batches retransmitted at once, because the peer may merely be slow."""
 
 
 class OutStream:
-    """The sending end. Keeps every batch until the peer acknowledged it."""
+    """The sending end of a stream. It keeps each batch until the peer acknowledges it."""
 
     __slots__ = (
         "acked",
@@ -56,48 +58,53 @@ class OutStream:
         self.last_seq = 0
         self.acked = 0
         self.synced_seq = 0
-        """The last end of a fill that the peer has on its disk."""
+        """The sequence number of the last end-of-backfill batch that the peer has synced to its WAL."""
         self.unacked: deque[tuple[int, bytes]] = deque()
         self.bytes = 0
         self.window = SendWindow()
         self.waiting: deque[bytes] = deque()
-        """The newest of `unacked`, not sent yet: the window is full, or what was lost goes first."""
+        """The newest frames of `unacked`, which are not sent yet because of the window or a retransmission."""
         self.sent_seq = 0
-        """The newest batch that has left."""
+        """The sequence number of the newest batch sent."""
         self.progress_ms = 0.0
-        """When the stream last began to wait for an acknowledgement."""
+        """When the retransmission timer was last started."""
         self.interval_ms = RESEND_MS
         self.resent_ms = float("-inf")
         self.resent_seq = 0
-        """The newest batch that was sent again."""
+        """The sequence number of the newest batch retransmitted."""
         self.resend_upto = 0
-        """`sent_seq` when a loss was last noticed: up to here everything may have to be sent again."""
+        """The value of `sent_seq` when a loss was last detected. All batches up to it may need retransmission."""
         self.uncommitted: deque[int] = deque()
-        """Sequence numbers of batches whose group has not committed them, oldest first."""
+        """The sequence numbers of the batches that their group has not committed, oldest first."""
         self.committed = 0
-        """Every batch of this stream up to here is committed."""
+        """The stream's commit point: every batch up to this sequence number is committed."""
         self.round_trip = RoundTrip()
-        """Round trip to the peer, measured by its grants."""
+        """The round-trip time to the peer, measured from its lease grants."""
 
     @property
     def full(self) -> bool:
-        """Whether too much is unacknowledged: the peer is behind, and clients have to wait with writes for it."""
+        """Whether so much is unacknowledged that writes for this peer must be refused (backpressure)."""
         return len(self.unacked) >= WINDOW_BATCHES or self.bytes >= WINDOW_BYTES
 
     @property
     def _is_retransmitting(self) -> bool:
-        """Whether lost batches are being sent again. The peer can take none behind them: if new ones left nevertheless,
-        they would be lost as well, and where they leave faster than lost ones are repeated, that never ends."""
+        """Whether lost batches are being retransmitted.
+
+        New batches must wait meanwhile. The peer would reject them, and if they were sent faster than lost ones are
+        retransmitted, the stream would never catch up.
+        """
         return self.acked < self.resend_upto
 
     @property
     def is_held(self) -> bool:
-        """Whether batches wait, or are being sent again: an acknowledgement lets some of them leave."""
+        """Whether batches are waiting or being retransmitted, so that an acknowledgement may release some."""
         return bool(self.waiting) or self._is_retransmitting
 
     def push(self, frame: bytes, now_ms: float) -> bool:
-        """Keep the frame of batch `last_seq`, a number taken with `next_seq`. Return whether to send it now; if not,
-        `released` returns it later."""
+        """Add the frame of the batch numbered by the last `next_seq`, and return whether it may be sent now.
+
+        If it may not, `take_sendable` returns it later.
+        """
         if not self.unacked:
             self.progress_ms = now_ms
             self.interval_ms = RESEND_MS
@@ -112,7 +119,7 @@ class OutStream:
         return True
 
     def take_sendable(self, now_ms: float) -> list[bytes]:
-        """Return waiting batches for which there is room now."""
+        """Remove and return the waiting batches that now fit into the window."""
         frames: list[bytes] = []
         waiting = self.waiting
         while waiting and not self._is_retransmitting and self.window.has_room(len(waiting[0])):
@@ -122,12 +129,12 @@ class OutStream:
         return frames
 
     def next_seq(self) -> int:
-        """The number of the next batch."""
+        """Allocate the sequence number of the next batch."""
         self.last_seq += 1
         return self.last_seq
 
     def acknowledge(self, received: int, now_ms: float) -> bool:
-        """Take a cumulative acknowledgement; True if it covers anything new."""
+        """Process a cumulative acknowledgement. Return whether it covers a new batch."""
         if received <= self.acked or received > self.sent_seq:
             return False
         self.acked = received
@@ -140,7 +147,7 @@ class OutStream:
         return True
 
     def settle(self, seq: int) -> None:
-        """Let the commit point pass batch `seq`: it is committed, or nothing waits for that."""
+        """Let the commit point pass batch `seq`, which is committed or no longer needs to be."""
         uncommitted = self.uncommitted
         if uncommitted and uncommitted[0] == seq:
             uncommitted.popleft()
@@ -153,24 +160,26 @@ class OutStream:
 
     @property
     def overdue_ms(self) -> float:
-        """When the oldest batches are sent again, if no acknowledgement comes before."""
+        """The time at which the oldest batches are retransmitted unless an acknowledgement arrives."""
         return self.progress_ms + self.round_trip.bound_ms + self.interval_ms
 
     def resend_overdue(self, now_ms: float) -> list[bytes]:
-        """The batches to send again now, if the peer has been silent for too long."""
+        """Return the batches to retransmit if the timer has expired, and back off."""
         if not self.unacked or now_ms < self.overdue_ms:
             return []
         self.interval_ms = min(2 * self.interval_ms, RESEND_MAX_MS)
         return self._resend_from_start(now_ms)
 
     def resend_for_gap(self, now_ms: float) -> list[bytes]:
-        """Return the batches to send again because the peer met a gap: at once, but not for each batch behind it."""
+        """Return the batches to retransmit for a gap that the peer has reported. Repeated reports are rate-limited."""
         if not self.unacked or now_ms - self.resent_ms < max(GAP_MS, self.round_trip.bound_ms):
             return []
         return self._resend_from_start(now_ms)
 
     def continue_resend(self, now_ms: float) -> list[bytes]:
-        """Return the next batches of a re-send, once the peer has the ones before: a whole window may be lost."""
+        """Return the next batches of a retransmission once the peer has the previous ones. A whole window may be
+        lost.
+        """
         if not self.unacked or not self._is_retransmitting or self.acked < self.resent_seq:
             return []
         return self._resend(now_ms)
@@ -180,7 +189,7 @@ class OutStream:
         return self._resend(now_ms)
 
     def _resend(self, now_ms: float) -> list[bytes]:
-        """The oldest unacknowledged batches."""
+        """Return the oldest unacknowledged batches and restart the timer."""
         self.progress_ms = self.resent_ms = now_ms
         again = list(islice(self.unacked, min(RESEND_BATCHES, len(self.unacked) - len(self.waiting))))
         self.resent_seq = again[-1][0]
@@ -188,21 +197,21 @@ class OutStream:
 
 
 class InStream:
-    """The receiving end: how far it got, and what it refused."""
+    """The receiving end of a stream: its position and its refusals."""
 
     __slots__ = ("gap", "received", "refused", "seal")
 
     def __init__(self) -> None:
         self.received = 0
         self.refused: dict[int, tuple[int, int]] = {}
-        """shard -> (first refused batch, the epoch known here), until the sender shows that it knows."""
+        """Shard -> (first refused batch, epoch known here). Kept until the sender shows that it knows the epoch."""
         self.gap = False
-        """A batch beyond the next expected one has arrived: ask for a re-send."""
+        """Whether a batch beyond the expected one has arrived, so that a retransmission is needed."""
         self.seal = 0, 0
-        """(batch, number of the notes) with which a fill has ended here."""
+        """(sequence number, number of the WAL append) of the batch that ended the last backfill."""
 
     def accept(self, seq: int) -> bool:
-        """Whether batch `seq` is the next one."""
+        """Advance the stream and return True if `seq` is the next batch. Otherwise record any gap and return False."""
         if seq == self.received + 1:
             self.received = seq
             self.gap = False
@@ -212,6 +221,6 @@ class InStream:
         return False
 
     def refuse(self, shard: int, seq: int, epoch: int) -> None:
-        """Note that entries of `shard` from batch `seq` on are below `epoch`."""
+        """Record that the entries of `shard` from batch `seq` on were refused as older than `epoch`."""
         first, _ = self.refused.get(shard, (seq, 0))
         self.refused[shard] = (first, epoch)

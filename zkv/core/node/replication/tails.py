@@ -1,9 +1,9 @@
-"""Keeps uncommitted entries, batch by batch, until their commit is known. Takeovers compute a shard's tail from them.
+"""Keep batches until they are known to be committed, so that a takeover can compute each shard's tail.
 
-This costs nothing per operation: batches are kept as the lists that they already are. A *source* is an incoming stream
-(the sender's boot id), one of this node's replica groups (a negative number), or `ADOPTED` (entries that a takeover got
-from another member). A shard's tail is what lies above its commit position over *all* sources (SAFETY 17): the batches
-of an earlier primary count until a commit position covers them, and not after.
+Batches are kept as the lists in which they arrived, so there is no cost per operation. Each batch has a *source*: an
+incoming stream (the sender's boot id), one of this node's replica groups (a negative number), or `ADOPTED` (entries
+from a takeover, and orphaned tails). A shard's tail consists of the entries above its commit position in all sources
+(SAFETY 17). The batches of an earlier primary thus count exactly until a commit position covers them.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ ADOPTED: Final = 0
 
 
 def _without(part: WritesPart, shards: Container[int]) -> WritesPart | None:
-    """`part` without its rows of `shards`; None if nothing is left."""
+    """Return `part` without the rows of `shards`, or None if no row remains."""
     kept = [position for position, shard in enumerate(part.shards) if shard not in shards]
     if len(kept) == len(part.shards):
         return part
@@ -29,7 +29,7 @@ def _without(part: WritesPart, shards: Container[int]) -> WritesPart | None:
 
 
 class Tails:
-    """Batches not known to be committed, by source."""
+    """The batches that are not known to be committed, by source."""
 
     __slots__ = ("_sources",)
 
@@ -37,26 +37,26 @@ class Tails:
         self._sources: dict[int, deque[tuple[int, list[WritesPart]]]] = {}
 
     def keep(self, source: int, mark: int, parts: list[WritesPart]) -> None:
-        """Keep a batch. `mark` grows within a source: its sequence number or last counter."""
+        """Keep a batch. `mark` is its sequence number or last counter, and increases within a source."""
         kept = self._sources.get(source)
         if kept is None:
             kept = self._sources[source] = deque()
         kept.append((mark, parts))
 
     def release(self, source: int, upto: int) -> None:
-        """Drop the batches of `source` up to mark `upto`: they are committed."""
+        """Drop the batches of `source` up to mark `upto`, which are committed."""
         kept = self._sources.get(source)
         while kept and kept[0][0] <= upto:
             kept.popleft()
 
     def lowest_counter(self, source: int) -> int:
-        """The lowest counter in what is kept of `source`; above all counters if nothing is."""
+        """Return the lowest counter in the batches of `source`, or a value above all counters if there are none."""
         kept = self._sources.get(source)
-        # Batches of one turn go out by group: the oldest batch need not hold the lowest counter.
+        # A step's batches are sent group by group, so the oldest batch may not hold the lowest counter.
         return min((parts[0].versions[0] & COUNTER_MASK for _, parts in kept or ()), default=COUNTER_MASK + 1)
 
     def collect(self, shards: Collection[int], committed: Callable[[int], int]) -> dict[int, list[Row]]:
-        """The tails of `shards`, each in version order, each version once."""
+        """Return the tail of each of `shards`, in version order and without duplicates."""
         found: dict[int, dict[int, Row]] = {shard: {} for shard in shards}
         for part in self._parts():
             indices = range(len(part.shards)) if part.indices is None else part.indices
@@ -71,7 +71,7 @@ class Tails:
         return {shard: [rows[version] for version in sorted(rows)] for shard, rows in found.items()}
 
     def prune(self, sources: Iterable[int], settled: Callable[[int, int], bool]) -> None:
-        """Drop batches of `sources` whose every (shard, version) is settled: committed, or of a shard not held here."""
+        """Drop the batches of `sources` in which `settled(shard, version)` is true for every entry."""
         for source in list(sources):
             kept = self._sources.get(source)
             if kept is None:
@@ -87,7 +87,7 @@ class Tails:
                 del self._sources[source]
 
     def forget(self, shards: Container[int]) -> None:
-        """Drop all rows of `shards`, whose copy here is cleared (SAFETY 20)."""
+        """Drop all rows of `shards`, whose copies are being cleared (SAFETY 20)."""
         for source, kept in list(self._sources.items()):
             batches = [(mark, [left for part in parts if (left := _without(part, shards))]) for mark, parts in kept]
             remaining = deque(batch for batch in batches if batch[1])
@@ -97,7 +97,7 @@ class Tails:
                 del self._sources[source]
 
     def sources(self) -> list[int]:
-        """The sources of the kept batches."""
+        """Return the sources for which batches may be kept."""
         return list(self._sources)
 
     def _parts(self) -> Iterable[WritesPart]:

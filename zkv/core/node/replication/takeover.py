@@ -1,19 +1,22 @@
-"""Takes over shards after a change of their epoch: waits for old leases, reconciles tails, activates (SAFETY 15-17).
+"""Take over shards after an epoch change: wait for old leases, reconcile the tails and activate (SAFETY 15-17).
 
-Theory of operation. A shard's epoch changes and this node is its primary, newly or still. Step 1 runs in parallel:
+A takeover runs whenever a shard's epoch changes and this node is its primary, even if it was the primary before. It has
+four phases, of which the first runs concurrently with the next two:
 
-1. *Wait*: every member of the wait list is proven dead (the map says so), acknowledges the new epoch (this node asks),
-   or can hold no lease any more (a lease plus the drift margin after this node's last grant to the former primary). A
-   primary that was active and stays waits only for the read leases that it gave to dropped members.
-2. *Collect*: every other member of the new set reports its position and its tail. By answering, it has learned the new
-   epoch and refuses entries of older ones. The greatest position wins: entries of one shard travel in counter order
-   through FIFO streams, so positions name prefixes of one history, and the longest holds all the others.
-3. *Re-send*: each member is sent what it lacks, in its numbered stream, under the new epoch, with the original
-   versions. Receivers skip what is at or below their position. No new entry is made before step 4.
-4. *Activate*: all have acknowledged. Everything that was reconciled is committed now, whatever its version.
+1. *Wait* until no member of the wait list can hold a lease. This is the case once the map proves the member dead, the
+   member acknowledges the new epoch, or a lease duration plus the drift margin has passed since this node's last grant
+   to the former primary. A primary that was active and remains primary waits only for the read leases that it gave to
+   removed replicas.
+2. *Collect* the position and tail of every other replica. A replica that replies knows the new epoch and refuses
+   entries from older ones. The greatest position wins: a shard's entries travel in counter order through FIFO streams,
+   so all positions denote prefixes of one history, and the longest contains the others.
+3. *Re-send* to each replica the entries that it lacks, in its stream, under the new epoch and with their original
+   versions. Receivers skip entries at or below their position. No new entry is created before phase 4.
+4. *Activate* the shard once all replicas have acknowledged. Every reconciled entry is now committed, whatever its
+   version.
 
-A further epoch change starts over. This is view change in the sense of Viewstamped Replication Revisited (Liskov &
-Cowling, 2012), with the manager's map in the place of the vote.
+Another epoch change restarts the takeover. This is the view change of Viewstamped Replication Revisited (Liskov &
+Cowling, 2012), with the manager's map in place of the vote.
 """
 
 from __future__ import annotations
@@ -44,17 +47,17 @@ from zkv.core.protocol.wire import COUNTER_BITS, Malformed
 from zkv.core.shardmap import DEAD, Shard
 
 RETRY_MS: Final = 50.0
-"""Interval at which unanswered questions are repeated, plus a round trip."""
+"""Interval between repetitions of a pending request, in addition to one round trip."""
 REPORT_LIMIT: Final = 8192
-"""Maximum activations in one report, so that it is never cut."""
+"""Maximum number of activations in one report, so that the report is never fragmented."""
 REPORT_MS: Final = 200.0
 """Interval at which activations are reported again until the manager has acknowledged them."""
 RENEW_MS: Final = 1000.0
-"""Interval at which new epochs are asked for until they come."""
+"""Interval between requests for new epochs."""
 
 
 class Takeover:
-    """One shard that is being taken over."""
+    """The takeover of one shard."""
 
     __slots__ = ("epoch", "lacking", "positions", "resent", "rows", "shard", "wait", "wait_until_ms")
 
@@ -62,12 +65,12 @@ class Takeover:
         self.shard = shard
         self.epoch = entry.epoch
         self.lacking = set(others)
-        """Members that have not reported their tail."""
+        """The replicas that have not reported their tail."""
         self.positions: dict[int, int] = {}
         self.rows: dict[int, Sequence[Row]] = {}
-        """member -> its tail, until reconciled."""
+        """Replica -> its tail. Cleared after reconciliation."""
         self.resent: dict[int, int] | None = None
-        """member -> sequence number of the batch with what it lacked; None until all tails are in."""
+        """Replica -> sequence number of the batch with its missing entries. None until all tails have arrived."""
         self.wait = wait
         """Members that may still hold a lease on this shard."""
         self.wait_until_ms = wait_until_ms
@@ -82,22 +85,24 @@ class Takeovers:
         self.read_leases = read_leases
         self.running: dict[int, Takeover] = {}
         self.activated: dict[int, int] = {}
-        """shard -> epoch under which it was last active here."""
+        """Shard -> the epoch under which it was last active here."""
         self.unreported: dict[int, int] = {}
-        """shard -> epoch of activations that the manager has not acknowledged."""
+        """Shard -> epoch, for the activations that the manager has not acknowledged."""
         self._retry_ms = float("-inf")
-        """When questions are asked again."""
+        """When the pending requests are next repeated."""
         self._reported_ms = float("-inf")
         self._renewed_ms = float("-inf")
         self._resend: dict[int, list[MissingRows]] = defaultdict(list)
-        """member -> the entries that it lacks, sent in this turn."""
+        """Replica -> its missing entries, to be sent in this step."""
         self._notices: dict[int, int] = {}
-        """shard -> position, activated in this turn."""
+        """Shard -> position, for the shards activated in this step."""
 
-    # --- start and end ---------------------------------------------------------------------------------------------
+    # --- life cycle ---------------------------------------------------------------------------------------------------
 
     def begin(self, shard: int, entry: Shard, *, stays: bool) -> None:
-        """Take over `shard`, whose epoch is new. `stays`: this node was active under the epoch just before."""
+        """Start the takeover of `shard` under a new epoch. `stays` means that it was active here in the previous
+        one.
+        """
         state = self.state
         self.abandon(shard)
         others = [boot for boot in entry.replicas if boot != state.boot]
@@ -106,14 +111,14 @@ class Takeovers:
         if not stays:
             until_ms = max(until_ms, self.wait_until_ms(shard))
         elif until_ms <= state.now_ms:
-            wait = set()  # only its read leases to dropped members count, and they have ended
+            wait = set()  # only read leases given to removed replicas matter, and they have expired
         self.running[shard] = Takeover(shard, entry, others, wait, until_ms)
         self._retry_ms = float("-inf")
         if not stays and entry.epoch > 1:
             state.counters["takeovers"] += 1
 
     def may_hold_lease(self, entry: Shard) -> set[int]:
-        """Members of the wait list that are not proven dead (SAFETY 15)."""
+        """Return the members of the wait list that are not proven dead (SAFETY 15)."""
         members = self.state.map.members
         return {
             boot
@@ -122,12 +127,12 @@ class Takeovers:
         }
 
     def wait_until_ms(self, shard: int) -> float:
-        """When no lease that needed this node's grant can be valid any more."""
+        """Return the time by which every lease on `shard` that depended on this node's grant has expired."""
         settings = self.state.settings
         return self.state.grants.wait_from_ms(shard) + settings.lease_ms * (1 + settings.drift_margin)
 
     def abandon(self, shard: int) -> None:
-        """End a takeover: the epoch changed again, or the shard has another primary."""
+        """Abort the takeover of `shard`, because its epoch has changed again or it has another primary."""
         self.running.pop(shard, None)
         self.unreported.pop(shard, None)
         self._notices.pop(shard, None)
@@ -138,24 +143,24 @@ class Takeovers:
             takeover.wait &= self.may_hold_lease(self.state.map.shards[takeover.shard])
 
     def tick(self) -> float:
-        """Do what is due. Return when this must run next."""
+        """Advance all takeovers and send what is due. Return the time of the next tick."""
         self.send_requests()
         self.advance()
         self.announce()
         self.request_new_epochs()
         due_ms = float("inf")
         if self.running:
-            self.state.tick_due = True  # an acknowledgement may complete a takeover
+            self.state.tick_due = True  # any acknowledgement may complete a takeover
             waits_ms = (one.wait_until_ms for one in self.running.values() if one.wait)
             due_ms = min((self._retry_ms, *(ms for ms in waits_ms if ms > self.state.now_ms)))
         if self.unreported:
             due_ms = min(due_ms, self._reported_ms + REPORT_MS)
         return due_ms
 
-    # --- questions and answers -------------------------------------------------------------------------------------
+    # --- requests and replies -----------------------------------------------------------------------------------------
 
     def send_requests(self) -> None:
-        """Ask for tails and for acknowledgements of the new epoch, again and again until they come."""
+        """Request tails and acknowledgements of the new epoch, and repeat the requests until the replies arrive."""
         state = self.state
         if not self.running or state.now_ms < self._retry_ms:
             return
@@ -168,23 +173,23 @@ class Takeovers:
             for peer, takeovers in by_peer.items():
                 if peer in state.map.members:
                     rtt_ms = max(rtt_ms, state.stream_to(peer).round_trip.bound_ms)
-                    # Ask for a grant as well: it counts if the peer knows the change already.
+                    # Request a grant as well. It is usable if the peer already knows of the change.
                     state.leases.renew_soon(state.map.version)
                     columns = [takeover.shard for takeover in takeovers], [takeover.epoch for takeover in takeovers]
                     state.send(peer, message_type(*columns))
         self._retry_ms = state.now_ms + RETRY_MS + rtt_ms
 
     def on_fenced(self, sender: int, shards: Iterable[int], epochs: Iterable[int]) -> None:
-        """Stop waiting for a member that acknowledged these epochs: it no longer serves under older ones."""
+        """Stop waiting for a member that has acknowledged these epochs, since it no longer serves under older ones."""
         for shard, epoch in zip(shards, epochs, strict=True):
             takeover = self.running.get(shard)
             if takeover is not None and takeover.epoch == epoch:
                 takeover.wait.discard(sender)
 
     def on_tail(self, sender: int, tail: Tail) -> None:
-        """Take a member's position and tail. Raises Malformed if no tail leads from one position to the other.
+        """Record a replica's position and tail. Raises Malformed if no tail connects its position with this node's.
 
-        Questions are repeated, so an answer may come after the activation and name entries made since. It is ignored.
+        Requests are repeated, so a reply may arrive after the activation and contain newer entries. It is ignored.
         """
         takeover = self.running.get(tail.shard)
         if takeover is None or takeover.epoch != tail.epoch or sender not in takeover.lacking:
@@ -192,19 +197,19 @@ class Takeovers:
         _check_tail(tail)
         own = self.state.store.positions[tail.shard]
         if not tail.rows and tail.position > own:
-            raise Malformed("a tail does not reach its position")
+            raise Malformed(f"invalid tail: no entries lead to position {tail.position}")
         if tail.position < own and not any(
             row.version == own for row in self.state.tails_of((tail.shard,))[tail.shard]
         ):
-            raise Malformed("a member in sync says that it lacks what is committed")
+            raise Malformed(f"invalid tail: position {tail.position} of an in-sync replica lacks committed entries")
         takeover.lacking.discard(sender)
         takeover.positions[sender] = tail.position
         takeover.rows[sender] = tail.rows
 
-    # --- the steps of a takeover -----------------------------------------------------------------------------------
+    # --- phases -------------------------------------------------------------------------------------------------------
 
     def advance(self) -> None:
-        """Move every takeover as far as it can go; called once a turn."""
+        """Advance every takeover as far as possible. Called once per tick."""
         if not self.running:
             return
         for takeover in self.running.values():
@@ -220,7 +225,7 @@ class Takeovers:
             self._activate(ready)
 
     def reconcile(self, takeover: Takeover) -> None:
-        """Adopt the longest tail, and work out what each member lacks (SAFETY 16)."""
+        """Adopt the longest tail and determine the entries that each replica lacks (SAFETY 16)."""
         state, shard = self.state, takeover.shard
         own = state.store.positions[shard]
         longest = max(takeover.positions, key=takeover.positions.__getitem__, default=None)
@@ -244,11 +249,11 @@ class Takeovers:
         takeover.rows.clear()
 
     def adopt(self, shard: int, rows: Sequence[Row]) -> None:
-        """Apply entries that another member has and this node lacks."""
+        """Apply the entries that another replica has and this node lacks."""
         self.state.adopt(shard, rows)
 
     def _send_lacking(self) -> None:
-        """Send each member what it lacks, as one batch of its stream."""
+        """Send each replica its missing entries as one batch of its stream."""
         for peer, lacking in self._resend.items():
             seq = self.state.send_batch(peer, packed_parts([AdoptPart(lacking)]), commits=False)
             for shard, _, _ in lacking:
@@ -258,14 +263,14 @@ class Takeovers:
         self._resend.clear()
 
     def _is_acked(self, takeover: Takeover) -> bool:
-        """Whether all members hold everything under the new epoch."""
+        """Return whether every replica has confirmed under the new epoch that it holds all entries."""
         if takeover.resent is None:
             return False
         outgoing = self.state.outgoing
         return all(outgoing[peer].acked >= seq for peer, seq in takeover.resent.items())
 
     def _is_wait_over(self, takeover: Takeover) -> bool:
-        """Whether no member of an earlier set can hold a lease any more."""
+        """Return whether no former replica can still hold a lease."""
         return not takeover.wait or self.state.now_ms >= takeover.wait_until_ms
 
     def _activate(self, shards: list[int]) -> None:
@@ -280,14 +285,14 @@ class Takeovers:
             self.unreported[shard] = takeover.epoch
             self._notices[shard] = position
         self._reported_ms = float("-inf")
-        # All members have answered under the new epoch, so their next grants count.
+        # All replicas have replied under the new epoch, so their next grants will cover these shards.
         state.leases.renew_soon(max(state.map.shards[shard].changed for shard in shards))
         state.prune_tails()
         primary.refresh_leases()
         primary.unblock(set(shards))
 
     def announce(self) -> None:
-        """Tell members the commit positions, in their streams, and the manager the activations; once a turn."""
+        """Send the new commit positions to the replicas, in their streams, and report activations to the manager."""
         state = self.state
         if self._notices:
             grouped: dict[Any, list[int]] = defaultdict(list)
@@ -305,29 +310,29 @@ class Takeovers:
             state.send(MANAGER, Active(shards, [self.unreported[shard] for shard in shards]))
 
     def on_report_acked(self, shards: Iterable[int], epochs: Iterable[int]) -> None:
-        """Forget reports that the manager acknowledged."""
+        """Drop the reports that the manager has acknowledged."""
         for shard, epoch in zip(shards, epochs, strict=True):
             if self.unreported.get(shard) == epoch:
                 del self.unreported[shard]
-                self._reported_ms = float("-inf")  # there may be more than fit into one report
+                self._reported_ms = float("-inf")  # more may remain than fit into one report
 
     def request_new_epochs(self) -> None:
-        """Ask for new epochs before the version counter is used up. Under new epochs it begins anew."""
+        """Request new epochs before the version counter is exhausted. The counter restarts under new epochs."""
         state = self.state
         if self.primary.counter >= COUNTER_RENEW_AT and state.now_ms - self._renewed_ms >= RENEW_MS:
             self._renewed_ms = state.now_ms
             state.send(MANAGER, Renew(self.primary.counter))
 
     def report_again(self) -> None:
-        """Repeat all reports to a manager that has started anew."""
+        """Repeat all reports, because the manager has restarted."""
         self.unreported = {shard: self.activated[shard] for shard in self.primary.active}
         self._reported_ms = float("-inf")
 
 
 def _check_tail(tail: Tail) -> None:
-    """Raise Malformed for an impossible tail. Its rows must be older than its epoch, ascend, and reach its position."""
+    """Raise Malformed unless the tail's versions increase, reach its position and precede its epoch."""
     versions = [row.version for row in tail.rows]
     if versions != sorted(set(versions)) or (versions and versions[-1] < tail.position):
-        raise Malformed("a tail's versions ascend to its position")
+        raise Malformed(f"invalid tail: versions must increase up to position {tail.position}")
     if max(versions, default=tail.position) >= tail.epoch << COUNTER_BITS:
-        raise Malformed("a tail names an entry of an epoch to come")
+        raise Malformed(f"invalid tail: versions must be older than epoch {tail.epoch}")

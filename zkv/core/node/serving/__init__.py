@@ -1,1 +1,13 @@
-"""Client requests at a node: validation, deduplication, execution, replies, scans and watches."""
+"""Client requests, from validation to the reply. Retries are deduplicated in `executor`, using `sessions`.
+
+- `executor`: admits a request, deduplicates it and executes its operations.
+- `validation`: rejects malformed requests and finds oversized keys and values.
+- `sessions`: the stored results of each client's writes, which make retries idempotent.
+- `replies`: a reply and what it waits for. `replication.primary` sends it after the commit.
+- `fair_queue`: the requests and batches that did not fit into a step.
+- `deferred`: the requests that wait briefly for a takeover, a lease recall or a scan slot.
+- `scan`: pages through one shard with a hash cursor.
+- `multi_shard_scan`: returns many small shards in one reply.
+- `watch`: serves watches as long polls.
+- `watch_history`: the recent writes from which watch events are taken.
+"""

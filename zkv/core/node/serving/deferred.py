@@ -1,9 +1,11 @@
-"""Lets requests wait for a moment, up to a limited number of bytes.
+"""Hold requests that cannot be executed yet, for a short time and up to a memory limit.
 
-A request for a shard that is just being reconciled waits instead of being refused: a takeover takes two round trips,
-and a retry would cost the client as much, and the node more. A write that is to be acknowledged early waits until no
-backup holds a read lease. While other clients have requests, a scan waits for its turn, because it would delay them by
-a millisecond or two.
+A request is deferred in three cases:
+
+- Its shard is being taken over. That takes two round trips; a refusal and a retry would cost the client as much and the
+  node more.
+- It is a write with early acknowledgement, and a backup still holds a read lease.
+- It is a scan, and other clients are active. Each scan delays them by a millisecond or two, so scans are spaced out.
 """
 
 from __future__ import annotations
@@ -19,21 +21,22 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address
 
 SCAN_MS: Final = 8.0
-"""Interval between scans while clients have other requests."""
+"""Interval between scans while other clients are active."""
 BUSY_MS: Final = 1000.0
-"""How long a node counts as busy after a request: clients that are slowed down must not seem to be gone."""
+"""How long a node counts as busy after a request. It is long enough that slowed-down clients still count as active."""
 MAX_WAIT_MS: Final = 100.0
-"""How long a request waits for a takeover before it is refused, or for backups before it waits for their
-acknowledgements."""
+"""Maximum wait for a takeover, after which the request is refused, or for a lease recall, after which the write is
+acknowledged only on commit.
+"""
 MAX_DEFERRED_BYTES: Final = 64 * 1024 * 1024
 
 
 class DeferredRequest(NamedTuple):
-    """A request that waits."""
+    """A request that is waiting to be executed."""
 
     until_ms: float
     waits: Callable[[Sequence[int]], bool]
-    """Whether it has to go on waiting, for these shards."""
+    """Called with `shards`; returns whether the request must keep waiting."""
     shards: Sequence[int]
     source: Address
     header: wire.Header
@@ -41,7 +44,7 @@ class DeferredRequest(NamedTuple):
 
 
 class DeferredRequests:
-    """The requests that wait at one node. `take_up` executes one when it need not wait any more."""
+    """The deferred requests of one node. `execute` is called for each when its wait is over."""
 
     def __init__(self, state: NodeState, primary: Primary, execute: Callable[[DeferredRequest], None]) -> None:
         self.state = state
@@ -54,11 +57,16 @@ class DeferredRequests:
         """When the next scan may be executed."""
         self._client = 0
         self._client_ms = self._others_ms = float("-inf")
-        """The client of the last request that was no scan, its time, and that of another client's last one."""
+        """The client and time of the last request other than a scan, and the time of the last one from another
+        client.
+        """
 
     def tick(self, work_queue: FairQueue) -> float:
-        """While the turn has time, execute requests that need not wait any more or have waited too long. Then execute
-        the next scan if it is due. Return when this must run next."""
+        """Execute the requests whose wait is over, and then the next scan if it is due. Return the time of the next
+        tick.
+
+        Requests other than the scan are executed only while the step has time left.
+        """
         due_ms = float("inf")
         if self._waiting:
             waiting, self._waiting = self._waiting, deque()
@@ -90,7 +98,7 @@ class DeferredRequests:
         frame: bytes,
         waits: Callable[[Sequence[int]], bool] | None = None,
     ) -> bool:
-        """Let a request wait while `waits` is true, by default for a takeover. Return False if it need not wait."""
+        """Defer a request while `waits` is true, by default during a takeover. Return whether it was deferred."""
         waits = waits or self.primary.is_activating
         if not waits(shards):
             return False
@@ -98,7 +106,7 @@ class DeferredRequests:
         return self._enqueue(self._waiting, one, "requests parked")
 
     def throttle_scan(self, shards: Sequence[int], source: Address, header: wire.Header, frame: bytes) -> bool:
-        """Let a scan wait for its turn if others have requests here. Return False if it need not wait."""
+        """Defer a scan to the next scan slot if other clients are active. Return whether it was deferred."""
         if self.state.now_ms >= self._scan_ms or not self.has_other_clients(header.sender):
             return False
         one = DeferredRequest(self._scan_ms, self.primary.is_activating, shards, source, header, frame)
@@ -114,15 +122,15 @@ class DeferredRequests:
         return True
 
     def has_other_clients(self, client: int) -> bool:
-        """Whether clients other than this one had requests here a moment ago."""
+        """Return whether a client other than `client` has sent a request recently."""
         return self.state.now_ms < BUSY_MS + (self._others_ms if client == self._client else self._client_ms)
 
     def record_scan(self) -> None:
-        """Note that a scan is executed: the next one waits."""
+        """Record that a scan is being executed, which delays the next one."""
         self._scan_ms = self.state.now_ms + SCAN_MS
 
     def record_request(self, client: int) -> None:
-        """Note a client's request that was no scan."""
+        """Record a client request other than a scan."""
         state = self.state
         state.busy_until_ms = state.now_ms + BUSY_MS
         if client != self._client:

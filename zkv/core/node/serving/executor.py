@@ -1,11 +1,16 @@
-"""Executes client requests: checks them, executes their operations, and makes the replies (SAFETY 8, 9, 24, 26).
+"""Admit, deduplicate and execute client requests (SAFETY 8, 9, 24, 26).
 
-A request of puts or gets is executed as a whole, by three comparisons and a few loops in C, if all its shards are
-active, leased, and routed by a map that is new enough. So are puts and gets of different keys. If a check fails, or for
-other operations, each operation is handled by itself (`operations` defines what it does). Operations of one request on
-one key take effect in their order.
+`Executor.handle` validates a request and then refuses, defers or executes it. Writes are applied to the store at once
+and passed to `Primary`, which replicates them and sends the reply after they commit.
 
-Requests that are better executed later wait in `parking`.
+This is where retries are deduplicated. `_admit` opens the client's session (see `sessions`) and detects a duplicate of
+an attempt. For a new attempt at a known batch, `_replay_result` returns the stored result of each operation that has
+already been executed.
+
+If all shards of a request are active, leased and routed by a recent enough map, its puts or gets are executed in bulk,
+with three comparisons and a few loops in C. The same applies to a mix of puts and gets on distinct keys. Otherwise the
+operations are executed one at a time, as defined in `zkv.core.operations`. Operations on the same key in one request
+take effect in order.
 """
 
 from __future__ import annotations
@@ -52,20 +57,20 @@ from zkv.core.protocol.wire import Malformed
 from zkv.core.transport.token_bucket import TokenBuckets
 
 _NEWEST: Final = 2**64
-"""Above all versions."""
+"""A number above all versions."""
 GETS_AND_PUTS: Final = frozenset((operations.GET, operations.PUT))
 FLUSH_BYTES: Final = 4 * 1024 * 1024
-"""After this many bytes of requests, batches are sent before the turn ends: none may be too long for the queues."""
+"""Batches are flushed within a step after this many request bytes, so that no batch is too large for the queues."""
 MAX_ENTRY_OVERHEAD: Final = ENTRY_BYTES + TUPLE_BYTES + NUMBER_BYTES + EXPIRY_BYTES
-"""Maximum memory of an entry, besides its key and its value."""
+"""Maximum memory of an entry in addition to its key and value."""
 SESSION_RETRY_MS: Final = 1000
-"""When a client may ask again for which there is no session."""
+"""How long a client should wait before it retries if no session could be created for it."""
 OVERTAKEN_BYTES: Final = 256 * 1024
-"""Up to this size, values that a request has read and then overwritten are remembered for its retries."""
+"""Size limit for the values that a request reads and then overwrites, if they are to be stored for its retries."""
 
 
 class Executor:
-    """Handles client requests at a primary. Replies go to `Primary.reply_after_commit`."""
+    """Executes the client requests of one node. Replies go to `Primary.reply_after_commit`."""
 
     def __init__(
         self,
@@ -77,7 +82,7 @@ class Executor:
         watches: Watches,
         on_activity: Callable[[], None],
     ) -> None:
-        """`wanted` is called for each new request that needs the node awake."""
+        """Create the executor. `on_activity` is called for each new request that must end idle mode."""
         self._on_activity = on_activity
         self.state = state
         self.primary = primary
@@ -93,17 +98,19 @@ class Executor:
         self._default_ack = wire.ACK_LEVELS[state.settings.ack]
 
     def _execute_deferred(self, one: DeferredRequest) -> None:
-        """Execute a request that has waited."""
+        """Execute a deferred request."""
         try:
             self.handle(one.source, one.header, one.frame, may_wait=False)
         except wire.UNPARSABLE:
-            self.state.counters["malformed frames"] += 1  # the client's error, only found later
+            self.state.counters["malformed frames"] += 1  # a client error that was detected late
 
     def handle(
         self, source: Address, header: wire.Header, frame: bytes, *, may_wait: bool = True, busy_ms: int = 0
     ) -> None:
-        """Handle one REQUEST: execute it, refuse it, or let it wait if it `may_wait`. `busy_ms`: how long there
-        will be no room for it. Raises `Malformed`."""
+        """Execute or refuse one REQUEST, or defer it if `may_wait` is true. Raises `Malformed` if it is invalid.
+
+        If `busy_ms` is not 0, refuse the request as BUSY and tell the client to retry after that time.
+        """
         message = read(messages.Request, frame)
         state = self.state
         number, attempt, batch, watermark, deadline_ms, op = message[:6]
@@ -120,17 +127,17 @@ class Executor:
         )
         check_request(state.settings, request, shards)
         if ack == wire.WATCH_IDLE_POLL and op != operations.WATCH:
-            raise Malformed("only a watch can be patient: ack is 0, 1 or 2")
+            raise Malformed("invalid ack mode: only a watch can be an idle long poll; use 0, 1 or 2")
         is_idle_poll = ack == wire.WATCH_IDLE_POLL and attempt == 1 and self._has_events(request, shards)
         if may_wait and not is_idle_poll:
             self._on_activity()
         if type(source) is ReaderRoute and request.writes:
-            state.rejections.counts["read-only"] += 1  # an honest mistake, which does not cost the connection
+            state.rejections.counts["read-only"] += 1  # a usage error, so the connection stays open
             state.send(source, messages.Refused(number, wire.FORBIDDEN, ONLY_READS))
             return
         refused = find_too_large(state.settings, request, len(frame))
         if refused:
-            # So that nothing is evicted for them.
+            # Blank the oversized values, so that nothing is evicted to make room for them.
             values = [b"" if at in refused else value for at, value in enumerate(values or ())]
             request = request._replace(values=values, too_large=refused)
         reply = Reply(source, number, attempt, shards, deadline_ms, writes=request.writes)
@@ -142,7 +149,7 @@ class Executor:
             return
         if deadline_ms - state.now_ms > 2 * state.settings.timeout_limit_ms:
             state.counters["deadlines too far away"] += 1
-            reply.deadline_ms = state.now_ms + state.settings.session_ttl_ms  # so long the refusal is remembered
+            reply.deadline_ms = state.now_ms + state.settings.session_ttl_ms  # how long the refusal is remembered
             self._refuse_attempt(reply, request, wire.FAR)
             return
         if busy_ms:
@@ -189,7 +196,7 @@ class Executor:
             )
             return
         if op == operations.WATCH and ack == wire.WATCH_NO_WAIT:
-            self._refuse(reply, wire.NOT_READY)  # tokens without events would say that there are none
+            self._refuse(reply, wire.NOT_READY)  # returning tokens alone would imply that there are no events
             return
         self._execute(reply, request)
         state.operations += len(keys)
@@ -203,7 +210,7 @@ class Executor:
     def _waits_for_values(
         self, source: Address, header: wire.Header, frame: bytes, request: Request, shards: Sequence[int]
     ) -> bool:
-        """Let a request wait if it needs values that are not in memory."""
+        """Queue a request if it needs values that are spilled to disk. Return whether it was queued."""
         needed = operations.NEEDS_VALUE
         if isinstance(request.op, int):
             if request.op not in needed:
@@ -215,8 +222,10 @@ class Executor:
         return self.state.overflow.wait(names, QueuedFrame(source, header, frame))
 
     def _refuse_attempt(self, reply: Reply, request: Request, status: int) -> None:
-        """Refuse a request for a reason that may pass. This is definite, unless a copy was handled before (SAFETY 25).
-        A copy that still waits somewhere will not be executed."""
+        """Refuse a request for a temporary reason, and record the attempt so that no delayed duplicate is executed.
+
+        The refusal is definite unless a duplicate of the attempt was handled earlier (SAFETY 25).
+        """
         if reply.writes:
             session, admission = self._admit(request, reply)
             if admission == wire.MAYBE:
@@ -226,7 +235,7 @@ class Executor:
         self._refuse(reply, status)
 
     def _refuse_undurable(self, reply: Reply, request: Request) -> None:
-        """Refuse a write that could not be put on the disk. If an earlier attempt was executed, its outcome is open."""
+        """Refuse a write that cannot be made durable. If an earlier attempt was executed, the outcome is unknown."""
         session = self.state.sessions.find(request.client)
         record = session.records.get(request.batch) if session is not None else None
         if record is not None and record.of_shards(set(reply.shards)) is not None:
@@ -242,24 +251,26 @@ class Executor:
         self.state.send_reply(reply)
 
     def _expiries(self, ttls: Sequence[int]) -> list[int] | None:
-        """Convert times to live to points in cluster time. Raises Malformed."""
+        """Convert TTLs to expiry times in cluster time. Raises Malformed if a TTL is too long."""
         if max(ttls, default=0) > TTL_LIMIT_MS:
-            raise Malformed(f"a time to live is at most {TTL_LIMIT_MS} ms")
+            raise Malformed(f"TTL of {max(ttls)} ms exceeds the maximum of {TTL_LIMIT_MS} ms")
         cluster_ms = self.state.cluster_ms
         return [cluster_ms + ttl if ttl else 0 for ttl in ttls] if any(ttls) else None
 
     def _has_events(self, watch: Request, shards: Sequence[int]) -> bool:
-        """Whether this node has the events that a watch goes on with. (To begin one takes leases.)"""
+        """Return whether this node can continue a watch from its history. Starting a watch requires leases instead."""
         is_ours = self.primary.active.issuperset(shards) and watch.routed_by == self.state.map.version
         return is_ours and wire.NOW not in (watch.operands or ())
 
     def _is_served(self, reply: Reply, request: Request) -> bool:
-        """Whether all shards of a request are served here now, and its route is new enough."""
+        """Return whether all shards of a request are served here now and it was routed by a recent enough map."""
         return self.primary.covers(reply.shards) and request.routed_by >= self.primary.newest_term_start
 
     def _lacks_clock(self, request: Request) -> bool:
-        """Whether a request needs cluster time before this node knows it, just after its start. If there are entries
-        with an expiry, every request does: they may have expired."""
+        """Return whether a request needs cluster time, and this node, having just started, does not know it yet.
+
+        If any stored entry has a TTL, every request needs cluster time, because the entry may have expired.
+        """
         if self.state.cluster_ms:
             return False
         op = request.op
@@ -267,7 +278,7 @@ class Executor:
         return asks or self.state.store.expiry.count > 0
 
     def _execute(self, reply: Reply, request: Request) -> None:
-        """Execute a checked request, or refuse it, operation by operation if necessary. Send or hold its reply."""
+        """Execute or refuse the operations of a validated request, and pass its reply to the primary."""
         state, op = self.state, request.op
         shards = reply.shards
         if reply.writes and state.refuses_writes and self._is_served(reply, request):
@@ -340,10 +351,11 @@ class Executor:
         self.primary.reply_after_commit(reply, waits)
 
     def _admit(self, request: Request, reply: Reply) -> tuple[Session | None, int]:
-        """Return the client's session, and why an operation that it does not know is refused, or OK (SAFETY 24).
+        """Return the client's session, and the status for operations that have no stored result (SAFETY 24).
 
-        Nothing of a duplicate is executed: the first copy's refusals were definite. The duplicate's own refusals are
-        not: the first copy may have been executed, and wait for its commit (SAFETY 25).
+        The status is OK if they may be executed. No operation of a duplicate attempt is executed, because the refusals
+        of the first copy were definite. The duplicate's own refusals are not definite: the first copy may have been
+        executed and be waiting for its commit (SAFETY 25).
         """
         sessions, client, batch, now_ms = self.state.sessions, request.client, request.batch, self.state.now_ms
         session = None
@@ -359,7 +371,7 @@ class Executor:
         return session, status
 
     def _is_duplicate(self, client: int, batch: int, attempt: int) -> bool:
-        """Whether this try of a batch, or a later one, was handled before."""
+        """Return whether this attempt at a batch, or a later attempt, has already been handled."""
         session = self.state.sessions.find(client)
         record = session.records.get(batch) if session is not None else None
         refused = self.state.sessions.refused_attempts.get((client, batch))
@@ -368,26 +380,26 @@ class Executor:
     def _select_executable(
         self, reply: Reply, request: Request, record: BatchRecord | None, admission: int
     ) -> list[int]:
-        """Return the positions that may be executed. The others get their status, or the result of an earlier try."""
+        """Return the positions of the operations to execute. Give the others a refusal or their stored result."""
         count = len(reply.shards)
         reply.versions, reply.values = [0] * count, [None] * count
         full = {peer for peer, stream in self.state.outgoing.items() if stream.full}
         overtaken = self._find_overtaken(request, record, count)
         clockless = self._lacks_clock(request)
         if admission == wire.MAYBE and isinstance(request.op, bytes):
-            record = None  # a duplicate gets no results: with a part of them, the rest would lose its order
+            record = None  # a duplicate gets no results: returning only some would reorder the rest
         reached: dict[Any, int] = {}
-        """Key -> version that earlier operations of the same request have reached."""
+        """Key -> the version that earlier operations of this request have reached."""
         chosen = []
         for position, shard in enumerate(reply.shards):
-            if position in request.too_large:  # this answer does not depend on any state
+            if position in request.too_large:  # this refusal does not depend on any state
                 reply.values[position] = self._limit_details(wire.TOO_LARGE)
                 reply.set_status(position, wire.TOO_LARGE)
                 continue
             status = self._shard_status(shard, request.routed_by, full, writes=reply.writes)
             status = status or (wire.NOT_READY if clockless else wire.OK)
             if status == wire.OK and record is not None:
-                # A condition that failed before one of these operations was executed is evaluated again.
+                # Evaluate a failed condition again if it failed before an earlier operation on the key was executed.
                 after = reached.get(request.keys[position], 0)
                 if self._replay_result(reply, request, record, position, after):
                     reached[request.keys[position]] = max(after, reply.versions[position])
@@ -405,8 +417,11 @@ class Executor:
         return chosen
 
     def _replay_result(self, reply: Reply, request: Request, record: BatchRecord, position: int, after: int) -> bool:
-        """Give the answer of an earlier try, and return whether it is known (SAFETY 24). The answer of an operation
-        that changed nothing counts only if it saw version `after` of its key, or a later one."""
+        """Put the stored result of an earlier attempt into the reply. Return whether there is one (SAFETY 24).
+
+        The result of an operation that changed nothing is used only if it saw version `after` of its key or a later
+        one.
+        """
         index = request.index_at(position)
         if (found := record.find(index)) is not None:
             self.state.counters["retries found"] += 1
@@ -430,17 +445,17 @@ class Executor:
         return True
 
     def _limit_details(self, status: int) -> list[int] | None:
-        """The figures that an answer gives for an exceeded limit."""
+        """Return the numbers that a reply includes when `status` reports an exceeded limit, or None."""
         if status == wire.NO_ROOM:
             return self.memory.limit_details
         settings = self.state.settings
         return [settings.key_limit_bytes, settings.value_limit_bytes] if status == wire.TOO_LARGE else None
 
     def _find_overtaken(self, request: Request, record: BatchRecord | None, count: int) -> set[int]:
-        """Return positions that an earlier try has passed: it has executed a later operation on the same key.
+        """Return the positions that are overtaken: an earlier attempt has executed a later write to the same key.
 
-        That try executed these operations too, and in their order: they were reads, or conditions that failed. If
-        executed now, they would see later changes.
+        That attempt also executed these operations, in order, as reads or failed conditions. If they were executed
+        again now, they would see the later write.
         """
         overtaken: set[int] = set()
         if record is None or isinstance(request.op, int):
@@ -454,8 +469,10 @@ class Executor:
         return overtaken
 
     def _shard_status(self, shard: int, routed_by: int, full: set[int], *, writes: bool) -> int:
-        """Why this node does not execute an operation on `shard` now, or OK. This is the same for all operations of a
-        request on the shard, so that they keep their order."""
+        """Return the status with which operations on `shard` are refused now, or OK.
+
+        The status is the same for all of a request's operations on the shard, which preserves their order.
+        """
         state = self.state
         entries = state.map.shards
         if shard >= len(entries) or entries[shard].primary != state.boot:
@@ -475,14 +492,14 @@ class Executor:
         return wire.OK
 
     def _read_entries(self, reply: Reply, request: Request) -> list[StoredEntry]:
-        """Put the entries stored under the keys into the reply, and return them."""
+        """Put the entries stored under the request's keys into the reply, and return them."""
         tables = map(self.state.store.tables.__getitem__, reply.shards)
         reply.entries = [table.get(key, ABSENT) for table, key in zip(tables, request.keys, strict=True)]
         reply.versions, reply.values = versions_of(reply.entries), None
         return reply.entries
 
     def _execute_gets_and_puts(self, waits: dict[Group, int], reply: Reply, request: Request) -> None:
-        """Execute gets and puts of different keys, from a pipeline, as columns: first all gets, then all puts."""
+        """Execute a pipeline of gets and puts on distinct keys in bulk: first all gets, then all puts."""
         state, ops, shards, keys, values = self.state, request.op, reply.shards, request.keys, request.values
         assert isinstance(ops, bytes)
         entries = self._read_entries(reply, request)
@@ -499,7 +516,7 @@ class Executor:
         expiries, of_puts = request.expiries, [shards[at] for at in puts]
         versions = self.primary.next_versions(of_puts)
         for at, version in zip(puts, versions, strict=True):
-            reply.versions[at], entries[at] = version, ABSENT  # a put returns nothing but its version
+            reply.versions[at], entries[at] = version, ABSENT  # a put returns only its version
         self._replicate(
             waits,
             request,
@@ -513,7 +530,7 @@ class Executor:
         )
 
     def _try_bulk_delete(self, waits: dict[Group, int], reply: Reply, request: Request) -> bool:
-        """Delete different keys that all exist, as columns. Otherwise do nothing, and return False."""
+        """Delete the keys in bulk if they are distinct and all exist. Otherwise do nothing and return False."""
         shards, keys = reply.shards, request.keys
         tables = map(self.state.store.tables.__getitem__, shards)
         entries = [table.get(key, ABSENT) for table, key in zip(tables, keys, strict=True)]
@@ -527,7 +544,7 @@ class Executor:
         return True
 
     def _execute_each(self, waits: dict[Group, int], reply: Reply, request: Request, chosen: Iterable[int]) -> None:
-        """Execute the chosen positions, one after the other: each sees what those before it did."""
+        """Execute the chosen operations one at a time. Each sees the effects of those before it."""
         state = self.state
         count, limit_bytes, cluster_ms = len(reply.shards), state.settings.value_limit_bytes, state.cluster_ms
         if not reply.versions:
@@ -541,10 +558,10 @@ class Executor:
         fresh: dict[Any, Entry] = {}
         grown = handled = 0
         busy: set[int] = set()
-        """Shards on which an operation was refused as BUSY. Later ones on them are refused, too, to keep the order."""
+        """Shards on which an operation was refused as BUSY. Later operations on them are refused to preserve order."""
         failed: list[tuple[int, int]] = []
         unchanged: dict[Any, list[int]] = defaultdict(list)
-        """Key -> operations on it that changed nothing, since the last one that changed it."""
+        """Key -> the operations that have left it unchanged since it was last written."""
         overtaken: list[int] = []
         for position in chosen:
             op, shard, key = request.op_at(position), reply.shards[position], request.keys[position]
@@ -555,7 +572,7 @@ class Executor:
             entry = self._current_entry(shard, key, fresh)
             version = entry[0]
             if op in operations.NEEDS_VALUE:
-                # Too many requests wait for the disk; or a few bytes have each cost a copy of a long value.
+                # The value is spilled and the disk queue is full, or this request has already copied too many bytes.
                 if entry[1] is SPILLED or handled > MAX_REPLY_BYTES:
                     reply.set_status(position, wire.BUSY)
                     busy.add(shard)
@@ -606,7 +623,7 @@ class Executor:
         prefixes, scan_ids, cursors = request.keys, request.values or (), request.operands or ()
         reply.versions, reply.values = reply.versions or [0] * len(prefixes), reply.values or [None] * len(prefixes)
         for at in chosen:
-            if not self.expiration.catch_up():  # an expired entry may be neither shown nor hidden before its delete
+            if not self.expiration.catch_up():  # an expired entry must be deleted before a scan can pass it
                 reply.values[at] = Page([], next=cursors[at])
                 continue
             shard = reply.shards[at]
@@ -617,18 +634,18 @@ class Executor:
             self.primary.depend_on_shard(waits, shard)
 
     def _begin_watches(self, waits: dict[Group, int], reply: Reply, request: Request, chosen: Iterable[int]) -> None:
-        """Answer WATCHes of which some are not served here: only with their tokens, without events."""
+        """Reply with tokens but no events. Used when some of the watched shards are not served here."""
         reply.versions = reply.versions or [0] * len(reply.shards)
         for at in chosen:
             reply.versions[at] = self.watches.begin(waits, reply.shards[at], (request.operands or ())[at])
         reply.values = None
 
     def _current_entry(self, shard: int, key: Any, fresh: dict[Any, Entry]) -> Entry:
-        """The entry that an operation sees. `fresh`: entries written earlier in the same request."""
+        """Return the entry that an operation sees. `fresh` holds the entries written earlier in the same request."""
         return fresh.get(key) or unpack_entry(self.state.store.tables[shard].get(key, ABSENT))
 
     def _ensure_room(self, request: Request) -> bool:
-        """Whether a request certainly fits into limited memory, if necessary after evictions."""
+        """Evict entries if necessary, and return whether the request is certain to fit within the memory limit."""
         keys, values = request.keys, request.values
         if not request.writes or (values is None and request.expiries is None):
             return True
@@ -639,9 +656,9 @@ class Executor:
         return self.memory.make_room(list(map(self.memory.size_of_new, keys, values, expiries)), keys)
 
     def _no_room(self, growth: int) -> Outcome:
-        """The outcome of a write that would exceed the memory limit."""
+        """Return the outcome of a write that would exceed the memory limit."""
         if self.memory.is_evicting and growth <= self.memory.max_bytes:
-            return Outcome(wire.BUSY)  # few entries are evicted at once: the next try finds more room
+            return Outcome(wire.BUSY)  # eviction is incremental, so the next attempt finds more room
         self.state.refused += 1
         return Outcome(wire.NO_ROOM)
 
@@ -657,14 +674,14 @@ class Executor:
         results: Sequence[Any] | None,
         expiries: Sequence[int] | None,
     ) -> None:
-        """Apply outcomes here, and replicate them."""
+        """Apply writes to this node's state and queue them for replication."""
         client, batch, watermark = request.client, request.batch, request.watermark
         part = WritesPart(client, batch, watermark, indices, shards, versions, keys, values, results, expiries)
         self.state.apply(part)
         self.primary.replicate(waits, part)
 
     def _remember_failures(self, reply: Reply, request: Request, failed: Iterable[tuple[int, int]]) -> None:
-        """Remember which conditions failed, so that no later try executes these operations (SAFETY 24)."""
+        """Record the failed conditions, so that no later attempt executes those operations (SAFETY 24)."""
         state = self.state
         state.sessions.remember(request.client, request.batch, request.watermark, (), (), (), state.now_ms)
         session = state.sessions.find(request.client)
@@ -675,8 +692,10 @@ class Executor:
                 record.noop_results[index] = NoOpResult(index, status, reply.versions[position], reply.shards[position])
 
     def _remember_overtaken(self, reply: Reply, request: Request, overtaken: Sequence[int]) -> None:
-        """Have all members remember the answers of these operations, each followed by one that changed its key. If the
-        reply is lost, a retry gets the same answers."""
+        """Store on all replicas the results of operations that were followed by a write to the same key.
+
+        If the reply is lost, a retry then gets the same results.
+        """
         values, statuses = reply.values or (), reply.statuses or bytes(len(reply.shards))
         results = [None if statuses[at] else values[at] for at in overtaken]
         if size_of_all(results) > OVERTAKEN_BYTES:
@@ -693,8 +712,8 @@ class Executor:
         )
         self.state.record_results(part)
         by_group: dict[Group | None, list[int]] = defaultdict(list)
-        for place, shard in enumerate(part.shards):
-            by_group[self.primary.group_of[shard]].append(place)
+        for index, shard in enumerate(part.shards):
+            by_group[self.primary.group_of[shard]].append(index)
         for group, places in by_group.items():
             if group is not None:
                 self.primary.notify(group, part.pick(places))
@@ -702,7 +721,7 @@ class Executor:
     def _depend_on_versions(
         self, waits: dict[Group, int], shards: Sequence[int], shown: Iterable[tuple[int, int]]
     ) -> None:
-        """Have the reply wait for the commit of the shown versions, given by position. Each takes one comparison."""
+        """Add to `waits` the commit of each (position, version) in `shown`. This costs one comparison for each."""
         bases, group_of = self.primary.bases, self.primary.group_of
         for position, version in shown:
             shard = shards[position]
@@ -716,20 +735,20 @@ class Executor:
 
 
 def _omit_spilled(reply: Reply) -> None:
-    """Leave out values that are not in memory. The client has to ask for them again."""
-    for place, entry in enumerate(reply.entries or ()):
+    """Mark the values that are spilled to disk as BUSY, so that the client requests them again."""
+    for index, entry in enumerate(reply.entries or ()):
         if location_of(entry) is not None:
-            reply.set_status(place, wire.BUSY)
+            reply.set_status(index, wire.BUSY)
 
 
 def _is_unordered(request: Request) -> bool:
-    """Whether these are only gets and puts of different keys, so that their order does not matter."""
+    """Return whether a request consists of gets and puts on distinct keys, so that their order is irrelevant."""
     ops = request.op
     return isinstance(ops, bytes) and GETS_AND_PUTS.issuperset(ops) and len(set(request.keys)) == len(request.keys)
 
 
 def _columns_of(outcomes: Sequence[Outcome]) -> tuple[list[Any], list[Any] | None, list[int] | None]:
-    """Values, results (None: there are none) and expiries (None: nothing expires)."""
+    """Return the values, results and expiries of `outcomes`. The last two are None if no outcome has one."""
     results = [outcome.result for outcome in outcomes]
     expiries = [outcome.expires_ms for outcome in outcomes]
     return (

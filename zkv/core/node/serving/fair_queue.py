@@ -1,14 +1,13 @@
-"""Queues requests and batches for later turns, so that turns stay short: frames leave only at the end of a turn.
+"""Queue requests and batches for later steps. Steps must stay short, because frames are sent only when a step ends.
 
-A request or a batch takes up to some milliseconds, and hundreds may arrive between two turns. The node executes them
-until the turn has taken `TURN_MS`; the rest is queued here. Leases, grants, acknowledgements and frames of the manager
-cost almost nothing, and are never queued. (Without a limit, a turn took 0.7 s under 24 clients with large batches.)
-While a turn has time left, nothing is queued.
+A request or a batch can take several milliseconds, and hundreds may arrive between two steps. The node executes them
+until the step has lasted `STEP_MS`, and queues the rest here. Leases, grants, acknowledgements and the manager's frames
+are cheap and are never queued.
 
-There are three *lanes*: batches of peers, small requests and large ones. While all are busy, each gets the same time.
-So a small request does not wait for the large ones before it, nor a batch for clients' requests (start-time fair
-queueing: Goyal et al., SIGCOMM 1996). Within a lane senders take turns, and each sender's frames keep their order.
-The sender of a request is its connection, whatever names it gives itself.
+There are three *lanes*: batches from peers, small requests and large requests. Busy lanes get equal time, so a small
+request does not wait for earlier large ones, and a batch does not wait for client requests (start-time fair queueing:
+Goyal et al., SIGCOMM 1996). Within a lane, senders are served round-robin, and each sender's frames stay in order. The
+sender of a request is identified by its connection, not by the client id that it claims.
 """
 
 from __future__ import annotations
@@ -22,13 +21,13 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import Address
 
 STEP_MS: Final = 5.0
-"""A turn that has taken this long begins no more work. The end of the turn costs about a thirtieth of it."""
+"""A step starts no more work after this time. Finishing the step costs about a thirtieth of it."""
 SENDER_BYTES: Final = 64 * 1024 * 1024
-"""Maximum bytes queued for one sender; a single frame may be longer. A peer's stream may have as much in flight."""
+"""Maximum bytes queued per sender, unless it is a single frame. A peer's stream may have this much in flight."""
 WAITING_BYTES: Final = 512 * 1024 * 1024
-"""Maximum bytes queued in total. Requests leave `SENDER_BYTES` of it to batches."""
+"""Maximum bytes queued in total. The last `SENDER_BYTES` of it are reserved for batches."""
 FRAME_BYTES: Final = 400
-"""What a queued frame takes besides its own bytes."""
+"""Memory overhead of a queued frame."""
 
 
 class QueuedFrame(NamedTuple):
@@ -46,15 +45,15 @@ class _Lane:
 
     def __init__(self) -> None:
         self.queues: dict[Address, deque[QueuedFrame]] = {}
-        """Sender -> its queue. The sender whose turn is next comes first."""
+        """Sender -> its queue. The first sender is served next."""
         self.last_ms = 0.0
-        """What its last frame took."""
+        """The time that the lane's last frame took."""
         self.used_ms = 0.0
-        """Time spent on this lane. `keep` raises it after the lane was idle."""
+        """The lane's virtual time: the time spent on it, which `FairQueue.push` advances after an idle period."""
 
 
 class FairQueue:
-    """All queued work of one node."""
+    """The queued work of one node. It is true if anything is queued."""
 
     __slots__ = ("_batches", "_busy", "_bytes", "_clock", "_ends_ms", "_large", "_sizes", "_small", "is_throttled")
 
@@ -68,18 +67,18 @@ class FairQueue:
         self._clock: Callable[[], float] = float
         self._ends_ms = 0.0
         self.is_throttled = False
-        """Whether batches and large requests have to wait: the host sets it while it cannot write down more."""
+        """Whether batches and large requests must wait. The runtime sets this while the WAL cannot keep up."""
 
     def __bool__(self) -> bool:
         return bool(self._busy)
 
     def begin_step(self, now_ms: float, clock: Callable[[], float]) -> None:
-        """Begin a turn. `clock` returns the present time."""
+        """Start the time budget of a step. `clock` returns the current time."""
         self._clock, self._ends_ms = clock, now_ms + STEP_MS
 
     @property
     def has_time(self) -> bool:
-        """Whether more work may be begun in this turn."""
+        """Whether this step may start more work."""
         return self._clock() < self._ends_ms and not self.is_throttled
 
     def push(self, source: Address, header: wire.Header, frame: bytes) -> bool:
@@ -97,7 +96,7 @@ class FairQueue:
         self._sizes[sender] = waiting + size
         self._bytes += size
         if not lane.queues:
-            if self._busy:  # an idle lane saves up no time
+            if self._busy:  # an idle lane accumulates no credit
                 lane.used_ms = max(lane.used_ms, min(other.used_ms for other in self._busy))
             self._busy.append(lane)
         queue = lane.queues.get(sender)
@@ -107,12 +106,12 @@ class FairQueue:
         return True
 
     def estimate_wait_ms(self, source: Address) -> int:
-        """About how long it takes until half of the requests are done that wait for this connection."""
+        """Estimate the time until half of the requests queued for this connection have been executed."""
         lanes = self._small, self._large
         return 1 + int(sum(len(lane.queues.get(source, ())) * len(lane.queues) * lane.last_ms for lane in lanes) / 2)
 
     def drain(self) -> Iterator[QueuedFrame]:
-        """Yield the work of this turn: at least one frame, since arriving frames may have used up the turn."""
+        """Yield frames until the step is out of time. Yield at least one, since receiving may have used the budget."""
         before_ms = self._clock()
         while self._busy:
             lane = self._small if self.is_throttled else min(self._busy, key=_used_ms)
@@ -131,7 +130,7 @@ class FairQueue:
         queue = lane.queues.pop(sender)
         one = queue.popleft()
         if queue:
-            lane.queues[sender] = queue  # behind the others
+            lane.queues[sender] = queue  # move the sender to the back
         elif not lane.queues:
             self._busy.remove(lane)
         size = len(one.frame) + FRAME_BYTES

@@ -1,11 +1,12 @@
-"""Surveys: one answer about many shards, for clients that go through all keys when there are few.
+"""Scan many small shards in one request (the SURVEY operation).
 
-Page by page (`walks`), even a cluster of one key takes a request for each of its shards. A survey names all shards that
-this node serves by the client's map. The answer has the keys of those shards that hold few, and lists the others. The
-client asks for those again, or walks through them. An empty shard costs both sides only its number.
+A paged scan (`scan`) needs at least one request per shard, even if the cluster holds a single key. A multi-shard scan
+instead names all shards that the client's map assigns to this node. The reply contains the keys of the small shards and
+lists the shards that were omitted, which the client requests again or scans page by page. An empty shard costs only its
+number.
 
-The answer has all that a shard holds at this moment, or nothing of it. So each key is seen once, whichever nodes answer
-for the other shards.
+The reply contains either all of a shard's current keys or none of them. Each key is therefore seen exactly once,
+whichever nodes serve the other shards.
 """
 
 from __future__ import annotations
@@ -30,16 +31,16 @@ from zkv.core.protocol.messages import Page
 from zkv.core.protocol.wire import Malformed
 
 SMALL_SCAN_KEYS: Final = 1024
-"""A survey of at most this many keys waits for no other request: it is no more work than a batch of gets."""
+"""A scan of at most this many keys is never throttled, because it costs no more than a batch of gets."""
 MODES: Final = frozenset((wire.SCAN_KEYS, wire.SCAN_ENTRIES, wire.SCAN_COUNT))
 
 Key = str | bytes
 Row = tuple[int, Key, StoredEntry]
-"""Shard, key and what is stored."""
+"""(shard, key, stored entry)"""
 
 
 class MultiScanReply(Reply):
-    """The reply to one request of surveys. Its `shards` are all that it contains."""
+    """The reply to a request of multi-shard scans. `shards` lists all the shards that it covers."""
 
     __slots__ = ("shard_lists",)
 
@@ -48,31 +49,31 @@ class MultiScanReply(Reply):
     ) -> None:
         super().__init__(route, request, attempt, list(chain.from_iterable(shard_lists)), deadline_ms, writes=False)
         self.shard_lists = shard_lists
-        """Shards that each survey asks for."""
+        """For each scan in the request, the shards that it names."""
         self.versions = [0] * len(shard_lists)
 
     def demote(self, shards: set[int]) -> None:
-        """Answer MAYBE for all: the reply is valid as a whole, or not at all."""
+        """Set every status to MAYBE, because the reply is valid only as a whole."""
         self.shards, self.blocked = (), set()
         self.statuses, self.values = bytearray((wire.MAYBE,)) * len(self.shard_lists), None
 
     def result_shards(self) -> list[int]:
-        """The shards whose leases are checked before it is sent."""
+        """Return the shards whose leases must be checked before the reply is sent."""
         return list(self.shards)
 
 
 def parse_shard_lists(modes: Sequence[int], values: Sequence[Any], shards: int) -> list[list[int]]:
-    """The shards that each survey of a request asks for. Raises Malformed."""
+    """Return the shards that each scan of a request names. Raises Malformed if the request is invalid."""
     if max(map(len, values)) > shards * wire.ONE_U16.size:
-        raise Malformed("a survey names each shard once")
+        raise Malformed(f"invalid multi-shard scan: more than {shards} shards are listed")
     shard_lists = list(map(wire.unpack_u16, values))
     if not MODES.issuperset(modes) or not all(shard_lists) or max(map(max, shard_lists)) >= shards:
-        raise Malformed("a survey brings keys, entries or their number, of shards that there are")
+        raise Malformed("invalid multi-shard scan: unknown mode, unknown shard or empty list of shards")
     return shard_lists
 
 
 class MultiScans:
-    """Answers the surveys of one node."""
+    """Executes the multi-shard scans of one node."""
 
     def __init__(self, scans: Scans, primary: Primary, expiration: Expiration, deferred: DeferredRequests) -> None:
         self.state = scans.state
@@ -82,8 +83,7 @@ class MultiScans:
         self.deferred = deferred
 
     def try_defer(self, reply: MultiScanReply, header: wire.Header, frame: bytes) -> bool:
-        """Let a survey wait for a takeover, or, if it is large and other clients have requests, for its turn. Return
-        False if it must be answered now."""
+        """Defer a scan during a takeover, or if it is large and other clients are active. Return whether it was."""
         if not self.primary.covers(reply.shards) and self.deferred.defer(reply.shards, reply.route, header, frame):
             return True
         if not self.deferred.has_other_clients(header.sender) or self._is_small(reply.shards):
@@ -94,7 +94,7 @@ class MultiScans:
         return sum(map(len, map(self.state.store.tables.__getitem__, shards))) <= SMALL_SCAN_KEYS
 
     def execute(self, reply: MultiScanReply, request: Request) -> None:
-        """Answer for the shards that are served here now, and list the others as left out."""
+        """Scan the shards that are served here now, and list the others as omitted."""
         exclusive = not self.deferred.has_other_clients(request.client)
         if exclusive or not self._is_small(reply.shards):
             self.deferred.record_scan()
@@ -120,12 +120,12 @@ class MultiScans:
         self.primary.reply_after_commit(reply, waits)
 
     def _unserved(self, shards: Sequence[int], routed_by: int) -> set[int]:
-        """The shards that must be left out now."""
+        """Return those of `shards` that cannot be scanned now."""
         state, primary = self.state, self.primary
         lacks_clock = not state.cluster_ms and state.store.expiry.count > 0
         has_overdue = self.expiration.is_behind and not self.expiration.catch_up()
         if lacks_clock or has_overdue or len(primary.waiting) >= REPLIES_LIMIT:
-            return set(shards)  # an expired entry may be neither shown nor hidden before its delete
+            return set(shards)  # an expired entry must be deleted before a scan can pass it
         if routed_by >= primary.newest_term_start and primary.covers(shards):
             return set()
         return {
@@ -133,8 +133,7 @@ class MultiScans:
         }
 
     def _scan_shards(self, shards: Sequence[int], prefix: Key, mode: int, max_keys: int) -> tuple[Page, list[int], int]:
-        """Return the result of one survey, the shards that it leaves out, and how many keys (at most `most`) were
-        examined."""
+        """Return the result of one scan, the omitted shards, and the number of keys examined (at most `max_keys`)."""
         tables, cluster_ms, kind = self.state.store.tables, self.state.cluster_ms, type(prefix)
         chosen: list[int] = []
         left: list[int] = []
@@ -168,7 +167,7 @@ class MultiScans:
 
 
 def _oversized_shards(rows: Sequence[Row], *, with_values: bool) -> list[int]:
-    """Shards that must be left out because the reply has no room for them."""
+    """Return the shards to omit because the reply has no room for them."""
     size = size_of_all([key for _, key, _ in rows])
     if with_values:
         size += size_of_all_stored([entry for *_, entry in rows])

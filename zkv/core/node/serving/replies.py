@@ -1,8 +1,8 @@
-"""The reply to one request, and what it waits for; `Primary` holds it and sends it (SAFETY 8).
+"""Represent the reply to a request while it is built and while `Primary` holds it (SAFETY 8).
 
-A reply shows versions; it leaves when each of them is committed, and while the primary still holds its leases
-(SAFETY 5). A reply that waits when its shard changes hands is not dropped: its operations on that shard are answered
-"maybe done, ask again under the same identity" (SAFETY 18).
+A reply is sent once every version that it reveals is committed, and only while the primary holds its leases (SAFETY 5).
+If the primary loses a shard in the meantime, the reply is not dropped. Its operations on that shard get the status
+MAYBE, which tells the client to retry under the same identity (SAFETY 18).
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from zkv.core.protocol import messages, wire
 from zkv.core.protocol.messages import packed
 
 MAX_REPLY_BYTES: Final = 8 * 1024 * 1024
-"""Maximum bytes of an answer to gets, unless a single value is larger: a longer one would delay leases."""
+"""Maximum size of a reply to gets, unless it holds a single value. A larger reply would delay lease traffic."""
 MAX_STEP_REPLY_BYTES: Final = 4 * MAX_REPLY_BYTES
-"""The same for all answers of a turn: thousands may wait for the commit of one large value."""
+"""Maximum size of all replies in a step. Thousands of reads may be waiting for the commit of one large value."""
 BUSY_MS: Final = 2
-"""When to try again after BUSY, where nothing better is known: most queues move with the next acknowledgement."""
+"""Default retry delay after BUSY. It is short because most queues advance with the next acknowledgement."""
 _ARRAY_OF_ONE: Final = b"\x91"
 
 
 class Reply:
-    """The reply to one request: its columns, and what it still waits for."""
+    """The result columns of one request, and the commits and activations that they wait for."""
 
     __slots__ = (
         "attempt",
@@ -55,10 +55,10 @@ class Reply:
         self, route: Any, request: int, attempt: int, shards: Sequence[int], deadline_ms: float, *, writes: bool
     ) -> None:
         self.timing: tuple[int | bytes, Any, float, bytes] | None = None
-        """For `timings`: its operation, first key, when it was executed, and its ticket."""
+        """(operation, first key, execution time, request id), for `LatencyStats`."""
         self.route = route
         self.deadline_ms = deadline_ms
-        """On this node's clock. After that the client no longer waits for the reply."""
+        """The time on this node's clock at which the client stops waiting."""
         self.writes = writes
         self.request = request
         self.attempt = attempt
@@ -67,19 +67,19 @@ class Reply:
         self.versions: list[int] = []
         self.values: list[Any] | None = None
         self.entries: list[StoredEntry] | None = None
-        """Stored entries whose values the reply brings as they are. Used instead of `values`."""
+        """Stored entries whose packed values are copied into the reply. Used instead of `values`."""
         self.seen: dict[int, int] = {}
-        """Position -> version of the former state that the operation's answer reveals."""
+        """Position -> the version of the earlier state that the operation's result reveals."""
         self.statuses: bytearray | None = None
-        """Status of each operation; None while all are OK."""
+        """The status of each operation, or None while all are OK."""
         self.busy_ms = BUSY_MS
         self.pending = 0
-        """Number of groups whose commit it waits for."""
+        """The number of groups whose commit the reply is waiting for."""
         self.blocked: set[int] = set()
-        """Shards whose activation it waits for."""
+        """The shards whose activation the reply is waiting for."""
 
     def body(self, now_ms: float) -> bytes:
-        """The MessagePack body of the REPLY."""
+        """Return the MessagePack body of the REPLY."""
         statuses = None if self.statuses is None else bytes(self.statuses)
         versions = self.versions
         if statuses is not None and wire.BUSY in statuses:
@@ -87,12 +87,12 @@ class Reply:
                 self.busy_ms if one == wire.BUSY else version for one, version in zip(statuses, versions, strict=True)
             ]
         body = packed(messages.Reply(self.request, self.attempt, int(now_ms), statuses, versions, self.values))
-        # If entries replace the values, the body ends with nil, a single byte.
+        # With `entries`, the values are None, so the body ends with a one-byte nil that can be replaced.
         assert self.entries is None or self.values is None
         return body if self.entries is None else body[:-1] + packed_values(self.entries)
 
     def set_status(self, position: int, status: int) -> None:
-        """Set the status of one operation, and remove its version and value unless a condition failed."""
+        """Set the status of one operation, and clear its version and value unless the status is a failed condition."""
         if self.statuses is None:
             self.statuses = bytearray(len(self.shards))
         self.statuses[position] = status
@@ -104,25 +104,25 @@ class Reply:
                 self.entries[position] = ABSENT
 
     def truncate(self) -> None:
-        """Leave out values beyond `MAX_REPLY_BYTES`, but never the first. The client has to ask for them again."""
+        """Mark the values beyond `MAX_REPLY_BYTES` as BUSY, so that the client requests them again. Keep the first."""
         if self.entries is None or size_of_all_stored(self.entries) <= MAX_REPLY_BYTES:
             return
         size = 0
-        for place, entry in enumerate(self.entries):
+        for index, entry in enumerate(self.entries):
             if entry is not ABSENT:
                 before, size = size, size + size_of_stored(entry)
                 if before and size > MAX_REPLY_BYTES:
-                    self.set_status(place, wire.BUSY)
+                    self.set_status(index, wire.BUSY)
 
     def withhold(self) -> None:
-        """Show nothing: the client has to ask again."""
+        """Discard all results, so that the client has to retry."""
         count = len(self.versions)
         self.statuses = bytearray((wire.MAYBE if self.writes else wire.BUSY,)) * count
         self.versions, self.values, self.entries = [0] * count, None, None
 
     def demote(self, shards: set[int]) -> None:
-        """Answer MAYBE for operations on `shards`, which this node has lost. They no longer wait for anything here."""
-        # The session's record and the tails share this list, and must keep what it says.
+        """Set the status MAYBE for the operations on `shards`, which this node has lost, and stop waiting for them."""
+        # Copy the list before changing it, because the session record and the tails share it.
         self.versions = list(self.versions)
         for position, shard in enumerate(self.shards):
             if shard in shards and (self.statuses is None or self.statuses[position] in wire.FINAL_STATUSES):
@@ -130,7 +130,7 @@ class Reply:
         self.blocked -= shards
 
     def result_shards(self) -> list[int]:
-        """The shards of operations that have a result. Their leases are checked before the reply is sent."""
+        """Return the shards of the operations that have a result. Their leases are checked before the reply is sent."""
         if self.statuses is None:
             return list(self.shards)
         return [
@@ -139,6 +139,6 @@ class Reply:
 
 
 def single_get_body(request: int, attempt: int, entry: bytes, now_ms: float) -> bytes:
-    """The body of a REPLY that shows a single packed entry: what `Reply.body` makes of it, in a third of the time."""
+    """Return the REPLY body for one packed entry. It equals the result of `Reply.body` but is faster to build."""
     version, value = split_entry(entry)
     return wire.pack((request, attempt, int(now_ms), None, version, None))[:-1] + _ARRAY_OF_ONE + value

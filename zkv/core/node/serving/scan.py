@@ -1,14 +1,16 @@
-"""Walks through shards page by page, in the order of the keys' hashes, with little work in each turn.
+"""Scan a shard page by page, in the order of the keys' hashes, with bounded work in each step.
 
-A cursor is a hash, never a place in a table. It means the same on every replica, whatever was written, moved or filled
-meanwhile, so every key that exists throughout is seen exactly once. Tables are not in this order, so a walk first
-*sorts* the keys that a shard held when it began: into 256 parts by their highest bits, a limited number of keys for
-each request. Each part is sorted when a page needs it. If a request reaches its limit before that is done, it is
-answered with no keys and the same cursor, and the client asks again. So a large shard does not block other requests.
+A cursor is a hash rather than a table position. It means the same on every replica, regardless of later writes, moves
+and backfills, so every key that exists for the whole scan is seen exactly once.
 
-A walk is kept while its client continues it. If it was dropped (unused for too long, or a failover), the next page
-begins a new one from its cursor. A *frozen* walk keeps the entries as they were at one moment, and names the position
-of that moment. A client that sees another position starts the shard over.
+Tables are not ordered by hash. A scan therefore first distributes the keys that the shard held at its start into 256
+parts by their highest bits, a limited number per request, and sorts each part when a page needs it. A request that
+exhausts its budget before then gets no keys and the same cursor, and the client repeats it. This keeps a large shard
+from blocking other requests.
+
+The node keeps a scan's state while the client continues it. If the state is lost to a timeout or a failover, the next
+request starts a new scan from its cursor. A *frozen* scan reads a snapshot of the shard and reports the snapshot's
+position. A client that sees the position change restarts the shard.
 """
 
 from __future__ import annotations
@@ -31,31 +33,31 @@ from zkv.core.protocol.messages import Page
 
 PAGE_KEYS: Final = 512
 PAGE_BYTES: Final = 256 * 1024
-"""Bytes of a page, unless one entry alone is longer."""
+"""Target size of a page. A single entry may exceed it."""
 REPLY_BYTES: Final = 1024 * 1024
 SORTED_AT_ONCE: Final = 2048
-"""Maximum keys sorted or shown in one turn of the node, and for one page: about a millisecond of work."""
+"""Maximum number of keys sorted or returned in one step, and for one page. This is about a millisecond of work."""
 BUSY_DIVISOR: Final = 8
-"""While other clients have requests, it is divided by this."""
+"""`SORTED_AT_ONCE` is divided by this while other clients are active."""
 MAX_SCANS: Final = 256
-"""Maximum walks kept. A client that wants to begin another has to wait."""
+"""Maximum number of open scans. A client that wants to start another must wait."""
 EVICTABLE_AFTER_MS: Final = 1000.0
-"""After this time without use, a walk may be dropped for another one."""
+"""A scan that has been unused for this long may be dropped to make room for another."""
 IDLE_MS: Final = 10_000.0
-"""After this time it is dropped anyway."""
+"""A scan that has been unused for this long is always dropped."""
 PART_BITS: Final = 56
 WHOLE_BITS: Final = 64
 CHUNK_KEYS: Final = 64
-"""Keys that are looked up at a time."""
+"""Number of keys looked up at a time."""
 
 Key = str | bytes
 Ranked = tuple[int, Key, StoredEntry | None]
-"""Hash, key, and in a frozen walk the entry."""
+"""(hash, key, entry). The entry is None except in a frozen scan."""
 _row_hash: Final = itemgetter(0)
 
 
 class Budget:
-    """Bytes left for the reply to a request."""
+    """The bytes that remain available in the reply to one request."""
 
     __slots__ = ("bytes",)
 
@@ -64,7 +66,7 @@ class Budget:
 
 
 class ShardScan:
-    """One client's walk through one shard."""
+    """The state of one client's scan of one shard."""
 
     __slots__ = (
         "_counted",
@@ -92,15 +94,15 @@ class ShardScan:
         self._overflow = state.overflow
         frozen = mode == wire.SCAN_FROZEN
         self._unsorted: Iterator[Any] | None = iter(list(table.items()) if frozen else list(table))
-        """Keys (or items) that are not sorted yet; None: all are sorted."""
+        """The keys, or items in a frozen scan, that are not distributed into parts yet. None once all are."""
         self._part_bits = PART_BITS if len(table) > SORTED_AT_ONCE else WHOLE_BITS
-        """A hash's part is `hash >> _part_bits`. A small table is one part."""
+        """A hash belongs to part `hash >> _part_bits`. A small table has a single part."""
         self._parts: defaultdict[int, list[Ranked]] = defaultdict(list)
         self._sorted: set[int] = set()
         self._counted = 0
 
     def sort(self, table: dict[Key, StoredEntry], cluster_ms: int, max_keys: int) -> int:
-        """Sort `most` further keys. Return how many were examined."""
+        """Distribute up to `max_keys` more keys into their parts. Return the number examined."""
         if self._unsorted is None:
             return 0
         prefix: Any = self.prefix
@@ -133,7 +135,7 @@ class ShardScan:
 
     @property
     def count(self) -> Page:
-        """The result of a SCAN that counts."""
+        """The result of a SCAN in count mode."""
         return Page(count=self._counted)
 
     @property
@@ -149,8 +151,7 @@ class ShardScan:
         max_bytes: int,
         max_keys: int = SORTED_AT_ONCE,
     ) -> tuple[list[Key], list[StoredEntry], int | None, int]:
-        """Return the keys of a page from `cursor` on, their entries, the cursor of the next one, and how many keys were
-        examined."""
+        """Return the page that starts at `cursor` as (keys, entries, next cursor, number of keys examined)."""
         keys: list[Key] = []
         entries: list[StoredEntry] = []
         size = examined = 0
@@ -170,7 +171,7 @@ class ShardScan:
                 if self.mode != wire.SCAN_KEYS:
                     grown += self._overflow.size_of_all([entry for _, entry in found])
                 if room > 1 and size + grown > max_bytes:
-                    at_once = 1  # large values: take them one by one
+                    at_once = 1  # the values are large, so add them one at a time
                     continue
                 keys += [key for key, _ in found]
                 entries += [entry for _, entry in found]
@@ -180,7 +181,7 @@ class ShardScan:
         return keys, entries, None, examined
 
     def _parts_from(self, cursor: int) -> Iterator[tuple[list[Ranked], int]]:
-        """Yield (sorted part, place of the first hash at or beyond `cursor`), in order."""
+        """Yield, in order, each sorted part with the index of its first hash at or above `cursor`."""
         for number in sorted(self._parts):
             if number < cursor >> self._part_bits:
                 continue
@@ -192,7 +193,7 @@ class ShardScan:
 
 
 def page_of(keys: list[Key], entries: Sequence[StoredEntry] | None, cursor: int | None = None) -> Page:
-    """A page with these keys, and with their entries if given."""
+    """Return a page with `keys`, and with their versions, values and expiries if `entries` is given."""
     if entries is None:
         return Page(keys, next=cursor)
     versions, values, expiries = columns_of(entries)
@@ -200,7 +201,7 @@ def page_of(keys: list[Key], entries: Sequence[StoredEntry] | None, cursor: int 
 
 
 def _key_budget(*, exclusive: bool) -> int:
-    """Maximum keys examined in one turn: at least one, or no walk would ever end."""
+    """Return the number of keys that one step may examine. It is at least 1, so that every scan finishes."""
     return SORTED_AT_ONCE if exclusive else -(-SORTED_AT_ONCE // BUSY_DIVISOR)
 
 
@@ -209,25 +210,25 @@ def _hash_of(key: Key) -> int:
 
 
 def _skip_ties(rows: list[Ranked], end: int) -> int:
-    """The first place from `end` on whose hash differs from the one before: a cursor cannot separate equal hashes."""
+    """Return the first index from `end` on at which the hash changes. A cursor cannot separate equal hashes."""
     while end < len(rows) and rows[end][0] == rows[end - 1][0]:
         end += 1
     return min(end, len(rows))
 
 
 class Scans:
-    """All walks of one node."""
+    """The open scans of one node."""
 
     def __init__(self, state: NodeState) -> None:
         self.state = state
         self._scans: dict[tuple[int, int, int], ShardScan] = {}
-        """(client, walk of the client, shard) -> walk, least recently used first."""
+        """(client, scan id, shard) -> scan, least recently used first."""
         self._step_ms = float("-inf")
         self.examined = 0
-        """Keys examined in this turn."""
+        """The number of keys examined in this step."""
 
     def remaining_keys(self, *, exclusive: bool) -> int:
-        """How many keys may still be examined in this turn. `alone`: no other client has requests."""
+        """Return how many more keys this step may examine. `exclusive` means that no other client is active."""
         if self.state.now_ms != self._step_ms:
             self._step_ms, self.examined = self.state.now_ms, 0
             self.drop_idle()
@@ -236,7 +237,7 @@ class Scans:
     def scan(
         self, client: int, shard: int, prefix: Key, cursor: int, scan_id: int, budget: Budget, *, exclusive: bool = True
     ) -> tuple[int, Page]:
-        """Execute one SCAN. Return (position of what is shown, result). `alone`: no other client has requests."""
+        """Execute one SCAN and return (shard position, page). `exclusive` means that no other client is active."""
         state = self.state
         left = self.remaining_keys(exclusive=exclusive)
         retry_page = Page([], next=cursor)
@@ -268,7 +269,7 @@ class Scans:
         self.examined += examined
         values: Sequence[StoredEntry] | None = None
         if scan.mode != wire.SCAN_KEYS:
-            if state.overflow.is_gone(entries):  # a frozen walk took too long: the client begins another
+            if state.overflow.is_gone(entries):  # compaction outran a frozen scan; the client restarts it
                 return 0, retry_page
             values = state.overflow.load_values(entries)
             if values is None:
@@ -281,8 +282,10 @@ class Scans:
         return position, result
 
     def _make_room(self) -> bool:
-        """Drop the least recently used walk, unless its client continues it: if active walks were dropped for others,
-        none might ever end."""
+        """Drop the least recently used scan unless it is still in use. Return whether one was dropped.
+
+        If active scans could displace each other, none might ever finish.
+        """
         name, scan = next(iter(self._scans.items()))
         if scan.used_ms > self.state.now_ms - EVICTABLE_AFTER_MS:
             return False
@@ -290,7 +293,7 @@ class Scans:
         return True
 
     def drop_idle(self) -> None:
-        """Drop walks unused for `IDLE_MS`. Also called when no client scans any more."""
+        """Drop the scans that have been unused for `IDLE_MS`. The node also calls this when no client is scanning."""
         horizon_ms = self.state.now_ms - IDLE_MS
         for name, scan in list(self._scans.items()):
             if scan.used_ms > horizon_ms:

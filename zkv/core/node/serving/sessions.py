@@ -1,13 +1,15 @@
-"""Client sessions: they make a retried write take effect once (SAFETY 24).
+"""Store the results of each client's writes, so that retries are deduplicated and a write takes effect once (SAFETY
+24).
 
-A write is named by (client id, batch, index). For each batch that a client may still retry, every replica remembers
-which versions its operations got, and what else they returned: one table entry for a batch, with the very lists that
-were replicated, so that this costs nothing per operation. `Executor` looks up each retry here, and answers one that is
-found with its first result. Batches below a client's watermark are forgotten; a silent client's session is forgotten
-after `ttl_ms`, which is longer than any request may live.
+A write is identified by (client id, batch, index). For each batch that a client may still retry, every replica stores
+the versions and other results of its operations. A batch takes one record, which refers to the lists that were
+replicated, so there is no cost per operation. `Executor` looks up each retry here and replies with the original result.
 
-After RIFL (Lee et al., "Implementing Linearizability at Large Scale and Low Latency", SOSP 2015), per batch instead of
-per operation.
+Batches below a client's watermark are forgotten. The session of a silent client is forgotten after `ttl_ms`, which is
+longer than any request can live.
+
+The design follows RIFL (Lee et al., "Implementing Linearizability at Large Scale and Low Latency", SOSP 2015), with one
+record per batch instead of one per operation.
 """
 
 from __future__ import annotations
@@ -23,37 +25,38 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.messages import NoOpResult, NoOpResultsPart
 
 RECORDS_LIMIT: Final = 4096
-"""Batches that one client may have outstanding."""
+"""Maximum number of outstanding batches per client."""
 OPERATIONS_LIMIT: Final = 2**20
-"""Operations in these batches: some 40 MB."""
+"""Maximum number of operations in a client's outstanding batches. They take about 40 MB."""
 SESSIONS_LIMIT: Final = 100_000
-"""Clients remembered. A further one is turned away until an older one has been silent for long enough."""
+"""Maximum number of sessions. Further clients are refused until a session expires."""
 MAX_REFUSED_ATTEMPTS: Final = 16_384
 RESULTS_BYTES: Final = 64 * 1024 * 1024
-"""Memory of results besides versions (counters, former values). Beyond it the oldest are dropped: their writes are
-known to be done, but not what they returned."""
+"""Memory limit for results other than versions, such as counter values and previous values. Beyond it the oldest
+results are dropped: the session still shows that those writes were executed, but not what they returned.
+"""
 RESULTS_QUEUE_SLACK: Final = 1024
 SILENT_MS: Final = 5000.0
-"""After this silence a client's records are packed."""
+"""A client's records are packed after it has been silent for this long."""
 
 
 class SessionPart(NamedTuple):
-    """Outcomes of a client's batch, as columns of equal length."""
+    """The results of some operations of a client's batch, as columns of equal length."""
 
     indices: Sequence[int] | None
-    """Place of each operation in the batch; None: 0…n-1."""
+    """The index of each operation in the batch. None stands for 0 to n-1."""
     shards: Sequence[int]
     versions: Sequence[int]
     results: Sequence[Any] | None = None
-    """What each returned besides its version; None: nothing."""
+    """What each operation returned besides its version, or None if none returned anything."""
 
     def packed(self) -> SessionPart:
-        """The same in a seventh of the memory."""
+        """Return an equivalent part stored in arrays, which takes about a seventh of the memory."""
         indices = None if self.indices is None else array("H", self.indices)
         return SessionPart(indices, array("H", self.shards), array("Q", self.versions), self.results)
 
     def rows(self) -> Iterator[tuple[int, int, int, Any]]:
-        """(index, shard, version, result) of each operation."""
+        """Return (index, shard, version, result) for each operation."""
         count = len(self.versions)
         indices = range(count) if self.indices is None else self.indices
         results = (None,) * count if self.results is None else self.results
@@ -61,13 +64,13 @@ class SessionPart(NamedTuple):
 
     @classmethod
     def of_rows(cls, rows: Sequence[tuple[int, int, int, Any]]) -> SessionPart:
-        """The inverse of `rows`, for at least one row."""
+        """Build a part from one or more rows. This is the inverse of `rows`."""
         indices, shards, versions, results = zip(*rows, strict=True)
         return cls(indices, shards, versions, None if set(results) == {None} else results)
 
 
 class BatchRecord:
-    """What became of the operations of one batch, as far as this replica saw them."""
+    """The results of one batch's operations, as far as this replica has seen them."""
 
     __slots__ = ("_by_index", "attempt", "count", "noop_results", "parts", "results_dropped")
 
@@ -75,39 +78,42 @@ class BatchRecord:
         self.parts: list[SessionPart] = []
         """Every replicated part of the batch."""
         self.count = 0
-        """Operations that were remembered; some may be forgotten by now."""
+        """The number of operations ever added, including those that have since been forgotten."""
         self.noop_results: dict[int, NoOpResult] = {}
-        """Index -> answer of an operation that changed nothing: of a failed condition, which only the primary that
-        evaluated it knows, or of one that was followed by a write of the same key (`NoOpResultsPart`)."""
+        """Index -> result of an operation that changed nothing. This is either a failed condition, which only the
+        primary that evaluated it knows, or an operation followed by a write to the same key, which is replicated in a
+        `NoOpResultsPart`.
+        """
         self.results_dropped = False
         """Whether results were dropped to save memory."""
         self.attempt = 0
-        """Newest try of the batch that this node answered as a primary. A duplicate of a try must not execute what the
-        try was refused (SAFETY 25)."""
+        """The newest attempt at the batch that this node has handled as a primary. A duplicate of an attempt must not
+        execute operations that were refused the first time (SAFETY 25).
+        """
         self._by_index: dict[int, tuple[int, Any]] | None = None
 
     def __len__(self) -> int:
-        """Operations that are remembered."""
+        """Return the number of operations stored."""
         return sum(len(part.versions) for part in self.parts)
 
     def add(self, part: SessionPart) -> None:
-        """Remember a part. Repeated parts (re-sent tails) are harmless."""
+        """Add a part. Adding one twice, as happens when a tail is re-sent, is harmless."""
         self.parts.append(part)
         self.count += len(part.versions)
         self._by_index = None
 
     def pack(self) -> None:
-        """Save memory."""
+        """Convert the parts to their compact form."""
         self.parts = [part.packed() for part in self.parts]
         self._by_index = None
 
     def of_shards(self, shards: Container[int]) -> SessionPart | None:
-        """What is remembered of operations on these shards, as one part."""
+        """Return the stored operations on `shards` as one part, or None if there are none."""
         picked = {row[0]: row for part in self.parts for row in part.rows() if row[1] in shards}
         return SessionPart.of_rows(list(picked.values())) if picked else None
 
     def forget(self, shards: AbstractSet[int]) -> None:
-        """Forget what is remembered of operations on these shards."""
+        """Forget the operations on `shards`."""
         if self.noop_results:
             self.noop_results = {index: noop for index, noop in self.noop_results.items() if noop.shard not in shards}
         if all(shards.isdisjoint(part.shards) for part in self.parts):
@@ -122,20 +128,20 @@ class BatchRecord:
         self._by_index = None
 
     def find(self, index: int) -> tuple[int, Any] | None:
-        """The version that operation `index` got and what else it returned, or None if it was not seen."""
+        """Return (version, result) of operation `index`, or None if this replica has not seen it."""
         if self._by_index is None:
             self._by_index = {
-                place: (version, result) for part in self.parts for place, _, version, result in part.rows()
+                index: (version, result) for part in self.parts for index, _, version, result in part.rows()
             }
         return self._by_index.get(index)
 
     def results_bytes(self) -> int:
-        """Memory of the results, versions aside."""
+        """Return the memory used by the results, excluding versions."""
         of_writes = sum(sum(map(size_of, part.results)) for part in self.parts if part.results is not None)
         return of_writes + sum(size_of(noop.result) for noop in self.noop_results.values())
 
     def drop_results(self) -> None:
-        """Drop results, but remember which writes were done."""
+        """Drop the results, but remember which writes were executed."""
         self.parts = [part._replace(results=None) for part in self.parts]
         self.noop_results = {index: noop for index, noop in self.noop_results.items() if noop.result is None}
         self.results_dropped = True
@@ -143,28 +149,28 @@ class BatchRecord:
 
 
 class Session:
-    """One client: its batches at or above its watermark."""
+    """One client's batches at or above its watermark."""
 
     __slots__ = ("count", "is_packed", "records", "seen_ms", "watermark")
 
     def __init__(self) -> None:
         self.watermark = 0
-        """The client's lowest outstanding batch: below it nothing is executed."""
+        """The client's lowest outstanding batch. No batch below it is executed."""
         self.records: dict[int, BatchRecord] = {}
         self.count = 0
-        """Operations in `records`."""
+        """The number of operations in `records`."""
         self.seen_ms = 0.0
         self.is_packed = False
-        """Whether its records were packed since it was last used."""
+        """Whether the records have been packed since the session was last used."""
 
     def pack(self) -> None:
-        """Pack the records: the client is silent, perhaps for good, and its last batch may be a large one."""
+        """Pack the records of a silent client, which may never return and whose last batch may be large."""
         self.is_packed = True
         for record in self.records.values():
             record.pack()
 
     def record(self, batch: int) -> BatchRecord:
-        """The record of `batch`, made if need be."""
+        """Return the record of `batch`, creating it if necessary."""
         record = self.records.get(batch)
         if record is None:
             record = self.records[batch] = BatchRecord()
@@ -175,7 +181,7 @@ class Session:
         if watermark > self.watermark:
             self.watermark = watermark
             records = self.records
-            # Batches enter nearly in order, so the loop ends after what it removes.
+            # Batches are inserted nearly in order, so stop at the first one that remains.
             for batch in list(records):
                 if batch >= watermark:
                     break
@@ -183,7 +189,7 @@ class Session:
 
 
 class Sessions:
-    """All sessions of one node. Ordered by last use, so that expiry looks only at what expires."""
+    """The client sessions of one node. They are ordered by last use, so that expiry need not visit active ones."""
 
     __slots__ = ("_prune_at", "_results_bytes", "_table", "_with_results", "refused_attempts", "ttl_ms")
 
@@ -191,20 +197,21 @@ class Sessions:
         self.ttl_ms = ttl_ms
         self._table: dict[int, Session] = {}
         self.refused_attempts: dict[tuple[int, int], tuple[int, float]] = {}
-        """(client, batch) -> (its newest try, until when) of writes that were refused without a record: a duplicate of
-        such a try must not find room (SAFETY 25)."""
+        """(client, batch) -> (newest attempt, expiry) for writes that were refused without a record. A duplicate of
+        such an attempt must be refused as well, even if there is room by then (SAFETY 25).
+        """
         self._with_results: deque[tuple[int, int]] = deque()
-        """(client, batch) of records with results, oldest first; some may be forgotten by now."""
+        """(client, batch) of the records that hold results, oldest first. Some may no longer exist."""
         self._results_bytes = 0
-        """Upper bound of the memory of their results."""
+        """An upper bound on the memory used by those results."""
         self._prune_at = RESULTS_QUEUE_SLACK
-        """Length of `_bulky` beyond which forgotten records are removed from it."""
+        """The length of `_with_results` beyond which items for forgotten records are removed."""
 
     def __len__(self) -> int:
         return len(self._table)
 
     def open(self, client: int, watermark: int, now_ms: float) -> Session:
-        """The session of `client`, made if need be, marked as used, and advanced to `watermark`."""
+        """Return the session of `client`, creating it if necessary. Mark it as used and advance it to `watermark`."""
         session = self._table.pop(client, None)
         if session is None:
             session = Session()
@@ -215,11 +222,14 @@ class Sessions:
         return session
 
     def has_room(self, client: int) -> bool:
-        """Whether `client` has a session or may get one. If one were dropped early, a retry could be executed twice."""
+        """Return whether `client` has a session or can get one. Evicting a session could execute a retry twice."""
         return len(self._table) < SESSIONS_LIMIT or client in self._table
 
     def record_refusal(self, client: int, batch: int, attempt: int, deadline_ms: float) -> int:
-        """Note a try for which there is no room. Return its status: if it cannot be noted a duplicate may be done."""
+        """Record an attempt that is refused for lack of room, and return its status.
+
+        The status is BUSY, or MAYBE if the refusal cannot be recorded, because a duplicate might then be executed.
+        """
         known = self.refused_attempts.get((client, batch))
         if known is None and len(self.refused_attempts) >= MAX_REFUSED_ATTEMPTS:
             return wire.MAYBE
@@ -227,7 +237,7 @@ class Sessions:
         return wire.BUSY
 
     def find(self, client: int) -> Session | None:
-        """The session of `client` if there is one."""
+        """Return the session of `client`, or None."""
         return self._table.get(client)
 
     def remember(
@@ -241,7 +251,7 @@ class Sessions:
         now_ms: float,
         results: Sequence[Any] | None = None,
     ) -> None:
-        """Record a replicated part, on any replica."""
+        """Store the results of replicated writes. Every replica calls this."""
         session = self.open(client, watermark, now_ms)
         if batch < session.watermark:
             return
@@ -251,7 +261,7 @@ class Sessions:
             self._count_results(client, batch, results)
 
     def record_results(self, part: NoOpResultsPart, now_ms: float) -> None:
-        """Remember the answers of operations that changed nothing, on any replica."""
+        """Store the results of operations that changed nothing. Every replica calls this."""
         session = self.open(part.client, part.watermark, now_ms)
         if part.batch >= session.watermark:
             rows = map(NoOpResult, part.indices, part.statuses, part.versions, part.shards, part.results)
@@ -259,20 +269,20 @@ class Sessions:
             self._count_results(part.client, part.batch, part.results)
 
     def noop_results_of(self, client: int, batch: int, shard: int) -> list[NoOpResult]:
-        """The remembered answers of a batch's operations on one shard that changed nothing."""
+        """Return the stored results of a batch's operations on `shard` that changed nothing."""
         session = self._table.get(client)
         record = None if session is None else session.records.get(batch)
         return [] if record is None else [noop for noop in record.noop_results.values() if noop.shard == shard]
 
     def _count_results(self, client: int, batch: int, results: Iterable[Any]) -> None:
-        """Count newly remembered results, and drop older ones if all take too much."""
+        """Account for new results, and drop older ones if the total exceeds the limit."""
         self._with_results.append((client, batch))
         self._results_bytes += sum(map(size_of, results))
         if self._results_bytes > RESULTS_BYTES or len(self._with_results) > self._prune_at:
             self._make_room()
 
     def _make_room(self) -> None:
-        """Measure all results again. Beyond the limit, drop the oldest down to half of it."""
+        """Measure all results again. If they exceed the limit, drop the oldest until half of the limit is used."""
         kept = [
             (name, record)
             for name in dict.fromkeys(self._with_results)
@@ -293,27 +303,27 @@ class Sessions:
             self._with_results.popleft()
 
     def clients(self) -> list[int]:
-        """All clients with a session."""
+        """Return the ids of all clients that have a session."""
         return list(self._table)
 
     def clear(self) -> None:
-        """Forget everything."""
+        """Forget all sessions."""
         self._table.clear()
         self._with_results.clear()
         self._results_bytes = 0
 
     def forget(self, shards: AbstractSet[int]) -> None:
-        """Forget the results of operations on these shards, whose copy here is cleared (SAFETY 20).
+        """Forget the results of operations on `shards`, whose copies are being cleared (SAFETY 20).
 
-        Otherwise a retry could find a write that the other members never had. Watermarks stay: they only cause
-        refusals.
+        Otherwise a retry could find a write that the other replicas never had. Watermarks are kept, because they can
+        only cause refusals.
         """
         for session in self._table.values():
             for record in session.records.values():
                 record.forget(shards)
 
     def expire(self, now_ms: float) -> None:
-        """Forget clients that have been silent for `ttl_ms`, and pack the records of those that are silent."""
+        """Forget the clients that have been silent for `ttl_ms`, and pack the records of other silent clients."""
         self.refused_attempts = {name: one for name, one in self.refused_attempts.items() if one[1] >= now_ms}
         for client, session in list(self._table.items()):
             silent_ms = now_ms - session.seen_ms
@@ -326,7 +336,7 @@ class Sessions:
 
 
 def admission_status(session: Session, batch: int) -> int:
-    """Why an operation of `batch` that was not found is refused, or OK if it may be executed."""
+    """Return OK if an operation of `batch` without a stored result may be executed, or else the refusal status."""
     if batch < session.watermark:
         return wire.EXPIRED
     if batch not in session.records and (len(session.records) >= RECORDS_LIMIT or session.count >= OPERATIONS_LIMIT):

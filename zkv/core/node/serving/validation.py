@@ -1,6 +1,6 @@
-"""Checks a REQUEST before it is executed, so that a faulty client cannot harm others.
+"""Validate a REQUEST before it is executed, so that a faulty client cannot harm other clients.
 
-The checks cost a few passes in C over the request's columns, not a step for each operation.
+The checks make a few passes in C over the request's columns and avoid a Python loop over its operations.
 """
 
 from __future__ import annotations
@@ -17,89 +17,91 @@ from zkv.core.settings import MAX_KEY_BYTES, ClusterSettings
 from zkv.core.shardmap import shard_of
 
 OPS_LIMIT: Final = 16_384
-"""Maximum operations in a request."""
+"""Maximum number of operations in a request."""
 PAGES_LIMIT: Final = 64
-"""Maximum SCANs or SURVEYs in a request."""
+"""Maximum number of SCAN or SURVEY operations in a request."""
 TTL_LIMIT_MS: Final = 2**42
 NONE: Final[frozenset[int]] = frozenset()
 
 
 class Request(NamedTuple):
-    """The columns of one request, without those that are in its `Reply`."""
+    """The columns of one request, except those that its `Reply` holds."""
 
     client: int
     routed_by: int
-    """Version of the map that the client chose this node by."""
+    """The version of the map from which the client chose this node."""
     batch: int
     watermark: int
     op: int | bytes
-    """One code for all, or bytes with one for each operation."""
+    """One operation code for the whole request, or one byte per operation."""
     indices: Sequence[int] | None
-    """Place of each operation in its batch; None: 0…n-1."""
+    """The index of each operation in its batch. None stands for 0 to n-1."""
     keys: Sequence[Any]
     values: Sequence[Any] | None
     operands: Sequence[int] | None
-    """Versions for conditions, cursors, tokens, or survey modes."""
+    """Depending on the operation: expected versions, cursors, watch tokens or scan modes."""
     expiries: list[int] | None = None
-    """When each written entry expires, in cluster time, 0: never; None: none of them does."""
+    """The expiry of each written entry in cluster time, with 0 for never. None if no entry expires."""
     early_ack: bool = False
-    """Whether the reply leaves before the request's own writes are committed (SAFETY 27)."""
+    """Whether the reply is sent before the request's own writes are committed (SAFETY 27)."""
     too_large: frozenset[int] = NONE
-    """Positions of operations that exceed the cluster's limits and are not executed."""
+    """The positions of the operations that exceed the cluster's size limits and are not executed."""
 
     @property
     def writes(self) -> bool:
-        """Whether some operation may change something."""
+        """Whether any operation may modify data."""
         return self.op in operations.WRITES if isinstance(self.op, int) else not operations.WRITES.isdisjoint(self.op)
 
     def index_at(self, position: int) -> int:
-        """Place of an operation in its batch."""
+        """Return the index in the client's batch of the operation at `position` in this request."""
         return position if self.indices is None else self.indices[position]
 
     def op_at(self, position: int) -> int:
-        """The operation at a position."""
+        """Return the code of the operation at `position`."""
         return self.op if isinstance(self.op, int) else self.op[position]
 
 
 def check_request(settings: ClusterSettings, request: Request, shards: Sequence[int]) -> None:
-    """Raise `Malformed` for a request that could harm others."""
+    """Raise `Malformed` if the request is invalid."""
     if request.client == SYSTEM:
-        raise Malformed("a client has an identity")
+        raise Malformed(f"invalid client id: {SYSTEM} is reserved")
     count = len(shards)
     op, keys, values, operands = request.op, request.keys, request.values, request.operands
     if not 0 < count <= OPS_LIMIT or (type(op) is bytes and len(op) != count):
-        raise Malformed(f"a request has 1 to {OPS_LIMIT} operations")
+        raise Malformed(f"a request must have 1 to {OPS_LIMIT} operations, each with an operation code; got {count}")
     kinds = {op} if type(op) is int else set(op) if type(op) is bytes else {None}
     if not kinds <= (operations.EVALUATIONS if type(op) is bytes else operations.TABLE).keys():
-        raise Malformed(f"operation {op!r} is unknown, or does not go with others")
+        raise Malformed(f"operation {op!r} is unknown or cannot be combined with others")
     if op in (operations.SCAN, operations.SURVEY) and count > PAGES_LIMIT:
-        raise Malformed(f"at most {PAGES_LIMIT} pages are made for one request")
+        raise Malformed(f"a request may ask for at most {PAGES_LIMIT} pages, not {count}")
     if op == operations.WATCH and len(set(shards)) != count:
-        raise Malformed("a watch asks for each shard once")
+        raise Malformed("invalid watch: a shard is listed more than once")
     if op in operations.SHARD_READS and operands is None:
-        raise Malformed("a scan has cursors, a watch versions to begin with, and a survey says what it is to bring")
+        raise Malformed(
+            "missing operands: a scan needs cursors, a watch needs tokens, and a multi-shard scan needs modes"
+        )
     if op == operations.SCAN and not all(type(value) is int and 0 <= value < 2**63 for value in values or (None,)):
-        raise Malformed("a scan names its walk by a number")
-    # The first key shows whether the client hashes as nodes do. To check all would cost more than executing them.
+        raise Malformed("invalid scan id: expected an integer from 0 to 2**63 - 1")
+    # The first key shows whether the client hashes as nodes do. Checking all keys would cost more than the execution.
     wrong_shard = op not in operations.SHARD_READS and shard_of(keys[0], settings.shards) != shards[0]
     if max(shards) >= settings.shards or wrong_shard:
-        raise Malformed("the first key does not belong to the shard named for it")
+        raise Malformed("invalid shard: it does not exist, or the first key does not hash to it")
     if not kinds.isdisjoint(operations.TAKES_VALUE):
         types = set(map(type, values or ()))
         if values is None or list in types or dict in types:
-            raise Malformed("values are bytes, str, numbers, bool or extension types, one for each key")
+            raise Malformed("invalid values: expected one bytes, str, number, bool or extension value for each key")
         if type(None) in types and any(
             value is None and request.op_at(position) in operations.TAKES_VALUE for position, value in enumerate(values)
         ):
-            raise Malformed("an operation lacks its value")
+            raise Malformed("an operation that requires a value has none")
 
 
 def find_too_large(settings: ClusterSettings, request: Request, frame_bytes: int) -> frozenset[int]:
-    """Return the positions of writes whose key or value exceeds this cluster's limits. Only these are refused, not the
-    rest of the request.
+    """Return the positions of the writes whose key or value exceeds this cluster's limits.
 
-    Values are measured only if the whole request is longer than one value may be. A read or delete of a key that is too
-    long finds nothing. Raises `Malformed` if a key exceeds the limit of all clusters.
+    Only those writes are refused; the rest of the request is executed. Values are measured only if the whole request is
+    larger than the value limit. A read or delete of an oversized key simply finds nothing. Raises `Malformed` if a key
+    exceeds the maximum that any cluster allows.
     """
     keys, values, key_limit, value_limit = (
         request.keys,
@@ -111,7 +113,7 @@ def find_too_large(settings: ClusterSettings, request: Request, frame_bytes: int
     if longest <= key_limit and (values is None or frame_bytes <= value_limit):
         return NONE
     if longest > MAX_KEY_BYTES:
-        raise Malformed(f"a key is longer than {MAX_KEY_BYTES} bytes")
+        raise Malformed(f"a key of {longest} bytes exceeds the maximum of {MAX_KEY_BYTES} bytes")
     return frozenset(
         at
         for at, value in enumerate(values or ())
@@ -121,7 +123,7 @@ def find_too_large(settings: ClusterSettings, request: Request, frame_bytes: int
 
 
 def _size(item: Any) -> int:
-    """Bytes of a key or a value, as limits count them."""
+    """Return the size of a key or value in bytes, as the limits count it."""
     if isinstance(item, str):
         return len(item.encode())
     if isinstance(item, bytes):
@@ -130,6 +132,6 @@ def _size(item: Any) -> int:
 
 
 def _longest(keys: Sequence[str | bytes], limit_bytes: int) -> int:
-    """Bytes of the longest key, or its characters if the key certainly fits: each has at most four bytes."""
+    """Return the longest key's size in bytes, or in characters if it fits even at four bytes per character."""
     longest = max(map(len, keys))
     return longest if 4 * longest <= limit_bytes else max(map(_size, keys))

@@ -1,14 +1,15 @@
-"""Answers watches: tells clients what was committed under a prefix, as soon as it is, without a buffer for each client.
+"""Serve watches as long polls that return the committed changes under a key prefix.
 
-A client's request has a *token* for each shard, the version up to which it has seen everything, and waits here until
-there is something newer (a long poll). The node keeps nothing else of a watch: the events come from the history that
-every replica keeps anyway. So a slow client costs nothing, and one whose node has died asks the next with the same
-tokens. If the history does not reach back to a token the answer is GONE, instead of leaving a gap.
+A request carries a *token* for each shard, which is the version up to which the client has seen every event. It waits
+here until there is a newer event. The node keeps no other state for a watch, because the events come from the history
+that every replica keeps anyway (`watch_history`). A slow client therefore needs no buffer, and after a failover a
+client sends the same tokens to the new primary. If the history does not reach back to a token, the reply is GONE, so
+that a gap is never silent.
 
-Events are sent once they are committed, in the order of versions within a shard, so in order for each key.
+Events are sent only after they commit, in version order within each shard and hence in order for each key.
 
-A *patient* request needs no lease, and so does not end a rest: what is committed stays so, and its answer does not say
-that there is nothing newer.
+An *idle long poll* (`wire.WATCH_IDLE_POLL`) needs no lease and so does not end idle mode. This is safe because
+committed events stay committed, and its reply does not claim that there are no newer ones.
 """
 
 from __future__ import annotations
@@ -26,23 +27,23 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WatchEvents
 
 WAIT_MS: Final = 300.0
-"""How long a request waits for an event: less than the time after which a client tries again."""
+"""How long a request waits for an event. It is shorter than the client's retry timeout."""
 MARGIN_MS: Final = 50.0
-"""A request is answered this long before its deadline."""
+"""The reply is sent at least this long before the request's deadline."""
 POLLS_LIMIT: Final = 4096
-"""Maximum waiting requests. Further ones are answered at once."""
+"""Maximum number of waiting requests. Further requests get an immediate reply."""
 REPLY_BYTES: Final = 1024 * 1024
 REPLY_EVENTS: Final = 4096
 IDLE_MS: Final = 5000.0
-"""Shards that no client has asked for in this time are not tracked any more."""
+"""A shard is no longer tracked once no client has watched it for this long."""
 UNTRACK_INTERVAL_MS: Final = 500.0
-"""Interval between checks for them."""
+"""Interval between checks for such shards."""
 
 Key = str | bytes
 
 
 class Poll:
-    """One waiting request."""
+    """A watch request that is waiting for events."""
 
     __slots__ = ("places", "prefixes", "reply", "tokens", "until_ms")
 
@@ -52,11 +53,11 @@ class Poll:
         self.tokens = list(tokens)
         self.until_ms = until_ms
         self.places: dict[int, int] = dict(zip(reply.shards, range(len(tokens)), strict=True))
-        """shard -> position in the request."""
+        """Shard -> its position in the request."""
 
 
 class Watches:
-    """All watches of one node."""
+    """The watches of one node."""
 
     def __init__(self, state: NodeState, primary: Primary) -> None:
         self.state = state
@@ -66,17 +67,17 @@ class Watches:
 
     @property
     def waiting(self) -> int:
-        """Requests that wait for an event."""
+        """The number of requests that are waiting for an event."""
         return len(self._polls)
 
     def handle(self, reply: Reply, prefixes: Sequence[Key], tokens: Sequence[int], ack: int) -> None:
-        """A WATCH on shards that are all served here: answer it, or let it wait."""
+        """Reply to a WATCH or let it wait for events. All of its shards must be served here."""
         state, history = self.state, self.state.history
         reply.versions, reply.values = list(tokens), [None] * len(tokens)
         if wire.NOW in tokens:
             waits: dict[Any, int] = {}
-            for place, (shard, token) in enumerate(zip(reply.shards, tokens, strict=True)):
-                reply.versions[place] = self.begin(waits, shard, token)
+            for index, (shard, token) in enumerate(zip(reply.shards, tokens, strict=True)):
+                reply.versions[index] = self.begin(waits, shard, token)
             self.primary.reply_after_commit(reply, waits)
             return
         wait_ms = {wire.WATCH_NO_WAIT: 0.0, wire.WATCH_IDLE_POLL: wire.IDLE_POLL_MS}.get(ack, WAIT_MS)
@@ -95,20 +96,22 @@ class Watches:
             self._polls[poll] = None
 
     def begin(self, waits: dict[Any, int], shard: int, token: int) -> int:
-        """Return the token of a watch, or a new one if it begins now: the reply then waits for the commit of all before
-        it (`waits`)."""
+        """Return `token`, or the shard's current token if `token` is `wire.NOW`.
+
+        In the second case, add to `waits` the commit of everything up to the new token.
+        """
         if token != wire.NOW:
             return token
         self.primary.depend_on_shard(waits, shard)
         return max(self.state.store.positions[shard], self.state.history.floor(shard))
 
     def on_map_changed(self) -> None:
-        """The map has changed: patient requests may be waiting at the wrong node."""
+        """Shorten the waits of idle long polls, which may be at the wrong node after a map change."""
         for poll in self._polls:
             poll.until_ms = min(poll.until_ms, self.state.now_ms + WAIT_MS)
 
     def tick(self) -> float:
-        """Answer requests that have events or have waited long enough. Return when the next of the others is due."""
+        """Reply to the requests that have events or have timed out. Return the earliest remaining timeout."""
         state, history = self.state, self.state.history
         touched, history.touched = history.touched, set()
         left, self.primary.deactivated = self.primary.deactivated, set()
@@ -124,11 +127,11 @@ class Watches:
         if history.tracks and state.now_ms >= self._untracked_ms + UNTRACK_INTERVAL_MS:
             self._untracked_ms = state.now_ms
             history.untrack(state.now_ms - IDLE_MS)
-        state.tick_due |= bool(self._polls or history.tracks)  # a commit brings events
+        state.tick_due |= bool(self._polls or history.tracks)  # any commit may produce events
         return min((poll.until_ms for poll in self._polls), default=float("inf"))
 
     def committed(self, shard: int) -> int:
-        """The version up to which we know the shard to be committed."""
+        """Return the version up to which `shard` is known to be committed."""
         group = self.primary.group_of[shard]
         known = self.state.store.committed[shard]
         if group is None or shard not in self.primary.active:
@@ -136,16 +139,16 @@ class Watches:
         return max(known, self.primary.bases[shard] + group.committed)
 
     def _changed_shards(self, poll: Poll) -> list[int]:
-        """Shards that may have new events. The others, mostly all, cost no more than this check."""
+        """Return the shards of `poll` that may have new events. Most have none and cost only this check."""
         positions, tracks, tokens = self.state.store.positions, self.state.history.tracks, poll.tokens
         return [
             shard
-            for shard, place in poll.places.items()
-            if positions[shard] > tokens[place] or shard not in tracks or tracks[shard].floor > tokens[place]
+            for shard, index in poll.places.items()
+            if positions[shard] > tokens[index] or shard not in tracks or tracks[shard].floor > tokens[index]
         ]
 
     def _collect_events(self, poll: Poll, shards: Iterable[int]) -> bool:
-        """Put new events of these shards into the answer. Return whether there are any."""
+        """Add the new events of `shards` to the reply. Return whether there were any."""
         has_events = False
         room = REPLY_BYTES
         for shard in shards:
@@ -154,14 +157,14 @@ class Watches:
                 room -= size
         return has_events
 
-    def _collect_shard_events(self, poll: Poll, shard: int, place: int) -> int:
-        """Add the new events for one operation. Return their size; 0: there are none."""
+    def _collect_shard_events(self, poll: Poll, shard: int, index: int) -> int:
+        """Add one shard's new events, or the status GONE, to the reply. Return the size added, or 0 for nothing."""
         reply, track = poll.reply, self.state.history.tracks.get(shard)
-        token = poll.tokens[place]
+        token = poll.tokens[index]
         if track is None or token < track.floor:
-            reply.set_status(place, wire.GONE)
+            reply.set_status(index, wire.GONE)
             return 1
-        committed, prefix = self.committed(shard), poll.prefixes[place]
+        committed, prefix = self.committed(shard), poll.prefixes[index]
         kind, hidden = type(prefix), hidden_from(prefix)
         found: list[Event] = []
         size = 0
@@ -176,31 +179,31 @@ class Watches:
                 if size >= REPLY_BYTES or len(found) >= REPLY_EVENTS:
                     is_complete = False
                     break
-        poll.tokens[place] = reply.versions[place] = max(token, committed) if is_complete else token
+        poll.tokens[index] = reply.versions[index] = max(token, committed) if is_complete else token
         if found:
             assert reply.values is not None
             versions, kinds, keys, values, expiries = zip(*found, strict=True)
-            reply.values[place] = WatchEvents(
+            reply.values[index] = WatchEvents(
                 wire.pack_u64(versions), bytes(kinds), keys, values, wire.pack_u64(expiries)
             )
         return size
 
     def _send_reply(self, poll: Poll) -> None:
-        """Send the answer. For a shard that is no longer served here, it contains only what was committed here."""
+        """Send the reply. For a shard that is no longer served here, it holds only events that were committed here."""
         state, reply, primary = self.state, poll.reply, self.primary
         moved = set(self._changed_shards(poll))
         values, versions, bases = reply.values or [], reply.versions, primary.bases
-        for shard, place in poll.places.items():
-            if values[place] is not None:
+        for shard, index in poll.places.items():
+            if values[index] is not None:
                 continue
             if shard not in primary.active:
-                reply.set_status(place, wire.NOT_READY)
+                reply.set_status(index, wire.NOT_READY)
             elif shard in moved:
-                self._collect_shard_events(poll, shard, place)
+                self._collect_shard_events(poll, shard, index)
             elif (group := primary.group_of[shard]) is not None:
-                # There is no event between token and commit point, so quiet shards move along as well: a copy that is
-                # made later does not know older events.
-                versions[place] = max(versions[place], bases[shard] + group.committed)
+                # No event lies between the token and the commit point, so advance the token of a quiet shard as well. A
+                # replica created later may not have the history for an older token.
+                versions[index] = max(versions[index], bases[shard] + group.committed)
         if not any(values):
             reply.values = None
         state.send_reply(reply)

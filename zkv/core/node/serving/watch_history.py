@@ -1,12 +1,14 @@
-"""Keeps the latest writes, batch by batch, so that watches get their events, also after a failover.
+"""Keep the most recent writes, from which watches get their events.
 
-Every replica keeps this history, so a watch that goes on at another node finds the events that it has not seen. This
-costs nothing per operation: a part is appended with the columns that it already has. Parts lie in *segments*; when
-there are too many, the oldest segment is dropped. Each segment knows the positions of all shards at its beginning. They
-give each shard's *floor*: the version after which no event is missing. A watch that needs older events is lost
-(`WatchLost`). A copy that is filled inherits the history of its primary, so watches survive when shards move.
+Every replica keeps this history, so a watch that continues at another node after a failover finds the events that it
+has missed. A learner inherits its primary's history, so watches also survive when shards move. Writes are appended as
+the parts in which they were replicated, so there is no cost per operation.
 
-For watched shards the events are also kept by shard (*tracks*), within the same bounds.
+The parts are grouped into *segments*, and the oldest segment is dropped when there are too many. Each segment records
+the positions of all shards at its start. These determine each shard's *floor*, the version after which no event is
+missing. A watch that needs older events fails with `WatchLost`.
+
+The events of each watched shard are also indexed in a *track*, within the same bounds.
 """
 
 from __future__ import annotations
@@ -24,19 +26,19 @@ from zkv.core.protocol.messages import WritesPart
 
 SEGMENTS: Final = 8
 FREED_AT_ONCE: Final = 2048
-"""Rows of dropped segments that are freed with each new part. Freeing all at once would take milliseconds."""
+"""Number of rows of dropped segments freed with each new part. Freeing a whole segment would take milliseconds."""
 ROW_BYTES: Final = 200
-"""Approximate memory of a row besides its value: key, version, places in columns."""
+"""Approximate memory of a row in addition to its value: the key, the version and the slots in the columns."""
 SYSTEM: Final = 0
-"""The client id of expiries and evictions, which no client asked for. Their batch number is the kind of the event."""
+"""The client id of expirations and evictions. Their batch number holds the kind of event."""
 
 
 class Event(NamedTuple):
-    """Something that happened to a key."""
+    """A change to one key."""
 
     version: int
     kind: int
-    """`wire.PUT_EVENT` …"""
+    """One of the `wire.*_EVENT` constants."""
     key: str | bytes
     value: Any
     expires_ms: int
@@ -49,15 +51,15 @@ class _Segment:
 
     def __init__(self, first: int, floors: dict[int, int]) -> None:
         self.first = first
-        """Number of its first part."""
+        """The number of the segment's first part."""
         self.floors = floors
-        """Position of each shard before that part."""
+        """Shard -> its position before that part."""
         self.parts: list[WritesPart] = []
         self.bytes = 0
 
 
 class _Inheritance:
-    """A shard's history from before its present copy, sent by its primary."""
+    """A shard's history from before this node's copy was created, as received from the primary."""
 
     __slots__ = ("bytes", "events", "floor")
 
@@ -68,7 +70,7 @@ class _Inheritance:
 
     @property
     def upto(self) -> int:
-        """The version up to which it is known."""
+        """The version up to which the inherited history reaches."""
         return self.events[-1].version if self.events else self.floor
 
 
@@ -76,7 +78,7 @@ _version_of: Final = attrgetter("version")
 
 
 class Track:
-    """The events of one shard, oldest first, from a floor on."""
+    """The events of one shard above `floor`, oldest first."""
 
     __slots__ = ("events", "floor", "used_ms")
 
@@ -86,33 +88,35 @@ class Track:
         self.used_ms = now_ms
 
     def after(self, version: int) -> Iterator[Event]:
-        """The events after a version. The cost does not depend on how many there are before it."""
+        """Return the events after `version`, which are located by binary search."""
         first = bisect_right(self.events, version, key=_version_of)
-        return (self.events[place] for place in range(first, len(self.events)))
+        return (self.events[index] for index in range(first, len(self.events)))
 
 
 class History:
-    """The last parts that this node applied, in their order, at most about `limit_bytes` of them."""
+    """The parts that this node has applied most recently, in order, up to about `limit_bytes`."""
 
     def __init__(self, limit_bytes: int) -> None:
         self._limit_bytes = limit_bytes
         self._segment_bytes = max(1, limit_bytes // SEGMENTS)
         self._segments: deque[_Segment] = deque()
         self._to_free: list[WritesPart] = []
-        """Parts of dropped segments that are not freed yet."""
+        """Parts of dropped segments that have not been freed yet."""
         self._count = 0
-        """Parts added so far."""
+        """The number of parts added so far."""
         self._begun: dict[int, tuple[int, int]] = {}
-        """shard -> (number of the part, version) at which the history of its present copy begins."""
+        """Shard -> (part number, version) at which the history of its current copy starts."""
         self._inherited: dict[int, _Inheritance] = {}
-        """shard -> history from before its present copy."""
+        """Shard -> its history from before the current copy."""
         self._inherited_bytes = 0
         self.tracks: dict[int, Track] = {}
         self.touched: set[int] = set()
-        """Tracked shards with events that `Watches` has not seen yet."""
+        """The tracked shards with events that `Watches` has not examined yet."""
 
     def prepare_append(self, positions: dict[int, int]) -> None:
-        """A part is about to be applied: if the last segment is full, begin another with the present positions."""
+        """Start a new segment at `positions` if the last one is full. Call this before a part is applied to the
+        store.
+        """
         if not self._segments or self._segments[-1].bytes >= self._segment_bytes:
             self._segments.append(_Segment(self._count, dict(positions)))
             if len(self._segments) > SEGMENTS:
@@ -123,7 +127,7 @@ class History:
             left -= len(self._to_free.pop().shards)
 
     def add(self, part: WritesPart, value_bytes: int) -> None:
-        """Add an applied part."""
+        """Add a part that has been applied to the store."""
         segment = self._segments[-1]
         segment.parts.append(part)
         segment.bytes += value_bytes + ROW_BYTES * len(part.shards)
@@ -132,15 +136,15 @@ class History:
             self._track(part, self.tracks)
 
     def begin(self, shard: int, version: int) -> None:
-        """Begin the history of `shard` at `version`, because its copy was cleared or begins anew."""
+        """Restart the history of `shard` at `version`, because its copy was cleared or newly created."""
         self._begun[shard] = self._count, version
         self._drop_inherited(shard)
         track = self.tracks.pop(shard, None)
         if track is not None:
-            self.touched.add(shard)  # watches on this shard must check it
+            self.touched.add(shard)  # watches on this shard must check the new floor
 
     def floor(self, shard: int) -> int:
-        """The version after which every event of `shard` is known."""
+        """Return the version after which every event of `shard` is known."""
         number, version = self._begun.get(shard, (0, 0))
         if not self._reaches_back_to(number):
             return max(version, self._segments[0].floors[shard])
@@ -148,16 +152,19 @@ class History:
         return version if inherited is None else inherited.floor
 
     def _reaches_back_to(self, number: int) -> bool:
-        """Whether every part from `number` on is still kept."""
+        """Return whether every part from `number` on is still kept."""
         return not self._segments or self._segments[0].first <= number
 
     def inherit(self, shard: int, floor: int, events: Iterable[Event]) -> None:
-        """Add a piece of a shard's history from before its present copy, sent by the primary that fills it. All pieces
-        together hold every event above `floor`. A fill that begins anew sends them again, from its own floor. Beyond
-        `limit_bytes` in total, the older half of the longest is dropped."""
+        """Add a portion of a shard's earlier history, sent by the primary during a backfill.
+
+        Together, the portions hold every event above `floor`. A restarted backfill sends them again with its own floor.
+        While the inherited events exceed `limit_bytes` in total, the older half of the largest shard's events is
+        dropped.
+        """
         number, version = self._begun.get(shard, (0, 0))
         if floor >= version or not self._reaches_back_to(number):
-            return  # it adds nothing, or this copy's beginning was dropped already
+            return  # nothing to add, or the start of this copy's history has already been dropped
         inherited = self._inherited.get(shard)
         if inherited is None or inherited.upto < floor:  # the sender has dropped the events in between
             self._drop_inherited(shard)
@@ -187,8 +194,10 @@ class History:
             self._inherited_bytes -= inherited.bytes
 
     def export(self, shards: Collection[int]) -> Iterator[tuple[list[tuple[int, Event]], int]]:
-        """Yield the present history of `shards` for a learner, oldest first, each time with the number of rows
-        examined. Events dropped meanwhile are included."""
+        """Yield the current history of `shards` for a learner, oldest first, as (events, number of rows examined).
+
+        Events that are dropped during the iteration are still yielded.
+        """
         inherited = [(shard, self._inherited[shard].events) for shard in shards if shard in self._inherited]
         numbered = (enumerate(segment.parts, segment.first) for segment in self._segments)
         parts = [row for rows in numbered for row in rows]
@@ -203,15 +212,14 @@ class History:
                 yield rows, len(part.shards)
 
     def track(self, tokens: Mapping[int, int], used_ms: float) -> None:
-        """Begin to track these shards, each at least from its token on, as far as the events are known. `used_ms`:
-        until when they are in use."""
+        """Track each shard in `tokens` from its token on, as far back as events are known, and until `used_ms`."""
         lacking = {}
         for shard, token in tokens.items():
             known = self.tracks.get(shard)
             if known is None:
                 lacking[shard] = Track(max(self.floor(shard), token), used_ms)
             elif self.floor(shard) <= token < known.floor:
-                # All that is known, once: after a failover many watches come, each with a token of its own.
+                # Index the whole history once: after a failover, many watches arrive with different tokens.
                 lacking[shard] = Track(self.floor(shard), max(known.used_ms, used_ms))
             else:
                 known.used_ms = max(known.used_ms, used_ms)
@@ -222,8 +230,8 @@ class History:
             if inherited is not None:
                 track.events += [event for event in inherited.events if event.version > track.floor]
                 self.touched.add(shard)
-        for place, segment in enumerate(self._segments):
-            after = next(iter(islice(self._segments, place + 1, None)), None)
+        for index, segment in enumerate(self._segments):
+            after = next(iter(islice(self._segments, index + 1, None)), None)
             if after is not None and all(after.floors[shard] <= track.floor for shard, track in lacking.items()):
                 continue  # no event in this segment is needed
             for number, part in enumerate(segment.parts, segment.first):
@@ -232,12 +240,12 @@ class History:
         self.tracks.update(lacking)
 
     def untrack(self, before_ms: float) -> None:
-        """Stop tracking shards that no client has asked for since then."""
+        """Stop tracking the shards that no client has watched since `before_ms`."""
         for shard in [shard for shard, track in self.tracks.items() if track.used_ms < before_ms]:
             del self.tracks[shard]
 
     def _track(self, part: WritesPart, tracks: dict[int, Track], number: int | None = None) -> None:
-        """Add a part's events to the tracks. `number`: of an old part, which may be of a former copy."""
+        """Add a part's events to `tracks`. Pass `number` for an old part, which may belong to an earlier copy."""
         for shard, event in _events(part, tracks):
             track = tracks[shard]
             if number is not None and number < self._begun.get(shard, (0, 0))[0]:
@@ -247,7 +255,7 @@ class History:
                 self.touched.add(shard)
 
     def _trim(self) -> None:
-        """The oldest segment was dropped: drop its events from the tracks as well, and inherited history before it."""
+        """Remove the events of the segment just dropped from the tracks, and any inherited history that preceded it."""
         for shard in [shard for shard in self._inherited if not self._reaches_back_to(self._begun[shard][0])]:
             self._drop_inherited(shard)
         for shard, track in self.tracks.items():

@@ -1,8 +1,9 @@
-"""Decides what a node may say while its WAL is not written (pure; SAFETY 34, 35).
+"""Decide which frames a node may send while its WAL cannot be written (SAFETY 34, 35).
 
-Invariant: no frame that depends on an unwritten note leaves the node before its WAL is *disqualified*, so that no later
-start can pass it off as up to date. Either of two durable records disqualifies it: a mark in the data directory, or the
-map saying that this member has no disk. Until one of them exists, the node speaks only to the manager.
+Invariant: no frame that depends on an unwritten WAL record leaves the node until the WAL is *disqualified*, which
+prevents a later boot from presenting it as up to date. Either of two durable facts disqualifies it: a marker in the
+data directory, or a shard map that lists this member as having no disk. Until one of them exists, the node sends frames
+only to the manager.
 """
 
 from __future__ import annotations
@@ -19,23 +20,25 @@ from zkv.core.protocol.addresses import MANAGER, PUBLISH, Address
 FULL: Final = "full"
 FAILED: Final = "failed"
 REWRITING: Final = "rewriting"
-"""Values of `NodeState.disk_trouble`."""
+"""The values of `NodeState.disk_trouble` other than ""."""
 
 
 class DiskHealth:
-    """The state of one node's WAL, as its host has reported it."""
+    """The health of one node's WAL, as reported by the runtime."""
 
     def __init__(self) -> None:
         self.is_behind = False
-        """Whether notes were dropped, and no rewrite has made up for them yet."""
+        """Whether WAL records have been dropped and no rewrite has replaced them yet."""
         self._is_disqualified = False
         self._has_unsafe_acks = False
-        """Whether this turn may have acknowledged writes before the failure was known."""
+        """Whether this step may have acknowledged writes before the failure was known."""
 
     def report(
         self, state: NodeState, manager_link: ManagerLink, trouble: str, *, is_marked: bool, is_strict: bool
     ) -> None:
-        """Take the host's report. `is_strict`: an acknowledgement promises that the write is on the disk."""
+        """Process the runtime's report. `is_strict` means that an acknowledgement promises that the write is on
+        disk.
+        """
         is_durable = trouble not in (FAILED, REWRITING)
         self._has_unsafe_acks = is_strict and not is_durable and not state.refuses_writes
         if trouble == FAILED != state.disk_trouble:
@@ -43,7 +46,7 @@ class DiskHealth:
         state.disk_trouble, state.refuses_writes = trouble, is_strict and not is_durable
         self.is_behind &= not is_durable
         member, declared = state.map.members.get(state.boot), bool(manager_link.join_template.disk)
-        # The declaration changes only after the map has confirmed the previous one. Otherwise a JOIN that is still in
+        # Change the declaration only after the map has confirmed the previous one. Otherwise a JOIN that is still in
         # flight could undo what the map shows.
         if member is not None and member.disk == declared != is_durable:
             declared = is_durable
@@ -54,15 +57,17 @@ class DiskHealth:
         self._is_disqualified = is_marked or (member is not None and not member.disk and not declared)
 
     def sendable(self, out: list[tuple[Address, bytes]]) -> list[tuple[Address, bytes]]:
-        """Return the frames of a turn that may be sent. The protocol treats the others as lost in the network."""
+        """Return the frames of a step that may be sent. The protocol treats the others as lost in the network."""
         if self.is_behind and (self._has_unsafe_acks or not self._is_disqualified):
             return [frame for frame in out if frame[0] in (MANAGER, PUBLISH)]
         return out
 
 
 def rewrite(state: NodeState) -> Iterator[None]:
-    """Add every entry to the notes, as it is at that moment. Yields after a bounded amount of work; the caller must
-    write the notes before the node's next step."""
+    """Queue WAL records for the current value of every entry, yielding after each bounded portion.
+
+    After each yield, the caller must append the records before the node's next step.
+    """
     for shard in range(len(state.store.tables)):
         keys, done = list(state.store.tables[shard]), 0
         while done < len(keys):
@@ -73,7 +78,7 @@ def rewrite(state: NodeState) -> Iterator[None]:
                     size += state.overflow.size_of_all([entry])
                 end += 1
             entries = state.overflow.load_values(list(chosen.values()))
-            if entries is not None:  # else some values are being read from the old segments
+            if entries is not None:  # otherwise some values are still being read from the old segments
                 done = end
             if entries:
                 assert state.wal_records is not None

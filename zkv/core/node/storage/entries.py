@@ -1,15 +1,16 @@
-"""Stores an entry (version, value and expiry) in as little memory as the interpreter allows.
+"""Store an entry (version, value and expiry) in as little memory as the interpreter allows.
 
-A tuple of three, its version and a value of 16 bytes are three objects of 64, 32 and 49 bytes. So an entry with a small
-value is a single bytes object: version, expiry, and the value as MessagePack. That takes 48 bytes less with any value,
-the garbage collector need not look at it, and a reply to a get is joined from these bytes as they are. A larger value
-would have to be copied at each read, for a small saving: its entry is the tuple.
+A 3-tuple, its version and a 16-byte value are three objects of 64, 32 and 49 bytes. An entry with a small value is
+therefore *packed* into a single bytes object that holds the version, the expiry and the value as MessagePack. This
+saves 48 bytes for any value, hides the entry from the garbage collector, and lets the reply to a get be joined directly
+from the stored bytes. An entry with a larger value remains a tuple, because packing would save little and force a copy
+on every read.
 
-A value that has left memory (`overflow`) leaves a packed entry that says where it is in the log.
+A value that has been spilled to disk (see `overflow`) is replaced by a packed entry with its location in the WAL.
 
-Otherwise the same contents are always stored in the same form, so equal entries compare equal, and an entry's size
-follows from its contents. (Redis keeps small strings with their headers likewise: `embstr`.
-`experiments/memory/memory.py` compares layouts.)
+Apart from that, the same contents are always stored in the same form, so equal entries compare equal and an entry's
+size follows from its contents. Redis stores small strings with their headers in a similar way (`embstr`).
+`experiments/memory/memory.py` compares the layouts.
 """
 
 from __future__ import annotations
@@ -26,12 +27,12 @@ from zkv.core.node.storage.sizes import BYTES_HEAD, NUMBER_BYTES, size_of
 from zkv.core.protocol import wire
 
 MAX_PACKED_BYTES: Final = 256
-"""Bytes of the longest value that is packed, as MessagePack."""
+"""Size, as MessagePack, of the largest value that is packed."""
 MAX_COPIED_BYTES: Final = 64 * 1024
-"""Length of the longest value that defragmentation moves. A longer one shares few of its pages with free memory."""
+"""Length of the longest value that defragmentation moves. A longer value shares few of its pages with free memory."""
 
 Entry = tuple[int, Any, int]
-"""(version, value, expiry) of an entry. A value of None marks a tombstone, an expiry of 0 means never."""
+"""(version, value, expiry). A value of None marks a tombstone, and an expiry of 0 means never."""
 StoredEntry = bytes | Entry
 """An entry in its stored form."""
 
@@ -41,17 +42,17 @@ _NIL: Final = 0xC0
 _NEVER: Final = bytes(8)
 
 _SPILLED: Final = 0xC1
-"""In place of a value: it is in the log, at the `Place` that follows. (MessagePack never uses this byte.)"""
+"""Marks a spilled value and is followed by its `WalLocation`. MessagePack never uses this byte."""
 _LOCATION: Final = Struct("<IIII")
 SPILLED: Final = object()
-"""What `opened` says of a value that is not in memory."""
+"""The value that `unpack_entry` returns for a spilled entry."""
 SPILLED_ENTRY_BYTES: Final = BYTES_HEAD + _VALUE + 1 + _LOCATION.size
 
 ABSENT: Final[StoredEntry] = _HEAD.pack(0, 0) + bytes((_NIL,))
 """The entry of a key that was never written."""
 
 TUPLE_BYTES: Final = 64 + NUMBER_BYTES
-"""Bytes of a tuple entry with its version, without its value."""
+"""Size of a tuple entry with its version but without its value."""
 
 _version_part: Final = itemgetter(slice(8))
 _numbers_part: Final = itemgetter(slice(_VALUE))
@@ -59,17 +60,17 @@ _value_part: Final = itemgetter(slice(_VALUE, None))
 
 
 class WalLocation(NamedTuple):
-    """Where a value is in the log."""
+    """The location of a value in the WAL."""
 
     segment: int
     begin: int
     length: int
     check: int
-    """The lower half of its xxh3."""
+    """The lower 32 bits of the value's xxh3 hash."""
 
 
 def pack_entry(version: int, value: Any, expires_ms: int) -> StoredEntry:
-    """Pack an entry for the store."""
+    """Return the stored form of an entry."""
     if is_large(value):
         return version, value, expires_ms
     packed = wire.pack(value)
@@ -77,7 +78,7 @@ def pack_entry(version: int, value: Any, expires_ms: int) -> StoredEntry:
 
 
 def pack_entries(versions: Sequence[int], values: Sequence[Any], expiries: Iterable[int] | None) -> list[StoredEntry]:
-    """Pack columns of entries. `expiries`: None if nothing expires. Loops in C if all values are small."""
+    """Return the stored forms of columns of entries. `expiries` may be None. The loop runs in C for small values."""
     until = repeat(0) if expiries is None else expiries
     if values and not is_large(values[0]):
         packed = list(map(wire.reusable_packer(), values))
@@ -99,14 +100,14 @@ def reallocate(item: Any) -> Any:
 
 
 def is_large(value: Any) -> bool:
-    """Whether a value is certainly too long to be packed, so that this need not be tried."""
+    """Return whether a value is certainly too large to be packed, so that packing need not be attempted."""
     if isinstance(value, ExtType):
         value = value.data
     return isinstance(value, bytes | str) and len(value) >= MAX_PACKED_BYTES
 
 
 def unpack_entry(entry: StoredEntry) -> Entry:
-    """Version, value and expiry of an entry."""
+    """Return the version, value and expiry of a stored entry."""
     if isinstance(entry, tuple):
         return entry
     version, expires_ms = _HEAD.unpack_from(entry)
@@ -114,25 +115,25 @@ def unpack_entry(entry: StoredEntry) -> Entry:
 
 
 def spilled_entry(version: int, expires_ms: int, location: WalLocation) -> bytes:
-    """The entry of a value that is not in memory."""
+    """Return the stored entry for a value that is spilled to `location`."""
     return _HEAD.pack(version, expires_ms) + bytes((_SPILLED,)) + _LOCATION.pack(*location)
 
 
 def location_of(entry: StoredEntry) -> WalLocation | None:
-    """Where the value of an entry is; None: in memory."""
+    """Return the location of an entry's spilled value, or None if the value is in memory."""
     if isinstance(entry, tuple) or entry[_VALUE] != _SPILLED:
         return None
     return WalLocation(*_LOCATION.unpack_from(entry, _VALUE + 1))
 
 
 def spilled_length(entry: StoredEntry) -> int:
-    """The length of a value that is not in memory; 0 if it is."""
+    """Return the length of an entry's spilled value, or 0 if the value is in memory."""
     location = location_of(entry)
     return 0 if location is None else location.length
 
 
 def columns_of(entries: Sequence[StoredEntry]) -> tuple[Sequence[int], Sequence[Any], Sequence[int]]:
-    """Versions, values and expiries of entries."""
+    """Return the versions, values and expiries of `entries` as three columns."""
     try:
         numbers = wire.unpack_u64(b"".join(map(_numbers_part, entries)))
     except TypeError:  # some entry is a tuple
@@ -142,7 +143,7 @@ def columns_of(entries: Sequence[StoredEntry]) -> tuple[Sequence[int], Sequence[
 
 
 def versions_of(entries: Sequence[StoredEntry]) -> list[int]:
-    """The versions of entries."""
+    """Return the versions of `entries`."""
     try:
         return wire.unpack_u64(b"".join(map(_version_part, entries)))
     except TypeError:  # some entry is a tuple
@@ -150,7 +151,7 @@ def versions_of(entries: Sequence[StoredEntry]) -> list[int]:
 
 
 def packed_values(entries: Sequence[StoredEntry]) -> bytes:
-    """The values of entries as a MessagePack array, as a reply contains them."""
+    """Return the values of `entries` as a MessagePack array, ready to be put into a reply."""
     try:
         return wire.pack_array(map(_value_part, entries), len(entries))
     except TypeError:  # some entry is a tuple
@@ -159,17 +160,17 @@ def packed_values(entries: Sequence[StoredEntry]) -> bytes:
 
 
 def split_entry(entry: bytes) -> tuple[bytes, bytes]:
-    """The version of a packed entry, as a column of one number, and its value as MessagePack."""
+    """Return a packed entry's version, as a column of one number, and its value, as MessagePack."""
     return entry[:8], entry[_VALUE:]
 
 
 def version_of(entry: StoredEntry) -> int:
-    """The version of an entry."""
+    """Return the version of an entry."""
     return entry[0] if isinstance(entry, tuple) else int.from_bytes(entry[:8], "little")
 
 
 def expires_ms_of(entry: StoredEntry) -> int:
-    """The expiry of an entry in cluster time; 0: never."""
+    """Return the expiry of an entry in cluster time, or 0 if it never expires."""
     if isinstance(entry, tuple):
         return entry[2]
     until = entry[8:_VALUE]
@@ -177,24 +178,24 @@ def expires_ms_of(entry: StoredEntry) -> int:
 
 
 def is_tombstone(entry: StoredEntry) -> bool:
-    """Whether an entry says that its key does not exist."""
+    """Return whether an entry marks its key as nonexistent."""
     return entry[1] is None if isinstance(entry, tuple) else entry[_VALUE] == _NIL
 
 
 def is_live(entry: StoredEntry | None, cluster_ms: int) -> bool:
-    """Whether a key exists. An expired entry counts as deleted, because the primary will delete it in a moment."""
+    """Return whether an entry exists and has not expired. The primary is about to delete any expired entry."""
     return entry is not None and not is_tombstone(entry) and not 0 < expires_ms_of(entry) <= cluster_ms
 
 
 def size_of_stored(entry: StoredEntry) -> int:
-    """Bytes of an entry, without its key and its slot in the table (`sizes`)."""
+    """Return the memory used by an entry, excluding its key and its table slot (see `sizes`)."""
     if isinstance(entry, bytes):
         return BYTES_HEAD + len(entry)
     return TUPLE_BYTES + size_of(entry[1]) + (NUMBER_BYTES if entry[2] else 0)
 
 
 def size_of_all_stored(entries: Sequence[StoredEntry]) -> int:
-    """Bytes of entries."""
+    """Return the sum of `size_of_stored` over `entries`."""
     if set(map(type, entries)) <= {bytes}:
         return BYTES_HEAD * len(entries) + sum(map(len, entries))
     return sum(map(size_of_stored, entries))

@@ -1,15 +1,16 @@
-"""Deletes expired entries at their primary (SAFETY 28). An expiry takes effect only as its committed delete.
+"""Delete expired entries at their primary. An expiry takes effect only when its delete commits (SAFETY 28).
 
-At regular intervals a primary *reclaims*: it deletes a limited number of expired entries, which its backups receive in
-one batch. In between, each operation checks whether the entries that it reads have expired (`meet`). If so, they are
-deleted first, and the operation's answer waits for the commit of that delete. Reclaiming in every turn would make this
-check unnecessary, but cost three times as much: each batch causes a turn at its receivers, and each acknowledgement a
-turn at the sender, in which further entries have expired. The nodes reclaim one after the other, at moments of cluster
-time that follow from their places in the map. Otherwise a request that involves all nodes might wait for the
-reclamations of all of them.
+At regular intervals the primary *reclaims* a limited number of expired entries, and replicates the deletes in one
+batch. Between these runs, each operation checks whether the entries it reads have expired (`expire_on_access`). If so,
+they are deleted first, and the reply waits for that delete to commit.
 
-Backups keep the same timing wheel but delete nothing. An expired entry is parked there until the primary's delete
-comes, or until the backup is primary itself.
+Reclaiming in every step would make this check unnecessary but cost three times as much: each batch causes a step at its
+receivers, and each acknowledgement causes a step at the sender, by which time more entries have expired. Nodes reclaim
+at staggered points of cluster time, derived from their order in the map. Otherwise a request that involves every node
+could be delayed by all of them.
+
+Backups maintain the same timing wheel but delete nothing. They park an expired entry until the primary's delete arrives
+or they become the primary.
 """
 
 from __future__ import annotations
@@ -26,50 +27,49 @@ from zkv.core.node.storage.timing_wheel import Key
 from zkv.core.protocol import wire
 
 RECLAIMED_AT_ONCE: Final = 512
-"""Entries deleted in one turn: about a millisecond of work."""
+"""Maximum number of entries deleted in one step. This is about a millisecond of work."""
 INTERVAL_MS: Final = 30
-"""Interval between reclamations of a node, unless one left expired entries behind."""
+"""Interval between a node's reclaim runs, unless the last run left expired entries."""
 WINDOW_MS: Final = 5000.0
-"""The reported lag covers this time."""
+"""The period that the reported lag covers."""
 
 
 class Expiration:
-    """The expiry of one node's shards."""
+    """Deletes the expired entries of one node."""
 
     def __init__(self, state: NodeState, primary: Primary) -> None:
         self.state = state
         self.primary = primary
         self._due_ms = float("-inf")
-        """When the next reclamation is, on this node's clock."""
+        """When the next reclaim run is due, on this node's clock."""
         self._phase_ms = 0
-        """Cluster time modulo the interval at which this node reclaims."""
+        """The cluster time, modulo `INTERVAL_MS`, at which this node reclaims."""
         self._caught_up_ms = float("-inf")
         self._has_leftovers = False
-        """Whether the last reclamation left expired entries behind."""
+        """Whether the last reclaim run left expired entries."""
         self._blocked: set[int] = set()
-        """Shards of this primary with expired entries that have to wait, because a backup's stream is full."""
+        """Active shards whose expired entries cannot be deleted yet, because a backup's stream is full."""
         self._lags: Counter[int] = Counter()
-        """Lag in milliseconds -> entries deleted that long after their expiry, in this window."""
+        """Lag in milliseconds -> number of entries in this window that were deleted that long after their expiry."""
         self._window_ms = 0.0
 
     def tick(self) -> None:
-        """At the beginning of a turn: reclaim if it is time."""
+        """Reclaim expired entries if a run is due. Called at the start of each step."""
         if not (self.state.store.expiry.count or self._lags or self.state.lag_us):
-            return  # nothing expires here, or did lately
+            return  # no entry has a TTL, and none has expired recently
         if self._has_leftovers or self.state.now_ms >= self._due_ms:
             self._report_lag()
             self.reclaim()
 
     def reclaim(self, *, exactly: bool = False) -> None:
-        """Delete expired entries from slots of the wheel that are over. `exactly`: also from the present slot, where
-        they have expired only milliseconds ago."""
+        """Delete the expired entries in the wheel's elapsed slots, and in its current slot too if `exactly` is true."""
         state, expiry = self.state, self.state.store.expiry
         cluster_ms = state.cluster_ms
         if not cluster_ms:
             return
         members = sorted(state.map.members)
-        place = members.index(state.boot) if state.boot in state.map.members else 0
-        self._phase_ms = INTERVAL_MS * place // max(len(members), 1)
+        index = members.index(state.boot) if state.boot in state.map.members else 0
+        self._phase_ms = INTERVAL_MS * index // max(len(members), 1)
         self._due_ms = state.now_ms + self._next_slot_ms(cluster_ms + 1) - cluster_ms
         if self._blocked:
             free = {shard for shard in self._blocked if not self._is_blocked(shard)}
@@ -91,7 +91,7 @@ class Expiration:
         self._has_leftovers = expiry.has_elapsed_slots(cluster_ms) or len(due) >= RECLAIMED_AT_ONCE
 
     def catch_up(self) -> bool:
-        """Delete all expired entries, once in a turn. Return whether none is left."""
+        """Try to delete all expired entries, at most once per step. Return whether none remain."""
         if self._caught_up_ms != self.state.now_ms:
             self._caught_up_ms = self.state.now_ms
             self.reclaim(exactly=True)
@@ -99,7 +99,7 @@ class Expiration:
 
     @property
     def is_behind(self) -> bool:
-        """Whether an operation may meet an expired entry."""
+        """Whether an operation may encounter an expired entry."""
         expiry = self.state.store.expiry
         return expiry.count > 0 and (bool(self._blocked) or expiry.is_behind(self.state.cluster_ms))
 
@@ -108,7 +108,7 @@ class Expiration:
         return group is not None and any(outgoing[peer].full for peer in group.receivers if peer in outgoing)
 
     def expire_on_access(self, shards: Iterable[int], keys: Iterable[Key]) -> None:
-        """Delete the expired ones of these entries, before operations read them."""
+        """Delete those of the given entries that have expired, before an operation reads them."""
         state, active = self.state, self.primary.active
         cluster_ms, tables = state.cluster_ms, state.store.tables
         overdue = {}
@@ -127,11 +127,11 @@ class Expiration:
         self._lags.update(cluster_ms - expires_ms_of(tables[shard][key]) for shard, key in rows)
         self.primary.remove(rows, wire.EXPIRE_EVENT)
         state.expired += len(rows)
-        state.tombstones.drop(self.primary, now=True)  # earlier tombstones, in the same batch
+        state.tombstones.drop(self.primary, now=True)  # drop earlier tombstones in the same batch
         state.counters["entries expired"] += len(rows)
 
     def _report_lag(self) -> None:
-        """Once a window, report the 99th percentile of the lag."""
+        """Update the reported lag, which is the 99th percentile, once per window."""
         state = self.state
         if state.now_ms - self._window_ms < WINDOW_MS:
             return
@@ -146,7 +146,7 @@ class Expiration:
         self._lags.clear()
 
     def next_ms(self) -> float:
-        """When the next reclamation is due."""
+        """Return when the next reclaim run is due."""
         state, expiry = self.state, self.state.store.expiry
         if not expiry.count or not state.cluster_ms or (next_ms := expiry.next_ms()) == inf:
             return inf
@@ -155,5 +155,5 @@ class Expiration:
         return max(self._due_ms, state.now_ms + self._next_slot_ms(int(next_ms)) - state.cluster_ms)
 
     def _next_slot_ms(self, cluster_ms: int) -> int:
-        """The first moment from `cluster_ms` on at which this node reclaims."""
+        """Return the first cluster time from `cluster_ms` on at which this node reclaims."""
         return cluster_ms + (self._phase_ms - cluster_ms) % INTERVAL_MS

@@ -1,8 +1,8 @@
-"""Remembers which keys were used, for LRU eviction, in a few bytes per stored entry.
+"""Record which keys were used recently, for LRU eviction, in a few bytes per stored entry.
 
-A set would keep every key object alive, which takes as much memory as a small entry does. So only the newest keys are
-kept in a set. The others are marked in a byte array at the position of their hash (a Bloom filter with one hash
-function). A false positive spares a cold entry for one round of eviction; there are no false negatives.
+A set would keep every key object alive, which takes as much memory as a small entry. Only the newest keys are therefore
+kept in a set, and the others are marked in a byte array at the position of their hash (a Bloom filter with one hash
+function). A false positive spares a cold entry for one round of eviction. There are no false negatives.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from zkv.core.node.storage.timing_wheel import Key
 from zkv.core.shardmap import shard_of, shards_of
 
 EXACT_KEYS: Final = 4096
-"""Up to this many keys the filter is exact."""
+"""The filter is exact for up to this many keys."""
 BYTES_PER_ENTRY: Final = 8
 
 
@@ -34,25 +34,27 @@ class KeyFilter:
 
     def __contains__(self, key: Key) -> bool:
         marks = self._marks
-        # The hash of the shard map, unlike builtin hash(), is the same in every process, which keeps runs repeatable.
+        # Unlike hash(), the shard hash is the same in every process, which keeps simulation runs deterministic.
         return key in self._newest or (bool(marks) and marks[shard_of(key, len(marks))] == 1)
 
     @property
     def is_full(self) -> bool:
-        """Whether a quarter of the keys that were never added would be false positives."""
+        """Whether the false-positive rate exceeds one quarter."""
         return 4 * self._marked > len(self._marks)
 
     def update(self, keys: Iterable[Key], entries: int) -> None:
-        """Add keys. `entries`: how many entries the node stores, which determines the size of the filter."""
+        """Add keys. `entries` is the number of entries that the node stores, which determines the size of the
+        filter.
+        """
         self._newest.update(keys)
         if len(self._newest) <= EXACT_KEYS:
             return
         if not self._marks:
             self._marks = bytearray(BYTES_PER_ENTRY * max(entries, EXACT_KEYS) + 1)
         marks, size, marked = self._marks, len(self._marks), self._marked
-        for place in shards_of(list(self._newest), size):
-            if not marks[place]:
-                marks[place] = 1
+        for index in shards_of(list(self._newest), size):
+            if not marks[index]:
+                marks[index] = 1
                 marked += 1
         self._marked = marked
         self._newest = set()

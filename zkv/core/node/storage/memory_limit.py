@@ -1,18 +1,24 @@
-"""Keeps a node within its memory limit: refuses writes, or evicts entries to make room for them.
+"""Keep a node within its memory limit, by refusing writes or by evicting entries.
 
-If values may leave memory (`overflow`), that comes first, and all this happens only when the keys alone take too much.
-The limit binds a node as a primary. Backups refuse nothing, so a tenth of the limit is left for the writes of other
-primaries. Beyond nine tenths, a write that needs memory is refused (`eviction` none), or entries of this node's own
-shards are evicted. Evictions are replicated like deletes, and their tombstones are dropped as soon as they are
-committed. Until then the tombstones take memory. They count as free when the node decides how much more to evict, but a
-write that has to wait for them is answered BUSY. At the end of turns some entries are evicted in advance.
+If values may be spilled to disk (see `overflow`), spilling comes first, and this module acts only when the data that
+cannot be spilled exceeds the limit.
 
-*lru* is second chance (CLOCK; Corbató, 1968) with two generations: a hand passes over the shards one after the other,
-and evicts the keys that no operation has named since the round before. Named keys are kept in two filters, of the
-present round and of the former one (`keyfilter`), so an access writes nothing into the tables. Only the primary knows
-them: after a failover they are empty. If the hand finds only named keys, a write that needs room evicts these, the
-least recently named first. *ttl* evicts the entries that expire soonest, in the order of the timing wheel's slots, and
-no entry without an expiry.
+The limit restricts a node only as a primary. Backups refuse nothing, so a tenth of the limit is reserved for the writes
+of other primaries. Above nine tenths, a write that needs memory is refused (policy *none*), or entries of this node's
+own shards are evicted. Some entries are also evicted ahead of need at the end of a step.
+
+Evictions are replicated like deletes, and their tombstones are dropped as soon as they commit. Until then the
+tombstones use memory. They count as free when the node decides how much more to evict, but a write that needs their
+space is refused as BUSY.
+
+Policy *lru* is the second-chance algorithm (CLOCK; Corbató, 1968) with two generations. A hand sweeps the shards in
+order and evicts the keys that no operation has accessed since the previous sweep. Accessed keys are recorded in one
+filter for the current sweep and one for the previous sweep (see `key_filter`), so an access does not modify the tables.
+Only the primary has these filters, and they are empty after a failover. If the hand finds only accessed keys, a write
+that needs room evicts those, the older generation first.
+
+Policy *ttl* evicts the entries that expire soonest, in the order of the timing wheel's slots. It never evicts an entry
+without a TTL.
 """
 
 from __future__ import annotations
@@ -44,21 +50,21 @@ from zkv.core.operations import Outcome
 from zkv.core.protocol import wire
 
 WRITE_THRESHOLD: Final = 0.9
-"""Part of the limit that a primary's own writes may use up."""
+"""The fraction of the limit that a primary's own writes may use."""
 EVICT_AHEAD_THRESHOLD: Final = 0.88
-"""Beyond this part of the limit, room is made in advance."""
+"""Above this fraction of the limit, entries are evicted ahead of need."""
 TRACK_ACCESS_THRESHOLD: Final = 0.7
-"""Beyond this part of the limit, the keys that operations name are noted. Below it no eviction is near."""
+"""Above this fraction of the limit, key accesses are recorded. Below it, no eviction is imminent."""
 EVICTED_AT_ONCE: Final = 4096
-"""Maximum entries evicted for one request. For each, up to `LOOKS` entries are examined."""
+"""Maximum number of entries evicted for one request. For each, up to `CANDIDATES_PER_VICTIM` entries are examined."""
 CANDIDATES_PER_VICTIM: Final = 8
 MIN_GENERATION_KEYS: Final = 1024
 TOMBSTONE_LIFETIME_MS: Final = 2 * REMOVED_MS
-"""After this time the tombstones of evicted entries should be gone."""
+"""The time after which the tombstones of evicted entries are assumed to have been dropped."""
 
 
 class MemoryLimit:
-    """The memory of one node."""
+    """Enforces the memory limit of one node."""
 
     def __init__(self, state: NodeState, primary: Primary) -> None:
         self.state = state
@@ -67,34 +73,36 @@ class MemoryLimit:
         self._recent = KeyFilter()
         self._former = KeyFilter()
         self.is_evicting = False
-        """Whether the last `make` evicted entries, or tombstones of evictions will soon go: more room will come."""
+        """Whether more room is expected, because the last `make_room` evicted entries or tombstones will soon be
+        dropped.
+        """
         self._tombstone_bytes: deque[tuple[float, int]] = deque()
-        """(when, bytes) of tombstones that evictions left."""
+        """(time, bytes) of the tombstones left by recent evictions."""
         self._hand: Iterator[tuple[int, Key]] = iter(())
 
     @property
     def limited(self) -> bool:
-        """Whether writes may find no room."""
+        """Whether writes may be refused for lack of room."""
         return self.state.limit_bytes > 0 or self.state.disk_full
 
     @property
     def limit_details(self) -> list[int]:
-        """[bytes used, limit]; nothing if it is the disk that is full."""
+        """[bytes used, limit] for a NO_ROOM reply, or an empty list if the cause is a full disk."""
         return [] if self.state.disk_full else [self.state.used_bytes, self.state.limit_bytes]
 
     @property
     def max_bytes(self) -> float:
-        """Bytes of all entries beyond which writes are refused, or cause evictions."""
+        """The memory use above which writes are refused or cause evictions."""
         return WRITE_THRESHOLD * self.state.limit_bytes
 
     def fits(self, more_bytes: int) -> bool:
-        """Whether a write may take `more_bytes` more."""
+        """Return whether a write may use an additional `more_bytes`."""
         if not self.limited or more_bytes <= 0:
             return True
         return not self.state.disk_full and self._bytes_over(self.max_bytes - more_bytes) <= 0
 
     def _bytes_over(self, max_bytes: float) -> float:
-        """By how much the entries exceed this, without values that may leave memory, now or in a moment."""
+        """Return by how much memory use exceeds `max_bytes`, not counting values that can be spilled now or shortly."""
         state, overflow = self.state, self.state.overflow
         excess = state.used_bytes - max_bytes
         if excess <= 0 or not overflow.max_bytes:
@@ -105,7 +113,7 @@ class MemoryLimit:
         return excess if excess <= 0 else excess - spillable_bytes_in(state.wal_records or ())
 
     def size_of_new(self, key: Key, value: Any, expires_ms: int) -> int:
-        """Memory that an entry would take for good."""
+        """Return the memory that a new entry would still use after its value has been spilled, if it can be."""
         leaves = value is SPILLED or (self.state.overflow.max_bytes and is_large(value))
         size = (
             ENTRY_BYTES
@@ -115,14 +123,14 @@ class MemoryLimit:
         return size + EXPIRY_BYTES if expires_ms else size
 
     def growth(self, key: Key, entry: Entry, outcome: Outcome) -> int:
-        """How much more room a new entry needs than the old one."""
+        """Return how much more room the new entry in `outcome` needs than the old `entry`."""
         size = self.size_of_new(key, outcome.value, outcome.expires_ms)
-        if entry[0] and not self.state.disk_full:  # on the disk the old one stays for a while
+        if entry[0] and not self.state.disk_full:  # on disk, the old entry remains until compaction
             return size - self.size_of_new(key, *entry[1:])
         return 0 if outcome.value is None else size
 
     def record_access(self, shards: Iterable[int], keys: Sequence[Key]) -> None:
-        """Note keys that operations name."""
+        """Record that operations have accessed `keys`."""
         state = self.state
         if state.overflow.max_bytes:
             state.overflow.record_access(zip(shards, keys, strict=False))
@@ -130,31 +138,31 @@ class MemoryLimit:
             entries = state.store.count()
             self._recent.update(keys, entries)
             if len(self._recent) > max(MIN_GENERATION_KEYS, 2 * entries) or self._recent.is_full:
-                self._rotate_filters()  # more than there are entries: some named keys are gone
+                self._rotate_filters()  # the filter is saturated, or lists many keys that no longer exist
 
     def make_room(self, sizes: Sequence[int], keys: Collection[Key]) -> bool:
-        """Make room for writes of `sizes` bytes to `keys` by evicting other entries. Return whether all writes fit."""
+        """Evict other entries to make room for writes of `sizes` bytes to `keys`. Return whether all the writes fit."""
         self.is_evicting = False
         need, max_bytes = sum(sizes), self.max_bytes
         if self.fits(need) or self.policy == "none" or self.state.disk_full:
             return self.fits(need)
         possible = [size for size in sizes if size <= max_bytes]
         if possible:
-            # One request must not evict everything. Its remaining writes are tried again.
+            # One request must not evict everything. The client retries the writes that do not fit.
             need = min(sum(possible), max(*possible, int(max_bytes / 4)))
             excess = self._excess(need, max_bytes)
             self.is_evicting = excess <= 0 or self._evict(excess, EVICTED_AT_ONCE, set(keys), include_recent=True) > 0
         return self.fits(sum(sizes))
 
     def _excess(self, more_bytes: int, max_bytes: float) -> float:
-        """Bytes still to be evicted, besides tombstones that will soon go."""
+        """Return the bytes that remain to be evicted, counting the tombstones of recent evictions as free."""
         leaving = self._tombstone_bytes
         while leaving and leaving[0][0] <= self.state.now_ms - TOMBSTONE_LIFETIME_MS:
             leaving.popleft()
         return self._bytes_over(max_bytes - more_bytes) - sum(size for _, size in leaving)
 
     def tick(self) -> float:
-        """Evict entries in advance. Return when this must run next."""
+        """Evict entries ahead of need. Return the time of the next tick."""
         state = self.state
         if not state.limit_bytes or self.policy == "none":
             return inf
@@ -165,8 +173,10 @@ class MemoryLimit:
     def _evict(
         self, excess_bytes: float, limit: int, spared: Container[Key] = (), *, include_recent: bool = False
     ) -> int:
-        """Evict entries until `excess_bytes` are free, at most `most`, and none of `spared`. Return their number.
-        `all_named`: if there are no others, also keys that were named lately."""
+        """Evict up to `limit` entries, other than `spared`, to free `excess_bytes`. Return the number evicted.
+
+        If `include_recent` is true, recently accessed keys are evicted when there are no others.
+        """
         state, tables = self.state, self.state.store.tables
         victims: dict[tuple[int, Key], None] = {}
         freed = tombstones = 0
@@ -195,7 +205,7 @@ class MemoryLimit:
         return len(victims)
 
     def _open_shards(self) -> set[int]:
-        """This primary's shards whose backups' streams are not full."""
+        """Return the active shards for which no receiver's stream is full."""
         outgoing = self.state.outgoing
         full = {peer for peer, stream in outgoing.items() if stream.full}
         if not full:
@@ -204,18 +214,19 @@ class MemoryLimit:
         return {shard for group in groups for shard in group.shards} & self.primary.active
 
     def _ttl_candidates(self, limit: int) -> Iterator[tuple[int, Key]]:
-        """This primary's entries with an expiry, soonest first."""
+        """Return the entries of active shards that have a TTL, soonest expiry first."""
         active = self.primary.active
         ours = ((shard, key) for shard, key in self.state.store.expiry.soonest() if shard in active)
         return islice(ours, limit)
 
     def _lru_candidates(self, limit: int, include_recent: bool) -> Iterator[tuple[int, Key]]:
-        """This primary's entries that no operation has named for a round, in the hand's order. With `all_named`, the
-        others follow."""
+        """Advance the hand and yield the entries not accessed in the last sweep, then the others if
+        `include_recent`.
+        """
         accessed: list[tuple[int, Key]] = []
         for _ in range(limit):
             under_hand = next(self._hand, None)
-            if under_hand is None:  # the round is over
+            if under_hand is None:  # the sweep is complete
                 self._rotate_filters()
                 self._hand = self._sweep()
                 under_hand = next(self._hand, None)
@@ -230,11 +241,11 @@ class MemoryLimit:
         yield from (name for name in accessed if name[1] in recent)
 
     def _rotate_filters(self) -> None:
-        """Begin a new generation of named keys."""
+        """Start a new generation of accessed keys."""
         self._former, self._recent = self._recent, KeyFilter()
 
     def _sweep(self) -> Iterator[tuple[int, Key]]:
-        """All entries of the shards that this node serves."""
+        """Yield all entries of the active shards."""
         tables, active = self.state.store.tables, self.primary.active
         for shard in sorted(active):
             for key in list(tables[shard]):

@@ -1,13 +1,13 @@
-"""Lets values that were not used lately leave memory, as the node's log has them anyway (`--overflow disk`).
+"""Spill cold values from memory and read them back from the WAL, which holds them anyway (`--overflow disk`).
 
-Keys, versions and expiries stay, so only reading a value ever needs the disk. Values of up to 256 bytes stay too: where
-they are would take as much. When the notes of a turn are written, `placed` learns where each value lies; from then on
-`shrink` may replace it by that place. Values that clients have asked for here go last: so copies that are held for
-others go first.
+Keys, versions and expiries stay in memory, so only reading a value needs the disk. Values of up to 256 bytes also stay,
+because tracking their location would take as much memory. After a step's WAL records are appended, `record_locations`
+finds each value in them, and from then on `spill` may replace the value with its location. Values that clients have
+accessed at this node are spilled last, so backup copies are usually spilled first.
 
-A request for a value that is away waits until the host has read it, and holds up nobody else. Then the value is in
-memory again. Fills and scans look at most values once: what is read for them is kept `aside` for a moment, and
-displaces nothing.
+A request for a spilled value waits until the runtime has read it, without blocking other requests, and the value
+returns to memory. Backfills and scans need most values only once. Their values go into a short-lived *read-once* buffer
+and displace nothing.
 """
 
 from __future__ import annotations
@@ -40,40 +40,42 @@ from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WritesPart
 
 SPILL_THRESHOLD: Final = 0.85
-"""Values leave beyond this part of the memory limit."""
+"""Values are spilled above this fraction of the memory limit."""
 HELD_BYTES: Final = 280
-"""Memory of what is known here of a value that may leave."""
+"""Memory used to track one spillable value."""
 READ_ONCE_BYTES: Final = 64 * 1024 * 1024
-"""Values kept aside. It is more than all pages under way have together, or none of them might ever be complete."""
+"""Size of the read-once buffer. It must exceed the total size of all pages in progress, or none might ever complete."""
 WAITING_BYTES: Final = 64 * 1024 * 1024
-"""Requests that wait for the disk. Others are answered BUSY."""
+"""Maximum total size of the requests that wait for the disk. Further requests are refused as BUSY."""
 READING_BYTES: Final = 64 * 1024 * 1024
-"""Values that are read at a time for requests, unless a single one needs more. They may exceed the memory limit."""
+"""Maximum bytes being read for requests at a time, unless one request needs more. They may exceed the memory limit."""
 SEARCH_PREFIX_BYTES: Final = 32
-"""So many bytes of a value are looked for in the notes; then the rest is compared."""
+"""A value is located in packed WAL records by searching for a prefix of this length and comparing the rest."""
 
 Name = tuple[int, str | bytes]
-"""Shard and key."""
+"""(shard, key)"""
 
 
 class _Request:
-    """A request that waits for values."""
+    """A request that is waiting for spilled values."""
 
     __slots__ = ("bytes", "lacking", "left", "names", "queued")
 
     def __init__(self, queued: QueuedFrame, names: list[Name]) -> None:
         self.queued = queued
         self.names = names
-        """The keys whose values it needs. Once it is begun none of these leaves memory before it was executed."""
+        """The keys whose values it needs. Once its reads have started, none of them is spilled until it has
+        executed.
+        """
         self.lacking: dict[bytes, Name] = {}
-        """The entries whose values are read for it."""
+        """The spilled entries that are being read for it, with their keys."""
         self.bytes = 0
         self.left = 0
-        """How many of them are still being read."""
+        """The number of those reads that are still in progress."""
 
 
 class _Reading:
-    """A value that is being read."""
+    """A read in progress, and the consumers of its value."""
 
     __slots__ = ("is_read_once", "requests")
 
@@ -83,54 +85,56 @@ class _Reading:
 
 
 class Overflow:
-    """The values of one node that are in memory and may leave it, and those that are away."""
+    """Tracks one node's spillable values and the reads of its spilled values."""
 
     def __init__(self, store: Store) -> None:
         self.store = store
         self.max_bytes = 0.0
-        """Values leave beyond this; 0: none does."""
+        """The memory use above which values are spilled, or 0 if spilling is off."""
         self.was_on = False
-        """Whether some value may have left."""
+        """Whether spilling has ever been on, so that spilled values may exist."""
         self.lacks_locations = False
-        """Whether there are values from before that. They can leave once the host has had them written again."""
+        """Whether some values predate spilling. They become spillable when the runtime has rewritten them to the
+        WAL.
+        """
         self._spillable: OrderedDict[Name, bytes] = OrderedDict()
-        """Values in memory, least recently used first, each with the entry that takes its place. Some may be gone."""
+        """Key -> the stub that replaces its value when spilled, least recently used first. Some items may be stale."""
         self.spillable_bytes = 0
-        """Length of these values."""
+        """The total length of the spillable values."""
         self._pinned: Counter[Name] = Counter()
-        """How many requests need a value to stay."""
+        """Key -> the number of requests that need its value to stay in memory."""
         self._checked = 0
-        """Length of `_held` when the last ones that were gone were removed."""
+        """The length of `_spillable` when stale items were last removed."""
         self.oldest_segment = 0
-        """The oldest segment of the log that still exists."""
+        """The oldest WAL segment that still exists."""
         self.damage: WalLocation | None = None
-        """A value that the disk has lost. The host must stop."""
+        """The location of a value that could not be read back intact. If this is set, the runtime must stop."""
         self.fetched = 0
-        """Values read from the disk, counted."""
+        """The number of values read from disk."""
         self._readings: defaultdict[bytes, _Reading] = defaultdict(_Reading)
         self._wanted: list[bytes] = []
         self._queue: deque[_Request] = deque()
-        """Requests whose values are not being read yet."""
+        """The requests whose reads have not started yet."""
         self._waiting_bytes = self._reading_bytes = 0
         self._ready: deque[_Request] = deque()
         self._read_once: OrderedDict[bytes, StoredEntry] = OrderedDict()
         self._read_once_bytes = 0
 
-    # --- leaving -----------------------------------------------------------------------------------------------------
+    # --- spilling -----------------------------------------------------------------------------------------------------
 
     def set_limit(self, limit_bytes: int) -> None:
-        """Set the node's memory limit; 0: no value leaves."""
+        """Set the node's memory limit. A limit of 0 turns spilling off."""
         self.max_bytes = SPILL_THRESHOLD * limit_bytes
         self.lacks_locations |= limit_bytes > 0 and not self.was_on and self.store.bytes > 0
         self.was_on |= limit_bytes > 0
 
     @property
     def overhead_bytes(self) -> int:
-        """Memory that this takes besides the entries."""
+        """The memory used to track the spillable values."""
         return HELD_BYTES * len(self._spillable)
 
     def record_locations(self, records: Iterable[WalRecord], body: bytes, segment: int, begin: int) -> None:
-        """Learn where the values of written notes are: `body` lies at `begin` of this segment."""
+        """Record the WAL locations of the values in `records`, whose packed `body` is at `begin` in `segment`."""
         if not self.was_on:
             return
         tables, spillable, at = self.store.tables, self._spillable, 0
@@ -151,7 +155,7 @@ class Overflow:
                     if type(record) is WritesPart:
                         spillable.move_to_end((shard, key))
                 else:
-                    self.store.exchange(shard, key, stub)  # the log is being cleaned, and this is its new place
+                    self.store.exchange(shard, key, stub)  # compaction has moved the spilled value
         if len(spillable) > 2 * self._checked + 1024:
             for name in [name for name in spillable if not isinstance(tables[name[0]].get(name[1]), tuple)]:
                 self.spillable_bytes -= spilled_length(spillable.pop(name))
@@ -159,13 +163,13 @@ class Overflow:
         self.spill()
 
     def _mark_spillable(self, name: Name, stub: bytes) -> None:
-        """This value may leave from now on, and `other` take its place."""
+        """Allow the value of key `name` to be spilled and replaced with `stub`."""
         known = self._spillable.get(name)
         self.spillable_bytes += spilled_length(stub) - (spilled_length(known) if known is not None else 0)
         self._spillable[name] = stub
 
     def spill(self) -> None:
-        """Let values leave until there is room, or none is left that may."""
+        """Spill values until memory use is below the threshold or no spillable value remains."""
         store, spillable, max_bytes = self.store, self._spillable, self.max_bytes
         pinned: list[tuple[Name, bytes]] = []
         while self.max_bytes and spillable and store.bytes + HELD_BYTES * len(spillable) > max_bytes:
@@ -180,21 +184,23 @@ class Overflow:
         spillable.update(pinned)
 
     def forget_locations(self) -> None:
-        """Keep the values that are in memory there: the segments that hold them may be lost."""
+        """Make all values in memory unspillable, because the segments that hold them may be lost."""
         self._spillable.clear()
         self.spillable_bytes = self._checked = 0
 
     def record_access(self, names: Iterable[Name]) -> None:
-        """Note that clients have named these keys."""
+        """Record that clients have accessed these keys."""
         spillable = self._spillable
         for name in names:
             if name in spillable:
                 spillable.move_to_end(name)
 
-    # --- coming back -------------------------------------------------------------------------------------------------
+    # --- reading back -------------------------------------------------------------------------------------------------
 
     def wait(self, names: Iterable[Name], request: QueuedFrame) -> bool:
-        """Have a request wait if values of these keys are away. Return False if it need not, or cannot."""
+        """Queue a request if any of these keys has a spilled value and the queue has room. Return whether it was
+        queued.
+        """
         names = self._needed(names)
         if not self._lacking(names) or self._waiting_bytes + len(request.frame) > WAITING_BYTES:
             return False
@@ -204,7 +210,7 @@ class Overflow:
         return True
 
     def _needed(self, names: Iterable[Name]) -> list[Name]:
-        """Those keys for whose values an answer has room."""
+        """Return the leading keys whose values fit into one reply."""
         needed: list[Name] = []
         left = MAX_REPLY_BYTES
         for name in names:
@@ -216,12 +222,12 @@ class Overflow:
         return needed
 
     def _lacking(self, names: Iterable[Name]) -> dict[bytes, Name]:
-        """The entries of these keys whose values are away."""
+        """Return the spilled entries among these keys."""
         found = ((self.store.tables[name[0]].get(name[1], ABSENT), name) for name in names)
         return {entry: name for entry, name in found if isinstance(entry, bytes) and location_of(entry) is not None}
 
     def _start_reads(self) -> None:
-        """Read values for the next requests."""
+        """Start the reads of the next queued requests, up to `READING_BYTES`."""
         while self._queue and self._reading_bytes < READING_BYTES:
             request = self._queue.popleft()
             request.lacking = self._lacking(request.names)
@@ -235,8 +241,10 @@ class Overflow:
                 self._ready.append(request)
 
     def load_values(self, entries: Sequence[StoredEntry]) -> Sequence[StoredEntry] | None:
-        """These entries with their values, for somebody who looks at each once. None: some are being read, and the
-        caller has to ask again in a later turn."""
+        """Return `entries` with their spilled values loaded, for a caller that needs each value only once.
+
+        Return None if some values are still being read. The caller must then try again in a later step.
+        """
         if not self.was_on:
             return entries
         missing = [entry for entry in entries if isinstance(entry, bytes) and location_of(entry) is not None]
@@ -250,12 +258,12 @@ class Overflow:
         return [found.get(entry, entry) if isinstance(entry, bytes) else entry for entry in entries]
 
     def size_of_all(self, entries: Sequence[StoredEntry]) -> int:
-        """Bytes of entries with their values, wherever these are."""
+        """Return the size of `entries`, including their spilled values."""
         size = size_of_all_stored(entries)
         return size + sum(map(spilled_length, entries)) if self.store.spilled_bytes else size
 
     def is_gone(self, entries: Iterable[StoredEntry]) -> bool:
-        """Whether the log has dropped some of these values since the entries were looked up."""
+        """Return whether compaction has deleted the segment of any of these entries since they were looked up."""
         return any(
             (location := location_of(entry)) is not None and location.segment < self.oldest_segment for entry in entries
         )
@@ -266,15 +274,15 @@ class Overflow:
         return self._readings[entry]
 
     def take_reads(self) -> list[tuple[bytes, WalLocation]]:
-        """The values that the host has to read, each with a name for `found`."""
+        """Remove and return the reads for the runtime to perform, each as (entry for `on_value_read`, location)."""
         wanted, self._wanted = self._wanted, []
         return [(entry, location) for entry in wanted if (location := location_of(entry)) is not None]
 
     def on_value_read(self, entry: bytes, content: bytes | None) -> None:
-        """Take a value that was read; None: it could not be."""
+        """Accept a value that the runtime has read. `content` is None if the read failed."""
         reading, location = self._readings.pop(entry, None), location_of(entry)
         if reading is None or location is None:
-            return  # the node has begun anew since
+            return  # the node has been reset since the read started
         if content is not None and _checksum(content) == location.check:
             self._store_value(entry, (version_of(entry), wire.unpack(content), expires_ms_of(entry)), reading)
         elif location.segment >= self.oldest_segment:
@@ -299,11 +307,11 @@ class Overflow:
 
     @property
     def is_ready(self) -> bool:
-        """Whether some request need not wait any more."""
+        """Whether any request has all of its values."""
         return bool(self._ready)
 
     def ready(self, work_queue: FairQueue) -> Iterator[QueuedFrame]:
-        """Yield requests that need not wait any more, while the turn has time."""
+        """Yield the requests that have all of their values, while the step has time left."""
         while self._ready and work_queue.has_time:
             one = self._ready.popleft()
             yield one.queued
@@ -318,12 +326,12 @@ class Overflow:
 
 
 def spillable_bytes_in(records: Iterable[WalRecord]) -> int:
-    """Memory of the values that may leave as soon as these notes are written."""
+    """Return the memory of the values that become spillable once `records` are appended."""
     return sum(size_of(value) for record in records for *_, value in entry_rows(record) if is_large(value))
 
 
 def _find(packed: bytes, body: bytes, begin: int) -> int:
-    """Where a value is in packed notes. Any place with the same bytes is as good."""
+    """Return the offset of a packed value in `body`. Any occurrence of the same bytes will do."""
     at = body.index(packed[:SEARCH_PREFIX_BYTES], begin)
     while not body.startswith(packed, at):
         at = body.index(packed[:SEARCH_PREFIX_BYTES], at + 1)

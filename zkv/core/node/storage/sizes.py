@@ -1,9 +1,9 @@
-"""Computes the memory of entries in this process, for `memory_limit_bytes`.
+"""Compute the memory that keys and values use, for `memory_limit_bytes`.
 
-These are CPython's own sizes (3.11, 64 bits). They are counted on every version, so that all nodes of a cluster count
-alike; since 3.12 a text takes 8 bytes less, and since 3.14 a tuple 8 more. Columns of one type are measured at once,
-since it is done for every write on every replica. A size follows from the contents alone, so removing an entry
-subtracts what adding it has added.
+The sizes are those of 64-bit CPython 3.11. They are used on every version, so that all nodes of a cluster count alike,
+although a str takes 8 bytes less since 3.12 and a tuple 8 bytes more since 3.14. A column of one type is measured in
+bulk, because this runs for every write on every replica. A size depends only on the contents, so removing an entry
+subtracts exactly what adding it added.
 """
 
 from __future__ import annotations
@@ -17,19 +17,21 @@ BYTES_HEAD: Final = 33
 TEXT_HEAD: Final = 49
 WIDE_TEXT_HEAD: Final = 76
 WIDE: Final = 4
-"""Bytes of a character if not all are ASCII: two in memory and two in UTF-8, kept once the text was sent; at worst
-8."""
+"""Bytes per character of a non-ASCII str: typically two in memory and two in the UTF-8 form that is cached once the str
+has been sent. The worst case is 8.
+"""
 NUMBER_BYTES: Final = 32
 EXT_HEAD: Final = 64 + BYTES_HEAD
 ENTRY_BYTES: Final = 48 + 16
-"""Memory of each entry besides its key and its stored form (`entries`): its slot in the table (half of a table's slots
-are free on average), and what the allocator rounds up."""
+"""Memory of an entry in addition to its key and stored form (see `entries`): its table slot, given that half of the
+slots are free on average, and the allocator's rounding.
+"""
 EXPIRY_BYTES: Final = 64
-"""Added by an expiry: the entry's place in the timing wheel."""
+"""Additional memory of an entry with a TTL, for its slot in the timing wheel."""
 
 
 def size_of(item: Any) -> int:
-    """Bytes of a key or value."""
+    """Return the memory used by a key or value."""
     kind = type(item)
     if kind is bytes:
         return BYTES_HEAD + len(item)
@@ -41,7 +43,7 @@ def size_of(item: Any) -> int:
 
 
 def size_of_all(items: Sequence[Any]) -> int:
-    """Bytes of a column of keys or values."""
+    """Return the memory used by a column of keys or values."""
     kinds = set(map(type, items))
     if kinds == {bytes}:
         return BYTES_HEAD * len(items) + sum(map(len, items))

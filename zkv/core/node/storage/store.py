@@ -1,12 +1,13 @@
-"""Stores a node's entries, one table for each shard (key -> version, value and expiry), and each shard's positions.
+"""Store a node's entries, in one table per shard (key -> version, value and expiry), and each shard's positions.
 
-A value is stored as it arrives (bytes, str, a number, an ExtType) and never inspected. `None` marks a tombstone: a
-delete keeps its version until every in-sync member has passed it (SAFETY 10). The expiry is the cluster time in
-milliseconds from which on the primary deletes the entry (SAFETY 28), 0 for never. `entries` defines the stored form.
+A value is stored as it arrives (bytes, str, a number or an ExtType) and is never inspected. A value of None marks a
+tombstone, which preserves the version of a delete until every in-sync replica has passed it (SAFETY 10). The expiry is
+the cluster time in milliseconds from which the primary deletes the entry (SAFETY 28), or 0 for never. The module
+`entries` defines the stored form.
 
-`positions[shard]` is the version of the newest entry applied, `committed[shard]` the version up to which this replica
-knows the history to be committed (SAFETY 17): always committed <= position. `bytes` is the memory of all entries as
-`sizes` computes it, exact after every change.
+`positions[shard]` is the version of the newest applied entry, and `committed[shard]` is the version up to which this
+replica knows the history to be committed (SAFETY 17). It never exceeds the position. `bytes` is the memory of all
+entries as computed by `sizes`, and is exact after every change.
 """
 
 from __future__ import annotations
@@ -34,14 +35,14 @@ from zkv.core.node.storage.timing_wheel import TimingWheel
 from zkv.core.protocol.messages import Row
 
 MEMORY_OVERHEAD_BYTES: Final = {str: 151, bytes: 134}
-"""By how much an entry takes more in memory than in a file, by the type of its key."""
+"""Key type -> how many more bytes an entry takes in memory than in the WAL."""
 MOVED_BYTES: Final = 64 * 1024
 """Approximate size of the entries that one step of `defragment` moves."""
 MOVED_KEYS: Final = 256
 
 
 class Store:
-    """All shards of one node. A shard without data is an empty dict: 64 bytes."""
+    """The tables of all shards at one node. A shard without data is an empty dict of 64 bytes."""
 
     __slots__ = ("bytes", "committed", "expiry", "positions", "spilled_bytes", "tables")
 
@@ -51,13 +52,13 @@ class Store:
         self.committed: dict[int, int] = dict.fromkeys(range(shards), 0)
         self.bytes = 0
         self.spilled_bytes = 0
-        """Length of the values that are not in memory (`overflow`)."""
+        """The total length of the values that are spilled to disk (see `overflow`)."""
         self.expiry = TimingWheel(self._expiry_of)
 
     def _expiry_of(self, shard: int, key: str | bytes) -> int:
         return expires_ms_of(self.tables[shard].get(key, ABSENT))
 
-    # --- outcomes --------------------------------------------------------------------------------------------------
+    # --- writes -------------------------------------------------------------------------------------------------------
 
     def apply(
         self,
@@ -67,8 +68,7 @@ class Store:
         values: Sequence[Any],
         expiries: Sequence[int] | None = None,
     ) -> int:
-        """Apply columns of outcomes, in counter order, that continue each shard's history. Return the entries'
-        bytes."""
+        """Apply columns of writes, in counter order, and advance the positions. Return the size of the new entries."""
         if len(keys) == 1:
             return self._apply_one(shards[0], keys[0], versions[0], values[0], expiries[0] if expiries else 0)
         self.positions.update(zip(shards, versions, strict=True))
@@ -82,7 +82,7 @@ class Store:
         values: Sequence[Any],
         expiries: Sequence[int] | None,
     ) -> int:
-        """The same, but positions stay."""
+        """Store columns of entries like `apply`, but without changing the positions."""
         tables = map(self.tables.__getitem__, shards)
         fresh: list[Any] = []
         former: list[StoredEntry] = []
@@ -145,7 +145,7 @@ class Store:
         self._account(shard, key, entry, 1)
 
     def size_of_entry(self, key: str | bytes, entry: StoredEntry) -> int:
-        """Memory of an entry with its key, in bytes."""
+        """Return the memory used by an entry and its key."""
         size = ENTRY_BYTES + size_of(key) + size_of_stored(entry)
         return size + EXPIRY_BYTES if expires_ms_of(entry) else size
 
@@ -160,14 +160,14 @@ class Store:
             (self.expiry.add if sign > 0 else self.expiry.remove)(shard, key, expires_ms)
 
     def exchange(self, shard: int, key: str | bytes, entry: StoredEntry) -> None:
-        """Store an entry in another form: its value leaves memory, or comes back."""
+        """Replace an entry with another form of itself, when its value is spilled or read back."""
         table = self.tables[shard]
         known, table[key] = table[key], entry
         self.bytes += size_of_stored(entry) - size_of_stored(known)
         self.spilled_bytes += spilled_length(entry) - spilled_length(known)
 
     def adopt(self, shard: int, rows: Iterable[Row]) -> list[Row]:
-        """Apply rows of a re-sent tail above this shard's position; returns those that were new (SAFETY 16)."""
+        """Apply the rows of a re-sent tail that lie above the shard's position, and return those rows (SAFETY 16)."""
         fresh = []
         for row in rows:
             if row.version > self.positions[shard]:
@@ -177,7 +177,7 @@ class Store:
         return fresh
 
     def drop_tombstone(self, shard: int, key: str | bytes, version: int) -> None:
-        """Forget a tombstone, unless the key has been written since."""
+        """Remove a tombstone, unless the key has been written since."""
         table = self.tables[shard]
         tombstone = pack_entry(version, None, 0)
         if table.get(key) == tombstone:
@@ -187,18 +187,20 @@ class Store:
     def apply_chunk(
         self, shard: int, keys: Sequence[Any], versions: Sequence[int], values: Sequence[Any], expiries: Sequence[int]
     ) -> list[int]:
-        """Take a chunk of a copy that is being made, but keep newer entries (SAFETY 21). Return the places taken."""
+        """Apply a backfill chunk without overwriting newer entries (SAFETY 21). Return the indices that were
+        applied.
+        """
         table = self.tables[shard]
         entries = pack_entries(versions, values, expiries)
         taken = []
-        for place, (key, version, entry) in enumerate(zip(keys, versions, entries, strict=True)):
+        for index, (key, version, entry) in enumerate(zip(keys, versions, entries, strict=True)):
             if version_of(table.get(key, ABSENT)) < version:
                 self._set(shard, key, entry)
-                taken.append(place)
+                taken.append(index)
         return taken
 
     def clear(self, shard: int) -> None:
-        """Clear a shard that this node no longer holds, or will be filled with."""
+        """Clear a shard that this node no longer holds or that is about to be backfilled."""
         table = self.tables[shard]
         self.bytes -= ENTRY_BYTES * len(table) + size_of_all(list(table)) + size_of_all_stored(list(table.values()))
         if self.spilled_bytes:
@@ -211,27 +213,27 @@ class Store:
         self.committed[shard] = 0
 
     def defragment(self) -> Iterator[int]:
-        """Move all keys and entries to newly allocated memory, and shrink the tables. Yields the bytes moved after each
-        short step. The store may be changed between steps.
+        """Move all keys and entries to newly allocated memory and shrink the tables, yielding the bytes moved.
 
-        The allocators fill partly used pages first, so the copies lie close together and other pages become free.
-        Invariant: no step changes the contents, the account or the expiries.
+        The generator yields after each short portion, and the store may be modified in between. The allocators fill
+        partly used pages first, so the copies end up close together and other pages become free. The contents, the
+        memory accounting and the expiries never change.
         """
         for shard in range(len(self.tables)):
             keys = list(self.tables[shard])
             keys.reverse()
             while keys:
                 yield self._move(shard, keys)
-            # A dict keeps its size when keys are deleted. Its copy is as small as the keys allow.
+            # A dict does not shrink when keys are deleted, but a copy is as small as its keys allow.
             self.tables[shard] = dict(self.tables[shard].items())
             yield 0
         for _ in self.expiry.shrink():
             yield 0
 
     def _move(self, shard: int, keys: list[str | bytes]) -> int:
-        """Take some keys from the end of `keys` and move their entries. Return the entries' bytes."""
+        """Pop some keys from the end of `keys` and reallocate their entries. Return the size of those entries."""
         table, size = self.tables[shard], 0
-        # The originals stay alive until the end, or each copy would take the place that the previous one has left.
+        # Keep the originals alive until the end, or each copy would reuse the memory just freed by the previous one.
         originals = []
         for _ in range(min(len(keys), MOVED_KEYS)):
             key = keys.pop()
@@ -250,14 +252,14 @@ class Store:
         return size
 
     def unpacked(self, shard: int) -> dict[str | bytes, Entry]:
-        """All entries of a shard as (version, value, expiry)."""
+        """Return all entries of a shard as (version, value, expiry)."""
         return {key: unpack_entry(entry) for key, entry in self.tables[shard].items()}
 
     def estimate_wal_bytes(self) -> int:
-        """About what the entries take when they are written down."""
+        """Estimate the size of all entries as WAL records."""
         more = sum(len(table) * MEMORY_OVERHEAD_BYTES[type(next(reversed(table)))] for table in self.tables if table)
         return max(0, self.bytes - more - (EXPIRY_BYTES - 8) * self.expiry.count) + self.spilled_bytes
 
     def count(self) -> int:
-        """Entries held, tombstones included."""
+        """Return the number of entries, including tombstones."""
         return sum(map(len, self.tables))

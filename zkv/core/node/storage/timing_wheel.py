@@ -1,12 +1,12 @@
-"""Finds expired entries, with a hierarchical timing wheel.
+"""Find expired entries with a hierarchical timing wheel.
 
-Adding an entry, removing it and finding it when it has expired cost the same however many entries are stored. A slot of
-the lowest level is 8 milliseconds wide, and entries that expire within four minutes are put into such slots: most
-entries never move. Entries that expire later are put into wide slots. They move down steadily while their slot is the
-next one. A slot keeps its keys as a dict, so that an overwritten entry is removed at once, and the wheel holds exactly
-the entries that have an expiry.
+The cost of adding an entry, removing it and finding it after it expires does not depend on the number of entries. The
+slots of the lowest level are 8 milliseconds wide and hold the entries that expire within about four minutes, so most
+entries never move. Entries that expire later go into wider slots, and move down gradually while their slot is the next
+one. Each slot is a dict, so an overwritten entry can be removed at once and the wheel holds exactly the entries that
+have an expiry.
 
-After Varghese & Lauck, "Hashed and Hierarchical Timing Wheels" (SOSP 1987).
+See Varghese & Lauck, "Hashed and Hierarchical Timing Wheels" (SOSP 1987).
 """
 
 from __future__ import annotations
@@ -17,32 +17,37 @@ from heapq import heappop, heappush
 from typing import Final
 
 BITS: Final = (3, 18, 32)
-"""By level: a slot is 2**bits milliseconds wide (8 ms, 4.4 minutes, 50 days)."""
+"""For each level, a slot is 2**bits milliseconds wide: 8 ms, 4.4 minutes and 50 days."""
 LEVELS: Final = len(BITS)
 MOVED_AT_ONCE: Final = 2048
-"""Maximum entries moved down from one level at once, when their slot has begun: about three milliseconds of work."""
+"""Maximum number of entries moved down from one level at once. This is about three milliseconds of work."""
 MOVED_AHEAD: Final = 64
-"""Minimum moved at once before the slot has begun. A wide slot is emptied evenly over one width of time."""
+"""Minimum number of entries moved at once before their slot starts. A wide slot is emptied evenly over one slot
+width.
+"""
 
 Key = str | bytes
 
 
 class TimingWheel:
-    """The entries with an expiry: key -> shard, ordered by their expiry."""
+    """The (shard, key) of all entries that have an expiry, ordered by expiry."""
 
     __slots__ = ("_expiry_of", "_heaps", "_now_ms", "_parked", "_slots", "count")
 
     def __init__(self, expiry_of: Callable[[int, Key], int]) -> None:
-        """`expiry_of(shard, key)`: cluster time at which an entry expires; 0: it has no expiry any more. (If a client
-        names a wrong shard, a key can be in two shards, which are not distinguished here.)"""
+        """Create an empty wheel.
+
+        `expiry_of(shard, key)` returns the cluster time at which an entry expires, or 0 if it no longer has an expiry.
+        A client that names the wrong shard can put one key into two shards; the wheel does not distinguish them.
+        """
         self._expiry_of = expiry_of
         self._now_ms = 0
         self._slots: tuple[dict[int, dict[Key, int]], ...] = tuple({} for _ in BITS)
-        """For each level: number of the slot -> its keys, with their shards."""
+        """For each level, slot number -> key -> shard."""
         self._heaps: tuple[list[int], ...] = tuple([] for _ in BITS)
-        """For each level: the numbers of its slots."""
+        """For each level, a heap of its slot numbers."""
         self._parked: dict[int, dict[Key, None]] = defaultdict(dict)
-        """shard -> keys of expired entries that another node has to delete, or that cannot be deleted yet."""
+        """Shard -> the expired keys that another node must delete, or that cannot be deleted yet."""
         self.count = 0
 
     def add(self, shard: int, key: Key, expires_ms: int) -> None:
@@ -63,8 +68,11 @@ class TimingWheel:
         slot[key] = shard
 
     def remove(self, shard: int, key: Key, expires_ms: int) -> None:
-        """Remove an entry that is deleted or expires at another time. An empty slot stays until its time has come:
-        there are few, and a heap cannot remove from its middle."""
+        """Remove an entry that has been deleted or given another expiry.
+
+        An empty slot remains until its time comes, because there are few of them and a heap cannot remove from its
+        middle.
+        """
         self.count -= 1
         for slots, bits in zip(self._slots, BITS, strict=True):
             slot = slots.get(expires_ms >> bits)
@@ -73,8 +81,10 @@ class TimingWheel:
         self._parked.get(shard, {}).pop(key, None)
 
     def shrink(self) -> Iterator[None]:
-        """Rebuild the slots, because a dict keeps its size when keys are removed. Yields after each slot. The wheel may
-        be changed between steps."""
+        """Rebuild the slots, because a dict does not shrink when keys are removed.
+
+        The generator yields after each slot, and the wheel may be modified in between.
+        """
         for slots in self._slots:
             for number in list(slots):
                 if number in slots:
@@ -82,9 +92,11 @@ class TimingWheel:
                     yield
 
     def take(self, now_ms: int, limit: int, *, exactly: bool = False) -> list[tuple[int, Key]]:
-        """Take at most `most` expired entries out of the wheel, oldest slots first, and return their (shard, key). The
-        caller has to delete or `park` them. `exactly`: also search the present slot, whose entries have to be checked
-        one by one."""
+        """Remove up to `limit` expired entries, oldest slots first, and return their (shard, key).
+
+        The caller must delete or `park` them. If `exactly` is true, also search the current slot, whose entries have to
+        be checked individually.
+        """
         passed_ms, self._now_ms = now_ms - self._now_ms, now_ms
         for level in reversed(range(1, LEVELS)):
             self._move_down(level, passed_ms)
@@ -107,11 +119,11 @@ class TimingWheel:
         return found
 
     def is_behind(self, now_ms: int) -> bool:
-        """Whether there may be expired entries that `take` has not returned."""
+        """Return whether there may be expired entries that `take` has not returned."""
         return any(heap and heap[0] << bits <= now_ms for heap, bits in zip(self._heaps, BITS, strict=True))
 
     def has_elapsed_slots(self, now_ms: int) -> bool:
-        """Whether there are slots that are over, or should have moved down."""
+        """Return whether any slot has elapsed or should already have moved down."""
         low, *high = zip(self._heaps, BITS, strict=True)
         return bool(low[0] and low[0][0] + 1 << low[1] <= now_ms + 1) or any(
             heap and heap[0] << bits <= now_ms for heap, bits in high
@@ -142,15 +154,17 @@ class TimingWheel:
         self._parked[shard][key] = None
 
     def unpark(self, shard: int) -> None:
-        """Let `take` return the shard's parked entries again."""
+        """Put the shard's parked entries back, so that `take` returns them again."""
         for key in self._parked.pop(shard, ()):
             expires_ms = self._expiry_of(shard, key)
             if expires_ms:
                 self._put(0, key, shard, expires_ms)
 
     def soonest(self) -> Iterator[tuple[int, Key]]:
-        """Yield the (shard, key) of all entries, slot by slot: soonest first, but in no order within a slot. Nothing
-        may be changed meanwhile."""
+        """Yield the (shard, key) of the entries slot by slot, soonest first and unordered within a slot.
+
+        The wheel must not be modified during the iteration.
+        """
         for slots, heap in zip(self._slots, self._heaps, strict=True):
             numbers = heap[:]
             while numbers:
@@ -158,7 +172,7 @@ class TimingWheel:
                     yield shard, key
 
     def next_ms(self) -> int | float:
-        """When the next slot ends, or entries have to be moved, at the earliest; inf: never."""
+        """Return the earliest time at which a slot elapses or entries must move down, or inf if there is none."""
         low, *high = zip(self._heaps, BITS, strict=True)
         times: list[int] = [(low[0][0] + 1 << low[1]) - 1] if low[0] else []
         times += [(heap[0] - 1 << bits) + 1 for heap, bits in high if heap]

@@ -1,11 +1,11 @@
-"""Keeps track of tombstones, which deleted keys leave behind, and drops them in time (SAFETY 10, 20, 21).
+"""Track tombstones and drop them when they are no longer needed (SAFETY 10, 20, 21).
 
-A delete leaves a *tombstone*, a version without a value, so that nothing older can come back under its key. Tombstones
-of clients' deletes are kept for `tombstone_ms`, because conditions may name their versions. Those of expired and
-evicted entries are dropped as soon as they are committed. The primary drops both kinds, and tells the other members in
-their streams.
+A delete leaves a *tombstone*, a version without a value, so that an older entry cannot reappear under its key. The
+tombstones of client deletes are kept for `tombstone_ms`, because conditional writes may refer to their versions. Those
+of expired and evicted entries are dropped as soon as they commit. The primary drops both kinds and notifies the other
+replicas through their streams.
 
-Tombstones are noted in the columns in which they came, oldest first.
+Tombstones are queued as the columns in which they arrived, oldest first.
 """
 
 from __future__ import annotations
@@ -23,21 +23,21 @@ if TYPE_CHECKING:
     from zkv.core.node.replication.primary import Primary
 
 REMOVED_MS: Final = 100.0
-"""How long a primary keeps tombstones of expired and evicted entries: after that they are committed."""
+"""How long a primary keeps the tombstones of expired and evicted entries. By then they are normally committed."""
 REMOVED_AT_BACKUP_MS: Final = 1000.0
-"""The same at a backup, before it checks whether the primary has dropped them."""
+"""How long a backup waits before it checks whether the primary has dropped such tombstones."""
 DROP_MS: Final = 50.0
-"""Interval between drops: the other members are told of each, and better of many at once."""
+"""Interval between drops. Each drop is replicated, so it pays to drop many tombstones at once."""
 DROPPED_AT_ONCE: Final = 512
-"""Tombstones checked at once, at least: half a millisecond of work, ..."""
+"""Minimum number of tombstones checked per drop. This is about half a millisecond of work."""
 DROPPED_PER_MS: Final = 20.0
-"""... and for each millisecond since the last time. If clients delete more, their tombstones stay longer."""
+"""Tombstones checked per millisecond since the last drop. If clients delete faster, their tombstones stay longer."""
 PRESSURE_THRESHOLD: Final = 0.8
-"""Beyond this part of the memory limit no tombstone is kept for `tombstone_ms`."""
+"""Above this fraction of the memory limit, tombstones are dropped without waiting for `tombstone_ms`."""
 
 
 class TombstoneBatch(NamedTuple):
-    """Tombstones that were made together."""
+    """Tombstones that were created together."""
 
     at_ms: float
     columns: bytes
@@ -45,7 +45,7 @@ class TombstoneBatch(NamedTuple):
 
     @classmethod
     def of(cls, at_ms: float, *columns: Sequence[Any]) -> TombstoneBatch:
-        """Pack the columns."""
+        """Return a batch with the given columns packed."""
         return cls(at_ms, wire.pack(list(map(list, columns))))
 
 
@@ -53,28 +53,28 @@ class Tombstones:
     """The tombstones of one node."""
 
     def __init__(self, keep_ms: float) -> None:
-        """`keep_ms`: how long tombstones of clients' deletes are kept."""
+        """Create empty queues. `keep_ms` is how long the tombstones of client deletes are kept."""
         self._keep_ms = keep_ms
         self._deleted: deque[TombstoneBatch] = deque()
-        """Tombstones of clients' deletes."""
+        """The tombstones of client deletes."""
         self._removed: deque[TombstoneBatch] = deque()
         self._removed_at_backup: deque[TombstoneBatch] = deque()
-        """Tombstones of expired and evicted entries, as a primary and as a backup."""
+        """The tombstones of expired and evicted entries, as a primary (`_removed`) and as a backup."""
         self._dropped_ms = float("-inf")
 
     def add_deleted(self, now_ms: float, shards: Sequence[int], versions: Sequence[int], keys: Sequence[Any]) -> None:
-        """Note clients' deletes."""
+        """Queue the tombstones of client deletes."""
         for first in range(0, len(keys), DROPPED_AT_ONCE):
             last = first + DROPPED_AT_ONCE
             self._deleted.append(TombstoneBatch.of(now_ms, shards[first:last], versions[first:last], keys[first:last]))
 
     def add_removed(self, now_ms: float, part: WritesPart, *, here: bool) -> None:
-        """Note expired or evicted entries. `here`: this node, their primary, has removed them."""
+        """Queue the tombstones of expired or evicted entries. `here` means that this node is their primary."""
         batch = TombstoneBatch.of(now_ms, part.shards, part.versions, part.keys)
         (self._removed if here else self._removed_at_backup).append(batch)
 
     def drop(self, primary: Primary, *, now: bool = False) -> None:
-        """Drop old enough tombstones, here and at the other members. `now`: at once, as a batch is sent anyway."""
+        """Drop the tombstones that are old enough, on all replicas. Pass `now` if a batch is being sent anyway."""
         state = primary.state
         under_pressure = 0 < PRESSURE_THRESHOLD * state.limit_bytes < state.store.bytes
         passed_ms = state.now_ms - self._dropped_ms
@@ -98,8 +98,10 @@ class Tombstones:
         primary: Primary,
         dropped: dict[Group, list[tuple[int, int, Any]]],
     ) -> None:
-        """Drop about `most` tombstones of `queue` that are older than `keep_ms`. If one is not committed, or another
-        node has to drop it, it is checked again after the same time."""
+        """Drop about `limit` tombstones of `queue` that are older than `keep_ms`.
+
+        A tombstone that is uncommitted, or that another node must drop, is checked again after another `keep_ms`.
+        """
         state, store = primary.state, primary.state.store
         while queue and queue[0].at_ms <= state.now_ms - keep_ms and limit > 0:
             columns = wire.unpack(queue.popleft().columns)
@@ -109,10 +111,10 @@ class Tombstones:
                 shard, version, key = row
                 entry = store.tables[shard].get(key)
                 if entry is None or not is_tombstone(entry) or version_of(entry) != version:
-                    continue  # the key was written since
+                    continue  # the key has been written since
                 group = primary.group_of_committed(shard, version)
-                # While a learner is filled, tombstones of clients' deletes stay, or it might keep older entries. The
-                # others may go: chunks, deletes and drops reach it in one stream, in order.
+                # During a backfill, keep the tombstones of client deletes, or the learner might keep older entries. The
+                # others can go, because chunks, deletes and drops reach the learner in order in one stream.
                 if group is None or (group.learners and queue is self._deleted):
                     kept.append(row)
                 else:

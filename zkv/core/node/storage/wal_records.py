@@ -1,8 +1,12 @@
-"""What a node writes down in each turn, so that its next start has the data (SAFETY 34).
+"""Define the WAL records, from which a restarted node rebuilds its data, and their encoding (SAFETY 34).
 
-The notes of a turn are the very parts by which it changed its data, and a few records of its own. The host appends them
-to a log before any frame of that turn leaves. `RecoveredShards` reads them back at the next start, and rewrites what is still of
-use when the log has grown too long.
+Most records are the replication parts by which the node changed its data, such as `WritesPart`. The methods of
+`NodeState` that apply a part also queue it in `NodeState.wal_records`. The record types defined here describe boots,
+shard maps, positions and compacted entries.
+
+After each step, the runtime fetches the records with `Node.take_wal_records` and appends them to the WAL as one unit
+(`zkv.runtime.wal`) before it sends any frame of that step. `wal_recovery` replays them at the next start and compacts
+the WAL when it has grown too large.
 """
 
 from __future__ import annotations
@@ -19,23 +23,23 @@ from zkv.core.protocol.wire import Malformed
 
 
 class NodeStarted(NamedTuple):
-    """A start of the node, or its entry into a cluster."""
+    """The node has started, joined a cluster or begun a new WAL segment."""
 
     boot: Number
     cluster: Number
     settings: dict[str, Any]
     formers: Numbers
-    """Earlier starts whose data it has."""
+    """The boot ids of the earlier boots whose data it holds."""
 
 
 class MapInstalled(NamedTuple):
-    """The node works by this map now."""
+    """The node has installed this shard map."""
 
     map: Any
 
 
 class MapChanged(NamedTuple):
-    """The node works by its last map with this delta now."""
+    """The node has applied this delta to its previous shard map."""
 
     delta: Any
 
@@ -47,21 +51,21 @@ class ShardsCleared(NamedTuple):
 
 
 class CopiesDiscarded(NamedTuple):
-    """Of these shards nothing is left that these earlier starts had: a part of it was lost."""
+    """The copy of each shard that the corresponding earlier boot held was discarded, because part of it was lost."""
 
     shards: U64s
     starts: U64s
 
 
 class Positions(NamedTuple):
-    """The positions of shards. Writes move them further."""
+    """The positions of these shards. Later writes advance them."""
 
     shards: U64s
     positions: U64s
 
 
 class Entries(NamedTuple):
-    """Entries that were the newest of their keys at this place of the log. They move no position."""
+    """Entries that were current at this point of the WAL. Replaying them does not change any position."""
 
     shards: U16s
     versions: U64s
@@ -71,10 +75,10 @@ class Entries(NamedTuple):
 
 
 EntryRow = tuple[int, Any, int, Any]
-"""Shard, key, version and value."""
+"""(shard, key, version, value)"""
 AT_ONCE: Final = 512
 AT_ONCE_BYTES: Final = 256 * 1024
-"""Entries that are handled together."""
+"""Limits on the entries that compaction, rewriting and replay process at once."""
 WalRecord = Part | NodeStarted | MapInstalled | ShardsCleared | Positions | CopiesDiscarded | Entries | MapChanged
 RECORD_TYPES: Final = (
     *PARTS,
@@ -86,32 +90,35 @@ RECORD_TYPES: Final = (
     Entries,
     MapChanged,
 )
-"""By number, which comes first in each. The first are those of `PARTS`."""
+"""The record types by their number, which is the first field of a packed record. The list starts with `PARTS`."""
 _NUMBER_OF: Final = {kind: number for number, kind in enumerate(RECORD_TYPES)}
 CODECS.factories.update(dict.fromkeys(RECORD_TYPES[len(PARTS) :], as_array))
 
 
 def pack_records(records: Iterable[WalRecord]) -> bytes:
-    """The notes of a turn, as they are kept."""
+    """Return the records of one step in the form in which they are appended to the WAL."""
     return wire.pack([[_NUMBER_OF[type(record)], *CODECS[type(record)].encode(record)] for record in records])
 
 
 def unpack_records(body: bytes) -> Sequence[WalRecord]:
-    """The inverse of `pack_records`. Raises one of `wire.UNPARSABLE`."""
+    """Return the records of one append; the inverse of `pack_records`. Raises one of `wire.UNPARSABLE`."""
     return list(map(_unpack_record, wire.unpack(body)))
 
 
 def _unpack_record(packed: list[Any]) -> WalRecord:
     number, *fields = packed
     if type(number) is not int or not 0 <= number < len(RECORD_TYPES):
-        raise Malformed(f"there is no note {number}")
+        raise Malformed(f"unknown WAL record type {number}")
     record: WalRecord = CODECS[RECORD_TYPES[number]].decode(fields)
     return record
 
 
 def unpack_merged(bodies: Sequence[bytes]) -> list[WalRecord]:
-    """The notes of many turns, where it does not matter any more who wrote what: writes that follow each other become
-    one `Entries`. So a single write costs hardly more than one of a batch. Raises one of `wire.UNPARSABLE`."""
+    """Return the records of many appends, with each run of consecutive writes merged into one `Entries`.
+
+    Merging discards the identity of the writers, and makes a single write almost as cheap to replay as one of a batch.
+    Raises one of `wire.UNPARSABLE`.
+    """
     records: list[WalRecord] = []
     for number, same in groupby(chain.from_iterable(map(wire.unpack, bodies)), itemgetter(0)):
         if number != _NUMBER_OF[WritesPart]:
@@ -125,7 +132,7 @@ def unpack_merged(bodies: Sequence[bytes]) -> list[WalRecord]:
 
 
 def entry_rows(record: WalRecord) -> Iterable[EntryRow]:
-    """The entries in a note."""
+    """Return the entries that a record contains."""
     if isinstance(record, WritesPart | Entries):
         return zip(record.shards, record.keys, record.versions, record.values, strict=True)
     if isinstance(record, BackfillPart):
@@ -136,8 +143,10 @@ def entry_rows(record: WalRecord) -> Iterable[EntryRow]:
 
 
 def entries_in(bodies: Sequence[bytes]) -> Iterator[list[EntryRow]]:
-    """The entries in the notes of some turns, a millisecond's work at a time. At first there are none: reading the
-    notes is a step of its own."""
+    """Yield the entries of several appends, in portions of about a millisecond of work.
+
+    The first two portions are empty, so that unpacking the records counts as a portion of its own.
+    """
     yield []
     rows = list(chain.from_iterable(map(entry_rows, unpack_merged(bodies))))
     yield []

@@ -1,11 +1,12 @@
-"""What a node has from its earlier starts, and how it reads and rewrites its log (SAFETY 34, 35).
+"""Replay the WAL at startup, track the recovered shards, and produce the records for compaction (SAFETY 34, 35).
 
-A node that starts with a log is a new member, with a boot id of its own, that has the data of a *former* one. It tells
-the manager which shards it has, and how far. It keeps each of them as long as the map still gives it to that former
-member, and is its holder only once the map says so.
+A node that starts from a WAL is a new member with a new boot id, which holds the data of a *former boot*. It tells the
+manager which shards it has recovered and at which positions. It keeps each of them for as long as the map assigns the
+shard to that former boot, and becomes a replica only when the map says so.
 
-The log is rewritten segment by segment, oldest first. Each segment begins with a `summary`, so of older ones only
-entries are still needed, and of these only the newest of each key: `salvage` writes them down again.
+The WAL is compacted segment by segment, oldest first. Each segment starts with a `segment_header`, so older segments
+are needed only for their entries, and only for the newest entry of each key. `compact` appends those again, after which
+the old segment can be deleted.
 """
 
 from __future__ import annotations
@@ -44,38 +45,39 @@ from zkv.core.protocol.messages import Session as SessionRow
 from zkv.core.shardmap import Delta, Shard, ShardMap
 
 WalAppend = tuple[int, int, bytes]
-"""The notes of a turn in the log: segment, begin, notes."""
+"""The WAL records of one step: (segment, offset, packed records)."""
 MAX_FORMER_BOOTS: Final = 16
-"""So many earlier starts are named to the manager, besides those that the map names."""
+"""The number of former boots reported to the manager, in addition to those that the map names."""
 
 
 class RecoveredShards:
-    """The shards that a node has from former starts, and that nobody else serves yet."""
+    """The shards that a node has recovered from its WAL and that the map still assigns to its former boots."""
 
     def __init__(self) -> None:
         self.former_boots: set[int] = set()
-        """Boot ids of the starts whose data this is."""
+        """The ids of the boots that wrote the recovered data."""
         self.shards: dict[int, Shard] = {}
-        """Shard -> its entry in the map, which names one of the formers."""
+        """Shard -> its map entry, which names one of the former boots."""
         self.is_copy = False
-        """Whether this may be a copy of their data, while they go on elsewhere. Then nobody is told of it."""
+        """Whether the data may be a copy of a WAL that is still in use elsewhere. If so, it is never offered."""
         self.is_incomplete = False
-        """Whether the data may lack acknowledged writes. Then the manager prefers any complete copy."""
+        """Whether the data may lack acknowledged writes. If so, the manager prefers any complete copy."""
         self.discarded: set[tuple[int, int]] = set()
-        """(shard, former start) whose copy was not whole, and was cleared."""
+        """(shard, former boot) of the copies that were cleared because part of them was lost."""
 
     def is_assigned(self, entry: Shard) -> bool:
-        """Whether the map gives a shard to one of the formers."""
+        """Return whether a shard's map entry names one of the former boots."""
         return not self.former_boots.isdisjoint((*entry.replicas, *entry.learners))
 
     def finish_recovery(self, state: NodeState, starts: Sequence[int], *, is_copy: bool, whole: bool) -> None:
-        """Keep what the last known map gives to earlier `starts`, and clear the rest."""
+        """Keep the shards that the last known map assigns to the earlier boots `starts`, and clear the others."""
         shards = state.map.shards
         named = {boot for entry in shards for boot in (*entry.replicas, *entry.learners)}
         self.former_boots = named.intersection(starts) | set(starts[-MAX_FORMER_BOOTS:])
         self.is_copy = is_copy
         if not whole and starts:
-            # A learner's copy has its position from the start, but a part of it was perhaps in what the log has lost.
+            # A learner has its position from the start of the backfill, but some chunks may be in the lost part of the
+            # WAL.
             last = starts[-1]
             self.discarded |= {(number, last) for number, entry in enumerate(shards) if last in entry.learners}
         self.discarded = {
@@ -92,18 +94,18 @@ class RecoveredShards:
             )
         }
         state.clear_shards(set(range(len(shards))) - self.shards.keys())
-        state.tails.forget(self.shards.keys())  # entries that were once adopted
+        state.tails.forget(self.shards.keys())  # drop the entries that earlier takeovers adopted
         for shard in self.shards:
-            state.store.committed[shard] = 0  # that is known again with the next activation (SAFETY 17)
+            state.store.committed[shard] = 0  # the next activation sets this again (SAFETY 17)
             state.history.begin(shard, state.store.positions[shard])
             state.reusable.keep(shard, state.store.tables[shard].values())
 
     def on_first_map(self, shards: Sequence[Shard]) -> None:
-        """This is the first map that any start has seen: what it gives to a former one is there, and empty."""
+        """Handle the first map that any boot of this node has seen. Shards assigned to a former boot are empty."""
         self.shards = {number: entry for number, entry in enumerate(shards) if self.is_assigned(entry)}
 
     def on_shard_changed(self, shard: int, entry: Shard, boot: int) -> bool:
-        """Note a shard's new entry. Return whether its copy has to be cleared."""
+        """Handle a shard's new map entry. Return whether the recovered copy must be cleared."""
         if shard not in self.shards:
             return False
         if boot not in entry.replicas and self.is_assigned(entry):
@@ -113,21 +115,24 @@ class RecoveredShards:
         return boot not in entry.replicas
 
     def add_to_join(self, about: Join, positions: dict[int, int]) -> Join:
-        """The JOIN of this node, with what it has."""
+        """Return the JOIN `about` with the recovered shards and their positions filled in."""
         if not self.former_boots or self.is_copy:
             return about._replace(formers=None, shards=None, positions=None)
         shards = sorted(self.shards)
         reached = [positions[shard] for shard in shards]
         if self.is_incomplete:
-            # A shard that is listed again, at position 0, is incomplete. Managers of earlier releases use the last
-            # position of a shard, so they prefer other copies too.
+            # Listing a shard a second time, at position 0, marks it as incomplete. Managers of earlier releases use the
+            # last position listed, so they also prefer other copies.
             shards, reached = shards * 2, reached + [0] * len(shards)
         return about._replace(formers=sorted(self.former_boots), shards=shards, positions=reached)
 
 
 def read_appends(written: Iterable[WalAppend], newest: int) -> Iterator[tuple[Sequence[WalRecord], WalAppend]]:
-    """The notes of a log, each with its record. Before segment `newest` records that are too short for a value that
-    could leave memory are read together, and come with the last of them."""
+    """Yield the records of the WAL, each list with the append that it came from.
+
+    Before segment `newest`, appends that are too short to hold a spillable value are merged, and are yielded with the
+    last of them.
+    """
     for is_short, appends in groupby(written, lambda one: one[0] < newest and len(one[2]) < MAX_PACKED_BYTES):
         while some := list(islice(appends, AT_ONCE if is_short else 1)):
             segment, _, body = some[-1]
@@ -135,7 +140,7 @@ def read_appends(written: Iterable[WalAppend], newest: int) -> Iterator[tuple[Se
 
 
 def replay(state: NodeState, record: WalRecord, *, is_old: bool) -> None:
-    """Do again what a note says. `is_old`: another summary follows, which has the clients' sessions."""
+    """Apply one WAL record. `is_old` means that a later segment header, which holds all sessions, will follow."""
     match record:
         case Entries():
             state.restore(record)
@@ -158,7 +163,7 @@ def replay(state: NodeState, record: WalRecord, *, is_old: bool) -> None:
             state.map = ShardMap.from_wire(record.map)
         case MapChanged():
             delta = Delta.from_wire(record.delta)
-            if delta.version > state.map.version:  # else the summary before it has it already
+            if delta.version > state.map.version:  # otherwise the segment header already included it
                 state.map = state.map.with_changes(delta)
         case Positions():
             for shard, position in zip(*record, strict=True):
@@ -166,7 +171,7 @@ def replay(state: NodeState, record: WalRecord, *, is_old: bool) -> None:
 
 
 def segment_header(state: NodeState, recovered: RecoveredShards) -> bytes:
-    """All that a node has to remember, but for its entries."""
+    """Return the packed records that start a WAL segment: all of the node's durable state except its entries."""
     shard_map = state.map
     records: list[WalRecord] = [
         NodeStarted(state.boot, shard_map.cluster, state.settings.to_wire(), sorted(recovered.former_boots))
@@ -200,7 +205,7 @@ def _sessions(state: NodeState) -> list[SessionRow]:
 
 
 def compact(state: NodeState, old: Iterable[EntryRow]) -> None:
-    """Write those entries of an old part of the log down again that are still the newest of their keys."""
+    """Queue a WAL record with those entries of an old segment that are still the newest of their keys."""
     tables = state.store.tables
     alive = [
         (shard, version, key, value, expires_ms_of(entry))
