@@ -1,31 +1,33 @@
-"""The history of a run, and the proof that it is linearizable.
+"""Check that the history of client operations in a run is linearizable.
 
-The versions of a key are a total order of its writes, so the check is a single pass in real-time order instead of a
-search. A history passes if, for each key,
+The simulator and the chaos test share this checker. The versions of a key order its writes totally, so the check is a
+single pass in real-time order instead of a search. A history passes if these conditions hold for each key:
 
-1. each value was written under one version only (a retry took effect once), and each version wrote one value;
-2. a write that was reported as not done was never seen;
-3. no operation shows a version older than one that was shown, or acknowledged, before it began; and an acknowledged
-   write is newer than everything shown before it began (except for reads that may be stale);
-4. what a write says it replaced is what came just before it: no other write lies between.
+1. Each value was written under only one version (a retry took effect once), and each version wrote one value.
+2. No read returns a write that was reported as not done.
+3. No operation returns a version older than one that was returned or acknowledged before the operation began, and an
+   acknowledged write is newer than all of those. Stale reads are exempt.
+4. If a write reports what it replaced, no other write lies between the two.
 
-The values of a run are unique, so a read names its write. A read that finds nothing may show version 0 (never written,
-or the tombstone is forgotten): it then counts as a read of the oldest delete that is possible.
+The values of a run are unique, so a read identifies its write. A read of a missing key may return version 0 (the key
+was never written, or its tombstone was dropped). It then counts as a read of the oldest delete that it could have seen.
 
-Three kinds of keys have checks of their own: counters, which are only incremented by one (each increment counts once,
-whatever was retried), logs, to which words are only appended (each word is there once, in order), and keys that expire
-(none is shown long after its time, none is missing before it). Expiries and evictions are in the history as deletes
-that may have been done, at the time at which a primary decides on them. Keys from a dump are checked like those that
-expire: some do, and their values are not unique, as a load may be repeated.
+Some keys have additional checks, which are selected by the prefix of the key:
 
-Counters that expire begin again at 1 only after an expiry, and only by an increment with a time to live. Later
-increments do not change when they expire.
+- Counters are only incremented by one. Each increment must count once, however often it was retried.
+- Logs only have words appended. Each word must occur once, in version order.
+- Expiring keys must not be returned long after their expiry or be missing before it. Expiries and evictions enter the
+  history as deletes with an unknown outcome, at the time when a primary decides on them.
+- Keys loaded from a dump are checked like expiring keys, because some of them expire, and because a repeated load
+  writes the same value twice.
+- Expiring counters restart at 1 only after an expiry, and only through an increment with a TTL. Later increments do not
+  change the expiry.
 
-A write that was acknowledged early (SAFETY 27) may be lost. If a client has read it, it was not lost, and counts as
-acknowledged from that early moment on.
+A write that was acknowledged early (SAFETY 27) may be lost. If a client reads it, it was not lost, and it counts as
+acknowledged from the time of the early acknowledgement.
 
-A watch reports each version that was committed between its start and its end once, in order. What it reports is
-committed, as if it had been read.
+A watch must deliver each version committed between its first and last tokens exactly once, in order. A delivered event
+counts as a read of a committed version.
 """
 
 from __future__ import annotations
@@ -38,57 +40,58 @@ from typing import Any, NamedTuple
 
 from zkv.core import operations
 from zkv.core.protocol import wire
+from zkv.violations import Violation
 
 CONTEXT_BEFORE = 12
 CONTEXT_AFTER = 6
-"""How many operations on the key are printed before and after a violation."""
+"""How many operations on the key are printed before and after those that violate a rule."""
 OK = "ok"
 UNKNOWN = "unknown"
 MANAGER = "manager"
 EXPIRED, EVICTED = "expired", "evicted"
-"""Stand for the client in deletes that no client asked for."""
+"""Pseudo-clients for deletes that no client requested."""
 NOT_DONE = "not done"
-NOT_REPORTED: Any = ("nothing is said",)
+NOT_REPORTED: Any = ("not reported",)
 COUNTER, LOG, EXPIRING, LOADED = "count", "log", "ttl", "load"
-"""Prefixes of counters, logs, keys that expire, and keys that are loaded from dumps."""
+"""Key prefixes of counters, logs, expiring keys and keys loaded from dumps."""
 EXPIRING_COUNTER = EXPIRING + "-count"
 MAY_EXPIRE = (EXPIRING, LOADED)
 MAX_CLOCK_RATE, MIN_CLOCK_RATE = 1.25, 0.85
-"""Highest and lowest rate of cluster time at a node, with the clocks and the margin of the simulation."""
+"""Highest and lowest rate of cluster time at a node, given the simulator's clocks and drift margin."""
 CLOCK_SKEW_MS = 700.0
-"""By how much the cluster time of two nodes may differ."""
+"""Largest accepted difference between the cluster times of two nodes."""
 
 
 @dataclass
 class Operation:
-    """One operation on one key, as a client saw it."""
+    """One operation on one key, as a client observed it."""
 
     client: str
     kind: str
-    """put, get, delete; incr on counters, append on logs"""
+    """"put", "get", "delete" or "touch"; "incr" on counters and "append" on logs."""
     key: str
     start_ms: float
     value: Any = None
-    """What was written, or read (None: nothing there)."""
+    """The value that was written or read. None if a read found no entry."""
     end_ms: float = float("inf")
     outcome: str = UNKNOWN
     version: int | None = None
     existed: bool = True
-    """Of a write: whether it changed something. A failed condition and a delete of a missing key did not."""
+    """Whether a write changed the entry. False for a failed condition and for a delete of a missing key."""
     stale: bool = False
-    """Whether a read may show an old value."""
+    """Whether this read is allowed to return an old value."""
     saw: Any = NOT_REPORTED
-    """Of a write that says what it replaced: the value (None: nothing), or the version."""
+    """The value (None for a missing key) or the version that a write reports to have replaced."""
     result: Any = None
-    """What incr and append return."""
+    """The result of an incr or an append."""
     ttl_ms: float = 0.0
-    """Of a put, a touch, or an increment that may create the entry: how long the entry lives; 0: for ever."""
+    """The TTL of a put, a touch, or an increment that may create the entry. 0 means no expiry."""
     keeps_ttl: bool = False
-    """Of a put: whether the entry keeps the expiry of the version that it replaced."""
+    """Whether a put keeps the expiry of the version that it replaced."""
     early_ack: tuple[float, int] | None = None
-    """Of a write that was acknowledged early: when, and its version."""
+    """The time and version of a write's early acknowledgement, if it had one."""
     from_watch: bool = False
-    """Whether a read is an event of a watch. Its version is committed by then, and may have been replaced."""
+    """Whether this read is a watch event. Its version is committed, but may have been overwritten already."""
 
     def __str__(self) -> str:
         version = "?" if self.version is None else f"{self.version >> 40}.{self.version & ((1 << 40) - 1)}"
@@ -99,7 +102,7 @@ class Operation:
 
 
 def replaced_value(op: int, operand: int | None, value: Any) -> Any:
-    """What a write has replaced, according to its answer: `Operation.saw`."""
+    """Return the value for `Operation.saw`: what a write replaced, according to its reply."""
     if operations.TABLE[op].result == operations.PREVIOUS_VALUE:
         return value
     if op == operations.PUT_IF_ABSENT:
@@ -107,12 +110,8 @@ def replaced_value(op: int, operand: int | None, value: Any) -> Any:
     return operand if op in operations.COMPARING else NOT_REPORTED
 
 
-class Violation(AssertionError):
-    """A promise was broken."""
-
-
 class WatchEvent(NamedTuple):
-    """An event that a watch has reported."""
+    """An event that a watch delivered."""
 
     version: int
     kind: int
@@ -122,19 +121,17 @@ class WatchEvent(NamedTuple):
 
 @dataclass
 class WatchSpan:
-    """What a watch has reported of one shard since it began, or began anew because the history was gone."""
+    """The events that a watch delivered for one shard, from when it started or restarted after losing its history."""
 
     shard: int
     first_token: int
-    """The first token."""
     last_token: int
-    """Last token."""
     events: list[WatchEvent] = field(default_factory=list)
 
 
 @dataclass
 class Scan:
-    """A walk through all keys."""
+    """A scan of all keys, and the keys that it returned."""
 
     start_ms: float
     seen: list[str] = field(default_factory=list)
@@ -143,34 +140,34 @@ class Scan:
 
 @dataclass
 class History:
-    """All operations of a run, by key."""
+    """All operations of a run, by key, and its scans and watches."""
 
     operations: dict[str, list[Operation]] = field(default_factory=lambda: defaultdict(list))
     scans: list[Scan] = field(default_factory=list)
-    """Walks that were completed."""
+    """The scans that completed."""
     watches: list[WatchSpan] = field(default_factory=list)
 
     def record_removal(self, key: str, version: int, now_ms: float, *, expired: bool) -> None:
-        """Note that a primary has decided to expire or evict a key. That may never be committed."""
+        """Record that a primary has decided to expire or evict a key. The delete may never be committed."""
         client = EXPIRED if expired else EVICTED
         self.operations[key].append(Operation(client, "delete", key, now_ms, outcome=UNKNOWN, version=version))
 
     def begin(self, client: str, kind: str, key: str, value: Any, now_ms: float) -> Operation:
-        """Note a client's operation."""
+        """Record the start of an operation. The caller fills in the outcome of the returned object later."""
         operation = Operation(client, kind, key, now_ms, value)
         self.operations[key].append(operation)
         return operation
 
     def reset(self, key: str, version: int, now_ms: float) -> None:
-        """Note that the key's shard was created anew, empty: a delete that the manager decided on (SAFETY 33).
+        """Record that the manager has reset the key's shard, which acts as a delete (SAFETY 33).
 
-        `version` is below all that are made afterwards. Older ones may not be shown from now on: all nodes that had
-        them are dead.
+        `version` is lower than all later versions. No older version may be returned from now on, because all nodes that
+        had one are dead.
         """
         self.operations[key].append(Operation(MANAGER, "delete", key, now_ms, None, now_ms, OK, version))
 
     def check(self) -> None:
-        """Raise `Violation` with the operations concerned unless every key's history is linearizable."""
+        """Raise `Violation` unless the history of every key is linearizable and every scan is complete."""
         for key in sorted(self.operations):
             kinds = {
                 EXPIRING_COUNTER: _ExpiringCounterCheck,
@@ -186,7 +183,7 @@ class History:
             self._check_scan(scan)
 
     def check_watches(self, shard_of: Callable[[str], int]) -> None:
-        """Raise `Violation` unless each watch was told of everything once, in order."""
+        """Raise `Violation` unless each watch delivered every write exactly once, in order."""
         done: dict[int, dict[int, Operation]] = defaultdict(dict)
         for key, found in self.operations.items():
             for one in found:
@@ -195,35 +192,35 @@ class History:
         for watched in self.watches:
             versions = [event.version for event in watched.events]
             if versions != sorted(set(versions)) or (versions and versions[0] <= watched.first_token):
-                raise Violation(f"a watch was told of versions twice, or out of order: {watched}")
+                raise Violation("wrong-watch", f"a watch delivered versions twice or out of order: {watched}")
             delivered = {event.version: event for event in watched.events}
             for version, one in done[watched.shard].items():
                 if not watched.first_token < version <= watched.last_token:
                     continue
                 if version not in delivered:
-                    raise Violation(f"a watch was not told of {one}: {watched}")
+                    raise Violation("wrong-watch", f"a watch did not deliver {one}: {watched}")
                 event = delivered[version]
                 if event.key != one.key or (one.kind == "put" and event.value != one.value):
-                    raise Violation(f"a watch was told {event} of {one}")
+                    raise Violation("wrong-watch", f"a watch delivered the wrong key or value, {event}, for {one}")
                 if (event.kind == wire.PUT_EVENT) == (one.kind == "delete"):
-                    raise Violation(f"a watch was told {event} of {one}")
+                    raise Violation("wrong-watch", f"a watch delivered the wrong kind of event, {event}, for {one}")
 
     def _check_scan(self, scan: Scan) -> None:
-        """Check that a scan saw each key that existed throughout, none twice, and none that nobody wrote."""
+        """Check that a scan returned each key that existed throughout, none twice, and only written keys."""
         for key in scan.seen:
             if scan.seen.count(key) > 1:
-                raise Violation(f"a scan saw {key} twice: {scan}")
+                raise Violation("wrong-scan", f"a scan returned {key} twice: {scan}")
             written = (one for one in self.operations[key] if one.kind not in ("get", "delete"))
             if not any(one.start_ms <= scan.end_ms for one in written):
-                raise Violation(f"a scan saw {key}, which nobody had written: {scan}")
+                raise Violation("wrong-scan", f"a scan returned {key}, which was never written: {scan}")
         for key, found in self.operations.items():
             if key.startswith(MAY_EXPIRE):
                 continue
             if key not in scan.seen and self._exists_throughout(found, scan):
-                raise Violation(f"a scan missed {key}: {scan}")
+                raise Violation("wrong-scan", f"a scan missed {key}: {scan}")
 
     def _exists_throughout(self, operations: list[Operation], scan: Scan) -> bool:
-        """Whether a key certainly existed during the whole scan."""
+        """Return whether the key with these operations certainly existed during the whole scan."""
         written = [
             one.version or 0
             for one in operations
@@ -236,12 +233,12 @@ class History:
         )
 
     def count(self) -> int:
-        """How many operations have the outcome `OK`."""
+        """Return the number of operations with the outcome `OK`."""
         return sum(operation.outcome == OK for operations in self.operations.values() for operation in operations)
 
 
 class _KeyCheck:
-    """Checks one key."""
+    """Checks the operations on one ordinary key."""
 
     def __init__(self, operations: list[Operation]) -> None:
         self.operations = operations
@@ -250,13 +247,13 @@ class _KeyCheck:
         self.writer_of: dict[int, Operation] = {}
 
     def run(self) -> None:
-        """Check all rules of the module's docstring."""
+        """Check the four conditions in the module's docstring."""
         self._collect_writes()
         self._check_reads()
         self._check_order()
         self._check_replaced()
 
-    def _fail(self, text: str, *concerned: Operation) -> None:
+    def _fail(self, kind: str, text: str, *concerned: Operation) -> None:
         places = [
             place for place, operation in enumerate(self.operations) if any(operation is one for one in concerned)
         ]
@@ -265,10 +262,10 @@ class _KeyCheck:
             f"    {'>' if first + place in places else ' '} {operation}"
             for place, operation in enumerate(self.operations[first:last])
         )
-        raise Violation(f"key {self.operations[0].key}: {text}\n{context}")
+        raise Violation(kind, f"key {self.operations[0].key}: {text}\n{context}")
 
     def _confirm_early_acks(self) -> None:
-        """A write that was acknowledged early and then read is committed: it counts as done at its acknowledgement."""
+        """Treat each write that was acknowledged early and later read as complete at its early acknowledgement."""
         read = {one.version for one in self.operations if one.kind == "get" and one.outcome == OK}
         for one in self.operations:
             if one.early_ack is not None and one.early_ack[1] in read:
@@ -281,7 +278,7 @@ class _KeyCheck:
                 assert operation.version is not None
                 other = self.writer_of.get(operation.version)
                 if other is not None:
-                    self._fail("two writes share a version", operation, other)
+                    self._fail("version-conflict", "two writes have the same version", operation, other)
                 self.writer_of[operation.version] = operation
                 if operation.kind == "put":
                     self.version_of[operation.value] = operation.version
@@ -294,25 +291,28 @@ class _KeyCheck:
             assert read.version is not None
             write = by_value.get(read.value)
             if write is None:
-                self._fail("a value was read that nobody wrote", read)
+                self._fail("phantom-read", "a read returned a value that was never written", read)
                 return
             if write.outcome == NOT_DONE:
-                self._fail("a write that was reported as not done was read", read, write)
+                self._fail("failed-write-applied", "a read returned a write that was reported as not done", read, write)
             if write.start_ms > read.end_ms:
-                self._fail("a value was read before it was written", read, write)
+                self._fail("phantom-read", "a read returned a value before it was written", read, write)
             version = self.version_of.setdefault(read.value, read.version)
             if version != read.version and self._incarnation(version) == self._incarnation(read.version):
-                self._fail("one write took effect under two versions", read, write)
+                self._fail("duplicate-write", "one write took effect under two versions", read, write)
             writer = self.writer_of.setdefault(read.version, write)
             if writer is not write:
-                self._fail("two writes share a version", read, write, writer)
+                self._fail("version-conflict", "two writes have the same version", read, write, writer)
 
     def _incarnation(self, version: int) -> int:
-        """How many resets came before a version. After a reset a retry is not recognised, and is done again."""
+        """Return how many resets precede a version. A reset discards sessions, so a retry may be applied again."""
         return sum(reset is not None and reset <= version for reset in self.resets)
 
     def _check_order(self) -> None:
-        """Check rule 3 in the order of starts. `shown`: the newest version of all that had ended by then."""
+        """Check condition 3, visiting the operations in the order in which they started.
+
+        `shown` is the newest version of all operations that had finished by then.
+        """
         done = [operation for operation in self.operations if operation.outcome == OK and not operation.stale]
         events = [operation for operation in done if operation.from_watch]
         ends = sorted(done, key=lambda operation: operation.end_ms)
@@ -320,7 +320,7 @@ class _KeyCheck:
         effective: dict[int, int] = {id(event): event.version or 0 for event in events}
         for operation in sorted(done, key=lambda operation: operation.start_ms):
             if operation.from_watch:
-                continue  # an event raises `shown`, and may itself be older
+                continue  # a watch event raises `shown`, but may itself be older
             while position < len(ends) and ends[position].end_ms < operation.start_ms:
                 version = effective[id(ends[position])]
                 if version > shown:
@@ -331,16 +331,17 @@ class _KeyCheck:
             writes = operation.kind != "get" and operation.existed
             if version < shown or (writes and version == shown):
                 later = (other for other in done if other.start_ms > operation.start_ms and not other.from_watch)
-                again = any(other.version == shown for other in later)
-                text = "went back in time" if again else "went back in time, and the newer version was not seen again"
-                self._fail(text, operation, *([last] if last else []))
+                concerned = operation, *([last] if last else [])
+                if any(other.version == shown for other in later):
+                    self._fail("stale-read", "an operation went back to an older version", *concerned)
+                self._fail("lost-write", "the version decreased, and the newer one was never seen again", *concerned)
 
     def _effective_version(self, operation: Operation, shown: int) -> int:
-        """The version that an operation shows. If it found nothing and names none, that of a possible delete."""
+        """Return the version that an operation observed, or for a missing key that of a possible delete."""
         assert operation.version is not None
         missing = operation.value is None if operation.kind == "get" else not operation.existed
         if operation.kind in ("put", "touch") and missing and not operation.version:
-            return shown  # a condition failed on a missing key: it does not say since when it is missing
+            return shown  # a condition that fails on a missing key does not tell since when it is missing
         if not missing or operation.version:
             return operation.version
         if not shown:
@@ -362,7 +363,7 @@ class _KeyCheck:
         return shown if unknown else min(candidates, default=-1)
 
     def _check_replaced(self) -> None:
-        """Check rule 4: no other write lies between a write and what it replaced."""
+        """Check condition 4: no other write lies between a write and the version that it replaced."""
         versions = sorted(self.writer_of)
         lost_deletes = [
             operation for operation in self.operations if operation.kind == "delete" and operation.outcome == UNKNOWN
@@ -377,43 +378,45 @@ class _KeyCheck:
             if write.saw is None or write.saw == 0:
                 covered = any(delete.start_ms <= write.end_ms for delete in lost_deletes)
                 if last.kind == "put" and not covered:
-                    self._fail("a write says that it found nothing, and something was there", write, last)
+                    self._fail("lost-write", "a write found no entry although the key existed", write, last)
                 continue
             seen = write.saw if isinstance(write.saw, int) else self.version_of.get(write.saw)
             if seen is not None and seen < before[-1]:
-                self._fail("another write lies between one and what it says it replaced", write, last)
+                self._fail(
+                    "lost-write", "another write lies between a write and the version that it replaced", write, last
+                )
 
 
 class _CounterCheck(_KeyCheck):
-    """A key that is only incremented, by one."""
+    """Checks a key that is only incremented, by one."""
 
     def run(self) -> None:
-        """Each increment counts once."""
+        """Check that each increment counts exactly once."""
         self._collect_writes()
         self._check_order()
         if self.resets:
-            return  # it was reset in between
+            return  # a reset restarts the counter, so its sums prove nothing
         increments = [one for one in self.operations if one.kind == "incr" and one.outcome == OK]
         increments.sort(key=lambda one: one.version or 0)
         for one, other in itertools.pairwise(increments):
             if one.result >= other.result:
-                self._fail("an increment did not count", one, other)
+                self._fail("lost-write", "an increment did not raise the counter", one, other)
         possible = sum(one.kind == "incr" and one.outcome != NOT_DONE for one in self.operations)
         for one in self.operations:
             value = one.result if one.kind == "incr" else one.value
             if one.outcome == OK and value is not None and value > possible:
-                self._fail("an increment counted twice, or one that was reported as not done", one)
+                self._fail("duplicate-write", "the counter is higher than the number of increments", one)
             if one.outcome == OK and one.kind == "get":
                 sure = sum(other.version <= one.version for other in increments)  # type: ignore[operator]
                 if (value or 0) < sure:
-                    self._fail("an acknowledged increment is not counted", one)
+                    self._fail("lost-write", "a read does not include an acknowledged increment", one)
 
 
 class _AppendCheck(_KeyCheck):
-    """A key that words are only appended to, each once."""
+    """Checks a key to which unique words are appended."""
 
     def run(self) -> None:
-        """Each word is there once, in the order of versions."""
+        """Check that each word occurs once, in version order."""
         self._collect_writes()
         self._check_order()
         if self.resets:
@@ -426,26 +429,31 @@ class _AppendCheck(_KeyCheck):
                 continue
             words = (read.value or "").split()
             if len(set(words)) < len(words):
-                self._fail("a word was appended twice", read)
+                self._fail("duplicate-write", "a word was appended twice", read)
             for word in words:
                 if word in denied:
-                    self._fail("a word was appended by a write that was reported as not done", read, denied[word])
+                    self._fail(
+                        "failed-write-applied",
+                        "a read includes an append that was reported as not done",
+                        read,
+                        denied[word],
+                    )
             sure = [one.value for one in done if one.version <= read.version]  # type: ignore[operator]
             if [word for word in words if word in set(sure)] != sure:
-                self._fail("acknowledged words are missing, or in another order", read)
+                self._fail("lost-write", "acknowledged words are missing or out of order", read)
 
 
 class _ExpiryCheck(_KeyCheck):
-    """A key that is put, and touched, with and without a time to live."""
+    """Checks a key that is put and touched, with and without a TTL."""
 
     def run(self) -> None:
-        """No entry is shown long after it expired, and none is missing before."""
+        """Check that no entry is returned long after its expiry, and that none is missing before it."""
         self._collect_writes()
         self._check_order()
         if self.resets:
             return
         first_ms: dict[Any, float] = {}
-        """Value -> start of the first write of it that may have been done."""
+        """Value -> start time of the first write of that value that may have been applied."""
         for one in self.operations:
             if one.kind == "put" and one.outcome != NOT_DONE:
                 first_ms[one.value] = min(one.start_ms, first_ms.get(one.value, one.start_ms))
@@ -456,21 +464,21 @@ class _ExpiryCheck(_KeyCheck):
                 self._check_missing(read)
                 continue
             if first_ms.get(read.value, float("inf")) > read.end_ms:
-                self._fail("a value was read that nobody had written", read)
+                self._fail("phantom-read", "a read returned a value that had not been written", read)
             writer = self._ttl_setter(self.writer_of.get(read.version or 0))
             if writer is None or read.stale or not writer.ttl_ms:
                 continue
             if read.start_ms > writer.end_ms + writer.ttl_ms / MIN_CLOCK_RATE + CLOCK_SKEW_MS:
-                self._fail("a value was read long after it had expired", read, writer)
+                self._fail("late-expiry", "a read returned a value long after its expiry", read, writer)
 
     def _ttl_setter(self, write: Operation | None) -> Operation | None:
-        """Return the write that set the expiry of the entry which `write` left; None if it is not known."""
+        """Return the write that set the expiry of the entry written by `write`, or None if it is unknown."""
         while write is not None and write.keeps_ttl and write.saw:
             write = self.writer_of.get(write.saw)
         return write
 
     def _check_missing(self, read: Operation) -> None:
-        """Check that a missing entry was deleted, or may have expired."""
+        """Check that an entry that a read did not find was deleted or may have expired."""
         before = [one for one in self.writer_of.values() if one.end_ms < read.start_ms]
         last = self._ttl_setter(max(before, key=lambda one: one.version or 0, default=None))
         if last is None or last.kind == "delete" or read.stale:
@@ -484,14 +492,14 @@ class _ExpiryCheck(_KeyCheck):
                 one.ttl_ms and one.start_ms + one.ttl_ms / MAX_CLOCK_RATE - CLOCK_SKEW_MS <= read.end_ms
             ):
                 return
-        self._fail("an entry is missing that had not expired", read, last)
+        self._fail("early-expiry", "an entry is missing before its expiry", read, last)
 
 
 class _ExpiringCounterCheck(_KeyCheck):
-    """A key that is incremented by one. An increment with a time to live may create it, and one without may not."""
+    """Checks a counter that expires. An increment with a TTL may create it; one without a TTL must not."""
 
     def run(self) -> None:
-        """Each increment counts once, and the counter lives as long as the increment that created it said."""
+        """Check that each increment counts once, and that the counter keeps the TTL with which it was created."""
         self._collect_writes()
         self._check_order()
         if self.resets:
@@ -502,16 +510,16 @@ class _ExpiringCounterCheck(_KeyCheck):
         for one, other in itertools.pairwise(done):
             step = other.result - one.result
             if step > 1 + unknown:
-                self._fail("an increment counted twice", one, other)
+                self._fail("duplicate-write", "an increment was counted twice", one, other)
             if step < 1 and not any((one.version or 0) < version < (other.version or 0) for version in expiries):
-                self._fail("an increment did not count", one, other)
+                self._fail("lost-write", "an increment did not raise the counter", one, other)
         for creator in (one for one in done if one.result == 1):
             if not creator.ttl_ms:
-                self._fail("an increment created a counter that it must not create", creator)
+                self._fail("wrong-result", "an increment without a TTL created a counter", creator)
             self._check_lifetime(creator, expiries)
         for one in self.operations:
             if one.kind == "incr" and one.outcome == OK and one.ttl_ms and not one.existed:
-                self._fail("an increment did not create a missing counter", one)
+                self._fail("wrong-result", "an increment with a TTL did not create a missing counter", one)
 
     def _check_lifetime(self, creator: Operation, expiries: list[int]) -> None:
         first = creator.version or 0
@@ -521,7 +529,7 @@ class _ExpiringCounterCheck(_KeyCheck):
                 continue
             found = one.value is not None if one.kind == "get" else one.existed and one.result > 1
             if not found and one.end_ms < creator.start_ms + creator.ttl_ms / MAX_CLOCK_RATE - CLOCK_SKEW_MS:
-                self._fail("a counter is missing that had not expired", one, creator)
+                self._fail("early-expiry", "a counter is missing before its expiry", one, creator)
             is_late = one.start_ms > creator.end_ms + creator.ttl_ms / MIN_CLOCK_RATE + CLOCK_SKEW_MS
             if found and is_late and (one.version or 0) < end:
-                self._fail("a counter was seen long after it had expired", one, creator)
+                self._fail("late-expiry", "a counter was returned long after its expiry", one, creator)

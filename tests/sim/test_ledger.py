@@ -9,8 +9,9 @@ import pytest
 
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import WritesPart
-from zkv.linearizability import OK, UNKNOWN, History, Operation, Violation
+from zkv.linearizability import OK, UNKNOWN, History, Operation
 from zkv.sim.checks.write_ledger import DumpedShard, WriteLedger
+from zkv.violations import Violation
 
 OLD, NEW = 1 << wire.COUNTER_BITS, 2 << wire.COUNTER_BITS
 """The versions of two epochs are counted from here."""

@@ -1,1 +1,9 @@
-"""Measures a cluster under load, for `zkv-bench` and for experiments."""
+"""Load generation and measurement, for `zkv-bench` and for experiments.
+
+- `clients`: runs a load in several client processes.
+- `workload`: the keys, values and mix of operations.
+- `pacing`: when calls are due, in a closed or an open loop.
+- `tally`: latencies and errors by kind of operation.
+- `histogram`: mergeable latency histograms.
+- `chaos`: the chaos test, which injects faults into real clusters and checks the clients' history.
+"""

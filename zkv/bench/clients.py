@@ -1,10 +1,10 @@
-"""The client processes of a load: each has its own connection, begins with the others, and returns its tally.
+"""Run a load in several client processes, which start together and each return a tally.
 
     plan = Plan("tcp://127.0.0.1:5550", mode="batch", clients=4, seconds=10)
     fill(kv, plan.workload, show)
     tally = run(plan, show)
 
-If a process fails, the load ends with its error. A process whose parent is gone ends by itself.
+If a client process fails, `run` raises its error. A client process exits by itself if its parent dies.
 """
 
 from __future__ import annotations
@@ -26,49 +26,49 @@ from zkv.client import AsyncClient, Client
 from zkv.errors import ZkvError
 
 Show = Callable[[int, int], object]
-"""Called with (done, total)."""
+"""A progress callback, which is called with (done, total)."""
 
 MODES: Final = {"one": 1, "pipeline": 128, "batch": 1024, "asyncio": 256}
-"""How operations are sent -> how many at a time by default."""
+"""Mode of sending -> its default number of operations at a time."""
 STEP_KEYS: Final = 8192
 STEP_BYTES: Final = 8 * 2**20
-"""Limits of a call that puts keys before the load, or deletes them after it."""
+"""Size limits of the calls that put the keys before a load and delete them afterwards."""
 FILL_S: Final = 30.0
-"""Deadline of these calls."""
-TELL_NS: Final = SECOND_NS // 10
+"""Timeout of those calls."""
+PROGRESS_NS: Final = SECOND_NS // 10
 """How often a client reports its progress."""
 HEAD_START_NS: Final = SECOND_NS // 20
-"""Time from the order to begin until all clients begin."""
+"""Delay between the start signal and the common start of all clients."""
 READY_S: Final = 60.0
-"""How long the clients may take to start and to connect, on a busy machine."""
+"""Time limit for the clients to start and connect, generous enough for a busy machine."""
 SLEEP_S: Final = 0.5
-"""How often an idle client checks that its parent is there."""
+"""How often an idle client checks that its parent is alive."""
 
 
 @dataclass(frozen=True)
 class Plan:
-    """One load."""
+    """The parameters of a load."""
 
     manager: str
     mode: str = "one"
     batch: int = 1
-    """Operations of a call; with asyncio: operations under way at once."""
+    """Operations per call or, in asyncio mode, operations in flight."""
     clients: int = 1
     seconds: float | None = 10.0
     operations: int | None = None
-    """Of all clients together; this or `seconds`."""
+    """Total number of operations of all clients. Set either this or `seconds`."""
     per_s: float | None = None
-    """Operations a second of all clients together: an open loop; None: a closed one."""
+    """Total operations per second of all clients, for an open loop. None selects a closed loop."""
     read: str = "primary"
     timeout_s: float = 5.0
     workload: Workload = field(default_factory=Workload)
 
 
-# --- before and after ------------------------------------------------------------------------------------------------
+# --- Setup and cleanup ------------------------------------------------------------------------------------------------
 
 
 def fill(kv: Client, workload: Workload, show: Show) -> None:
-    """Put every key of the workload once. Raises what `Client.mput` raises."""
+    """Put every key of the workload once. Errors of `Client.mput` propagate."""
     names = workload.names()
     value = Choices(workload, -1).values
     step = max(1, min(STEP_KEYS, STEP_BYTES // max(1, workload.value_bytes)))
@@ -78,23 +78,23 @@ def fill(kv: Client, workload: Workload, show: Show) -> None:
 
 
 def clear(kv: Client, workload: Workload, show: Show) -> None:
-    """Delete every key of the workload, and no other. Raises what `Client.mdelete` raises."""
+    """Delete every key of the workload, and no others. Errors of `Client.mdelete` propagate."""
     names = workload.names()
     for first in range(0, len(names), STEP_KEYS):
         kv.mdelete(names[first : first + STEP_KEYS], timeout_s=FILL_S)
         show(min(first + STEP_KEYS, len(names)), len(names))
 
 
-# --- the parent ------------------------------------------------------------------------------------------------------
+# --- The parent process -----------------------------------------------------------------------------------------------
 
 
 def run(plan: Plan, show: Show) -> Tally:
-    """Run the load to its end. `show(operations done, 0)` is called now and then.
+    """Run the load and return the combined tally. `show(operations done, 0)` is called periodically.
 
-    Raises the error of a client that could not go on, and ChildProcessError if a client has died or does not start.
-    Errors of operations are in the tally instead.
+    If a client fails, raise its error. Raise ChildProcessError if a client process dies or does not start. Errors of
+    single operations are counted in the tally instead.
     """
-    context = multiprocessing.get_context("spawn")  # a fork would copy threads and sockets in whatever state they are
+    context = multiprocessing.get_context("spawn")  # fork would copy threads' and sockets' state in mid-use
     ends: list[Connection] = []
     processes = []
     try:
@@ -115,7 +115,7 @@ def run(plan: Plan, show: Show) -> Tally:
         return _gather(ends, show)
     finally:
         for process in processes:
-            process.kill()  # those that have sent their tally are done
+            process.kill()  # those that have sent their tally have nothing left to do
         for process in processes:
             process.join()
         for end in ends:
@@ -144,18 +144,18 @@ def _receive(end: Connection) -> Any:
     try:
         message = end.recv()
     except EOFError:
-        raise ChildProcessError("a client process has died") from None
+        raise ChildProcessError("a client process exited unexpectedly") from None
     if isinstance(message, Exception):
         raise message
     return message
 
 
-# --- a client --------------------------------------------------------------------------------------------------------
+# --- The client processes ---------------------------------------------------------------------------------------------
 
 
 def _client(end: Connection, plan: Plan, number: int) -> None:
-    """Run a client process."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the parent, which ends us
+    """Run one client. This is the entry point of its process."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C and kills this process
     try:
         if plan.mode == "asyncio":
             with asyncio.Runner(loop_factory=exact_loop) as runner:
@@ -164,19 +164,22 @@ def _client(end: Connection, plan: Plan, number: int) -> None:
             tally = _Blocking(end, plan, number).run()
         end.send(tally)
     except (EOFError, BrokenPipeError):
-        return  # the parent is gone
+        return  # the parent has exited
     except Exception as error:  # noqa: BLE001 - the parent raises it
         end.send(error if isinstance(error, ZkvError) else RuntimeError(f"{type(error).__name__}: {error}"))
 
 
 def exact_loop() -> asyncio.AbstractEventLoop:
-    """An event loop with exact timers: select waits with a precision of microseconds, and epoll of milliseconds, which
-    would delay every call of an open loop. There are few sockets here."""
+    """Return an event loop with precise timers.
+
+    The timeout of select has a resolution of microseconds. That of epoll has milliseconds, which would delay every call
+    of an open loop. With so few sockets, select is fast enough.
+    """
     return asyncio.SelectorEventLoop(selectors.SelectSelector())
 
 
 class _Load:
-    """Base class of all clients."""
+    """Base class of the load clients."""
 
     def __init__(self, end: Connection, plan: Plan, number: int) -> None:
         self.plan = plan
@@ -187,7 +190,7 @@ class _Load:
         self._reported_ns = 0
 
     def begin(self) -> Pace:
-        """Wait for the start; return the calls to make."""
+        """Report readiness, wait for the start time, and return the schedule of calls."""
         plan = self.plan
         self._end.send("ready")
         self.tally.began_ns = self._end.recv()
@@ -202,9 +205,9 @@ class _Load:
         )
 
     def report_progress(self) -> int:
-        """Tell the parent now and then how much is done. Return the time, which calls need anyway."""
+        """Report progress to the parent if that is due. Return the current time, which the caller needs anyway."""
         now_ns = time.monotonic_ns()
-        if now_ns - self._reported_ns > TELL_NS:
+        if now_ns - self._reported_ns > PROGRESS_NS:
             self._reported_ns = now_ns
             self._end.send(self.tally.operations + self.tally.failures)
         return now_ns
@@ -216,7 +219,7 @@ class _Load:
         return self.tally
 
     def names(self) -> list[str]:
-        """Enough keys to connect to every node."""
+        """Return enough keys to open a connection to every node."""
         return [self.plan.workload.key(number) for number in range(min(self.plan.workload.keys, STEP_KEYS))]
 
 
@@ -279,7 +282,7 @@ class _Blocking(_Load):
 
 
 class _Async(_Load):
-    """Many coroutines on one client, each with one operation under way."""
+    """A client with many coroutines, each of which has one operation in flight."""
 
     async def run(self) -> Tally:
         plan = self.plan

@@ -1,11 +1,11 @@
-"""Latencies, counted in buckets of three significant digits: HdrHistogram (Gil Tene, hdrhistogram.org).
+"""Latency histograms with three significant digits, following HdrHistogram (Gil Tene, hdrhistogram.org).
 
-A bucket is at most as wide as a 1024th of its values, whether they are microseconds or minutes, so any percentile is
-right to 0.1 %, however long the tail. Recording takes a few operations on integers. Memory grows with the number of
-different buckets, not of values. Histograms of several processes can be added up, percentiles cannot.
+The width of a bucket is at most 1/1024 of its values, whether they are microseconds or minutes, so every percentile is
+accurate to 0.1 %. Recording a value takes a few integer operations. Memory grows with the number of distinct buckets,
+not of values. Unlike percentiles, the histograms of several processes can be merged.
 
-The library of that name is not used: it needs a compiler where it has no wheel, and setuptools and pbr wherever it
-runs. This module has what zkv needs of it.
+zkv does not use the HdrHistogram package, which needs a compiler on platforms without a wheel, and setuptools and pbr
+at run time.
 """
 
 from __future__ import annotations
@@ -17,34 +17,34 @@ from typing import Final
 DIGITS: Final = 3
 """Significant decimal digits."""
 _BITS: Final = 11
-"""2^11 is the first power of two that is no less than 2 * 10^DIGITS: values below it have buckets of their own."""
+"""2^11 is the smallest power of two that is at least 2 * 10^DIGITS. Each value below it has its own bucket."""
 FRACTIONS: Final = (0.1, 0.25, 0.5, 0.75, 0.9, 0.95, 0.98, 0.99, 0.995, 0.999, 0.9995, 0.9999, 1.0)
-"""The points of a distribution that `curve_ms` returns."""
+"""The quantiles that `curve_ms` returns by default."""
 _MS: Final = 1e6
-"""Nanoseconds."""
+"""Nanoseconds per millisecond."""
 
 
 class Histogram:
-    """Counts of whole numbers from 0 on; for latencies nanoseconds."""
+    """A histogram of non-negative integers. Latencies are recorded in nanoseconds."""
 
     __slots__ = ("_counts", "count", "greatest", "least", "total")
 
     def __init__(self) -> None:
         self._counts: dict[int, int] = {}
-        """Number of a bucket -> how many values are in it."""
+        """Bucket number -> number of values in it."""
         self.count = 0
         self.total = 0
         """The sum of all values."""
         self.least = 0
         self.greatest = 0
-        """Both are exact, and 0 while there is no value."""
+        """The exact minimum and maximum, or 0 if the histogram is empty."""
 
     def record(self, value: int, times: int = 1) -> None:
-        """Count `value`, `times` times. A negative value counts as 0: no duration is negative."""
+        """Count `value`, `times` times. A negative value counts as 0."""
         if value < 0:
             value = 0
-        # A bucket's number is made of the leading bits of the value and how many were cut off. The numbers have no
-        # gaps.
+        # The bucket number combines the leading bits of the value with the number of bits that were dropped, so that
+        # bucket numbers are contiguous.
         cut = max(0, value.bit_length() - _BITS)
         bucket = (cut << (_BITS - 1)) + (value >> cut)
         self._counts[bucket] = self._counts.get(bucket, 0) + times
@@ -56,7 +56,7 @@ class Histogram:
         self.total += value * times
 
     def merge(self, other: Histogram) -> None:
-        """Add all that `other` has counted."""
+        """Add the counts of `other` to this histogram."""
         if not other.count:
             return
         for bucket, times in other._counts.items():
@@ -67,18 +67,20 @@ class Histogram:
         self.total += other.total
 
     def percentile(self, fraction: float) -> int:
-        """The value that this fraction of all values does not exceed (0.99: the p99), rounded up to the end of its
-        bucket; 0 if nothing was recorded."""
+        """Return the value that this fraction of all values does not exceed, such as the p99 for 0.99.
+
+        The result is rounded up to the end of its bucket. It is 0 if the histogram is empty.
+        """
         return self.percentiles((fraction,))[0]
 
     def percentiles(self, fractions: Sequence[float]) -> list[int]:
-        """`percentile` of each; they must be in ascending order."""
+        """Return the `percentile` of each fraction. The fractions must be in ascending order."""
         found: list[int] = []
         below = 0
         buckets = iter(sorted(self._counts.items()))
         bucket = 0
         for fraction in fractions:
-            # Rounded first: 0.07 * 100 is a little more than 7.
+            # Round first, because 0.07 * 100 is slightly more than 7 in floating point.
             rank = max(1, math.ceil(round(fraction * self.count, 6)))
             while below < min(rank, self.count):
                 bucket, times = next(buckets)
@@ -87,13 +89,13 @@ class Histogram:
         return found
 
     def mean(self) -> float:
-        """The exact mean; nan where nothing was recorded."""
+        """Return the exact mean, or NaN if the histogram is empty."""
         return self.total / self.count if self.count else math.nan
 
-    # --- as figures, of latencies -----------------------------------------------------------------------------------
+    # --- Latency reports ----------------------------------------------------------------------------------------------
 
     def figures(self) -> dict[str, float | None]:
-        """The count, and mean, maximum and usual percentiles in milliseconds; None where nothing was recorded."""
+        """Return the count, and the mean, maximum and usual percentiles in milliseconds (None if empty)."""
         p50, p90, p99, p99_9 = self.percentiles((0.5, 0.9, 0.99, 0.999))
         values = {
             "mean_ms": self.mean(),
@@ -107,7 +109,7 @@ class Histogram:
         return {"count": self.count, **rounded}
 
     def curve_ms(self, fractions: Sequence[float] = FRACTIONS) -> list[list[float]]:
-        """[[fraction, milliseconds]]: the distribution, to be drawn. Empty where nothing was recorded."""
+        """Return the distribution as [fraction, milliseconds] pairs for plotting, or [] if the histogram is empty."""
         if not self.count:
             return []
         pairs = zip(fractions, self.percentiles(fractions), strict=True)
@@ -130,7 +132,7 @@ class Histogram:
 
 
 def merged(histograms: Iterable[Histogram]) -> Histogram:
-    """A new histogram of all."""
+    """Return a new histogram with the counts of all `histograms`."""
     whole = Histogram()
     for histogram in histograms:
         whole.merge(histogram)
@@ -138,6 +140,6 @@ def merged(histograms: Iterable[Histogram]) -> Histogram:
 
 
 def _last_of(bucket: int) -> int:
-    """The greatest value in a bucket."""
+    """Return the largest value that falls into a bucket."""
     cut = max(0, (bucket >> (_BITS - 1)) - 1)
     return ((bucket - (cut << (_BITS - 1)) + 1) << cut) - 1

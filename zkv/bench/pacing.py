@@ -1,9 +1,9 @@
-"""When the calls of a load are due (pure).
+"""Decide when the calls of a load are due. This module does no I/O.
 
-In a *closed loop* a call is due when the one before has ended. A cluster that stands still for a second gets no calls
-in that second, and one slow call stands for a thousand that would have been slow (coordinated omission, Gil Tene). In
-an *open loop* calls are due at a steady rate whatever the cluster does. Their latency counts from the moment at which
-they are due, even if the client could begin only later.
+In a *closed loop*, a call is due when the previous one has returned. A cluster that stalls for a second then receives
+no calls in that second, so one slow call stands for a thousand that would have been slow (coordinated omission, Gil
+Tene). In an *open loop*, calls are due at a steady rate whatever the cluster does. Their latency is measured from the
+time at which they were due, even if the client could only start them later.
 """
 
 from __future__ import annotations
@@ -15,23 +15,23 @@ from typing import Final, NamedTuple
 
 SECOND_NS: Final = 1_000_000_000
 GRACE_S: Final = 10.0
-"""How long after its end an open loop may still make calls that were due before."""
+"""How long after its scheduled end an open loop may still make overdue calls."""
 
 
 class Due(NamedTuple):
-    """One call."""
+    """One scheduled call."""
 
     at_ns: int
-    """Of the monotonic clock; latency counts from here."""
+    """When the call is due, on the monotonic clock. Its latency is measured from this time."""
     size: int
-    """How many operations it has."""
+    """The number of operations in the call."""
 
 
 class Pace(Iterator[Due]):
-    """The calls of one client, one after the other, until it has done its part.
+    """An iterator over the calls of one client.
 
-    The clock is read when a call is asked for, so ask when it can begin. `skipped`: operations of an open loop that
-    were due, and were given up `GRACE_S` after the end.
+    `next` reads the clock, so call it when the client is ready for another call. `skipped` is the number of operations
+    of an open loop that were still overdue `GRACE_S` after the end, and were dropped.
     """
 
     def __init__(
@@ -45,10 +45,12 @@ class Pace(Iterator[Due]):
         shift: float = 0.0,
         clock: Callable[[], int] = time.monotonic_ns,
     ) -> None:
-        """`size`: operations of a call. `seconds` or `operations`: length of the load. `per_s`: operations that are due
-        per second; None: a closed loop. `shift`: delay of the first call, as a part of the time between two calls, so
-        that several clients do not all call at the same moment."""
-        assert (seconds is None) is not (operations is None), "seconds or operations"
+        """Schedule calls of `size` operations each, for either `seconds` or a total of `operations`.
+
+        `per_s` is the rate of operations in an open loop; None selects a closed loop. `shift` delays the first call by
+        that fraction of the interval between calls, so that several clients do not call at the same instant.
+        """
+        assert (seconds is None) is not (operations is None), "pass exactly one of seconds and operations"
         self._began_ns, self._size, self._clock = began_ns, size, clock
         self._interval_ns = None if per_s is None else size * SECOND_NS / per_s
         self._shift = shift
@@ -82,6 +84,5 @@ class Pace(Iterator[Due]):
 
 
 def share(total: int, parts: int, number: int) -> int:
-    """The share of part `number` if `total` is divided among `parts`: shares add up to `total`, and differ by one at
-    most."""
+    """Return the share of part `number` when `total` is divided into `parts` shares that differ by at most one."""
     return total * (number + 1) // parts - total * number // parts

@@ -1,4 +1,4 @@
-"""The results of a load: how long operations took, and which failed, by kind. Tallies of several clients add up."""
+"""The results of a load: latencies and errors by kind of operation. The tallies of several clients can be added."""
 
 from __future__ import annotations
 
@@ -25,19 +25,19 @@ def _counters() -> dict[str, Counter[str]]:
 
 @dataclass
 class Tally:
-    """Results of one client or several."""
+    """The results of one or more clients."""
 
     latencies: dict[str, Histogram] = field(default_factory=_histograms)
     """Kind -> latencies of the operations that succeeded, in nanoseconds."""
     errors: dict[str, Counter[str]] = field(default_factory=_counters)
-    """Kind -> name of the error -> operations that ended with it."""
+    """Kind -> name of an error -> number of operations that failed with it."""
     missed: int = 0
-    """Gets that found nothing under their key."""
+    """Number of gets that found no entry."""
     skipped: int = 0
-    """Operations of an open loop that were due, and were given up at the end."""
+    """Number of overdue operations of an open loop that were dropped at the end."""
     began_ns: int = 0
     ended_ns: int = 0
-    """By the monotonic clock: when the load was to begin, and when the last call had returned."""
+    """When the load was scheduled to start and when its last call returned, on the monotonic clock."""
 
     def succeeded(self, kind: str, took_ns: int, operations: int = 1) -> None:
         """Count operations that took `took_ns` each."""
@@ -50,7 +50,7 @@ class Tally:
         self.errors[kind][type(error).__name__ + doubt] += operations
 
     def took(self, kind: str, results: list[Any], took_ns: int) -> None:
-        """Count the results of a call of several operations. They may include errors."""
+        """Count the results of a call with several operations. The results may include errors."""
         failed = 0
         if any(issubclass(one, ZkvError) for one in set(map(type, results))):
             for result in results:
@@ -63,17 +63,17 @@ class Tally:
 
     @property
     def operations(self) -> int:
-        """How many succeeded."""
+        """The number of operations that succeeded."""
         return sum(one.count for one in self.latencies.values())
 
     @property
     def failures(self) -> int:
-        """How many did not."""
+        """The number of operations that failed."""
         return sum(one.total() for one in self.errors.values())
 
     @property
     def seconds(self) -> float:
-        """How long it lasted."""
+        """The duration of the load."""
         return (self.ended_ns - self.began_ns) / 1e9
 
     def add(self, other: Tally) -> None:
@@ -87,7 +87,7 @@ class Tally:
         self.ended_ns = max(self.ended_ns, other.ended_ns)
 
     def figures(self) -> dict[str, Any]:
-        """As a dict for JSON."""
+        """Return the results as a dict for JSON."""
         seconds = self.seconds
         kinds: dict[str, Any] = {}
         for kind, latencies in (*self.latencies.items(), ("all", merged(self.latencies.values()))):
@@ -104,7 +104,7 @@ class Tally:
 
 
 def table_of(kinds: Mapping[str, Mapping[str, Any]]) -> str:
-    """A table with a line for each kind in `Tally.figures`. Columns of numbers are aligned to the right."""
+    """Format the "kinds" of `Tally.figures` as a table, with one line per kind and right-aligned numbers."""
     head = ("", "operations", "ops/s", "p50 ms", "p90 ms", "p99 ms", "p99.9 ms", "max ms", "errors")
     rows: list[tuple[str, ...]] = [head]
     for kind, one in kinds.items():

@@ -1,4 +1,4 @@
-"""What a load asks for: keys, values, and whether to read or to write, all of it from a seed (pure)."""
+"""Generate the keys, values and read/write mix of a load from a seed. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -9,41 +9,41 @@ from itertools import accumulate
 from typing import Final
 
 AHEAD: Final = 1024
-"""How many choices are made at a time."""
+"""How many random choices are drawn at a time."""
 POOL_BYTES: Final = 4 * 2**20
 POOL_VALUES: Final = 64
-"""Limits of the pool from which values are taken in turn: to make each anew would cost more than to send it."""
+"""Size limits of the pool of values, which are reused because generating a value costs more than sending it."""
 
 
 @dataclass(frozen=True)
 class Workload:
-    """What a load does."""
+    """The keys, values and read/write mix of a load."""
 
     keys: int = 10_000
     value_bytes: int = 100
     reads_percent: float = 50.0
     zipf: float = 0.0
-    """Exponent of a Zipfian choice: the n-th key is asked for in proportion to n ** -zipf; 0: all keys alike."""
+    """Zipf exponent: the n-th key is chosen in proportion to n ** -zipf. With 0, all keys are equally likely."""
     prefix: str = "zkv-bench:"
     """Prefix of all keys."""
     seed: int = 1
 
     def key(self, number: int) -> str:
-        """The name of a key."""
+        """Return the key with this number."""
         return f"{self.prefix}{number:08d}"
 
     def names(self) -> list[str]:
-        """All keys."""
+        """Return all keys."""
         return [self.key(number) for number in range(self.keys)]
 
     def values(self, rng: random.Random) -> list[bytes]:
-        """The pool: random bytes, which cannot be compressed."""
+        """Return a pool of random, and therefore incompressible, values."""
         count = max(1, min(POOL_VALUES, POOL_BYTES // max(1, self.value_bytes)))
         return [rng.randbytes(self.value_bytes) for _ in range(count)]
 
 
 class Choices:
-    """Endless choices of what one client asks for."""
+    """Infinite streams of the keys, values and kinds of operations for one client."""
 
     def __init__(self, workload: Workload, client: int) -> None:
         self._workload = workload

@@ -1,6 +1,17 @@
-"""The simulator: the production cores in seeded virtual time, with faults, and checks after every turn.
+"""A deterministic simulator that runs the production cores in virtual time, injects faults and checks every step.
 
-`world` is the simulated cluster, `campaign` one run, `faults` what hits it. The checks: `truth`, that nothing committed
-is lost or done twice; `history`, that what clients saw is linearizable; `answers`, what nodes answer; `rights`, who may
-answer; `witness`, what one node can know by itself; `ledger`, that dumps and loads are right.
+A seed determines the whole run, so every failure can be replayed with `python -m zkv.sim --seed N`.
+
+- `__main__`: the command line, which runs many seeds and summarises them.
+- `run`: one simulation run, with its workload, fault phase and final checks.
+- `cluster`: the simulated cluster, which connects the processes, the network and the checks.
+- `processes`: nodes, managers and clients, each with an inbox and a drifting clock.
+- `environment`: the interfaces through which processes and faults use the cluster.
+- `network`: virtual time, and a network that loses, delays and duplicates frames.
+- `bandwidth`, `cpu_model`: optional models of limited bandwidth and processor time.
+- `scan_watch_clients`: clients that scan and watch all keys.
+- `checks`: the safety checks. `zkv.linearizability` checks the clients' history at the end.
+- `faults`: fault injection.
+- `variants`: runs that add dumps, disks, standby managers or rate limiters.
+- `mutations`: deliberate bugs that test the checks.
 """

@@ -1,21 +1,21 @@
-"""`python -m zkv.sim`: run seeds, print what they found.
+"""Run the simulator on one or more seeds and report safety violations.
 
 \b
-    python -m zkv.sim --seed 7                                   one seed, with its story if it fails
-    python -m zkv.sim --first-seed 1 --seeds 300 --jobs 2        many, a summary at the end
-    python -m zkv.sim --minutes 10 --jobs 2 --dumps 10           as many as there is time for, one in ten with dumps
-    python -m zkv.sim --plant rule-15-no-wait --seeds 200        with a planted bug, which must be caught
-    python -m zkv.sim --dumps --seeds 300 --jobs 2               the cluster is dumped and loaded all the while
-    python -m zkv.sim --disks --seeds 300 --jobs 2               all nodes end at once, and come back with their disks
-    python -m zkv.sim --standbys --seeds 300 --jobs 2            several managers, on a register that times out
-    python -m zkv.sim --limiters --seeds 300 --jobs 2            counters that expire, puts that keep an expiry
-    python -m zkv.sim --hunt --seeds 300                         after how many seeds is each planted bug caught?
-    python -m zkv.sim --seeds 200 --cover 30                     which thirty of these meet every rare situation?
+    python -m zkv.sim --seed 7                                one seed, with details if it fails
+    python -m zkv.sim --first-seed 1 --seeds 300 --jobs 2     many seeds, with a summary
+    python -m zkv.sim --minutes 10 --jobs 2 --dumps 10        ten minutes; one seed in ten has dumps
+    python -m zkv.sim --plant rule-15-no-wait --seeds 200     with a mutation (a deliberate bug)
+    python -m zkv.sim --dumps --seeds 300 --jobs 2            with continuous dumps and loads
+    python -m zkv.sim --disks --seeds 300 --jobs 2            all nodes crash and recover from disk
+    python -m zkv.sim --standbys --seeds 300 --jobs 2         standby managers, unreliable state store
+    python -m zkv.sim --limiters --seeds 300 --jobs 2         expiring counters, puts that keep a TTL
+    python -m zkv.sim --hunt --seeds 300                      seeds needed to detect each mutation
+    python -m zkv.sim --seeds 200 --cover 30                  30 seeds that cover every rare event
 
-The summary counts simulated hours, operations, faults, and the safety rules (docs/SAFETY.md) that were exercised.
-Ctrl-C ends a run of many seeds at once, with a summary of those that are done.
+The summary lists simulated hours, operations, faults, and the safety rules (docs/SAFETY.md) that were exercised. Ctrl-C
+stops the run and prints a summary of the seeds that have finished.
 
-Exit status 1 on any violation, and where a kind of event never fired in a run of a hundred seeds or more.
+The exit status is 1 if there was a violation, or if a required event never occurred in a run of 100 seeds or more.
 """
 
 from __future__ import annotations
@@ -47,14 +47,14 @@ from zkv.sim.checks.rule_coverage import RULE_COUNTERS, exercised_rules
 from zkv.sim.faults.injector import FAULTS
 from zkv.sim.mutations.blind_catalog import MUTATIONS
 from zkv.sim.mutations.catalog import REQUIRED_VARIANT, mutated
-from zkv.sim.mutations.search import covering_seeds as covering
-from zkv.sim.mutations.search import search_mutations
+from zkv.sim.mutations.search import covering_seeds, search_mutations
 from zkv.sim.processes import op_counter
 from zkv.sim.run import SimRun
 from zkv.sim.variants import limiter_run
 from zkv.sim.variants.disk_run import DiskRun
 from zkv.sim.variants.dump_run import DumpRun
 from zkv.sim.variants.standby_run import StandbyRun
+from zkv.violations import Violation, kind_of
 
 REQUIRED_COUNTERS: Final = (
     "calls that went alone",
@@ -120,7 +120,7 @@ REQUIRED_COUNTERS: Final = (
     "nodes silent for good",
     *(op_counter(op) for op in operations.TABLE if op not in limiter_run.OPS),
 )
-"""A run of many seeds without one of these events has not tested what it claims to."""
+"""Counters that must be nonzero after many seeds. Otherwise the run has not tested what it is meant to test."""
 DUMP_COUNTERS: Final = (
     "dumps",
     "dumps killed",
@@ -133,7 +133,7 @@ DUMP_COUNTERS: Final = (
     "entries that expired before they were loaded",
     "entries kept",
 )
-"""The same for campaigns with dumps."""
+"""Additional required counters for runs with dumps."""
 DISK_COUNTERS: Final = (
     "full stops",
     "nodes back with data",
@@ -143,7 +143,7 @@ DISK_COUNTERS: Final = (
     "values read from disks",
     "chunks made of remnants",
 )
-"""The same for campaigns in which all nodes end and come back."""
+"""Required counters for runs in which all nodes crash and recover from disk."""
 STANDBY_COUNTERS: Final = (
     *RULE_COUNTERS[39],
     *RULE_COUNTERS[40],
@@ -154,12 +154,12 @@ LIMITER_COUNTERS: Final = tuple(map(op_counter, limiter_run.OPS))
 
 
 class Variant(NamedTuple):
-    """A kind of campaign."""
+    """A type of simulation run."""
 
     run_class: Callable[[int], SimRun]
     required_counters: Sequence[str]
     remainder: int = 0
-    """Where one of so many seeds is of this kind: which one."""
+    """If one seed in N uses this variant, it is the seed with this remainder modulo N."""
 
 
 VARIANTS: Final = {
@@ -170,12 +170,12 @@ VARIANTS: Final = {
     "limiters": Variant(limiter_run.LimiterRun, LIMITER_COUNTERS, 8),
 }
 MANY_SEEDS: Final = 100
-"""So many seeds meet every kind of event."""
+"""The default number of seeds, which is enough to raise every required counter."""
 HOUR_MS: Final = 3_600_000
 POLL_S: Final = 0.2
-"""How often to look whether a run is over."""
+"""How often to check whether the run should stop."""
 SEED_LIMIT_S: Final = 120
-"""Limit of processor time. A seed that runs for longer is a livelock."""
+"""Processor time limit of a seed. A seed that exceeds it is reported as a livelock."""
 
 
 class Outcome(NamedTuple):
@@ -185,25 +185,32 @@ class Outcome(NamedTuple):
     counters: Counter[str]
     operations: int
     virtual_ms: float
-    """How much time passed in the simulation."""
+    """The simulated time that passed."""
     options: str
-    """What distinguishes its campaign, as an option of this command."""
+    """The command-line option that selects this seed's variant, or ""."""
     failure: str | None
+    """A description of the failure, with the end of its traceback; None if the seed passed."""
+    kind: str | None = None
+    """The kind of the failure, which is a key of `zkv.violations.KINDS`; None if the seed passed."""
 
 
 def run_seed(seed: int, mutation: str | None = None, variant: str = "") -> Outcome:
-    """Run one seed, with a planted bug if one is named. `variant`: of `VARIANTS`; "": what the bug needs."""
+    """Run one seed, with the named mutation if one is given.
+
+    `variant` is a key of `VARIANTS`. By default it is the variant that the mutation requires, if any.
+    """
     variant = variant or REQUIRED_VARIANT.get(mutation or "", "")
     run_class, options = VARIANTS[variant].run_class, f" --{variant}" if variant else ""
-    gc.disable()  # saves a sixth of the time; the whole run is garbage when it is over
+    gc.disable()  # collecting is wasted time: all objects of a run become garbage when it finishes
     try:
         with mutated(mutation) if mutation else nullcontext():
             sim = run_class(seed).run()
-    except Exception as error:  # whatever ends a core, the seed must be named
+    except Exception as error:  # report the seed, whatever a core raises
         if mutation and not isinstance(error, AssertionError):
-            raise RuntimeError(f"the plant {mutation} is broken: it ends seed {seed}") from error
+            raise RuntimeError(f"the mutation {mutation} is broken: seed {seed} raised an unexpected error") from error
         frames = "".join(traceback.format_tb(error.__traceback__)[-3:])
-        return Outcome(seed, Counter(), 0, 0.0, options, f"{type(error).__name__}: {error}\n{frames}")
+        kind = kind_of(error)
+        return Outcome(seed, Counter(), 0, 0.0, options, f"{type(error).__name__} ({kind}): {error}\n{frames}", kind)
     finally:
         gc.enable()
     return Outcome(seed, sim.counters, sim.history.count(), sim.clock.now_ms, options, None)
@@ -211,7 +218,7 @@ def run_seed(seed: int, mutation: str | None = None, variant: str = "") -> Outco
 
 def _run_with_time_limit(seed: int, mutation: str | None, variant: str) -> Outcome:
     def too_long(number: int, frame: Any) -> None:
-        raise AssertionError(f"the seed did not end within {SEED_LIMIT_S} s")
+        raise Violation("livelock", f"the seed did not finish within {SEED_LIMIT_S} s of processor time")
 
     signal.signal(signal.SIGPROF, too_long)
     signal.setitimer(signal.ITIMER_PROF, SEED_LIMIT_S)
@@ -222,15 +229,17 @@ def _run_with_time_limit(seed: int, mutation: str | None, variant: str) -> Outco
 
 
 def variant_of(seed: int, mix: Mapping[str, int]) -> str:
-    """`mix`: variant -> one of how many seeds is of that kind; 0: none."""
+    """Return the variant of a seed. `mix` maps a variant to N if one seed in N uses it, or to 0 if none does."""
     return next((name for name, n in sorted(mix.items()) if n and (seed - VARIANTS[name].remainder) % n == 0), "")
 
 
 def run_seeds(
     numbers: Iterable[int], jobs: int, mutation: str | None = None, over: Callable[[], bool] = bool, /, **mix: int
 ) -> Iterator[Outcome]:
-    """Run many seeds on `jobs` processes; outcomes in the order of the seeds. `over`: whether to leave out those that
-    are not done. `mix`: see `variant_of`."""
+    """Run seeds in `jobs` processes, and yield their outcomes in the order of the seeds.
+
+    Once `over()` is true, unfinished seeds are abandoned. See `variant_of` for `mix`.
+    """
     each = ((seed, mutation, variant_of(seed, mix)) for seed in numbers)
     if jobs == 1:
         yield from (_run_with_time_limit(*one) for one in takewhile(lambda _: not over(), each))
@@ -251,19 +260,19 @@ def run_seeds(
 
 
 def _init_worker() -> None:
-    """Leave Ctrl-C to the parent, and do not outlive it."""
+    """Make a worker process ignore Ctrl-C, which the parent handles, and exit when the parent does."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     if arm := die_with(os.getppid()):
         arm()
 
 
 def missing_counters(counters: Counter[str], kinds: Sequence[str] = REQUIRED_COUNTERS) -> list[str]:
-    """Kinds of events that a large run must include, and this one did not."""
+    """Return the counters in `kinds` that stayed at zero."""
     return [kind for kind in kinds if not counters[kind]]
 
 
 def summary(outcomes: Iterable[Outcome]) -> dict[str, Any]:
-    """Run all seeds, and return the figures to report."""
+    """Consume the outcomes and return the summary as a dict for JSON."""
     began_s = time.monotonic()
     counters: Counter[str] = Counter()
     failed: list[int] = []
@@ -292,27 +301,27 @@ def summary(outcomes: Iterable[Outcome]) -> dict[str, Any]:
 
 
 def _variant_option(name: str, what: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """An option for something that happens in every seed, or in one of so many."""
-    number, text = click.IntRange(min=0), f"{what}; with a number, in one of so many seeds."
+    """Return an option that enables a variant for every seed, or for one seed in N."""
+    number, text = click.IntRange(min=0), f"{what}. With N, only in one seed out of N."
     return click.option(name, is_flag=False, flag_value=1, default=0, type=number, metavar="[N]", help=text)
 
 
 @click.command(help=__doc__)
-@click.option("--seed", type=int, help="Run this one seed.")
-@click.option("--first-seed", type=int, default=1, show_default=True, help="The first of many.")
-@click.option("--seeds", type=click.IntRange(min=1), help="How many.  [default: 100]")
-@click.option("--minutes", type=FiniteRange(min=0, min_open=True), help="How long, instead of how many.")
-@click.option("--jobs", type=click.IntRange(1, 256), default=1, show_default=True, help="Processes to run them on.")
-@click.option("--plant", type=click.Choice(sorted(MUTATIONS)), help="A bug to plant; the run must catch it.")
-@_variant_option("--dumps", "Dump and load the cluster all the while")
-@_variant_option("--disks", "All nodes end at once, and come back with what is on their disks")
-@_variant_option("--limiters", "Counters expire, and conditional puts keep the expiry")
-@_variant_option("--standbys", "Several managers share a register, which times out and answers late")
+@click.option("--seed", type=int, help="Run only this seed.")
+@click.option("--first-seed", type=int, default=1, show_default=True, help="First seed to run.")
+@click.option("--seeds", type=click.IntRange(min=1), help="Number of seeds to run.  [default: 100]")
+@click.option("--minutes", type=FiniteRange(min=0, min_open=True), help="Run for this long instead of using --seeds.")
+@click.option("--jobs", type=click.IntRange(1, 256), default=1, show_default=True, help="Number of processes.")
+@click.option("--plant", type=click.Choice(sorted(MUTATIONS)), help="Apply this mutation (a deliberate bug).")
+@_variant_option("--dumps", "Dump and load the cluster continuously")
+@_variant_option("--disks", "Crash all nodes at once and recover them from their disks")
+@_variant_option("--limiters", "Add expiring counters and conditional puts that keep the TTL")
+@_variant_option("--standbys", "Run several managers on a state store that times out and replies late")
 @click.option("--first-only", is_flag=True, help="Stop at the first violation.")
-@click.option("--cover", type=int, help="Name so many of the seeds that together meet everything.")
-@click.option("--hunt", "hunting", is_flag=True, help="Run each planted bug until it is caught, for --seeds at most.")
-@click.option("--plants", help="Of the hunt: these alone, separated by commas.")
-@click.option("--json", "as_json", is_flag=True, help="The summary as JSON; of the hunt: a line for each bug.")
+@click.option("--cover", type=int, help="List this many seeds that together cover every required event.")
+@click.option("--hunt", "hunting", is_flag=True, help="Run each mutation until it is detected, for at most --seeds.")
+@click.option("--plants", help="With --hunt, test only these mutations (comma-separated).")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON: the summary, or with --hunt a line per mutation.")
 def main(
     seed: int | None,
     first_seed: int,
@@ -328,7 +337,7 @@ def main(
     **mix: int,
 ) -> None:
     if minutes is not None and (hunting or seeds is not None or seed is not None):
-        raise click.UsageError("choose one of --minutes, --seeds, --seed and --hunt")
+        raise click.UsageError("--minutes cannot be combined with --seeds, --seed or --hunt")
     if hunting:
         chosen = plants.split(",") if plants else sorted(MUTATIONS)
         _search_mutations(chosen, first_seed, seeds or MANY_SEEDS, mix, as_json=as_json)
@@ -355,7 +364,7 @@ def main(
                         return
 
         figures = {"first_seed": first_seed, **summary(outcomes())}
-    # A run of many must have met every kind of event.
+    # A run of many seeds must have raised every required counter.
     kinds = VARIANTS[next((name for name in mix if mix[name] == 1), "")].required_counters
     missing = (
         missing_counters(Counter(figures["fired"]), kinds)
@@ -367,13 +376,13 @@ def main(
     else:
         _print_summary(figures, missing)
     if cover:
-        click.echo(f"seeds that meet it all: {covering(met, kinds, cover)}")
+        click.echo(f"covering seeds: {covering_seeds(met, kinds, cover)}")
     sys.exit(1 if figures["violations"] or missing else 0)
 
 
 @contextmanager
 def _progress(seeds: int, minutes: float | None, *, quiet: bool) -> Iterator[Callable[[int], None]]:
-    """A progress bar on a terminal: the body calls `show(seeds that are done)`."""
+    """Show a progress bar on a terminal. Yield a function to call with the number of finished seeds."""
     if quiet or not is_terminal() or (seeds == 1 and minutes is None):
         yield lambda done: None
         return
@@ -386,21 +395,21 @@ def _progress(seeds: int, minutes: float | None, *, quiet: bool) -> Iterator[Cal
 
 
 def _print_summary(figures: dict[str, Any], missing: Sequence[str]) -> None:
-    """Print a summary for people, the verdict first."""
+    """Print the summary as text, starting with the verdict."""
     broken = figures["violations"]
-    click.echo(f"{broken} VIOLATIONS: promises were broken" if broken else "0 violations: every promise was kept")
+    click.echo(f"{broken} VIOLATIONS: some seeds failed" if broken else "0 violations: all checks passed")
     for kind in missing:
-        click.echo(f"never fired: {kind}")
+        click.echo(f"required event never occurred: {kind}")
     if figures["seeds"] > 1:
         faults = ", ".join(f"{kind} {number:,}" for kind, number in figures["faults"].items() if number)
         click.echo(f"faults: {faults}")
         left = figures["rules_not_exercised"]
-        but = f" (a longer run also meets {', '.join(map(str, left))})" if left else ""
+        but = f" (not exercised: {', '.join(map(str, left))})" if left else ""
         click.echo(f"rules exercised: {len(figures['rules'])} of {len(RULE_COUNTERS)}{but}")
     counts = ", ".join(f"{kind} {number}" for kind, number in figures["fired"].items())
     click.echo(
         f"{figures['seeds']} seeds, {figures['simulated_hours']} simulated hours, {figures['operations']} operations, "
-        f"{figures['violations']} violations, {figures['seconds']} s; how often what happened: {counts}"
+        f"{figures['violations']} violations, {figures['seconds']} s; counters: {counts}"
     )
 
 
@@ -410,7 +419,7 @@ def _search_mutations(
     unknown = [name for name in names if name not in MUTATIONS]
     if unknown:
         raise click.BadParameter(
-            f"there is no plant {unknown[0]!r}; see zkv/sim/mutations/catalog.py", param_hint="--plants"
+            f"unknown mutation {unknown[0]!r}; see the choices of --plant in --help", param_hint="--plants"
         )
     survivors = 0
 
@@ -425,7 +434,7 @@ def _search_mutations(
             after = "never" if catch.seed is None else catch.seeds
             click.echo(f"{catch.plant:<50} {after:>5} {catch.processor_s:>7.1f} s  {catch.what[:160]}")
     if not as_json:
-        click.echo(f"{len(names) - survivors} of {len(names)} planted bugs caught within {seeds} seeds each")
+        click.echo(f"{len(names) - survivors} of {len(names)} mutations detected within {seeds} seeds each")
     sys.exit(1 if survivors else 0)
 
 

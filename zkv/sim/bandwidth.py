@@ -1,4 +1,4 @@
-"""Simulated networks with a limited bandwidth: all frames that a process sends share its network card."""
+"""A simulated network with limited bandwidth, in which all frames from a process share one network card."""
 
 from __future__ import annotations
 
@@ -24,25 +24,29 @@ REPLY_KINDS = frozenset(
         wire.REFUSED,
     )
 )
-"""Kinds of frames that answer a request. They travel on the connection of the request, so they do not wait behind the
-sender's own requests."""
+"""Kinds of frames that reply to a request. A reply travels on the connection of its request, so it does not queue
+behind the sender's own requests.
+"""
 QUANTUM_BYTES = 16_000
 
 
 class ThrottledNetwork(Network):
-    """A network in which every process has a card that sends `bytes_per_ms`, shared fairly by its connections. Within a
-    connection frames wait for each other, as in TCP."""
+    """A network in which each process sends at most `bytes_per_ms`.
+
+    The connections of a process share that bandwidth round-robin. Within a connection, frames are sent in order, as in
+    TCP.
+    """
 
     bytes_per_ms = 12_500.0
 
-    def __init__(self, *rest: Any) -> None:
-        super().__init__(*rest)
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
         self.sent: Counter[str] = Counter()
-        """Bytes, by kind of frame."""
+        """Bytes sent, by kind of frame."""
         self._flows: dict[str, deque[Any]] = defaultdict(deque)
-        """Sender -> names of its connections with waiting frames, in the order of their turns."""
+        """Sender -> its connections that have queued frames, in round-robin order."""
         self._waiting: dict[Any, deque[list[Any]]] = {}
-        """Connection -> [bytes left, link, message, delay, in order] of its frames."""
+        """Connection -> [bytes left, link, message, delay, in order] for each queued frame."""
         self._sending: set[str] = set()
 
     def _transmit(self, link: tuple[str, str], message: Any, delay_ms: float, *, in_order: bool) -> None:
@@ -58,7 +62,7 @@ class ThrottledNetwork(Network):
             self._send_quantum(sender)
 
     def _send_quantum(self, sender: str) -> None:
-        """Send a piece of the next connection's first frame; then it is the turn of the others."""
+        """Send up to `QUANTUM_BYTES` of the next connection's first frame, then move on to the following connection."""
         if not self._flows[sender]:
             self._sending.discard(sender)
             return
@@ -80,6 +84,6 @@ class ThrottledNetwork(Network):
         self.clock.after(quantum / self.bytes_per_ms, sent)
 
     def waiting_ms(self, sender: str) -> int:
-        """How long the card of a process takes to send all that waits."""
+        """Return how long a process needs to send all its queued frames."""
         waiting = (one[0] for name, flow in self._waiting.items() if name[0] == sender for one in flow)
         return int(sum(waiting) / self.bytes_per_ms)

@@ -1,8 +1,8 @@
-"""A cluster in virtual time: the production cores on a network that misbehaves, checked after every event.
+"""The simulated cluster: production cores on an unreliable network in virtual time.
 
-Everything follows from one seed. After every turn of a process its invariants are checked, and those of the whole
-cluster (`eyes`): which nodes may serve, what is committed, what was answered. Each state that the manager makes durable
-must follow from the one before.
+One seed determines everything. After each step of a process, the cluster checks the invariants of that process and the
+global ones: which nodes may serve, what is committed, and what was replied. It also checks that each state that the
+manager persists is a valid successor of the previous one.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from zkv.core.protocol.addresses import MANAGER, PUBLISH
 from zkv.core.protocol.messages import Admin, Dead, WritesPart, encode
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, Shard, ShardMap, shard_of
-from zkv.linearizability import LOADED, NOT_DONE, OK, UNKNOWN, History, Operation, Violation, replaced_value
+from zkv.linearizability import LOADED, NOT_DONE, OK, UNKNOWN, History, Operation, replaced_value
 from zkv.sim.checks.after_step import StepChecker
 from zkv.sim.checks.committed_state import CommitChecker
 from zkv.sim.checks.in_step import CheckedClient, CheckedNode
@@ -34,58 +34,63 @@ from zkv.sim.checks.write_ledger import WriteLedger
 from zkv.sim.faults.random_reconfig import RandomManager
 from zkv.sim.network import Network, VirtualClock
 from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, NodeProcess, Process, SimDisk
+from zkv.violations import Violation
 
 EXIT_REPORT_MS: Final = (1.0, 30.0)
-"""How soon a supervisor reports a child that it reaped."""
+"""Range of the delay with which a supervisor reports that a node has exited."""
 PROBE_MS: Final = (0.5, 5.0)
 RIVAL_PID: Final = "rival"
 OUTBOX_FRAMES: Final = 256
-"""How many frames a link keeps until it is connected."""
+"""How many frames a link queues while it is not connected."""
 
 Interceptor = Callable[[int | str, Process | None, Process, Any], bool]
-"""(kind of frame, or counter of a node; sender; receiver, or that node; message) -> whether to stop the frame."""
+"""A hook that fault injection uses to wait for an event.
+
+It is called with (frame kind, sender, receiver, message) before a frame is delivered, and returns True to drop the
+frame. It is called with (counter name, None, node, None) when a node's counter grows.
+"""
 
 
 class SimCluster:
-    """One simulated cluster. Replace the classes to plant a bug."""
+    """One simulated cluster. Subclasses may replace the classes of the cores."""
 
     node_class: type[Node] = CheckedNode
     manager_class: type[RandomManager] = RandomManager
     client_class: type[ClientCore] = CheckedClient
     has_drives = False
-    """Whether nodes have disks, and come back with their data."""
+    """Whether nodes have disks, from which they recover their data after a restart."""
 
     def __init__(
         self, seed: int, settings: ClusterSettings, *, drift: float | None = None, forwarded: bool = False
     ) -> None:
         self.seed = seed
         self.forwarded = forwarded
-        """Whether nodes are behind a forwarder, which refuses connections now and then though they live."""
+        """Whether nodes are behind a port forwarder, which may refuse connections although the node is alive."""
         self.rng = random.Random(seed)
         self.settings = settings
         margin = settings.drift_margin if drift is None else drift
-        # The margin covers the ratio of two rates: the fastest against the slowest (SAFETY 29).
+        # The margin bounds the ratio of the fastest clock rate to the slowest (SAFETY 29).
         self.clock_rates = (1.0, 1.0 + margin)
         self.cluster = self.rng.randrange(2**32, 2**63)
         self.clock = VirtualClock()
         self.network = Network(self.clock, self.rng, self._deliver)
         self.history = History()
         self.ledger: WriteLedger | None = None
-        """What all nodes have applied, in campaigns that need it."""
+        """All applied writes, in runs that check dumps."""
         self.drives: dict[str, SimDisk] | None = {} if self.has_drives else None
-        """Node name -> what it has written to its disk."""
+        """Node name -> its disk."""
         self.disk_rng = random.Random(seed ^ 0xD15C)
-        """For what disks do."""
+        """A separate generator for disks, so that they do not affect the other random choices."""
         self.spill_bytes = 0
-        """Beyond this the nodes' values leave memory, if they may."""
+        """The memory use beyond which a node spills values to disk, if overflow is enabled."""
         self.torn: set[str] = set()
-        """Nodes whose disks lack the last moments, because their machines ended."""
+        """Nodes whose disks lost their last appends in a power failure."""
         self.manager_state: StoredState | None = None
         self.state_history: list[StoredState] = []
-        """Every state that was ever durable, oldest first."""
+        """Every manager state that was ever durable, oldest first."""
         self.processes: dict[str, Process] = {}
         self.nodes: dict[str, NodeProcess] = {}
-        """The present incarnation of each node, by name."""
+        """Node name -> its most recently started process."""
         self.by_boot: dict[int, NodeProcess] = {}
         self.lease_checker = LeaseChecker(self.by_boot, settings.lease_ms, self.clock_rates[0])
         self.commit_checker = CommitChecker(self.by_boot, settings.shards)
@@ -93,39 +98,42 @@ class SimCluster:
         self.step_checker = StepChecker(self)
         self.counters: Counter[str] = Counter()
         self.supervised = True
-        """Whether a supervisor reports dead nodes. Otherwise only probes and silence show that they are dead."""
+        """Whether a supervisor reports crashed nodes. Otherwise the manager relies on probes and missed heartbeats."""
         self.broadcast_lag_ms = 0.0
-        """By how much later than others a member may get the manager's broadcasts. Meanwhile they have different
-        maps."""
+        """The largest extra delay of the manager's broadcasts. Members have different maps during that delay."""
         self.work_ms = 0.0
-        """How long a node takes for a request or a batch; what its turn has no time for waits for the next one. It is a
-        pretence that only decides what waits: virtual time does not pass."""
+        """The time that a node's step is charged for each request or batch. It only decides which frames are deferred
+        to the next step; virtual time does not advance.
+        """
         self.reconfig_rates = (0.0, 0.0, 0.0)
-        """`restlessness`, `drops` and `fickleness` of the manager (`RandomManager`)."""
+        """`change_rate`, `drop_rate` and `cancel_rate` of the `RandomManager`."""
         self.reply_loss = 0.0
-        """Probability that a node's answer to a client is lost."""
+        """Probability that a node's reply to a client is lost."""
         self.interceptor: Interceptor | None = None
-        """Called for each frame that is about to arrive, and for each counter of a node that has grown."""
+        """Called before each frame is delivered, and for each counter of a node that has grown."""
         self.rival: ManagerProcess | None = None
         self.misled = ""
-        """The node that takes the rival for the manager."""
+        """The node that is connected to the rival manager instead of the real one."""
         self._outboxes: dict[str, list[Any]] = {}
-        """Sender -> frames that wait for a manager."""
+        """Sender -> frames that are queued until a manager runs."""
         self.changes = 0
         """How often the map has changed."""
         self.map = ShardMap.empty()
-        """The newest durable map. (The disk may hold an old copy.)"""
+        """The newest durable map. `manager_state` may have been replaced by an older copy."""
         self._removed: set[tuple[str, int]] = set()
-        """(key, version) of expiries and evictions that are in the history."""
+        """(key, version) of the expiries and evictions that are in the history."""
         self.manager = self.start_manager()
         for number in range(settings.nodes):
             self.start_node(f"server{number + 1}")
 
-    # --- life and death --------------------------------------------------------------------------------------------
+    # --- Starting and stopping processes ------------------------------------------------------------------------------
 
     def start_manager(self) -> ManagerProcess:
-        """Start a manager from the disk. Frames that were sent while there was none arrive now: links keep them until
-        they are connected (`zkv/runtime/transport/links.py`)."""
+        """Start a manager on `manager_state`.
+
+        Frames that were sent while no manager ran are delivered now, because real links queue frames until they connect
+        (`zkv.runtime.transport.links`).
+        """
         self.manager = ManagerProcess(self)
         self.processes[MANAGER_PID] = self.manager
         waiting, self._outboxes = self._outboxes, {}
@@ -135,25 +143,25 @@ class SimCluster:
         return self.manager
 
     def start_rival(self, misled: NodeProcess) -> None:
-        """Start a second manager on a copy of the state. `misled` finds it at the manager's address."""
+        """Start a second manager on a copy of the state, and connect the node `misled` to it."""
         self.misled = misled.pid
         self.rival = ManagerProcess(self, RIVAL_PID)
         self.processes[RIVAL_PID] = self.rival
         self.counters["second managers"] += 1
 
     def stop_rival(self) -> None:
-        """End the second manager."""
+        """Stop the second manager, if there is one."""
         if self.rival is not None:
             self.rival.kill()
         self.rival, self.misled = None, ""
 
     def set_reconfig_rates(self, change_rate: float, drop_rate: float, cancel_rate: float) -> None:
-        """Have this and every later manager change the map at random, with these probabilities."""
+        """Make this and every later manager reconfigure shards at random. See `RandomManager` for the rates."""
         self.reconfig_rates = change_rate, drop_rate, cancel_rate
         self.manager.apply_reconfig_rates()
 
     def restart_manager_on(self, stored: StoredState | None) -> None:
-        """Start the manager on another state than it left: an older one, or none."""
+        """Start the manager on an older state, or on none."""
         self.manager_state = stored
         if stored is None:
             self.cluster = self.rng.randrange(2**32, 2**63)
@@ -161,23 +169,23 @@ class SimCluster:
         self.start_manager()
 
     def crash_manager(self) -> None:
-        """The manager's process ends; the disk stays."""
+        """Crash the manager. Its durable state survives."""
         self.manager.kill()
         self._disconnect_clients(MANAGER)
         self.counters["manager crashes"] += 1
 
     def start_node(self, name: str) -> NodeProcess:
-        """A fresh incarnation of a node: empty, with a new boot id."""
+        """Start a node with a new boot id. It is empty unless it has a disk."""
         starts = [process for process in self.by_boot.values() if process.name == name]
         if self.drives is not None and (living := [process for process in starts if process.alive]):
-            return living[-1]  # it has locked the data directory, and another start is refused
+            return living[-1]  # that process has locked the data directory, so a second start fails
         start = len(starts) + 1
         process = NodeProcess(self, name, start)
         self.processes[process.pid] = self.nodes[name] = self.by_boot[process.boot] = process
         return process
 
     def crash_node(self, name: str) -> None:
-        """A node's process ends; a supervisor may report it."""
+        """Crash a node. The supervisor, if there is one, reports that to the manager."""
         process = self.nodes[name]
         self.collect_counters(process)
         process.kill()
@@ -187,7 +195,7 @@ class SimCluster:
             self.clock.after(self.rng.uniform(*EXIT_REPORT_MS), lambda: self._report_dead(process))
 
     def node_exited(self, process: NodeProcess) -> None:
-        """A node ends by itself: it was drained, or is not let in any more."""
+        """Handle a node that exits by itself, because it was drained or the manager rejected it."""
         self.counters["nodes drained" if process.core.manager_link.released else "nodes turned away"] += 1
         self.collect_counters(process)
         process.kill()
@@ -195,7 +203,7 @@ class SimCluster:
         self._report_dead(process)
 
     def _report_dead(self, process: NodeProcess) -> None:
-        """Report a death until the manager has made it durable, as the launcher does."""
+        """Report a dead node until the manager has persisted its death, as the launcher does."""
         member = self.map.members.get(process.boot)
         if self.map.version and (member is None or member.state == DEAD):
             return
@@ -205,7 +213,7 @@ class SimCluster:
         self.clock.after(200.0, lambda: self._report_dead(process))
 
     def may_crash(self, name: str) -> bool:
-        """Whether each shard of this node has another living node with all its data."""
+        """Return whether each shard of this node has another live node with all its data."""
         if not self.map.version or name not in self.nodes or not self.nodes[name].alive:
             return False
         boot = self.nodes[name].boot
@@ -216,13 +224,15 @@ class SimCluster:
         )
 
     def _nodes_with_data(self, shard: int) -> tuple[int, ...]:
-        """Members of a shard's set, and learners that the manager knows to be filled: one of them is enough."""
+        """Return a shard's in-sync replicas and the learners that the manager knows to be backfilled."""
         filled = self.manager_state.backfilled.get(shard, ()) if self.manager_state is not None else ()
         return (*self.map.shards[shard].replicas, *sorted(filled))
 
     def is_lost(self, key: str, without: NodeProcess | None = None) -> bool:
-        """Whether no in-sync copy of the key's shard lives, but for that of one node. Then nothing is promised, and it
-        stays unavailable."""
+        """Return whether no live node other than `without` has the data of the key's shard.
+
+        No guarantees apply to such a shard, and it stays unavailable.
+        """
         shard = shard_of(key, self.settings.shards)
         replicas = (self.by_boot[boot] for boot in self._nodes_with_data(shard))
         lost = not any(replica.alive and replica is not without for replica in replicas)
@@ -230,26 +240,31 @@ class SimCluster:
         return lost
 
     def collect_counters(self, process: NodeProcess) -> None:
-        """Collect a node's counters before it is gone. No frame here comes from a stranger: none may be malformed."""
+        """Add a node's counters to those of the cluster.
+
+        All frames in the simulation come from correct processes, so the node must not have counted any as malformed.
+        """
         refused = process.core.state.counters["malformed frames"]
         if refused:
-            raise Violation(f"{process.pid} refused {refused} frames of correct processes as malformed")
+            raise Violation(
+                "malformed-frame", f"{process.pid} rejected {refused} frames from correct processes as malformed"
+            )
         self.counters.update(process.core.state.counters)
         process.core.state.counters.clear()
 
     def send_admin(self, verb: str, **arguments: Any) -> None:
-        """Send an operator's command to the manager, and ignore the answer."""
+        """Send an admin command to the manager and ignore the reply."""
         if self.manager.alive:
             frame = encode(Admin(verb, arguments), 0, 1, 0, 0)
             self.network.send("operator", self.manager.pid, (b"operator", frame))
 
-    # --- frames ----------------------------------------------------------------------------------------------------
+    # --- Frames -------------------------------------------------------------------------------------------------------
 
     def from_node(self, process: NodeProcess, address: int | bytes, frame: bytes) -> None:
-        """Send a frame of a node: to a route, to a peer's ROUTER, to the manager, or as a heartbeat."""
+        """Send a node's frame: a reply on a route, a heartbeat, or a request to a peer or the manager."""
         self.check_frame(process, address, frame)
         if isinstance(address, bytes):
-            # An answer from a ROUTER arrives at the DEALER of that link, under the sender's address.
+            # A reply from a ROUTER arrives at the DEALER of that link, with the sender's address as its source.
             self.network.send(process.pid, address.decode(), (process.boot, frame))
         elif address == PUBLISH:
             self.network.send(process.pid, self._manager_of(process, frame), (b"", frame))
@@ -257,11 +272,11 @@ class SimCluster:
             self._send_to_peer(process, address, frame)
 
     def check_frame(self, process: NodeProcess, address: int | bytes, frame: bytes) -> None:
-        """Check a frame that a node sends, before it arrives."""
+        """Check a frame that a node sends, before it is delivered."""
         self.step_checker.check_frame(process, address, frame)
 
     def from_client(self, process: ClientProcess, address: int | bytes, frame: bytes) -> None:
-        """A client sends to a node or to the manager."""
+        """Send a client's frame to a node or to the manager."""
         assert isinstance(address, int)
         self._send_to_peer(process, address, frame)
 
@@ -275,7 +290,7 @@ class SimCluster:
         return RIVAL_PID if process.pid == self.misled else MANAGER_PID
 
     def broadcast(self, frame: bytes) -> None:
-        """Send a frame of the manager to all subscribers, to some later than to others."""
+        """Send a manager's frame to all subscribers, with different delays."""
         for process in list(self.processes.values()):
             if process.pid == self.misled:
                 continue
@@ -285,36 +300,36 @@ class SimCluster:
                 self.network.send(MANAGER_PID, process.pid, (PUBLISH, frame))
 
     def probe(self, manager: ManagerProcess, boot: int) -> None:
-        """Have the manager try to connect to a node: only the port of a dead process refuses, or a forwarder's."""
+        """Probe a node's port for the manager. Only a dead process or a forwarder refuses the connection."""
         process = self.by_boot.get(boot)
         link = (manager.pid, process.pid if process else "")
 
-        def answer() -> None:
+        def complete() -> None:
             refuses = process is not None and (self.forwarded or not process.alive)
             if manager.alive and refuses and link not in self.network.partitioned:
                 manager.probes.append((boot, True))
                 manager.wake_in(0.0)
 
-        self.clock.after(self.rng.uniform(*PROBE_MS), answer)
+        self.clock.after(self.rng.uniform(*PROBE_MS), complete)
 
     def probe_for_client(self, client: ClientProcess, peer: int) -> None:
-        """Have a client try to connect to a peer: only the port of a dead process refuses."""
+        """Probe a peer's port for a client. Only a dead process refuses the connection."""
         process = self.manager if peer == MANAGER else self.by_boot[peer]
 
-        def answer() -> None:
+        def complete() -> None:
             if (client.pid, process.pid) not in self.network.partitioned:
                 alive = self.has_manager() if peer == MANAGER else process.alive
-                client.probe_results.append((peer, None if alive else "nothing listens there"))
+                client.probe_results.append((peer, None if alive else "connection refused"))
                 client.wake_in(0.0)
 
-        self.clock.after(self.rng.uniform(*PROBE_MS), answer)
+        self.clock.after(self.rng.uniform(*PROBE_MS), complete)
 
     def has_manager(self) -> bool:
-        """Whether a manager's port is open."""
+        """Return whether the port of any manager is open."""
         return self.manager.alive
 
     def reset(self, one: str, other: str) -> None:
-        """The connection between two processes breaks."""
+        """Break the connection between two processes."""
         self.network.reset((one, other))
         self.network.reset((other, one))
         ends = self.processes[one], self.processes[other]
@@ -323,20 +338,23 @@ class SimCluster:
                 self.disconnect(client, peer.boot if isinstance(peer, NodeProcess) else MANAGER)
 
     def _disconnect_clients(self, peer: int) -> None:
-        """Break the connections of all clients to a process that has ended, unless they are cut off from it."""
+        """Break the connections of all clients to a process that has exited."""
         for client in [one for one in self.processes.values() if isinstance(one, ClientProcess)]:
             self.disconnect(client, peer)
 
     def disconnect(self, client: ClientProcess, peer: int) -> None:
-        """Break a client's connection. It may learn of that before frames under way arrive."""
+        """Tell a client that its connection broke, unless it is partitioned from the peer.
+
+        The notice may overtake frames that are in flight.
+        """
         pid = MANAGER_PID if peer == MANAGER else self.by_boot[peer].pid
 
-        def told() -> None:
+        def notify() -> None:
             if (pid, client.pid) not in self.network.partitioned:
                 client.broken.append(peer)
                 client.wake_in(0.0)
 
-        self.clock.after(self.rng.uniform(*PROBE_MS), told)
+        self.clock.after(self.rng.uniform(*PROBE_MS), notify)
 
     def _deliver(self, sender: str, receiver: str, message: Any) -> None:
         process = self.processes.get(receiver)
@@ -355,10 +373,10 @@ class SimCluster:
             return
         process.receive(*message)
 
-    # --- turns and checks ------------------------------------------------------------------------------------------
+    # --- Steps and checks ---------------------------------------------------------------------------------------------
 
     def step_process(self, process: Process) -> None:
-        """Let a process have its turn, then check what must hold."""
+        """Run one step of a process, then run the checks."""
         if self.interceptor is not None and isinstance(process, NodeProcess):
             before = process.core.state.counters.copy()
             process.step()
@@ -378,7 +396,7 @@ class SimCluster:
             self.step_checker.check_manager(process)
 
     def _record_applied(self, process: NodeProcess) -> list[WritesPart]:
-        """Note what a node has applied in this turn, and put its expiries and evictions into the history."""
+        """Record and return the writes that a node applied in this step. Add expiries and evictions to the history."""
         assert isinstance(process.core, CheckedNode)
         recording = process.core.recording_history
         parts, recording.added = recording.added, []
@@ -395,28 +413,30 @@ class SimCluster:
         return parts
 
     def persist(self, effect: Persist) -> None:
-        """Make a change of the manager durable. Versions and epochs may only grow."""
+        """Make a manager's change durable, and check that map versions and epochs only increase."""
         before = self.manager_state
         self.manager_state = apply_persist(before, effect)
         self.state_history.append(self.manager_state)
         new, old = self.manager_state.map, self.map
         if old.version and effect.delta is None and new.version <= old.version:
-            return  # the manager has lost its state, and has no map yet, or one from a member
+            return  # the manager lost its state, and has no map yet or one that it recovered from a member
         if old.version and new.version and new.cluster != old.cluster:
-            # No member of the former cluster is left, or this is a violation.
+            # This is a new cluster. It is a violation if any replica of the former one is alive.
             for shard, (was, now) in enumerate(zip(old.shards, new.shards, strict=True)):
                 self.lease_checker.record_epoch(shard, now)
                 self._shard_was_reset(shard, was, now)
             self.map = new
             return
         if new.version and not new.follows(old) and new.version != old.version:
-            # Only the former state had this change. No member knows it, or the manager would have learned it.
+            # Only the lost state had the last change. No member knows it, or the manager would have recovered it.
             old = before.map if before is not None else old
         if new.version < old.version:
-            raise Violation(f"the map went back from version {old.version} to {new.version}")
+            raise Violation("invalid-map", f"the map version decreased from {old.version} to {new.version}")
         for member in new.members.values():
             if member.state == DEAD and self.by_boot[member.boot].alive:
-                raise Violation(f"{self.by_boot[member.boot].pid} lives, and is taken for proven dead (SAFETY 32)")
+                raise Violation(
+                    "false-death", f"{self.by_boot[member.boot].pid} is alive, but the map lists it as dead (SAFETY 32)"
+                )
         for shard, learners in effect.backfilled.items():
             self.commit_checker.check_new_replicas(shard, sorted(learners))
         for shard, now in enumerate(new.shards):
@@ -424,7 +444,7 @@ class SimCluster:
                 self.lease_checker.record_epoch(shard, now)
         for shard, (was, now) in enumerate(zip(old.shards, new.shards, strict=False)):
             if now.epoch < was.epoch or (now.epoch == was.epoch and now.replicas != was.replicas):
-                raise Violation(f"shard {shard} changed from {was} to {now}")
+                raise Violation("invalid-map", f"shard {shard} changed without a higher epoch, from {was} to {now}")
             if now.created_epoch > was.created_epoch:
                 self._shard_was_reset(shard, was, now)
             elif now.replicas != was.replicas:
@@ -436,7 +456,7 @@ class SimCluster:
         self.counters["shards reset"] += 1
         alive = [self.by_boot[boot].pid for boot in was.replicas if self.by_boot[boot].alive]
         if alive:
-            raise Violation(f"shard {shard} was reset although {', '.join(alive)} live")
+            raise Violation("false-death", f"shard {shard} was reset although it has live replicas: {', '.join(alive)}")
         base = now.created_epoch << wire.COUNTER_BITS
         self.commit_checker.reset(shard, base)
         if self.ledger is not None:
@@ -446,7 +466,10 @@ class SimCluster:
                 self.history.reset(key, base, self.clock.now_ms)
 
     def call_finished(self, process: ClientProcess, call: Call, context: Any) -> None:
-        """Note the end of a client's call in the history."""
+        """Check a finished call, record it in the history, and run its callback.
+
+        `context` is the pair (operations, callback or None) that was passed to `ClientProcess.submit`.
+        """
         operations, then = context
         assert isinstance(process.stepped_core, CheckedClient)
         self.reply_checker.check_finished_call(process.stepped_core, call, call.columns()[2])
@@ -455,7 +478,7 @@ class SimCluster:
             then()
 
     def record(self, call: Call, operations: list[Operation]) -> None:
-        """Write results into the history."""
+        """Record the results of a call in its operations."""
         now_ms = self.clock.now_ms
         if call.failures:
             self.counters["calls failed"] += 1
@@ -472,7 +495,7 @@ class SimCluster:
             op = call.op if isinstance(call.op, int) else call.op[place]
             operand = None if call.operands is None else call.operands[place]
             if call.ack == wire.ACK_PRIMARY and operation.kind != "get":
-                # The write may yet be lost with its primary. If it is ever read, it was done by now (SAFETY 27).
+                # The write can still be lost with its primary. If it is ever read, it was done by now (SAFETY 27).
                 self.counters["writes acknowledged early"] += 1
                 if statuses[place] == wire.OK:
                     operation.early_ack = now_ms, versions[place]
@@ -481,16 +504,16 @@ class SimCluster:
             operation.end_ms, operation.outcome, operation.version = now_ms, OK, versions[place]
             self._record_result(operation, op, operand, statuses[place], values[place])
             if isinstance(call.op, bytes) and versions[place]:
-                # Operations of one call on one key take effect in their order.
+                # The operations of one call on one key take effect in order.
                 before, newest[operation.key] = newest.get(operation.key, 0), versions[place]
                 writes = operation.kind != "get" and operation.existed
                 if versions[place] < before or (versions[place] == before and writes):
-                    raise Violation(f"operations of one call went out of order: {operation}")
+                    raise Violation("out-of-order", f"the operations of one call took effect out of order: {operation}")
             if operation.outcome == OK or operation.kind == "get":
                 self.commit_checker.check_result(operation.key, versions[place], self.map.shards, operation)
 
     def _record_result(self, operation: Operation, op: int, operand: int | None, status: int, value: Any) -> None:
-        """Note what an answer says besides its version."""
+        """Record the status and the value of an operation's reply."""
         operation.existed = status == wire.OK
         operation.stale = op == operations.GET_STALE
         self.counters["conditions that failed"] += status == wire.UNMET
@@ -499,13 +522,13 @@ class SimCluster:
             self.counters["writes refused for want of memory"] += 1
             return
         if status not in (wire.OK, wire.UNMET):
-            raise Violation(f"an answer with status {status}: {operation}")
+            raise Violation("wrong-result", f"a reply has the unexpected status {status}: {operation}")
         if op == operations.EXISTS and not isinstance(value, bool):
-            raise Violation(f"neither there nor not there: {operation}")
+            raise Violation("wrong-result", f"EXISTS returned a value that is not a bool: {operation}")
         if op == operations.TTL:
             value = value is not None
         if value and op in (operations.EXISTS, operations.TTL):
-            # It names the version that exists. If the write of that version is not known yet, nothing can be checked.
+            # The reply has only a version. If the write of that version is not known yet, the read proves nothing.
             written = [one for one in self.history.operations[operation.key] if one.version == operation.version]
             operation.value = next((one.value for one in written if one.kind == "put" and one.existed), None)
             operation.outcome = OK if operation.value is not None else UNKNOWN
@@ -517,15 +540,15 @@ class SimCluster:
         elif operation.kind in ("incr", "append"):
             operation.result = value
             if value is None and operation.existed:
-                raise Violation(f"the result of a write is gone: {operation}")
+                raise Violation("wrong-result", f"the reply to a write lacks its result: {operation}")
         else:
             operation.saw = replaced_value(op, operand, value)
-            # (A delete of nothing fails whatever the version of its tombstone.)
+            # Conditional deletes are exempt: they fail on a missing key whatever the version of its tombstone.
             compares = op in (operations.PUT_IF_VERSION, operations.PUT_KEEPING_TTL)
             if compares and not operation.existed and operation.version == operand and operand:
-                raise Violation(f"a condition failed although it held: {operation}")
+                raise Violation("wrong-result", f"a conditional write failed although its condition held: {operation}")
 
     def run(self, until_ms: float) -> None:
-        """Let time pass."""
+        """Run the simulation until the virtual time `until_ms`."""
         while self.clock.next(until_ms):
             pass

@@ -1,7 +1,7 @@
-"""Simulated processors: a turn takes time, and processes wait for a free processor.
+"""A model of processor time, in which a step takes time and processes wait for a free processor.
 
-The duration of a turn is estimated from the frames that a node processes, so a run does not depend on the speed of this
-machine. Frames that arrive during a turn wait for the next one. Frames that a process sends leave at the turn's end.
+The duration of a step is estimated from the frames that it handles, so a run does not depend on the speed of the real
+machine. Frames that arrive during a step wait for the next one. Frames that a step sends leave when it finishes.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from zkv.sim.network import Network, Pid, VirtualClock
 from zkv.sim.processes import NodeProcess, Process
 
 STEP_MS: Final = 0.1
-"""Duration of a turn without frames."""
+"""Duration of a step without frames."""
 FRAME_MS: Final = 0.01
 """Time to send or to receive a frame."""
 BYTE_MS: Final = {wire.REQUEST: 6.6e-5, wire.BATCH: 3.3e-5}
-"""Kind of frame -> time to process a byte of it, if entries are small: a put of 45 bytes takes 3 µs."""
+"""Kind of frame -> time to process one byte, assuming small entries: a put of 45 bytes takes 3 µs."""
 
 
 class TimedNode(Node):
-    """A node that counts how long it has worked."""
+    """A node that accounts for the processor time that it uses."""
 
     cpu_ms = 0.0
     slowness = 1.0
@@ -33,16 +33,16 @@ class TimedNode(Node):
     def _execute(self, source: Address, header: wire.Header, frame: bytes) -> None:
         repeated = self.state.counters["batches out of order"]
         super()._execute(source, header, frame)
-        if self.state.counters["batches out of order"] == repeated:  # else the batch was skipped
+        if self.state.counters["batches out of order"] == repeated:  # otherwise the batch was skipped
             self.cpu_ms += self.slowness * BYTE_MS[header.kind] * len(frame)
         self.cpu_ms += FRAME_MS
 
 
 class BufferedNetwork(Network):
-    """A network that holds back the frames of a turn until the turn is over."""
+    """A network that buffers the frames of a step until the step has finished."""
 
-    def __init__(self, *rest: Any) -> None:
-        super().__init__(*rest)
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
         self.buffered: list[tuple[Pid, Pid, Any]] | None = None
 
     def send(self, sender: Pid, receiver: Pid, message: Any) -> None:
@@ -53,8 +53,10 @@ class BufferedNetwork(Network):
 
 
 class CpuScheduler:
-    """Processors that all processes share. Whichever process had the least processor time is next, as with Linux, but
-    no turn is interrupted."""
+    """Schedules the steps of all processes on `count` processors.
+
+    As in Linux, the process that has used the least processor time runs next. Steps are not preempted.
+    """
 
     def __init__(
         self,
@@ -69,23 +71,23 @@ class CpuScheduler:
         self._network = network
         self._step = step
         self._slowness = slowness
-        """Factor by which a node works more slowly than a real one, so that fewer operations make the same load."""
+        """Factor by which a node is slower than a real one, so that fewer operations produce the same load."""
         self._queue: list[Process] = []
         self._used_ms: dict[Process, float] = defaultdict(float)
-        """Processor time of each process, by which the next one is chosen."""
+        """Processor time used by each process, which determines the next one to run."""
         self._least_ms = 0.0
         self._busy: dict[Process, bool] = {}
-        """Processes that have a turn or wait for one -> whether they want another after it."""
+        """Each process that is running or queued -> whether it needs another step afterwards."""
         self.longest_ms: dict[str, float] = {}
-        """Process -> its longest turn."""
+        """Process -> duration of its longest step."""
 
     def request_step(self, process: Process) -> None:
-        """Queue a process for a turn."""
+        """Queue a process for a step."""
         if process in self._busy:
             self._busy[process] = process not in self._queue
             return
         self._busy[process] = False
-        self._used_ms[process] = max(self._used_ms[process], self._least_ms)  # idle time is not made up for
+        self._used_ms[process] = max(self._used_ms[process], self._least_ms)  # idle time earns no credit
         self._queue.append(process)
         self._dispatch()
 

@@ -1,9 +1,9 @@
-"""Virtual time and a network that misbehaves, both driven by one seed.
+"""Virtual time and an unreliable network, both deterministic for a given seed.
 
-A link is a pair of processes in one direction. It keeps order, as TCP does, but loses what is in flight at a reset, may
-deliver a frame twice (the second time late), and may be slow. Links are independent of each other, so frames on
-different links overtake one another. A cut link either drops frames or holds them until it heals, as a router that
-drops and a peer that retransmits would.
+A link connects two processes in one direction. It preserves order, as TCP does, but it loses the frames in flight when
+it is reset, may deliver a late duplicate of a frame, and may be slow. Links are independent, so frames on different
+links overtake each other. A partitioned link either drops frames or holds them until it heals, which models TCP
+retransmission.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 Pid = str
-"""A process's name in the simulation: its role and number, and for nodes the incarnation."""
+"""The name of a simulated process: its role and number, and for a node how often it has been started."""
 
 DUPLICATE_LATE_MS: Final = 400.0
 
 
 class VirtualClock:
-    """Virtual time in milliseconds, and a queue of actions."""
+    """Virtual time in milliseconds, with a queue of scheduled actions."""
 
     def __init__(self) -> None:
         self.now_ms = 0.0
@@ -28,16 +28,16 @@ class VirtualClock:
         self._count = 0
 
     def at(self, when_ms: float, action: Callable[[], None]) -> None:
-        """Run `action` at `when_ms`; actions of the same instant run in the order they were asked for."""
+        """Run `action` at `when_ms`. Actions with the same time run in the order in which they were scheduled."""
         self._count += 1
         heapq.heappush(self._queue, (max(when_ms, self.now_ms), self._count, action))
 
     def after(self, delay_ms: float, action: Callable[[], None]) -> None:
-        """Run `action` in `delay_ms`."""
+        """Run `action` after `delay_ms`."""
         self.at(self.now_ms + delay_ms, action)
 
     def next(self, until_ms: float) -> bool:
-        """Run the next action, if it is due by `until_ms`."""
+        """Run the next action if it is due by `until_ms`, or advance to that time. Return whether one ran."""
         if not self._queue or self._queue[0][0] > until_ms:
             self.now_ms = until_ms
             return False
@@ -47,7 +47,7 @@ class VirtualClock:
 
 
 class Network:
-    """All links. `deliver(sender, receiver, message)` is called when a frame arrives."""
+    """The links between all processes. `deliver(sender, receiver, message)` is called when a frame arrives."""
 
     def __init__(self, clock: VirtualClock, rng: random.Random, deliver: Callable[[Pid, Pid, object], None]) -> None:
         self.clock = clock
@@ -55,13 +55,13 @@ class Network:
         self.deliver = deliver
         self.latency_ms = (0.05, 1.5)
         self.slow: dict[tuple[Pid, Pid], float] = {}
-        """Extra latency of some links."""
+        """Link -> its extra latency in milliseconds."""
         self.drop = 0.0
         """Probability that a frame is lost."""
         self.duplicate = 0.0
-        """Probability that a frame arrives a second time."""
+        """Probability that a frame is delivered twice."""
         self.partitioned: dict[tuple[Pid, Pid], bool] = {}
-        """Links that are cut; True: frames are held until it heals, False: they are lost."""
+        """Partitioned link -> True if it holds frames until it heals, or False if it drops them."""
         self._held: dict[tuple[Pid, Pid], list[object]] = {}
         self._last_ms: dict[tuple[Pid, Pid], float] = {}
         self._generation: dict[tuple[Pid, Pid], int] = {}
@@ -100,15 +100,15 @@ class Network:
         self.clock.at(arrival_ms, arrive)
 
     def reset(self, link: tuple[Pid, Pid]) -> None:
-        """Break the connection: what is in flight is lost silently."""
+        """Break a connection, which silently loses the frames in flight."""
         self._generation[link] = self._generation.get(link, 0) + 1
 
     def partition(self, link: tuple[Pid, Pid], *, hold: bool) -> None:
-        """Cut one direction."""
+        """Partition a link in one direction. With `hold`, its frames are delayed instead of dropped."""
         self.partitioned[link] = hold
 
     def heal(self, links: Iterable[tuple[Pid, Pid]] | None = None) -> None:
-        """Mend these links, or all; what was held arrives."""
+        """Heal these links, or all links, and deliver the frames that they held."""
         if links is None:
             self.slow.clear()
             links = list(self.partitioned)

@@ -1,7 +1,7 @@
-"""Simulated processes: the production cores, each with an inbox and a clock that has its own rate.
+"""Simulated nodes, managers and clients. Each is the runtime of a production core, with an inbox and a drifting clock.
 
-A frame that arrives waits in the inbox until the process has its next turn, as in a socket; a paused process takes no
-turns, its inbox fills, and when it resumes it reads its clock after draining, like the real hosts.
+A frame waits in the inbox until the next step of its receiver, as it would in a socket. A paused process takes no
+steps, so its inbox fills. When it resumes it sees those frames together with the current time, as the real runtimes do.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from zkv.core.node.storage.entries import StoredEntry, WalLocation, expires_ms_o
 from zkv.core.node.storage.wal_records import entries_in
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH
-from zkv.linearizability import Violation
 from zkv.sim.checks.in_step import CheckedNode
 from zkv.sim.faults import forged_frames
+from zkv.violations import Violation
 
 if TYPE_CHECKING:
     from zkv.core.node.replication.takeover import Takeover
@@ -35,26 +35,26 @@ if TYPE_CHECKING:
 MANAGER_PID: Final = "manager"
 WALL_MS: Final = 1_797_500_000_000
 MAX_EPOCHS: Final = 1000
-"""More epochs than a run has."""
+"""An upper bound of the number of epochs in a run."""
 MAX_LOST_APPENDS: Final = 30
-"""Most turns whose notes a machine takes with it."""
+"""The most WAL appends that a power failure can lose."""
 ROLL_RATE: Final = 0.02
-"""How often another segment of the log begins."""
+"""Probability that a new WAL segment starts after an append."""
 READ_MS: Final = (0.05, 20.0)
-"""How long a disk takes to read a value."""
+"""Range of the time that a disk takes to read a value or to sync."""
 EMPTY_APPEND: Final = b"\x90"
-"""What is left of notes that were rewritten."""
+"""The placeholder for an append that compaction has removed."""
 STEP_DELAY_MS: Final = (0.01, 0.4)
-"""How long a frame waits for its receiver's turn. Frames that wait together share a turn."""
+"""Range of the time that a frame waits for its receiver's next step. Frames that wait together share a step."""
 
 
 def op_counter(op: int) -> str:
-    """Under which name it counts that a client asked for this operation."""
+    """Return the name of the counter of clients' requests for this operation."""
     return f"clients asked for {operations.TABLE[op].name}"
 
 
 class Process:
-    """What all simulated processes have in common."""
+    """Base class of all simulated processes."""
 
     def __init__(self, sim: SimCluster, pid: str) -> None:
         self.sim = sim
@@ -66,27 +66,27 @@ class Process:
         self.inbox: list[tuple[Any, bytes]] = []
         self.alive = True
         self.died_ms = float("inf")
-        """In true time."""
+        """The true time at which the process died."""
         self.paused = False
         self._step_at_ms = float("inf")
         self._wakeups = 0
 
     def now_ms(self) -> float:
-        """This process's clock."""
+        """Return the time on this process's clock."""
         return self.offset_ms + (self.sim.clock.now_ms - self.born_ms) * self.rate
 
     def true_ms(self, own_ms: float) -> float:
-        """The true time at which this process's clock shows `own_ms`."""
+        """Return the true time at which this process's clock shows `own_ms`."""
         return self.born_ms + (own_ms - self.offset_ms) / self.rate
 
     def receive(self, source: Any, frame: bytes) -> None:
-        """Put a frame that arrives into the inbox."""
+        """Put an arriving frame into the inbox, and schedule a step."""
         if self.alive:
             self.inbox.append((source, frame))
             self.wake_in(self.sim.rng.uniform(*STEP_DELAY_MS))
 
     def wake_in(self, delay_ms: float) -> None:
-        """Have a turn in at most `delay_ms`."""
+        """Schedule a step within `delay_ms`."""
         when_ms = self.sim.clock.now_ms + delay_ms
         if when_ms >= self._step_at_ms or not self.alive:
             return
@@ -94,60 +94,60 @@ class Process:
         self._wakeups += 1
         number = self._wakeups
 
-        def turn() -> None:
+        def wake() -> None:
             if self.alive and not self.paused and number == self._wakeups:
                 self._step_at_ms = float("inf")
                 self.sim.step_process(self)
 
-        self.sim.clock.at(when_ms, turn)
+        self.sim.clock.at(when_ms, wake)
 
     def wake_at(self, own_ms: float) -> None:
-        """Have a turn when this process's clock shows `own_ms`."""
-        # Never at once: by rounding the clock could show a little less than `own_ms` for ever.
+        """Schedule a step for when this process's clock shows `own_ms`."""
+        # Always let some time pass. Otherwise rounding could keep the clock just below `own_ms` for ever.
         self.wake_in(max(STEP_DELAY_MS[0], (own_ms - self.now_ms()) / self.rate))
 
     def drain(self) -> list[tuple[Any, bytes]]:
-        """Take all waiting frames."""
+        """Remove and return all frames in the inbox."""
         frames, self.inbox = self.inbox, []
         return frames
 
     def pause(self) -> None:
-        """SIGSTOP."""
+        """Stop taking steps, as after SIGSTOP."""
         self.paused = True
 
     def resume(self) -> None:
-        """SIGCONT."""
+        """Take steps again, as after SIGCONT."""
         if self.alive and self.paused:
             self.paused = False
             self._step_at_ms = float("inf")
             self.wake_in(0.0)
 
     def kill(self) -> None:
-        """SIGKILL."""
+        """Terminate the process, as with SIGKILL."""
         self.alive = False
         self.died_ms = self.sim.clock.now_ms
         self.inbox.clear()
 
     def step(self) -> None:
-        """One turn of the process."""
+        """Run one step of the core and carry out its effects."""
         raise NotImplementedError
 
 
 class SimDisk(list[bytes]):
-    """What a node has written to its disk: the notes of each turn. They keep their places."""
+    """A node's WAL, as a list with the records of each append. Compaction does not change the indexes."""
 
     def __init__(self) -> None:
         super().__init__()
         self.segments: list[int] = []
-        """Where segments begin, each with a summary."""
+        """The index at which each segment starts. The first item of a segment is a summary."""
         self.is_failing = False
-        """Whether nothing can be appended. Scenarios set this."""
+        """Whether appends fail. Scenario tests set this."""
         self.takes_mark = True
         """Whether a failing disk can still be marked as incomplete."""
         self.is_marked = False
 
     def lose(self, first: int) -> None:
-        """The notes from `first` on are gone."""
+        """Discard the appends from index `first` on."""
         del self[first:]
         self.segments = [begin for begin in self.segments if begin < first]
 
@@ -161,32 +161,32 @@ class NodeProcess(Process):
         self.boot = sim.rng.randrange(2**32, 2**63)
         self.endpoint = f"tcp://{name}:{start}"
         self.seen_active: dict[int, int] = {}
-        """shard -> epoch of the activations that the world has seen."""
+        """Shard -> epoch of its last activation that was checked."""
         self.seen_takeovers: list[Takeover] = []
-        """Takeovers that were under way when the world last looked."""
+        """The takeovers that were in progress at the last check."""
         self.served: set[int] = set()
-        """Shards that it served when the world last looked."""
+        """The shards that the node served at the last check."""
         self.seen_leases_ms = 0.0
-        """Its `covered_until_ms` when the world last looked."""
+        """The primary's `covered_until_ms` at the last check."""
         self.clock: Callable[[], float] = float
-        """Tells the core how long a turn takes: no time, unless `busy` replaces it."""
+        """The clock by which the core measures its step. It stands still unless `cpu_model` replaces it."""
         self.crash_in_batches = False
-        """Die in the middle of the next turn that sends several batches."""
+        """Whether to crash in the middle of the next step that sends several batches."""
         self.drive = sim.drives.setdefault(name, SimDisk()) if sim.drives is not None else None
-        """What it has written to its disk; None: it has none."""
+        """The node's disk, or None if it has none."""
         self._read: list[tuple[bytes, bytes | None]] = []
-        """Values that were read from it for the next turn."""
+        """Values that were read from the disk, to be passed to the next step."""
         self._compacted = 0
-        """So many notes of the oldest segment were written again."""
+        """How many appends of the oldest segment have been compacted."""
         self._droppable_at = 0
-        """Up to where the disk has to have everything before that segment can go."""
+        """The length of the WAL at which the oldest segment can be dropped safely."""
         self.is_strict = False
-        """Whether it acts as with `--durability disk` when its disk fails."""
+        """Whether the node treats a disk failure as it does with `--durability disk`."""
         self._disk_state = REWRITING if self.drive is not None and self.drive.is_marked else ""
         self._rewriting: Iterator[None] | None = None
         self._rewritten_from = 0
         self.synced = 0
-        """So many of these notes no disk loses."""
+        """Number of WAL appends that have been synced."""
         self.core: Node = sim.node_class(
             name, self.boot, self.endpoint, bound=not sim.forwarded, stack=1, disk=self.drive is not None
         )
@@ -219,19 +219,21 @@ class NodeProcess(Process):
         if self.core.state.overflow.max_bytes:
             self.core.state.overflow.max_bytes = self.sim.spill_bytes
         frames = self.drain()
-        if self._wakeups % forged_frames.STEP_INTERVAL == 0 and not self.sim.work_ms:  # there each frame takes time
+        if (
+            self._wakeups % forged_frames.STEP_INTERVAL == 0 and not self.sim.work_ms
+        ):  # forged frames would be charged time
             frames += forged_frames.for_node(self.core)
         if self.drive is not None:
             self._report_disk(self.drive)
         out = self.core.step(frames, now_ms, clock)
         if any(address is forged_frames.ROUTE for address, _ in out):
-            raise Violation(f"{self.pid} grants a lease to a client (SAFETY 38)")
+            raise Violation("forged-frame", f"{self.pid} granted a lease to a client (SAFETY 38)")
         if self.drive is not None:
             self._do_disk_io(self.drive)
             out = self.core.disk_health.sendable(out)
         die_at = len(out)
         if self.crash_in_batches:
-            # Die after sending to one backup and before the next, so that takeovers find tails.
+            # Crash after sending to one backup and before the next, so that the takeover finds different tails.
             batches = [place for place, (_, frame) in enumerate(out) if frame[3] == wire.BATCH]
             if len(batches) > 1:
                 die_at = self.sim.rng.choice(batches[1:])
@@ -245,7 +247,7 @@ class NodeProcess(Process):
             self.wake_at(self.core.next_wake_ms)
 
     def _do_disk_io(self, drive: SimDisk) -> None:
-        """Write down the notes of this turn, rewrite old ones, and read values."""
+        """Append this step's WAL records, advance compaction, and start reads of spilled values."""
         core, sim = self.core, self.sim
         records = core.take_wal_records()
         if records and (drive.is_failing or self._disk_state == FAILED):
@@ -276,7 +278,7 @@ class NodeProcess(Process):
         self.core.report_disk(self._disk_state, is_full=False, is_marked=drive.is_marked, is_strict=self.is_strict)
 
     def _rewrite(self, drive: SimDisk) -> None:
-        """Take one step of writing all entries again, and drop the older segments after the last one."""
+        """Advance the rewrite of all entries by one step, and drop the older segments when it is complete."""
         if self._rewriting is None:
             self._disk_state, self._rewriting, drive.is_marked = REWRITING, self.core.rewrite_wal(), True
             self._rewritten_from = len(drive)
@@ -294,12 +296,12 @@ class NodeProcess(Process):
         self._sync(len(drive), self.core.state.wal_appends)
 
     def _sync(self, upto: int, appends: int) -> None:
-        """The disk has these notes."""
+        """Complete a sync of the first `upto` appends."""
         if self.alive and not self._disk_state:
             self.synced, self.core.state.wal_synced = max(self.synced, upto), max(self.core.state.wal_synced, appends)
 
     def _compact(self, drive: SimDisk) -> None:
-        """Write old notes again, one in each turn, and drop the oldest segment when that is done."""
+        """Compact one append of the oldest segment, or drop that segment once it is no longer needed."""
         begin, end = drive.segments[:2]
         if begin + self._compacted < end:
             for entries in entries_in([drive[begin + self._compacted]]):
@@ -314,7 +316,7 @@ class NodeProcess(Process):
             self.sim.counters["segments dropped"] += 1
 
     def with_value(self, entry: StoredEntry) -> StoredEntry:
-        """An entry with its value, wherever that is."""
+        """Return an entry with its value, reading the value from the disk if it was spilled."""
         place = location_of(entry)
         if place is None:
             return entry
@@ -330,7 +332,7 @@ class NodeProcess(Process):
 
 
 class ManagerProcess(Process):
-    """The manager, on the world's disk."""
+    """A manager, which keeps its state in the cluster's `manager_state`."""
 
     def __init__(self, sim: SimCluster, pid: str = MANAGER_PID) -> None:
         super().__init__(sim, pid)
@@ -341,21 +343,21 @@ class ManagerProcess(Process):
         )
         self.apply_reconfig_rates()
         self.wall_ms = int(sim.clock.now_ms) + WALL_MS + sim.rng.choice((0, 0, -(10**7), 10**7))
-        """The wall clock at the start. It may have been set meanwhile, which must not affect expiries."""
+        """The wall clock at the start. It may have jumped, which must not affect expiries."""
         if stored is None or stored.map.version < sim.map.version:
-            # New clusters and shards get greater versions than former ones, unless clocks are set back or shards change
-            # hands more than once a minute (`beginnings.py`). Here they do, so the clock is set forward.
+            # New clusters and shards get higher versions than earlier ones, unless the clock was set back or epochs
+            # change more than once a minute (`zkv.core.epochs`). They do here, so set the clock forward.
             newest = max((shard.epoch for shard in sim.map.shards), default=0) + MAX_EPOCHS
             self.wall_ms = max(self.wall_ms, ORIGIN_MS + newest * MINUTE_MS)
         self.probes: list[tuple[int, bool]] = []
         self.knows_time = False
-        """Whether it has known cluster time, as last seen by `StepChecker`."""
+        """Whether the manager knew cluster time at the last check."""
         self.crash_in_effects = False
-        """Die between two effects of the next step that changes the map (SAFETY 1, 30)."""
+        """Whether to crash between two effects of the next step that changes the map (SAFETY 1, 30)."""
         self.wake_in(0.0)
 
     def apply_reconfig_rates(self) -> None:
-        """As `World.reconfig_rates` says."""
+        """Copy the cluster's `reconfig_rates` to the core."""
         core = self.core
         core.change_rate, core.drop_rate, core.cancel_rate = self.sim.reconfig_rates
 
@@ -388,10 +390,12 @@ class ManagerProcess(Process):
         self.wake_at(self.core.next_wake_ms)
 
     def _apply_rival_effects(self, effects: Sequence[Effect]) -> None:
-        """Carry out the effects of a second manager. One node hears it, and it must not change the map (SAFETY 30)."""
+        """Carry out the effects of a second manager, which one node hears. It must not change the map (SAFETY 30)."""
         for effect in effects:
             if isinstance(effect, Persist) and effect.delta is not None:
-                raise Violation(f"a manager on a copy of the state has changed the map: {effect.delta}")
+                raise Violation(
+                    "invalid-map", f"a second manager on a copy of the state changed the map: {effect.delta}"
+                )
             if isinstance(effect, Send):
                 self.sim.network.send(self.pid, effect.route.decode(), (MANAGER, effect.frame))
             elif isinstance(effect, Publish):
@@ -400,7 +404,7 @@ class ManagerProcess(Process):
 
 
 class ClientProcess(Process):
-    """A client: a core, and a workload that keeps it busy."""
+    """A client, to which the workload submits calls."""
 
     def __init__(self, sim: SimCluster, pid: str, *, subscribed: bool) -> None:
         super().__init__(sim, pid)
@@ -408,15 +412,15 @@ class ClientProcess(Process):
         self.fast_path_rng = random.Random(f"{sim.seed} {pid}")
         self.core = self._new_core()
         self.stepped_core = self.core
-        """The core whose calls have just ended. `core` may be a new one."""
+        """The core that ran the last step. `core` differs from it if that step replaced the core."""
         self.broken: list[int] = []
-        """Peers whose connections broke since the last turn."""
+        """Peers whose connections have broken since the last step."""
         self.probe_results: list[tuple[int, str | None]] = []
-        """Results of checks whether a peer's port is open."""
+        """(peer, error or None) for each port probe that has finished since the last step."""
         self.calls: dict[Call, Any] = {}
-        """Calls under way, with the notes that `World.call_finished` needs."""
+        """Each call in flight -> its context for `SimCluster.call_finished`."""
         self.seen_clocks: dict[Link, tuple[float, float]] = {}
-        """Link -> (`clock_ms`, `offset_ms`), as last seen by `StepChecker`."""
+        """Link -> (`clock_ms`, `offset_ms`) at the last check."""
         self.wake_in(0.0)
 
     def _new_core(self) -> ClientCore:
@@ -441,7 +445,11 @@ class ClientProcess(Process):
         ttls: list[int] | None = None,
         shards: list[int] | None = None,
     ) -> Call:
-        """Start a call. `note`: for `World.call_finished`. `early`: the primary alone acknowledges its writes."""
+        """Start a call.
+
+        `context` is passed to `SimCluster.call_finished`. With `early`, the primary acknowledges writes before they are
+        replicated.
+        """
         now_ms, ack = self.now_ms(), wire.ACK_PRIMARY if early else wire.ACK_DEFAULT
         call = Call(op, keys, values, now_ms, now_ms + timeout_ms, ack, operands, ttls, shards)
         self.sim.counters.update(op_counter(number) for number in (op if isinstance(op, bytes) else (op,)))
@@ -465,8 +473,8 @@ class ClientProcess(Process):
         frames = self.drain()
         for peer in broken:
             core.disconnected(peer)
-        for peer, why in probe_results:
-            core.on_probe_result(peer, why)
+        for peer, error in probe_results:
+            core.on_probe_result(peer, error)
         if len(frames) != 1 or not core.receive_fast(frames[0][1]):
             for address, frame in core.step(frames, self.now_ms()):
                 self.sim.from_client(self, address, frame)
@@ -476,7 +484,8 @@ class ClientProcess(Process):
         if core.gone:
             self.sim.counters["clients that began anew"] += 1
             self.core = self._new_core()
-            # It has new connections. Here late answers still arrive, and must not be taken for those to its questions.
+            # A real client would have new connections. Here late replies still arrive, so keep the request numbers
+            # distinct.
             self.core.sender._requests = core.sender._requests
         for call in [call for call in self.calls if call.done]:
             self.sim.call_finished(self, call, self.calls.pop(call))

@@ -1,7 +1,7 @@
-"""One seeded run: a cluster, clients that load it, faults that hit it, and the checks at the end.
+"""One simulation run: a cluster, a workload, injected faults and the final checks, all determined by one seed.
 
-There is a safety phase, then a liveness phase (as in TigerBeetle's VOPR). During the first, the *storm*, faults come,
-and no check may fail. Then everything is repaired, and every key must be readable within a bound.
+As in TigerBeetle's VOPR, a run has two phases. In the fault phase, faults are injected and no safety check may fail. In
+the liveness phase, all faults are healed and every key must become readable within a time limit.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS
 from zkv.core.protocol import wire
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, shard_of
-from zkv.linearizability import COUNTER, EXPIRING, LOG, OK, Violation
+from zkv.linearizability import COUNTER, EXPIRING, LOG, OK
 from zkv.sim.bandwidth import ThrottledNetwork
 from zkv.sim.cluster import SimCluster
 from zkv.sim.faults import rare_schedules
@@ -31,6 +31,7 @@ from zkv.sim.faults.random_reconfig import (
 )
 from zkv.sim.processes import ClientProcess, NodeProcess
 from zkv.sim.scan_watch_clients import POLL_MS, Scanner, Watcher
+from zkv.violations import Violation
 
 READS: Final = (*(operations.GET,) * 2, *(operations.GET_ANY,) * 3, operations.GET_STALE)
 WRITES: Final = (
@@ -55,31 +56,32 @@ MIXED: Final = (operations.GET, operations.GET, *WRITES)
 MODES: Final = (wire.SCAN_KEYS, wire.SCAN_ENTRIES, wire.SCAN_FROZEN, wire.SCAN_FROZEN, wire.SCAN_COUNT)
 FORM_MS: Final = 3000.0
 MAX_SETTLING_CHANGES: Final = 20
-"""Once every shard has all its copies the map may change this often for balance, no more."""
+"""How many map changes for rebalancing are accepted once every shard has all its replicas."""
 HEAL_MS: Final = 60_000.0
-"""After the last fault every shard has all its copies again within this time. Suspicions have to expire first."""
+"""Time limit after the last fault for every shard to regain all its replicas. Suspicions have to expire first."""
 RECOVERY_MS: Final = 6000.0
-"""After the last fault everything works again within this time."""
+"""Time limit after the last fault for the cluster to serve again."""
 STABLE_MS: Final = 2000.0
-"""The map is at rest if it does not change for this long."""
+"""How long the map is observed to decide whether it has stabilised."""
 WATCH_PROGRESS_MS: Final = 3 * POLL_MS
-"""Within this time every watch learns of more, until it knows every write: an answer holds only so many. A poll that
-includes a lost shard lasts until its timeout, and only the next one brings the news."""
+"""A lagging watch must make progress within this time. It may need several polls, because the size of a reply is
+limited. A poll that includes a lost shard lasts until its timeout, and only the next poll returns events.
+"""
 WHEN_POLL_MS: Final = 10.0
-"""How often `when` looks at its condition."""
+"""How often `SimRun.when` evaluates its condition."""
 WAIT_POLL_MS: Final = 50.0
-"""How often `_wait` looks at its condition."""
+"""How often `SimRun._wait` evaluates its condition."""
 
 
 class SimRun:
-    """A run from one seed, which decides what is varied, and by how much."""
+    """One simulation run. The seed chooses the settings, the workload and the faults."""
 
     def __init__(self, seed: int, cluster_class: type[SimCluster] = SimCluster) -> None:
         self.rng = random.Random(seed ^ 0x5EED)
         rng = self.rng
         nodes = rng.choice((3, 3, 4, 5))
         replicas = min(nodes, rng.choice((2, 3, 3)))
-        # With short leases as many of them end in a third of the time, which takes a third of the processor time.
+        # With short leases, the same number of them expire in a third of the virtual time and processor time.
         is_far = rare_schedules.has_high_latency(seed)
         quick = rng.random() < 0.8 and not is_far
         keys = rng.choice((1, 3, 6, 12, 30))
@@ -99,13 +101,13 @@ class SimRun:
             memory_limit_bytes=rng.choice((0, 0, 0, 0, 0, 100 * (keys + 3))),
             eviction=rng.choice(("none", "lru", "ttl")),
         )
-        if is_far:  # a write in full memory takes round trips for what is evicted first
+        if is_far:  # a write at the memory limit would wait several round trips for evictions
             settings = replace(settings, memory_limit_bytes=0)
         if quick:
             settings = replace(settings, heartbeat_ms=35, suspect_ms=140, dead_ms=270, lease_ms=200)
         self.fault_phase_ms = 2500.0 if quick else 4500.0
         self.timeout_scale = settings.lease_ms / ClusterSettings().lease_ms
-        """Factor for the timeouts of calls: short leases need short ones."""
+        """Factor for the timeouts of calls, which must be short if leases are."""
         self.sim = cluster_class(seed, self._adjust_settings(settings), forwarded=seed % 6 == 0)
         if rng.random() < 0.5:
             rates = rng.choice((0.005, 0.02, 0.1)), rng.choice((0.0, 0.05, 0.2)), rng.choice((0.0, 0.1))
@@ -120,35 +122,37 @@ class SimRun:
         self.logs = [f"{LOG}{number}" for number in range(2)]
         self.expiring = [f"{EXPIRING}{number}" for number in range(rng.choice((1, 3)))]
         if settings.memory_limit_bytes:
-            self.counters = self.logs = []  # if evicted they would start anew
+            self.counters = self.logs = []  # an eviction would restart them
         self.clients: list[ClientProcess] = []
         self.faults = FaultInjector(self.sim, rng, self.clients, rng.choice((0.25, 0.5, 1.2)) * settings.lease_ms)
         self.watchers: list[Watcher] = []
         self.values = self.reads = self.scans = 0
         self.in_fault_phase = True
-        """Whether there may be faults, and new calls."""
+        """Whether faults may be injected and new calls may start."""
         self.pause_ms = rng.choice((10.0, 30.0, 80.0))
         """Mean pause between two calls of one client."""
         self.callers: Sequence[int] = (1, 1, 2, 4)
-        """How many callers a client may have."""
+        """The possible numbers of concurrent callers of a client."""
         self.kinds = rng.sample(range(len(self._kinds())), rng.choice((2, 4, 8)))
-        """Which kinds of calls there are; see `_kinds`."""
+        """The kinds of calls in this run, as indexes into `_kinds()`."""
         self.mixed: Sequence[int] = MIXED
-        """The operations of pipelines."""
+        """The operations from which pipelines are composed."""
         self.read_share = 0.5
-        """Part of the calls on expiring keys that only read."""
+        """The fraction of calls on expiring keys that are reads."""
         self.expiring_writes: Sequence[int] = EXPIRING_WRITES
         self.ttls_ms: Sequence[int] = TTLS_MS
         self.modes: Sequence[int] = MODES
-        """What walks bring."""
+        """The scan modes to choose from."""
         self.early_ack_share = rng.choice((0.0, 0.0, 0.3))
-        """Part of the writes that ask for an early acknowledgement (SAFETY 27)."""
+        """The fraction of writes that request an early acknowledgement (SAFETY 27)."""
         if is_overloaded(seed):
             self._overload()
 
     def _overload(self) -> None:
-        """Give nodes more to do than a turn has time for, while they learn of many changes at different times. Then one
-        turn gets a write and its refusal, and a question is turned away before it comes again."""
+        """Give nodes more work than fits in a step, while they learn of many map changes at different times.
+
+        One step can then receive both a write and its refusal, and a request can be shed before its duplicate arrives.
+        """
         sim = self.sim
         sim.work_ms = self.rng.choice((2.0, 6.0))
         sim.network.duplicate = 0.2
@@ -157,7 +161,7 @@ class SimRun:
         self.pause_ms = 5.0
 
     def _configure_network(self) -> None:
-        """Choose how many frames links lose and duplicate, and how slow and narrow they are."""
+        """Choose the network's loss rate, duplication rate, latency and bandwidth."""
         rng, sim = self.rng, self.sim
         if rng.random() < 0.15:
             sim.network = ThrottledNetwork(sim.clock, sim.rng, sim._deliver)
@@ -169,11 +173,14 @@ class SimRun:
         network.latency_ms = (shortest_ms, shortest_ms + rng.choice((0.5, 0.5, 2.0, 15.0)))
 
     def _adjust_settings(self, settings: ClusterSettings) -> ClusterSettings:
-        """The drawn settings as this kind of campaign needs them."""
+        """Return the randomly drawn settings, adjusted for this variant."""
         return settings
 
     def run(self, fault_phase_ms: float | None = None) -> SimCluster:
-        """Do the whole run. Raises `Violation` or AssertionError where a promise or an invariant is broken."""
+        """Execute the run and return the cluster.
+
+        Raise `Violation` if a check fails, or AssertionError if the invariant of a core does.
+        """
         seed = self.sim.seed
         with (
             random_limits(self.rng),
@@ -215,13 +222,13 @@ class SimRun:
         sim = self.sim
         while not sim.map.version:
             if sim.clock.now_ms > FORM_MS:
-                raise Violation("the cluster did not form")
+                raise Violation("unavailable", f"the cluster did not form within {FORM_MS:g} ms")
             sim.run(sim.clock.now_ms + 50.0)
 
-    # --- load ------------------------------------------------------------------------------------------------------
+    # --- Workload -----------------------------------------------------------------------------------------------------
 
     def _next_call(self, client: ClientProcess) -> None:
-        """Start the client's next call after a short pause, until the storm ends."""
+        """Start the client's next call after a short pause, unless the fault phase is over."""
 
         def start() -> None:
             if client.alive and self.in_fault_phase:
@@ -236,7 +243,7 @@ class SimRun:
     PIPELINE: Final = 5
     EXPIRE: Final = 6
     SCAN: Final = 10
-    """Places of `_write`, `_pipeline`, `_expire` and `_walk` among the kinds of calls."""
+    """Indexes of `_write`, `_pipeline`, `_expire` and `_scan` in `_kinds()`."""
 
     def _kinds(self) -> list[Callable[[ClientProcess, list[str]], None]]:
         return [
@@ -257,7 +264,7 @@ class SimRun:
         rng = self.rng
         keys = rng.sample(self.keys, min(len(self.keys), rng.choice((1, 1, 1, 2, len(self.keys)))))
         if rng.random() < 0.3:
-            (self._read if rng.random() < 0.5 else self._write)(client, keys)  # every run has some of these
+            (self._read if rng.random() < 0.5 else self._write)(client, keys)  # every run has reads and writes
         else:
             self._kinds()[rng.choice(self.kinds)](client, keys)
 
@@ -295,7 +302,7 @@ class SimRun:
         self._submit(client, self.rng.choice(READS), self.rng.sample(special, self.rng.choice((1, len(special)))))
 
     def _scan(self, client: ClientProcess, keys: list[str]) -> None:
-        """Walk through all keys, or only read."""
+        """Scan all keys or, half of the time, read `keys`."""
         if self.rng.random() < 0.5:
             self._read(client, keys)
             return
@@ -310,7 +317,7 @@ class SimRun:
         ).begin()
 
     def _submit(self, client: ClientProcess, op: int | list[int], keys: list[str]) -> None:
-        """Start one call, and note its operations."""
+        """Start one call, and add its operations to the history."""
         rng, sim = self.rng, self.sim
         ops = op if isinstance(op, list) else [op] * len(keys)
         values: list[Any] | None = None
@@ -350,26 +357,26 @@ class SimRun:
         return f" v{self.values}" if op == operations.APPEND else f"v{self.values}"
 
     def _known_version(self, key: str) -> int:
-        """A version for a condition: mostly one that a client has lately seen."""
+        """Return a version for a conditional write, usually one that a client has seen recently."""
         known = [one.version for one in self.sim.history.operations[key][-6:] if one.version]
         return self.rng.choice(known) if known and self.rng.random() < 0.9 else 0
 
     def when(self, condition: Callable[[], bool], action: Callable[[], None]) -> None:
-        """Do something as soon as a condition holds, if that is before the end of the storm."""
+        """Run `action` as soon as `condition` holds, unless the fault phase is over by then."""
 
-        def look() -> None:
+        def poll() -> None:
             if self.in_fault_phase:
                 if condition():
                     action()
                 else:
-                    self.sim.clock.after(WHEN_POLL_MS, look)
+                    self.sim.clock.after(WHEN_POLL_MS, poll)
 
-        look()
+        poll()
 
-    # --- the end ---------------------------------------------------------------------------------------------------
+    # --- Liveness phase -----------------------------------------------------------------------------------------------
 
     def _stop_faults(self) -> None:
-        """End all faults, and let the calls under way finish."""
+        """Heal all faults, and wait for the calls in flight to finish."""
         sim = self.sim
         self.in_fault_phase = False
         self.faults.end()
@@ -387,11 +394,11 @@ class SimRun:
         self.faults.revive_manager()
         left_ms = [call.deadline_ms - client.now_ms() for client in self._busy_clients() for call in client.core.calls]
         self._wait(lambda: not self._busy_clients(), RECOVERY_MS + max([0.0, *left_ms]))
-        # Pauses and cuts from before have ended by now. Mend what was cut after the first `heal`, too.
+        # Earlier pauses and partitions are over by now. Also heal those that started after the first `heal`.
         sim.network.heal()
 
     def _wait(self, is_over: Callable[[], bool], most_ms: float) -> bool:
-        """Let time pass until `is_over_limit`, for at most `most_ms`; return whether it is."""
+        """Run the simulation until `is_over()`, for at most `most_ms`. Return whether it became true."""
         sim = self.sim
         until_ms = sim.clock.now_ms + most_ms
         while not is_over():
@@ -402,7 +409,7 @@ class SimRun:
         return True
 
     def _declare_dead(self) -> None:
-        """Act as the operator: tell a restarted manager which members are dead where nothing proves it."""
+        """Act as the operator: declare crashed members dead if a restarted manager is stuck without proof of that."""
         sim, manager = self.sim, self.sim.manager
         if manager.alive and manager.core.recovery.is_stuck:
             members = manager.core.roster.members.values()
@@ -411,14 +418,14 @@ class SimRun:
                 sim.send_admin("declare-dead", boots=gone)
 
     def _busy_clients(self) -> list[ClientProcess]:
-        """Clients with calls under way, except for watchers."""
+        """Return the clients that have calls in flight, except for watchers."""
         watching = {watcher.client for watcher in self.watchers}
         return [client for client in self.clients if client not in watching and (client.calls or client.core.calls)]
 
     def _check_calls_finished(self) -> None:
-        """Raise `Violation` if a call is under way after its deadline."""
+        """Raise `Violation` if a call is still in flight after its deadline."""
         for client in self._busy_clients():
-            raise Violation(f"{client.pid} has {len(client.calls)} calls that never end")
+            raise Violation("stuck-call", f"{client.pid} has {len(client.calls)} calls in flight after their deadlines")
 
     def _check(self) -> None:
         """Check the history of the whole run."""
@@ -427,23 +434,29 @@ class SimRun:
         self.sim.history.check_watches(lambda key: shard_of(key, shards))
 
     def _all_keys(self) -> list[str]:
-        """All keys that the run may have written."""
+        """Return all keys that the run may have written."""
         return [*self.keys, *self.counters, *self.logs, *self.expiring]
 
     def _check_liveness(self) -> None:
-        """Read every key as a new client: all must answer, and no acknowledged write may be missing."""
+        """Read every key with a new client, and check that the cluster, the watches and expiry all catch up.
+
+        The reads enter the history, which reveals any acknowledged write that is missing.
+        """
         sim = self.sim
         living = [process.core for process in sim.nodes.values() if process.alive]
         remembered = sim.manager.core.map.version or any(core.map.version for core in living)
         if not living or (not remembered and len(living) < sim.settings.nodes):
-            return  # all data is lost, and there are too few nodes for another cluster
+            return  # all data is lost, and too few nodes are left to form a new cluster
         client = ClientProcess(sim, "reader", subscribed=True)
         sim.processes[client.pid] = client
         until_ms = sim.clock.now_ms + RECOVERY_MS
         keys: list[str] = []
         while not keys or not self._read_all(client, keys):
             if sim.clock.now_ms > until_ms:
-                raise Violation(f"after the storm the cluster does not serve: {self._describe_cluster()}")
+                raise Violation(
+                    "unavailable",
+                    f"the cluster does not serve reads after all faults were healed: {self._describe_cluster()}",
+                )
             keys = [key for key in self._all_keys() if not sim.is_lost(key)]
             if not keys:
                 break
@@ -452,14 +465,17 @@ class SimRun:
         self._check_expired()
 
     def _check_silent_failover(self) -> None:
-        """Stop a primary for good, so that nothing proves its death, and a backup for a moment: that one is suspected
-        when the primary begins to count as down. Every shard of which a copy is left must be served again."""
+        """Check that the cluster fails over from a primary that stops responding, without proof of its death.
+
+        A backup also pauses briefly, so that it is suspected at the moment when the primary is marked down. Every shard
+        that has a copy left must be served again.
+        """
         sim, settings = self.sim, self.sim.settings
         reader, sets = sim.processes.get("reader"), [shard.replicas for shard in sim.map.shards]
         pairs = [members for members in sets if len(members) > 1 and all(sim.by_boot[one].alive for one in members)]
         if not pairs or not isinstance(reader, ClientProcess):
             return
-        # The fewer others share shards with the primary, the less happens that lets the manager look again.
+        # Prefer a primary with few peers, so that few other events prompt the manager to reconsider.
         sharing = {members: len(set().union(*(one for one in sets if members[0] in one))) for members in pairs}
         least = min(sharing.values())
         chosen = self.rng.choice([members for members in pairs if sharing[members] == least])
@@ -474,11 +490,14 @@ class SimRun:
         keys = [key for key in self._all_keys() if not sim.is_lost(key, without=gone)]
         while keys and not self._read_all(reader, keys):
             if sim.clock.now_ms > until_ms:
-                raise Violation(f"since {gone.pid} is silent the cluster does not serve: {self._describe_cluster()}")
+                raise Violation(
+                    "unavailable",
+                    f"the cluster does not serve reads since {gone.pid} stopped responding: {self._describe_cluster()}",
+                )
         sim.counters["nodes silent for good"] += 1
 
     def _read_all(self, client: ClientProcess, keys: list[str]) -> bool:
-        """Whether all keys can be read now."""
+        """Read all `keys` in one call, and return whether every read succeeded."""
         now_ms = self.sim.clock.now_ms
         recorded = [self.sim.history.begin(client.pid, "get", key, None, now_ms) for key in keys]
         ended: list[bool] = []
@@ -486,7 +505,7 @@ class SimRun:
         return self._wait(lambda: bool(ended), 4500.0) and all(one.outcome == OK for one in recorded)
 
     def _write_all(self, client: ClientProcess, keys: list[str]) -> None:
-        """Write all keys. That must succeed once every shard has all its copies."""
+        """Write all `keys`, which must succeed once every shard has all its replicas."""
         now_ms = self.sim.clock.now_ms
         values = [self._value(operations.PUT) for _ in keys]
         recorded = [
@@ -497,21 +516,24 @@ class SimRun:
         call = client.submit(operations.PUT, keys, values, 3900.0, (recorded, lambda: ended.append(True)))
         if not self._wait(lambda: bool(ended), 4500.0) or call.failures:
             raise Violation(
-                f"nobody takes writes, though all copies are there: {call.failures} {self._describe_cluster()}"
+                "unavailable",
+                f"writes fail although all shards are fully replicated: {call.failures} {self._describe_cluster()}",
             )
 
     def _check_expired(self) -> None:
-        """Check that no primary has entries that expired long ago (SAFETY 28)."""
+        """Check that no primary still has entries that expired long ago (SAFETY 28)."""
         for process in self.sim.nodes.values():
             local = process.core.state
             horizon_ms = local.clock.at(process.now_ms()) - STABLE_MS / 2
             for shard in process.core.primary.active if process.alive else ():
                 for key, entry in local.store.unpacked(shard).items():
                     if 0 < entry[2] < horizon_ms and entry[1] is not None:
-                        raise Violation(f"{process.pid} still has {key!r}, which expired long ago: {entry}")
+                        raise Violation(
+                            "late-expiry", f"{process.pid} still has {key!r}, which expired long ago: {entry}"
+                        )
 
     def _check_watchers(self, keys: list[str]) -> None:
-        """Check that every watch has learned of every write by now, except in lost shards."""
+        """Check that every watch catches up with every write, except in lost shards."""
         history, shards = self.sim.history, self.sim.settings.shards
         newest: dict[int, int] = {}
         for key in keys:
@@ -523,38 +545,43 @@ class SimRun:
         while late is not None and not self._wait(lambda: self._lagging_watch(newest) is None, WATCH_PROGRESS_MS):
             before, late = late, self._lagging_watch(newest)
             if late == before:
-                raise Violation(before)
+                raise Violation("no-convergence", before)
         for watcher in self.watchers:
             watcher.stopped = True
 
     def _lagging_watch(self, newest: dict[int, int]) -> str | None:
-        """Describe a watch that does not know a shard's newest version yet, if any."""
+        """Describe a watch that has not reached the newest version of a shard, or return None if all have."""
         for watcher in self.watchers:
             for shard, version in newest.items():
                 known = watcher.tokens.get(shard, 0)
                 if known < version:
-                    return f"{watcher.client.pid} knows shard {shard} up to {known} only, not {version}"
+                    return (
+                        f"the watch of {watcher.client.pid} is stuck at version {known} of shard {shard}, not {version}"
+                    )
         return None
 
     def _check_healing(self, client: ClientProcess, keys: list[str]) -> None:
-        """Check that every shard that is not lost gets all its copies and takes writes, and that the map comes to rest
-        then."""
+        """Check that surviving shards regain their replicas and accept writes, and that the map stabilises."""
         sim = self.sim
         if not self._wait(self._is_fully_replicated, HEAL_MS):
-            raise Violation(f"the cluster does not heal: {self._describe_cluster()}")
-        # With too few nodes left no shard has as many copies as a write needs.
+            raise Violation("no-convergence", f"shards do not regain their replicas: {self._describe_cluster()}")
+        # If too few nodes are left, a shard cannot have the `min_in_sync` replicas that a write needs.
         shards, needed = sim.map.shards, sim.settings.min_in_sync
         self._write_all(client, [key for key in keys if len(shards[shard_of(key, len(shards))].replicas) >= needed])
-        # A manager that finds nobody up in its map listens before it changes anything.
+        # A manager whose map has no member that is up waits for heartbeats before it changes anything.
         if not self._wait(lambda: not self._lagging_nodes(), NO_MEMBERS_WAIT_MS + RECOVERY_MS):
-            raise Violation(f"{self._lagging_nodes()} do not follow the manager: {self._describe_cluster()}")
+            raise Violation(
+                "no-convergence", f"{self._lagging_nodes()} do not follow the manager's map: {self._describe_cluster()}"
+            )
         changes = sim.changes
         sim.run(sim.clock.now_ms + STABLE_MS)
         if sim.changes > changes + MAX_SETTLING_CHANGES:
-            raise Violation(f"the map does not come to rest: {sim.changes - changes} changes in {STABLE_MS} ms")
+            raise Violation(
+                "no-convergence", f"the map does not stabilise: {sim.changes - changes} changes in {STABLE_MS} ms"
+            )
 
     def _lagging_nodes(self) -> list[str]:
-        """Living nodes that do not work by the manager's map."""
+        """Return the live nodes that do not follow the manager's current map."""
         newest = self.sim.map.version
         living = (process for process in self.sim.nodes.values() if process.alive)
         return [one.pid for one in living if one.core.manager_link.trouble or one.core.map.version != newest]
@@ -570,7 +597,7 @@ class SimRun:
         wanted = min(sim.settings.replicas, len(staying))
         for shard in shard_map.shards:
             alive = sum(sim.by_boot[boot].alive for boot in shard.replicas)
-            # A draining node may have to stay, and to keep its copies, if too few nodes are left.
+            # If too few nodes are left, a draining node may have to stay and keep its shards.
             if alive and (alive < max(wanted, len(shard.replicas)) or shard.learners):
                 return False
         return True
@@ -593,7 +620,7 @@ class SimRun:
 
 
 def _recorded_value(kind: str, value: Any) -> Any:
-    """The value that an operation writes: of appended words without the space."""
+    """Return a written value as the history records it: an appended word loses its leading space."""
     return value.strip() if kind == "append" else value
 
 

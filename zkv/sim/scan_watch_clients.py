@@ -1,4 +1,4 @@
-"""Simulated clients that walk through all keys, and clients that watch what happens."""
+"""Simulated clients that scan and watch all keys, and record what they see in the history."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ from typing import Any, Final
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.protocol import wire
-from zkv.linearizability import OK, Operation, Scan, Violation, WatchEvent, WatchSpan
+from zkv.linearizability import OK, Operation, Scan, WatchEvent, WatchSpan
 from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import ClientProcess
+from zkv.violations import Violation
 
 PAGE_MS: Final = 2000.0
 POLL_MS: Final = 1200.0
@@ -19,7 +20,7 @@ REPOLL_MS: Final = 5.0
 
 
 class Scanner:
-    """One client's walk through all shards, page by page, after surveys or without any. An error ends it."""
+    """One scan of all shards, page by page, optionally after a multi-shard scan of each node. An error aborts it."""
 
     def __init__(
         self,
@@ -30,7 +31,7 @@ class Scanner:
         may_continue: Callable[[], bool],
         on_done: Callable[[], None],
     ) -> None:
-        """`goes_on`: whether there is time for another page; `then`: what the client does when the walk is over."""
+        """Prepare a scan. It is aborted once `may_continue()` is false, and calls `on_done` however it finishes."""
         self.sim = sim
         self.client = client
         self.mode = mode
@@ -40,21 +41,21 @@ class Scanner:
         self.scan = Scan(sim.clock.now_ms)
         self.cursors: dict[int, int] = dict.fromkeys(range(sim.settings.shards), 0)
         self.positions: dict[int, int] = {}
-        """shard -> position that a frozen walk shows."""
+        """Shard -> the position of a frozen scan's snapshot."""
 
     def begin(self) -> None:
-        """In every second walk, first ask each node for a survey of its shards. Frozen walks have only pages."""
-        asked = list(self.client.core.map.by_primary.values())
-        if self.mode == wire.SCAN_FROZEN or not asked or self.number >> wire.SCAN_MODE_BITS & 1:
+        """Start the scan. Every second scan starts with a multi-shard scan of each node, unless it is frozen."""
+        by_node = list(self.client.core.map.by_primary.values())
+        if self.mode == wire.SCAN_FROZEN or not by_node or self.number >> wire.SCAN_MODE_BITS & 1:
             self.request_pages()
             return
         began_ms = self.sim.clock.now_ms
 
-        def surveys_came() -> None:
+        def on_replies() -> None:
             if call.failures or not self.client.alive or not self.may_continue():
                 self.on_done()
                 return
-            for shards, (*columns, lacking, count) in zip(asked, call.columns()[1], strict=True):
+            for shards, (*columns, lacking, count) in zip(by_node, call.columns()[1], strict=True):
                 left = () if lacking is None else wire.unpack_u16(lacking)
                 self.sim.counters["shards surveyed"] += len(shards) - len(left)
                 for shard in set(shards).difference(left):
@@ -64,20 +65,20 @@ class Scanner:
 
         call: Call = self.client.submit(
             operations.SURVEY,
-            [""] * len(asked),
-            list(map(wire.pack_u16, asked)),
+            [""] * len(by_node),
+            list(map(wire.pack_u16, by_node)),
             PAGE_MS,
-            ([], surveys_came),
-            operands=[self.mode] * len(asked),
-            shards=[shards[0] for shards in asked],
+            ([], on_replies),
+            operands=[self.mode] * len(by_node),
+            shards=[shards[0] for shards in by_node],
         )
 
     def request_pages(self) -> None:
-        """Ask for the next pages of the shards that are left."""
+        """Request the next page of each remaining shard."""
         shards = list(self.cursors)
         began_ms = self.sim.clock.now_ms
 
-        def page_came() -> None:
+        def on_pages() -> None:
             if call.failures or not self.client.alive or not self.may_continue():
                 self.on_done()
                 return
@@ -93,7 +94,7 @@ class Scanner:
             [""] * len(shards),
             [self.number] * len(shards),
             PAGE_MS,
-            ([], page_came),
+            ([], on_pages),
             operands=list(self.cursors.values()),
             shards=shards,
         )
@@ -109,7 +110,7 @@ class Scanner:
         self.on_done()
 
     def _take_page(self, shard: int, version: int, page: list[Any], began_ms: float) -> bool:
-        """Take a page; False if it shows another moment, which ends the walk."""
+        """Record a page. Return False if it belongs to a different snapshot, which aborts the scan."""
         keys, *_, cursor, _ = page
         if keys and self.mode == wire.SCAN_FROZEN and self.positions.setdefault(shard, version) != version:
             self.sim.counters["frozen walks begun anew"] += 1
@@ -129,14 +130,14 @@ class Scanner:
                 self._read(key, shown, value, start_ms)
 
     def _read(self, key: str, version: int, value: Any, start_ms: float) -> None:
-        """Note an entry of a page as a read."""
+        """Record an entry of a page as a read."""
         now_ms = self.sim.clock.now_ms
         read = Operation(self.client.pid, "get", key, start_ms, value, now_ms, OK, version)
         self.sim.history.operations[key].append(read)
 
 
 class Watcher:
-    """A client that watches everything until the end of the run."""
+    """A client that watches all shards until the run finishes."""
 
     def __init__(self, sim: SimCluster, client: ClientProcess) -> None:
         self.sim = sim
@@ -150,13 +151,13 @@ class Watcher:
             self._poll(shards[first : first + some])
 
     def _poll(self, shards: list[int]) -> None:
-        """Ask for events of these shards, or for the first tokens."""
+        """Request the next events of these shards, or their first tokens."""
         if self.stopped or not self.client.alive:
             return
         tokens = [self.tokens.get(shard, wire.NOW) for shard in shards]
         began_ms = self.sim.clock.now_ms
 
-        def news_came() -> None:
+        def on_events() -> None:
             versions, values, statuses, _ = call.columns()
             for place, shard in enumerate(shards):
                 if place not in call.failures:
@@ -164,7 +165,7 @@ class Watcher:
             self.sim.clock.after(RETRY_MS if call.failures else REPOLL_MS, lambda: self._poll(shards))
 
         call: Call = self.client.submit(
-            operations.WATCH, [""] * len(shards), None, POLL_MS, ([], news_came), operands=tokens, shards=shards
+            operations.WATCH, [""] * len(shards), None, POLL_MS, ([], on_events), operands=tokens, shards=shards
         )
         if self.sim.seed % 7 > 4:
             call.ack = wire.WATCH_IDLE_POLL
@@ -179,7 +180,7 @@ class Watcher:
             self.open[shard] = WatchSpan(shard, version, version)
             sim.history.watches.append(self.open[shard])
         elif version < token:
-            raise Violation(f"a watch of shard {shard} went back from {token} to {version}")
+            raise Violation("wrong-watch", f"the watch token of shard {shard} decreased from {token} to {version}")
         self.tokens[shard] = self.open[shard].last_token = version
         if events is None:
             return
@@ -188,7 +189,10 @@ class Watcher:
             sim.counters["events told"] += 1
             self.open[shard].events.append(WatchEvent(number, kind, key, value))
             if number > version or (kind == wire.PUT_EVENT) == (value is None):
-                raise Violation(f"an event beyond its token, or without its value: {number} {kind} {key}")
+                raise Violation(
+                    "wrong-watch",
+                    f"a watch event is newer than its token or has the wrong kind for its value: {number} {kind} {key}",
+                )
             now_ms = sim.clock.now_ms
             read = Operation(self.client.pid, "get", key, began_ms, value, now_ms, OK, number, from_watch=True)
             sim.history.operations[key].append(read)

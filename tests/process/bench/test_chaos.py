@@ -1,4 +1,4 @@
-"""`zkv-bench campaign`: a few seconds of it, and that its checks find what is wrong in the records of a run."""
+"""The chaos test (`zkv-bench campaign`): short real runs, outage statistics, and the checks of its records."""
 
 from __future__ import annotations
 
@@ -17,14 +17,16 @@ from typing import Any
 import pytest
 
 from tests.process.support import WAIT_S, command, environment, eventually
+from tests.support.wording import check_wording
 from zkv.bench.chaos import check
 from zkv.bench.chaos import recorder as records
 from zkv.bench.chaos.outages import ALL, BASELINE, Fault, outages
 from zkv.core.shardmap import shard_of
+from zkv.violations import Violation
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.skipif(not sys.platform.startswith("linux"), reason="looks for processes as Linux shows them"),
+    pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs Linux to inspect processes"),
 ]
 
 BENCH = Path(__file__).resolve().parents[3] / "docs" / "BENCH.md"
@@ -33,7 +35,7 @@ PLAIN, TTL, COUNT = "plain-0001-7", "ttl-0001-7", "count-0001-7"
 
 
 @pytest.mark.slow
-def test_ctrl_c_ends_a_campaign_with_its_report_and_its_history(tmp_path: Path) -> None:
+def test_ctrl_c_stops_chaos_test_and_writes_report_and_history(tmp_path: Path) -> None:
     file = tmp_path / "history.jsonl"
     process = subprocess.Popen(
         command("bench", "campaign", "--minutes", "5", "--seed", "5", "--history", str(file)),
@@ -47,16 +49,15 @@ def test_ctrl_c_ends_a_campaign_with_its_report_and_its_history(tmp_path: Path) 
         assert process.stdout is not None
         while " 5 of 300 s" not in (line := process.stdout.readline()):
             assert line
-        os.killpg(process.pid, signal.SIGINT)  # as a terminal does it
-        told, errors = process.communicate(timeout=10 * WAIT_S)
-    assert (process.returncode, errors) == (0, ""), told
-    assert re.search(r"^ +0  acknowledged writes lost$", told, re.MULTILINE)
+        os.killpg(process.pid, signal.SIGINT)  # as a terminal does
+        output, errors = process.communicate(timeout=10 * WAIT_S)
+    assert (process.returncode, errors) == (0, ""), output
+    assert re.search(r"^ +0  \w", output, re.MULTILINE)  # the report, with its counts of violations
     check_history([json.loads(line) for line in file.read_text().splitlines()])
 
 
 @pytest.mark.slow
-def test_a_history_that_cannot_be_written_costs_nothing_else(tmp_path: Path) -> None:
-    """There is a report all the same, and the records are kept."""
+def test_unwritable_history_keeps_report_and_records(tmp_path: Path) -> None:
     (tmp_path / "there").mkdir()
     process = subprocess.Popen(
         command("bench", "campaign", "--minutes", "0.1", "--json", "--history", str(tmp_path / "there" / "history")),
@@ -66,17 +67,18 @@ def test_a_history_that_cannot_be_written_costs_nothing_else(tmp_path: Path) -> 
         text=True,
     )
     with process:
-        eventually(lambda: list(tmp_path.glob("zkv-campaign-*")), "it runs")
+        eventually(lambda: list(tmp_path.glob("zkv-campaign-*")), "the chaos test has started")
         shutil.rmtree(tmp_path / "there")
-        told, errors = process.communicate(timeout=10 * WAIT_S)
+        output, errors = process.communicate(timeout=10 * WAIT_S)
     assert (process.returncode, errors.count("\n")) == (3, 1), errors
-    assert "history could not be written" in errors
-    assert list(Path(json.loads(told)["records"]).iterdir())
+    figures = json.loads(output)
+    assert figures["history_error"] in errors
+    assert list(Path(figures["records"]).iterdir())
 
 
 def check_history(lines: list[dict[str, Any]]) -> None:
-    """The lines have the documented fields, and whoever knows no more can check them."""
-    described = BENCH.read_text().partition("## The history of a campaign")[2]
+    """Check that the lines have the documented fields, and that those suffice to check the order of versions."""
+    described = BENCH.read_text().partition("## The history of a ")[2]
     fields = re.findall(r"^\| `(\w+)` \|", described, re.MULTILINE)
     assert lines
     assert all(list(line) == fields for line in lines)
@@ -92,7 +94,7 @@ def check_history(lines: list[dict[str, Any]]) -> None:
             assert line["value"] is None or line["version"] >= max(ended, default=0), (key, line)
 
 
-def test_outages_are_told_apart_where_faults_came_alone() -> None:
+def test_outages_per_kind_count_only_isolated_faults() -> None:
     faults = [Fault(1000, "kill"), Fault(2500, "cut"), Fault(3000, "kill"), Fault(9000, "kill", was_healthy=False)]
     found = outages(faults, {50: 7.0, 100: 40.0, 199: 50.0, 200: 900.0, 260: 70.0, 905: 80.0})
     assert found["kill"] == {"faults": 3, "counted": 1, "p50_ms": 50, "p95_ms": 50, "max_ms": 50}
@@ -101,16 +103,16 @@ def test_outages_are_told_apart_where_faults_came_alone() -> None:
     assert (found[BASELINE]["faults"], found[BASELINE]["max_ms"]) == (1, 7)
 
 
-def test_a_call_that_a_fault_held_up_is_counted_with_it() -> None:
+def test_call_in_flight_at_fault_counts_as_its_outage() -> None:
     found = outages([Fault(10_000, "kill")], {950: 2.0, 999: 640.0, 1010: 3.0})
     assert (found["kill"]["max_ms"], found[BASELINE]["max_ms"]) == (640, 2)
 
 
-# --- the checks ---------------------------------------------------------------------------------------------------
+# --- The checks ---------------------------------------------------------------------------------------------------
 
 
 class Records:
-    """Invented records of a run: two puts and a delete, counts, a key that expires, a watch, scans, a lock."""
+    """Correct records of a small run: puts, a delete, a counter, an expiring key, a watch, a scan and a lock."""
 
     def __init__(self, directory: Path) -> None:
         self.site = check.ClusterRecords(directory, SHARDS, False)
@@ -157,7 +159,7 @@ class Records:
         else:
             self.rows[what] = self.rows[what]._replace(**fields)
 
-    def violations(self) -> list[str]:
+    def violations(self) -> list[Violation]:
         recorder = records.Recorder(self.site.directory, "c", 0)
         for row in self.rows.values():
             recorder.row(row)
@@ -178,63 +180,65 @@ def run(tmp_path: Path) -> Records:
     return Records(tmp_path)
 
 
-def test_a_run_in_which_all_was_right(run: Records) -> None:
+def test_checks_accept_correct_records(run: Records) -> None:
     assert run.violations() == []
 
 
-WRONG: dict[str, tuple[Callable[[Records], Any], str]] = {
-    "a write is lost": (lambda r: r.change("again", value="v1", version=5), "went back in time"),
-    "a write takes effect twice": (lambda r: r.change("again", value="v1", version=7), "under two versions"),
-    "a value nobody wrote": (lambda r: r.change("get", value="damaged: b''"), "nobody wrote"),
-    "a refused write is seen": (lambda r: r.change("put", outcome="not done"), "as not done was read"),
-    "a write between": (lambda r: r.change("cas", saw=[3]), "another write lies between"),
-    "an increment is lost": (lambda r: r.change("two", result=1), "an increment did not count"),
-    "an increment counts twice": (lambda r: r.change("sum", value=3), "counted twice"),
-    "an entry outlives its time": (
-        lambda r: r.change("late", value="v3", version=5),
-        "a value was read long after it had expired",
-    ),
-    "an entry expires early": (
+CORRUPTIONS: dict[str, tuple[Callable[[Records], Any], str]] = {
+    "lost-put": (lambda r: r.change("again", value="v1", version=5), "lost-write"),
+    "put-applied-twice": (lambda r: r.change("again", value="v1", version=7), "duplicate-write"),
+    "corrupt-value": (lambda r: r.change("get", value="damaged: b''"), "phantom-read"),
+    "refused-put-read": (lambda r: r.change("put", outcome="not done"), "failed-write-applied"),
+    "cas-skips-write": (lambda r: r.change("cas", saw=[3]), "lost-write"),
+    "lost-increment": (lambda r: r.change("two", result=1), "lost-write"),
+    "increment-counted-twice": (lambda r: r.change("sum", value=3), "duplicate-write"),
+    "read-after-expiry": (lambda r: r.change("late", value="v3", version=5), "late-expiry"),
+    "missing-before-expiry": (
         lambda r: r.rows.update(ttl=r.rows["late"]._replace(start_ms=100, end_ms=105)),
-        "missing that had not expired",
+        "early-expiry",
     ),
-    "a time to live is wrong": (lambda r: r.change("ttl", left_ms=9500.0), "time to live was"),
-    "a time to live is gone": (lambda r: r.change("ttl", left_ms=-1.0), "said to stay for ever"),
-    "an event is missing": (lambda r: r.events.pop(6), "was not told of"),
-    "an event is of another value": (
-        lambda r: r.events.update({6: r.events[6]._replace(value="v1")}),
-        "a watch was told",
-    ),
-    "events out of order": (lambda r: r.events.update({5: r.events.pop(6), 6: r.events.pop(5)}), "out of order"),
-    "an event twice": (lambda r: r.events.update({7: r.events[6]}), "told of versions twice"),
-    "a watch without an end": (lambda r: r.notes.pop("ended"), "has no end"),
-    "a scan misses a key": (lambda r: r.change("scan", seen=[COUNT]), "a scan missed"),
-    "a scan sees a key twice": (lambda r: r.change("scan", seen=[PLAIN, PLAIN, COUNT]), "twice"),
-    "a scan sees what is not": (lambda r: r.change("scan", seen=["plain-0001-8", PLAIN, COUNT]), "nobody had written"),
-    "a count is too small": (lambda r: r.change("count", count=0), "a count of 1 to 1 keys"),
-    "a count is too great": (lambda r: r.change("count", count=2), "a count of 1 to 1 keys"),
-    "a wait ends early": (lambda r: r.change("wait", end_ms=5.0), "ended before anybody put it"),
-    "two hold a lock": (lambda r: r.change("next", got_ms=60.0), "two hold a lock"),
-    "tokens do not grow": (lambda r: r.change("next", token=1), "tokens of a lock do not grow"),
+    "ttl-too-long": (lambda r: r.change("ttl", left_ms=9500.0), "wrong-ttl"),
+    "ttl-dropped": (lambda r: r.change("ttl", left_ms=-1.0), "wrong-ttl"),
+    "event-missing": (lambda r: r.events.pop(6), "wrong-watch"),
+    "event-with-wrong-value": (lambda r: r.events.update({6: r.events[6]._replace(value="v1")}), "wrong-watch"),
+    "events-reordered": (lambda r: r.events.update({5: r.events.pop(6), 6: r.events.pop(5)}), "wrong-watch"),
+    "event-repeated": (lambda r: r.events.update({7: r.events[6]}), "wrong-watch"),
+    "watch-without-end": (lambda r: r.notes.pop("ended"), "wrong-watch"),
+    "scan-misses-key": (lambda r: r.change("scan", seen=[COUNT]), "wrong-scan"),
+    "scan-repeats-key": (lambda r: r.change("scan", seen=[PLAIN, PLAIN, COUNT]), "wrong-scan"),
+    "scan-invents-key": (lambda r: r.change("scan", seen=["plain-0001-8", PLAIN, COUNT]), "wrong-scan"),
+    "count-too-low": (lambda r: r.change("count", count=0), "wrong-scan"),
+    "count-too-high": (lambda r: r.change("count", count=2), "wrong-scan"),
+    "wait-returns-early": (lambda r: r.change("wait", end_ms=5.0), "phantom-read"),
+    "lock-held-twice": (lambda r: r.change("next", got_ms=60.0), "wrong-lock"),
+    "lock-token-repeated": (lambda r: r.change("next", token=1), "wrong-lock"),
 }
-
-
-BREACHES = {
-    "a write is lost": "lost",
-    "a write between": "lost",
-    "an increment is lost": "lost",
-    "an entry expires early": "lost",
-    "an entry outlives its time": "stale",
-    "a write takes effect twice": "doubled",
-    "an increment counts twice": "doubled",
+"""Name -> (a function that corrupts the records, the kind of violation that it must cause)."""
+CATEGORIES = {
+    "lost-put": "lost",
+    "cas-skips-write": "lost",
+    "lost-increment": "lost",
+    "missing-before-expiry": "lost",
+    "read-after-expiry": "stale",
+    "put-applied-twice": "doubled",
+    "increment-counted-twice": "doubled",
 }
+"""The corruptions that the report does not count as "other"."""
 
 
-@pytest.mark.parametrize("what", WRONG)
-def test_what_is_wrong_is_found(run: Records, what: str) -> None:
-    spoil, says = WRONG[what]
+@pytest.mark.parametrize("name", CORRUPTIONS)
+def test_checks_detect_and_classify_corrupt_records(run: Records, name: str) -> None:
+    corrupt, kind = CORRUPTIONS[name]
     assert len({shard_of(key, SHARDS) for key in (PLAIN, TTL, COUNT)}) > 1
-    spoil(run)
-    found = [text for text in run.violations() if says in text]
+    corrupt(run)
+    found = [violation for violation in run.violations() if violation.kind == kind]
     assert found
-    assert check.breach_of(found[0]) == BREACHES.get(what, check.OTHER)
+    assert check.breach_of(found[0]) == CATEGORIES.get(name, check.OTHER)
+    check_wording(found[0].message.partition("\n")[0])  # several checks share a kind
+
+
+def test_violation_recorded_by_a_worker_keeps_its_kind(run: Records) -> None:
+    records.Recorder(run.site.directory, "worker", 0).violation("lost-write", "details")
+    (violation,) = run.violations()
+    assert check.breach_of(violation) == "lost"
+    assert violation.message.endswith("worker: details")

@@ -1,6 +1,11 @@
-"""Torments real clusters under load, writes down what their clients see, and checks it: `zkv-bench campaign`.
+"""The chaos test (`zkv-bench campaign`): inject faults into real clusters under load, and check what clients see.
 
-`run` has the whole of it. `torment` causes the faults, `load`, `bulk`, `walks`, `watch` and `dump` are clients, each in
-a process of its own (`processes`). `records` writes down what they see, `check` looks for broken promises in it,
-`outages` for the time that clients waited, and `lines` writes it for other programs to read.
+- `run`: starts the clusters and workers, and assembles the report.
+- `nemesis`: injects the faults.
+- `processes`: runs each worker in a process of its own.
+- `load`, `bulk`, `scans_and_locks`, `watch`, `dump`: the workers.
+- `recorder`: writes every operation to files.
+- `check`: finds violations in those files.
+- `outages`: measures how long each kind of fault made clients wait.
+- `history_export`: writes the history for external checkers.
 """

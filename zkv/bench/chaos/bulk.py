@@ -1,7 +1,7 @@
-"""A campaign's client with large calls: it writes thousands of keys at once, and reads them back.
+"""A chaos test worker that writes thousands of keys in one call and reads them back.
 
-Nobody else writes its keys, so it can check its reads without a history. A key must have the value that was
-acknowledged or read last, or one that was written later with an unknown outcome; never one that was refused.
+No other client writes its keys, so it can check its reads without a history. A key must have the value that was last
+acknowledged or read, or a later one whose outcome is unknown. It must never have a value that was refused.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ INTERVAL_S: Final = 10.0
 
 
 class BulkLoader(Worker):
-    """One client that writes all its keys in a call, and reads them in the next."""
+    """A client that alternately writes and reads all its keys, each in one call."""
 
     def run(self) -> None:
-        """Work until `stopped`."""
+        """Work until `stopped` is set."""
         names = [f"bulk-{self.job.name}-{number}" for number in range(KEYS)]
         self.newest: dict[str, int] = dict.fromkeys(names, 0)
-        """The newest round that a key is known to have had."""
+        """Key -> the newest round whose value it is known to have had."""
         self.refused: dict[str, set[int]] = {name: set() for name in names}
         written = 0
         with Client(self.job.manager, timeout_s=TIMEOUT_S) as kv:
@@ -57,5 +57,9 @@ class BulkLoader(Worker):
             return
         found = result or 0
         if not self.newest[name] <= found <= written or found in self.refused[name]:
-            self.recorder.violation(f"{name} had {self.newest[name]}, and {written} was written last: {found} was read")
+            self.recorder.violation(
+                "lost-write",
+                f"{name} has the value of round {found}; expected a round from {self.newest[name]} to {written} "
+                "that was not refused",
+            )
         self.newest[name] = found

@@ -1,9 +1,11 @@
-"""Checks the records of a campaign. Those of each group of keys become a `zkv.linearizability.History`, which has most of
-the checks. Times to live, counts, waits and locks are checked here.
+"""Check the records of a chaos test.
 
-The records do not show when a primary expires or evicts an entry. So the history has a delete with an unknown outcome
-for each, at the earliest time at which it may have happened. What watches reported, and what scans and dumps returned,
-counts as reads; and it is checked that they left nothing out.
+The records of each group of keys become a `zkv.linearizability.History`, which does most of the checking. This module
+adds checks of TTLs, counts, waits and locks.
+
+The records do not show when a primary expires or evicts an entry. The history therefore gets a delete with an unknown
+outcome at the earliest time at which that could have happened. Watch events and the entries of scans and dumps count as
+reads, and are also checked for completeness.
 """
 
 from __future__ import annotations
@@ -32,41 +34,32 @@ from zkv.linearizability import (
     History,
     Operation,
     Scan,
-    Violation,
     WatchEvent,
     WatchSpan,
 )
+from zkv.violations import Violation, kind_of
 
 NEVER = float("inf")
 OTHER = "other"
 BREACHES = {
-    "lost": (
-        "was not seen again",
-        "was written last",
-        "another write lies between",
-        "and something was there",
-        "did not count",
-        "is not counted",
-        "words are missing",
-        "missing that had not expired",
-    ),
-    "stale": ("went back in time", "long after it had expired"),
-    "doubled": ("under two versions", "counted twice", "appended twice"),
+    "lost": ("lost-write", "early-expiry"),
+    "stale": ("stale-read", "late-expiry"),
+    "doubled": ("duplicate-write",),
 }
-"""What happened to an acknowledged write, or what a read showed -> words of the violations that say so."""
+"""Category in the report -> the kinds of violations that it counts. All other kinds count as `OTHER`."""
 
 
 class ClusterRecords(NamedTuple):
-    """The records of one cluster."""
+    """Where the records of one cluster are, and the settings that the checks need."""
 
     directory: Path
     shards: int
     evicts: bool
-    """Whether any entry may be evicted at any time."""
+    """Whether the cluster may evict any entry at any time."""
 
 
 class WatchStretch(NamedTuple):
-    """A part of a watch in which nothing may be missing."""
+    """A part of a watch in which no event may be missing, with its first and last tokens for each shard."""
 
     name: str
     prefix: str | bytes
@@ -76,7 +69,7 @@ class WatchStretch(NamedTuple):
 
 @dataclass
 class GlobalRecords:
-    """Records that belong to no single group."""
+    """The records that belong to no single group of keys."""
 
     scans: list[dict[str, Any]] = field(default_factory=list)
     counts: list[dict[str, Any]] = field(default_factory=list)
@@ -84,12 +77,12 @@ class GlobalRecords:
     locks: list[dict[str, Any]] = field(default_factory=list)
     stretches: list[WatchStretch] = field(default_factory=list)
     unfinished: set[str] = field(default_factory=set)
-    """Names of stretches whose end is not known."""
+    """Names of the watch stretches whose end was not recorded."""
     closing: dict[str, float] = field(default_factory=dict)
-    """Group -> when the deletion of its keys began. Operations after that are not recorded."""
+    """Group -> when the deletion of its keys started. Later operations are not recorded."""
     closed: dict[str, float] = field(default_factory=dict)
-    """Group -> when all its keys were deleted."""
-    violations: list[str] = field(default_factory=list)
+    """Group -> when all its keys had been deleted."""
+    violations: list[Violation] = field(default_factory=list)
     remarks: list[str] = field(default_factory=list)
 
 
@@ -101,14 +94,14 @@ class GroupResult:
     events: int = 0
     keys: int = 0
     late_ms: float = -NEVER
-    """The longest time for which an entry could still be read after it must have expired; negative if none could."""
+    """The longest time by which an entry was readable after it must have expired; negative if none was."""
     off_ms: float = 0.0
-    """The largest error of a time to live that was read, beyond what the duration of the calls explains."""
-    violations: list[str] = field(default_factory=list)
+    """The largest error of a TTL that was read, beyond what the duration of the calls explains."""
+    violations: list[Violation] = field(default_factory=list)
 
 
 def read_global_records(site: ClusterRecords) -> GlobalRecords:
-    """The notes of all processes."""
+    """Read the records of all processes that belong to no single group."""
     notes = GlobalRecords()
     begun: dict[str, dict[str, Any]] = {}
     lists = {"scan": notes.scans, "count": notes.counts, "waited": notes.waits, "lock": notes.locks}
@@ -122,7 +115,8 @@ def read_global_records(site: ClusterRecords) -> GlobalRecords:
                     WatchStretch(note["stretch"], first["prefix"], first["versions"], note["versions"])
                 )
             case "violation":
-                notes.violations.append(f"{note['at_ms'] / 1000:.2f} s, {note['client']}: {note['text']}")
+                text = f"{note['at_ms'] / 1000:.2f} s, {note['client']}: {note['text']}"
+                notes.violations.append(Violation(note["kind"], text))
             case "noted":
                 notes.remarks.append(f"{note['at_ms'] / 1000:.2f} s, {note['client']}: {note['text']}")
             case "closing":
@@ -132,22 +126,22 @@ def read_global_records(site: ClusterRecords) -> GlobalRecords:
             case what:
                 lists[what].append(note)
     notes.unfinished = set(begun)
-    notes.violations += [f"the watch {name} has no end" for name in begun]
+    notes.violations += [Violation("wrong-watch", f"the end of watch {name} was not recorded") for name in begun]
     return notes
 
 
-def breach_of(violation: str) -> str:
-    """Which of `BREACHES` a violation is, or `OTHER`."""
-    return next((name for name, words in BREACHES.items() if any(word in violation for word in words)), OTHER)
+def breach_of(violation: Violation) -> str:
+    """Return the category of `BREACHES` under which a violation is reported, or `OTHER`."""
+    return next((name for name, kinds in BREACHES.items() if violation.kind in kinds), OTHER)
 
 
 def groups_of(site: ClusterRecords) -> list[str]:
-    """The names of all groups of keys."""
+    """Return the names of all groups of keys."""
     return sorted(path.name for path in site.directory.glob("*") if path.name != "notes")
 
 
 def check(site: ClusterRecords, show: Callable[[int, int], object]) -> tuple[list[GroupResult], GlobalRecords]:
-    """Check all groups of a cluster, in two processes, and its locks."""
+    """Check the locks and all groups of a cluster, using two processes. `show(done, total)` reports progress."""
     notes = read_global_records(site)
     notes.violations += check_locks(notes.locks)
     groups, found = groups_of(site), list[GroupResult]()
@@ -164,7 +158,7 @@ _notes: GlobalRecords
 
 def _init_worker(site: ClusterRecords) -> None:
     global _site, _notes
-    os.setpgrp()  # Ctrl-C reaches only the parent
+    os.setpgrp()  # only the parent receives Ctrl-C
     _site, _notes = site, read_global_records(site)
 
 
@@ -173,7 +167,7 @@ def _check_one(group: str) -> GroupResult:
 
 
 class GroupChecker:
-    """The history of the keys of one kind and generation."""
+    """Checks the history of one group: the keys of one kind and one generation."""
 
     def __init__(self, name: str, site: ClusterRecords, notes: GlobalRecords) -> None:
         self.name = name
@@ -183,7 +177,7 @@ class GroupChecker:
         self.until_ms = notes.closing.get(name, NEVER)
         self.rows: dict[str, list[Row]] = defaultdict(list)
         self.events: dict[str, list[EventRow]] = defaultdict(list)
-        """Stretch -> its events."""
+        """Name of a watch stretch -> its events."""
         self.writers: dict[tuple[str, int], Row] = {}
         """(key, version) -> the write."""
         for record in read_records(site.directory / name):
@@ -200,7 +194,7 @@ class GroupChecker:
         self.history = History()
 
     def check(self) -> GroupResult:
-        """Run all checks. The result describes each violation."""
+        """Run all checks, and return the result with any violations."""
         self.found.keys = len(self.rows)
         for key, rows in self.rows.items():
             self.found.operations += len(rows)
@@ -209,7 +203,7 @@ class GroupChecker:
         for key in self.history.operations:
             self.history.operations[key].sort(key=lambda one: one.start_ms)
         self._add_scans()
-        # Each key is checked alone, so that one violation does not hide another.
+        # Check each key separately, so that one violation does not hide another.
         for key, operations in self.history.operations.items():
             single = History()
             single.operations[key] = operations
@@ -226,18 +220,21 @@ class GroupChecker:
     def _run_check(self, checked: Callable[[], None]) -> None:
         try:
             checked()
-        except (Violation, AssertionError) as violation:
-            self.found.violations.append(str(violation))
+        except AssertionError as error:
+            self._report(kind_of(error), str(error))
 
-    # --- the history -----------------------------------------------------------------------------------------------
+    def _report(self, kind: str, message: str) -> None:
+        self.found.violations.append(Violation(kind, message))
+
+    # --- Building the history -----------------------------------------------------------------------------------------
 
     def _operations(self, rows: list[Row]) -> list[Operation]:
         operations = []
         for row in rows:
             value, outcome = row.value, row.outcome
             if row.there and outcome == OK:
-                # The read shows only a version. If the put of this version is known, so is the value; if not, the read
-                # proves nothing.
+                # The read returned only a version. If the put of that version is known, so is the value. Otherwise the
+                # read proves nothing.
                 writer = self.writers.get((row.key, row.version or 0))
                 value, outcome = (writer.value, OK) if writer is not None and writer.kind == "put" else (None, UNKNOWN)
             end_ms = NEVER if row.end_ms is None else row.end_ms
@@ -272,10 +269,14 @@ class GroupChecker:
                 read.from_watch = True
                 self.history.operations[event.key].append(read)
                 if event.version > one.last_token or (event.kind == 0) == (event.value is None):
-                    self.found.violations.append(f"an event beyond its token, or without its value: {event}")
+                    self._report(
+                        "wrong-watch",
+                        f"a watch event is newer than its token or has the wrong kind for its value: {event}",
+                    )
             self.history.watches += watched.values()
         self.found.violations += [
-            f"events of {name}, which does not watch {self.name}" for name in self.events.keys() - self.notes.unfinished
+            Violation("wrong-watch", f"{name} delivered events of {self.name}, which it does not watch")
+            for name in self.events.keys() - self.notes.unfinished
         ]
 
     def _add_scans(self) -> None:
@@ -288,10 +289,10 @@ class GroupChecker:
             if seen or begun_ms <= scan["start_ms"] < closed_ms:
                 self.history.scans.append(Scan(scan["start_ms"], seen, scan["end_ms"]))
 
-    # --- times, counts and waits -----------------------------------------------------------------------------------
+    # --- TTLs, counts and waits ---------------------------------------------------------------------------------------
 
     def _check_times(self) -> None:
-        """Check how exactly entries expire, and the times to live that were read, where the write is known."""
+        """Check the precision of expiries and of the TTLs that were read, for reads whose write is known."""
         for key, rows in self.rows.items():
             for row in rows:
                 if row.kind != "get" or row.outcome != OK or row.stale or row.version is None or row.end_ms is None:
@@ -301,10 +302,14 @@ class GroupChecker:
                     continue
                 earliest_ms, latest_ms = writer.start_ms + writer.ttl_ms, writer.end_ms + writer.ttl_ms
                 if row.left_ms is not None and row.left_ms < 0 and writer.ttl_ms and writer.kind != "incr":
-                    self.found.violations.append(f"{key} is said to stay for ever, after {writer}: {row}")
+                    self._report(
+                        "wrong-ttl", f"{key} has no expiry although it was written with a TTL by {writer}: {row}"
+                    )
                 elif row.left_ms is not None and row.left_ms >= 0:
                     if not writer.ttl_ms:
-                        self.found.violations.append(f"{key} is said to expire, after {writer}: {row}")
+                        self._report(
+                            "wrong-ttl", f"{key} has an expiry although it was written without a TTL by {writer}: {row}"
+                        )
                     off_ms = max(
                         earliest_ms - row.end_ms - row.left_ms - 1, row.left_ms - (latest_ms - row.start_ms) - 1
                     )
@@ -312,14 +317,14 @@ class GroupChecker:
                 if writer.ttl_ms and (row.value is not None or row.there):
                     self.found.late_ms = max(self.found.late_ms, row.start_ms - latest_ms)
         if max(self.found.late_ms, self.found.off_ms) > CLOCK_SKEW_MS:
-            self.found.violations.append(
-                f"{self.name}: an entry was read {self.found.late_ms:.0f} ms after its time, or its time to live was "
-                f"{self.found.off_ms:.0f} ms off"
+            self._report(
+                "wrong-ttl",
+                f"{self.name}: an entry was read {self.found.late_ms:.0f} ms after its expiry, "
+                f"or its TTL was off by {self.found.off_ms:.0f} ms",
             )
 
     def _check_counts(self) -> None:
-        """Check that each count includes all keys that certainly existed throughout it, and no more than may have
-        existed."""
+        """Check that each count lies between the number of keys that certainly existed and the number that may have."""
         for note in self.notes.counts:
             if not _covers(note["prefix"], self.name) or note["end_ms"] >= self.until_ms:
                 continue
@@ -334,21 +339,21 @@ class GroupChecker:
                 for operations in self.history.operations.values()
             )
             if not lived <= note["count"] <= may_live:
-                self.found.violations.append(f"a count of {lived} to {may_live} keys of {self.name} found {note}")
+                self._report("wrong-scan", f"a count of {self.name} should be between {lived} and {may_live}: {note}")
 
     def _check_waits(self) -> None:
-        """Check that no wait for keys ended before somebody may have put each of them."""
+        """Check that no wait returned before each of its keys could have been written."""
         for note in self.notes.waits:
             for key in note["keys"]:
                 if key in self.rows and not any(
                     row.kind not in ("get", "delete") and row.start_ms <= note["end_ms"] and row.outcome != NOT_DONE
                     for row in self.rows[key]
                 ):
-                    self.found.violations.append(f"a wait for {key} ended before anybody put it: {note}")
+                    self._report("phantom-read", f"a wait for {key} returned before the key was written: {note}")
 
 
 def _covers(prefix: str | bytes | None, group: str) -> bool:
-    """Whether a scan or watch with this prefix covers a group. None stands for everything, "" for all str keys."""
+    """Return whether a scan or watch with this prefix covers a group. None matches all keys, and "" all str keys."""
     if prefix is None:
         return True
     if group.startswith("raw"):
@@ -356,9 +361,8 @@ def _covers(prefix: str | bytes | None, group: str) -> bool:
     return isinstance(prefix, str) and f"{group}-".startswith(prefix)
 
 
-def check_locks(notes: Iterable[dict[str, Any]]) -> list[str]:
-    """Check that tokens grow from holder to holder, and that no two clients believed to hold a lock at the same
-    time."""
+def check_locks(notes: Iterable[dict[str, Any]]) -> list[Violation]:
+    """Return the violations of locks: fencing tokens must increase, and no two clients may hold a lock at once."""
     wrong = []
     by_name: dict[str, list[dict[str, Any]]] = defaultdict(list)
     for note in notes:
@@ -367,14 +371,14 @@ def check_locks(notes: Iterable[dict[str, Any]]) -> list[str]:
         holders.sort(key=lambda note: note["token"])
         for one, other in pairwise(holders):
             if one["token"] == other["token"] or other["got_ms"] < one["asked_ms"]:
-                wrong.append(f"tokens of a lock do not grow: {one}, {other}")
+                wrong.append(Violation("wrong-lock", f"the fencing tokens of a lock do not increase: {one}, {other}"))
             if other["got_ms"] < one["held_ms"]:
-                wrong.append(f"two hold a lock: {one}, {other}")
+                wrong.append(Violation("wrong-lock", f"two clients held a lock at the same time: {one}, {other}"))
     return wrong
 
 
 def totals(found: Iterable[GroupResult]) -> dict[str, Any]:
-    """The figures of all groups together."""
+    """Return the combined figures of all groups."""
     found = list(found)
     sums: Counter[str] = Counter()
     for one in found:

@@ -1,9 +1,8 @@
-"""A campaign's process that dumps the cluster while it is loaded and disturbed, and loads each dump into a second
-cluster.
+"""A chaos test worker that dumps the main cluster during the faults, and loads each dump into a second cluster.
 
-Then the second cluster must hold exactly the entries of the dump. These entries are also recorded as reads that
-happened between the dump's start and its end. Some dumps are killed, which must leave no file, and sometimes the second
-cluster, which is small, is filled until it refuses writes.
+The second cluster must then hold exactly the entries of the dump. Those entries are also recorded as reads between the
+start and the end of the dump. Some dumps are killed, which must leave no file. Sometimes the second cluster, which has
+a small memory limit, is filled until it refuses writes.
 """
 
 from __future__ import annotations
@@ -30,20 +29,20 @@ from zkv.values import TYPED
 INTERVAL_S: Final = 4.0
 COMMAND_S: Final = 60.0
 TTL_TOLERANCE_MS: Final = 800
-"""By how much a time to live may differ: the clusters' clocks differ, and asking takes time."""
+"""The accepted error of a TTL. The clocks of the clusters differ, and reading a TTL takes time."""
 FILLER_BYTES: Final = 200_000
 OTHER_LIMIT_BYTES: Final = 24 * 2**20
-"""Memory limit of the nodes of the cluster that is loaded into."""
+"""Memory limit of each node of the second cluster."""
 
 DumpEntries = dict[str | bytes, tuple[int, Any, int]]
-"""Key -> version, value, expiry."""
+"""Key -> (version, value, expiry)."""
 
 
 class Dumper(Worker):
     """Dumps a cluster, loads the dump into another one, and compares."""
 
     def run(self) -> None:
-        """Work until `stopped`."""
+        """Work until `stopped` is set."""
         number = 0
         with (
             tempfile.TemporaryDirectory(prefix="dumps-", dir=self.job.directory.parent) as directory,
@@ -64,7 +63,7 @@ class Dumper(Worker):
         ended_ms = self.recorder.now_ms()
         cluster, held = self._read(file)
         if cluster != self.job.cluster:
-            # Another cluster's manager stood in for ours when the client came, so it belongs to that cluster.
+            # The client connected while the manager had another cluster's state, so it dumped that cluster.
             self.report.counts["dumps of the other cluster"] += 1
             return
         self._record_dump(held, began_ms, ended_ms)
@@ -72,13 +71,13 @@ class Dumper(Worker):
         if number % 3 == 2:
             self._check_memory_limit(other)
 
-    # --- dumping ---------------------------------------------------------------------------------------------------
+    # --- Dumping ------------------------------------------------------------------------------------------------------
 
     def _command(self, verb: str, file: Path, manager: str) -> list[str]:
         return [sys.executable, "-P", "-m", "zkv.cli.admin", verb, str(file), "--manager", manager, "--timeout", "10"]
 
     def _check_killed_dump(self, file: Path) -> None:
-        """Kill a dump while it is written. It must leave no file."""
+        """Kill a dump while it is being written, and check that it leaves no file."""
         command = self._command("dump", file, self.job.manager)
         with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
             until_s = time.monotonic() + COMMAND_S
@@ -87,7 +86,7 @@ class Dumper(Worker):
                 time.sleep(0.002)
             process.kill()
         if file.exists() and process.returncode:
-            self.recorder.violation("a dump that was killed left a file")
+            self.recorder.violation("wrong-dump", "a dump that was killed left a file")
         self.report.counts["dumps killed"] += process.returncode != 0
 
     def _run(self, verb: str, file: Path, manager: str) -> subprocess.CompletedProcess[str]:
@@ -102,7 +101,7 @@ class Dumper(Worker):
                 self.report.errors[f"zkv-admin dump: exit status {done.returncode}"] += 1
                 self.recorder.note("noted", text=f"zkv-admin dump: {done.stderr}", at_ms=began_ms)
                 if "Traceback" in done.stderr or file.exists():
-                    self.recorder.violation(f"zkv-admin dump: {done.stderr}")
+                    self.recorder.violation("unexpected-error", f"zkv-admin dump: {done.stderr}")
                 return False
         else:
             try:
@@ -117,7 +116,7 @@ class Dumper(Worker):
         return True
 
     def _read(self, file: Path) -> tuple[int, DumpEntries]:
-        """The cluster of a dump, and its entries. No key may occur twice."""
+        """Return the cluster id and the entries of a dump, and check that no key occurs twice."""
         held: DumpEntries = {}
         with file.open("rb") as stream:
             contents = verify(stream)
@@ -128,7 +127,7 @@ class Dumper(Worker):
                 versions, expiries = wire.unpack_u64(content.versions), wire.unpack_u64(content.expiries)
                 for key, version, value, expiry in zip(content.keys, versions, content.values, expiries, strict=True):
                     if key in held:
-                        self.recorder.violation(f"a dump holds {key!r} twice")
+                        self.recorder.violation("wrong-dump", f"a dump has {key!r} twice")
                     held[key] = version, TYPED.decode(value), expiry
         return contents.head.cluster, held
 
@@ -140,7 +139,7 @@ class Dumper(Worker):
         seen = [text_of(key) for key in held if group_of(text_of(key))]
         self.recorder.note("scan", prefix=None, start_ms=began_ms, end_ms=ended_ms, seen=seen)
 
-    # --- loading ---------------------------------------------------------------------------------------------------
+    # --- Loading ------------------------------------------------------------------------------------------------------
 
     def _load(self, other: Client, file: Path, held: DumpEntries, *, by_command: bool) -> None:
         began_ms = self.recorder.now_ms()
@@ -152,14 +151,14 @@ class Dumper(Worker):
             self._load_in_part(file)
             done = self._run("load", file, self.job.other_manager)
             if done.returncode:
-                self.recorder.violation(f"zkv-admin load: {done.stderr}")
+                self.recorder.violation("unexpected-error", f"zkv-admin load: {done.stderr}")
                 return
         else:
             with file.open("rb") as stream:
                 contents = verify(stream)
                 stream.seek(0)
                 load(other, stream, contents, cluster_ms)
-        # Each entry is put with the time to live that is left when it is sent, and it may arrive some time later.
+        # Each entry is put with the TTL that remains when it is sent, and may arrive some time later.
         tolerance_ms = TTL_TOLERANCE_MS + self.recorder.now_ms() - began_ms
         found = {entry.key: entry.value for prefix in ("", b"") for entry in other.scan(prefix)}
         now_ms = cluster_ms()
@@ -169,14 +168,19 @@ class Dumper(Worker):
             else:
                 wrong = not 0 < expiry <= now_ms + TTL_TOLERANCE_MS
             if wrong:
-                self.recorder.violation(f"a dump holds {key!r}, and not what was loaded from it: {value!r:.200}")
+                self.recorder.violation(
+                    "wrong-load",
+                    f"after a load, {key!r} is missing or differs from its value in the dump: {value!r:.200}",
+                )
         if found:
-            self.recorder.violation(f"what was loaded from a dump holds more than it: {sorted(map(str, found))[:5]}")
+            self.recorder.violation(
+                "wrong-load", f"a load created keys that are not in its dump: {sorted(map(str, found))[:5]}"
+            )
         self._compare_ttls(other, held, cluster_ms, tolerance_ms)
         self.record_success("call: load", began_ms)
 
     def _load_in_part(self, file: Path) -> None:
-        """Kill a load at some point. The next load must complete it."""
+        """Start a load and kill it at a random time. The next load must complete its work."""
         with subprocess.Popen(
             self._command("load", file, self.job.other_manager), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
         ) as process:
@@ -194,14 +198,19 @@ class Dumper(Worker):
                 if left_s is None
                 else not -TTL_TOLERANCE_MS < 1000 * left_s - left_ms < tolerance_ms
             ):
-                self.recorder.violation(f"{key!r} has {left_s} s to live where a dump left it {left_ms} ms")
+                self.recorder.violation(
+                    "wrong-load", f"{key!r} has a TTL of {left_s} s after a load, but the dump implies {left_ms} ms"
+                )
         self.report.counts["times to live compared"] += len(expiring)
 
-    # --- memory ----------------------------------------------------------------------------------------------------
+    # --- Memory limit -------------------------------------------------------------------------------------------------
 
     def _check_memory_limit(self, other: Client) -> None:
-        """Fill the second cluster. Beyond its memory limit it must refuse writes and name the limit, still read and
-        delete, and accept writes again after the deletes."""
+        """Fill the second cluster up to its memory limit.
+
+        It must then refuse writes with an error that has the limit, still serve reads and deletes, and accept writes
+        again after the deletes.
+        """
         began_ms, stuffing, put = self.recorder.now_ms(), b"s" * FILLER_BYTES, []
         refusal: OutOfMemory | None = None
         for number in range(4 * OTHER_LIMIT_BYTES // FILLER_BYTES):
@@ -213,12 +222,17 @@ class Dumper(Worker):
                 break
             put.append(key)
         if refusal is None or refusal.outcome_unknown or refusal.limit_bytes != OTHER_LIMIT_BYTES:
-            self.recorder.violation(f"a full cluster says {refusal!r}")
+            self.recorder.violation(
+                "unexpected-error",
+                f"a full cluster should raise OutOfMemory with its limit, but the error was {refusal!r}",
+            )
             return
         if other.get(key) is not None or other.get(put[0]) != stuffing:
-            self.recorder.violation("a full cluster does not show what it holds, or shows what it refused")
+            self.recorder.violation(
+                "wrong-result", "a full cluster lost an acknowledged write or applied a refused one"
+            )
         if not all(result.existed for result in other.mdelete(put)):
-            self.recorder.violation("a full cluster does not delete")
+            self.recorder.violation("wrong-result", "a full cluster did not delete existing keys")
         other.put(key, history_value(key, None))
         other.delete(key)
         self.record_success("call: filled up", began_ms)

@@ -1,6 +1,6 @@
-"""Writes the history of a campaign as JSON lines, one for each operation, for checkers that know nothing of zkv.
+"""Export the history of a chaos test as JSON lines, one per operation, for checkers that are independent of zkv.
 
-The operations on a key follow each other, in the order in which they began. docs/BENCH.md describes the fields.
+The operations on each key are consecutive, in the order in which they started. docs/BENCH.md describes the fields.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ UNMET: Final = "unmet"
 
 
 def write_history(site: ClusterRecords, write: Callable[[bytes], object], show: Callable[[int, int], object]) -> int:
-    """Write all operations on a cluster's keys. Returns how many there are."""
+    """Write all operations on a cluster's keys, and return their number."""
     notes, groups, count = read_global_records(site), groups_of(site), 0
     for done, group in enumerate(groups, 1):
         for rows in GroupChecker(group, site, notes).rows.values():

@@ -1,6 +1,6 @@
-"""A campaign's clients that load the cluster: operations of every kind, on keys that they share.
+"""Chaos test workers that run operations of every kind on shared keys.
 
-`Chooser` chooses the calls for all types of clients: a blocking one, one that threads share, and an asynchronous one.
+`CallChooser` chooses the calls for all three kinds of clients: blocking, shared between threads, and asynchronous.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from zkv.values import TYPED
 
 TTLS_S: Final = (None, 0.15, 0.4, 0.4, 1.0, 2.5, 6.0)
 SHORT_TIMEOUTS_S: Final = (0.1, 0.3, 0.6)
-"""Deadlines of some calls, so short that outcomes are sometimes unknown."""
+"""Timeouts of some calls, which are so short that the outcome is sometimes unknown."""
 THREADS: Final = 3
 COROUTINES: Final = 6
 EARLY_ACK_SHARE: Final = 0.02
-"""Part of the writes that are acknowledged by their primary alone."""
+"""The fraction of single writes that request an early acknowledgement from the primary."""
 CLUSTER_KINDS: Final = (*("plain",) * 9, *("ttl",) * 6, "raw", "raw", "count", "count", "log", "log")
 CACHE_KINDS: Final = ("plain", "plain", "ttl")
 
 
 class CallSpec(NamedTuple):
-    """One call: a method of a client with its arguments; or several operations for a pipeline."""
+    """One call: the name of a client method and its arguments. For a pipeline, `queued` has its operations."""
 
     method: str
     arguments: tuple[Any, ...]
@@ -47,7 +47,7 @@ class CallChooser:
         self.kinds = CLUSTER_KINDS if "count" in worker.job.kinds else CACHE_KINDS
 
     def next(self) -> CallSpec:
-        """The next call."""
+        """Return the next call."""
         rng = self.rng
         if rng.random() < 0.12:
             queued = tuple(self._single(piped=True) for _ in range(rng.choice((2, 3, 8))))
@@ -63,7 +63,7 @@ class CallChooser:
         return {"timeout_s": self.rng.choice(SHORT_TIMEOUTS_S) if self.rng.random() < 0.1 else TIMEOUT_S}
 
     def _multi_key(self) -> CallSpec:
-        """Many keys of a kind in one call."""
+        """Return a call on several keys of one kind."""
         rng, kind = self.rng, self.rng.choice(self.kinds)
         keys = list({self.worker.pick(kind, rng): None for _ in range(rng.choice((2, 4, 12)))})
         options: dict[str, Any] = {"return_exceptions": rng.random() < 0.5, **self._deadline()}
@@ -126,7 +126,7 @@ class CallChooser:
 
 
 def describe_mismatch(call: CallSpec, result: Any) -> str:
-    """How a client's result differs from the answers that its connection got; "" if it does not."""
+    """Describe how a client's result differs from the replies that its connection received, or return ""."""
     versions, values, statuses, failures = last_results.get()
     results = result if call.method in ("mput", "mget", "mdelete", "pipeline") else [result]
     for place, one in enumerate(results):
@@ -144,19 +144,19 @@ def describe_mismatch(call: CallSpec, result: Any) -> str:
         else:
             wrong = False
         if wrong:
-            answer = f"{versions[place]:#x} {statuses[place]} {str(values[place])[:200]}"
-            return f"{call.method} returned {str(one)[:200]}, where the answer was {answer}"
+            reply = f"{versions[place]:#x} {statuses[place]} {str(values[place])[:200]}"
+            return f"{call.method} returned {str(one)[:200]}, but the reply was {reply}"
     return ""
 
 
 class Loader(Worker):
-    """One blocking client: a call at a time."""
+    """A blocking client that makes one call at a time."""
 
     options: ClassVar[dict[str, Any]] = {}
     at_once = 1
 
     def run(self) -> None:
-        """Work until `stopped`."""
+        """Work until `stopped` is set."""
         with RecordingClient(self.job.manager, self.recorder, timeout_s=TIMEOUT_S, **self.options) as kv:
             self.spawn(*(self._loader(kv, number) for number in range(self.at_once)))
 
@@ -188,31 +188,31 @@ class Loader(Worker):
             self.record_latency(call.method, began_ms)
 
     def record_result(self, call: CallSpec, result: Any, began_ms: float) -> None:
-        """Count a call that returned, and check its result."""
+        """Count a call that has returned, and check its result."""
         self.record_success(f"call: {call.method}", began_ms)
         for one in result if isinstance(result, list) else ():
             if isinstance(one, ZkvError):
                 self.record_error(call.method, one)
         if wrong := describe_mismatch(call, result):
-            self.recorder.violation(wrong)
+            self.recorder.violation("wrong-result", wrong)
 
 
 class ThreadsLoader(Loader):
-    """A client that threads share, and that reads at any replica, hedged."""
+    """A client that is shared between threads, and sends hedged reads to any replica."""
 
     options: ClassVar[dict[str, Any]] = {"read": "any", "hedge": True}
     at_once = THREADS
 
 
 class AsyncLoader(Loader):
-    """An asynchronous client that coroutines share; one of them scans, and one watches."""
+    """An asynchronous client that is shared between coroutines, of which one scans and one watches."""
 
     def run(self) -> None:
-        """Work until `stopped`."""
+        """Work until `stopped` is set."""
         asyncio.run(self._run())
 
     def on_stop(self, message: Any) -> None:
-        """Get the tokens up to which the watch is to follow, after all writing has ended."""
+        """Store the tokens that the watch must reach before it stops."""
         self.until = message
 
     until: Any = None
@@ -260,14 +260,14 @@ class AsyncLoader(Loader):
 
 
 class RateLimiter:
-    """Spreads calls evenly over time. After a long delay it makes up for half a second at most."""
+    """Spreads calls evenly over time. After a long delay it catches up by at most half a second."""
 
     def __init__(self, per_s: float) -> None:
         self._interval_s = 1 / per_s
         self._due_s = time.monotonic()
 
     def delay_s(self) -> float:
-        """How long to wait before the next call."""
+        """Return how long to wait before the next call."""
         now_s = time.monotonic()
         self._due_s = max(self._due_s + self._interval_s, now_s - 0.5)
         return max(0.0, self._due_s - now_s)

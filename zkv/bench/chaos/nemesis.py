@@ -1,8 +1,10 @@
-"""Disturbs the clusters of a campaign: kills, pauses and cuts off nodes and the manager, adds and drains nodes, and
-replaces the manager's state by an old copy, a damaged one, another cluster's, or nothing.
+"""Inject faults into the clusters of a chaos test.
 
-zkv's promises hold as long as one in-sync copy of each shard survives. So nodes are killed only if, by the current
-shard map, each shard keeps a copy on an undisturbed node.
+The nemesis kills, pauses and partitions nodes and the manager, and adds and drains nodes. It also deletes the manager's
+state, truncates it, or replaces it with an old copy or with the state of another cluster.
+
+zkv's guarantees hold as long as one in-sync replica of each shard survives. Nodes are therefore killed only if,
+according to the current shard map, each shard keeps a replica on a healthy node.
 """
 
 from __future__ import annotations
@@ -26,16 +28,15 @@ PAUSES_S: Final = (0.1, 0.5, 1.0, 2.0, 3.0)
 INTERVALS_S: Final = (0.3, 1.0, 2.0, 3.0)
 HEAL_TIMEOUT_S: Final = 90.0
 MIN_HEALTHY_NODES: Final = 2
-"""Pauses and partitions leave at least this many nodes undisturbed."""
+"""Pauses and partitions leave at least this many nodes healthy."""
 RESTART_S: Final = 10.0
-"""The launcher waits up to 2 s before it starts a manager again that has ended early."""
+"""Time limit for the launcher to restart the manager. It waits up to 2 s if the manager exited soon after its start."""
 HEALING_S: Final = 4.0
-"""After an outage the manager is left undisturbed for so long, its start included, because nobody else heals the
-cluster."""
+"""How long the manager is left alone after an outage, including its startup, because only it can heal the cluster."""
 
 
 class Nemesis:
-    """Disturbs a cluster in one way after the other. Call `step` often."""
+    """Injects one fault after another into a cluster. The caller must call `step` frequently."""
 
     def __init__(
         self,
@@ -46,7 +47,7 @@ class Nemesis:
         other: LocalCluster | None = None,
         kills_only: bool = False,
     ) -> None:
-        """`other`: a cluster whose manager's state may replace this one's for a moment."""
+        """Prepare the faults. The manager state of the cluster `other` may briefly replace that of `cluster`."""
         self.cluster = cluster
         self.other = other
         self._state = cluster.run_dir / "state"
@@ -55,15 +56,15 @@ class Nemesis:
         self.name = name
         self.rng = random.Random(f"{seed} {name}")
         self.faults: list[Fault] = []
-        """In milliseconds of the monotonic clock."""
+        """The faults so far, with times in milliseconds of the monotonic clock."""
         self.log: list[tuple[float, str]] = []
-        """(time in seconds of the monotonic clock, what was done)."""
+        """(time in seconds of the monotonic clock, description) of each action."""
         self._current = Fault(0.0, "")
-        """What is being done now."""
+        """The fault that is being injected."""
         self._link = AdminLink(cluster.manager, timeout_s=1.0)
         self._nodes = len(cluster.names)
         self._due: list[tuple[float, Callable[[], None]]] = []
-        """What has to be undone, and when."""
+        """(time, function that undoes it) for each fault in progress."""
         self._disrupted: set[str] = set()
         self._next_s = time.monotonic() + 1.0
         kill = self._kill_one
@@ -97,7 +98,7 @@ class Nemesis:
         self._intervals_s: tuple[float, ...] = (4.0, 8.0) if kills_only else INTERVALS_S
 
     def step(self) -> None:
-        """Undo what is due to be undone, and do the next thing if it is time."""
+        """Undo the faults whose time is up, and inject the next one if it is due."""
         now_s = time.monotonic()
         for due_s, undo in [one for one in self._due if one[0] <= now_s]:
             self._due.remove((due_s, undo))
@@ -107,7 +108,7 @@ class Nemesis:
             self._next_s = time.monotonic() + self.rng.choice(self._intervals_s)
 
     def heal(self) -> None:
-        """Undo everything, and wait until the cluster is healthy. Raises TimedOut if it does not get there."""
+        """Undo all faults and wait until the cluster is healthy. Raise `TimedOut` if it does not recover."""
         for _, undo in self._due:
             self._attempt(undo)
         self._due.clear()
@@ -122,7 +123,7 @@ class Nemesis:
         except (LaunchError, UsageError) as error:
             self._log(f"refused: {error}")
         except (ZkvError, OSError) as error:  # for example while the manager creates its files
-            self._log(f"not possible: {error}")
+            self._log(f"failed: {error}")
 
     def _log(self, text: str) -> None:
         self.log.append((time.monotonic(), f"{self.name}: {text}"))
@@ -134,15 +135,15 @@ class Nemesis:
     def _later(self, after_s: float, undo: Callable[[], None]) -> None:
         self._due.append((time.monotonic() + after_s, undo))
 
-    # --- choosing nodes --------------------------------------------------------------------------------------------
+    # --- Choosing nodes -----------------------------------------------------------------------------------------------
 
     def _up(self) -> list[str]:
-        """Names of running nodes that are not disturbed now."""
+        """Return the names of the running nodes that have no fault at the moment."""
         nodes: list[dict[str, Any]] = self.cluster.status()["nodes"]
         return sorted(node["name"] for node in nodes if node["up"] and node["name"] not in self._disrupted)
 
     def _may_lose(self, victims: list[str]) -> bool:
-        """Whether each shard keeps a copy on an undisturbed node if the victims die."""
+        """Return whether each shard keeps a replica on a healthy node if `victims` crash."""
         nodes: list[dict[str, Any]] = self.cluster.status()["nodes"]
         up = {node["boot"]: node["name"] for node in nodes if node["up"] and node["name"] not in self._disrupted}
         shard_map = self._link.map()
@@ -150,7 +151,7 @@ class Nemesis:
             any(up.get(f"{boot:016x}") not in (None, *victims) for boot in shard.replicas) for shard in shard_map.shards
         )
 
-    # --- nodes and the manager -------------------------------------------------------------------------------------
+    # --- Nodes and the manager ----------------------------------------------------------------------------------------
 
     def _kill(self, count: int) -> None:
         up = self._up()
@@ -170,16 +171,16 @@ class Nemesis:
     def _disrupt_for(self, names: list[str], after_s: float, undo: Callable[[], None]) -> None:
         self._disrupted.update(names)
 
-        def well_again() -> None:
+        def restore() -> None:
             try:
                 undo()
             finally:
                 self._disrupted.difference_update(names)
 
-        self._later(after_s, well_again)
+        self._later(after_s, restore)
 
     def _victims(self, count: int) -> list[str]:
-        """Nodes for a pause or a partition; none if too few undisturbed ones would be left."""
+        """Return `count` nodes to pause or partition, or none if too few healthy nodes would be left."""
         up = self._up()
         return self.rng.sample(up, count) if len(up) >= count + MIN_HEALTHY_NODES else []
 
@@ -255,16 +256,16 @@ class Nemesis:
             self.cluster.drain(victim, wait=False)
             self._record_fault("drains", victim)
 
-    # --- the manager's state ---------------------------------------------------------------------------------------
+    # --- The manager's state ------------------------------------------------------------------------------------------
 
     def _replace_state(self, change: Callable[[], None]) -> None:
-        """Kill the manager, and change its state before the launcher starts it again."""
+        """Kill the manager, and call `change` on its state before the launcher restarts it."""
         deadline_s = time.monotonic() + RESTART_S
-        while (pid := self.cluster.status()["manager"]["pid"]) is None:  # the launcher starts it again in a moment
+        while (pid := self.cluster.status()["manager"]["pid"]) is None:  # the launcher is about to restart it
             if time.monotonic() > deadline_s:
-                raise AssertionError(f"the launcher has not started the manager again within {RESTART_S:g} s")
+                raise AssertionError(f"the launcher did not restart the manager within {RESTART_S:g} s")
             time.sleep(0.05)
-        os.kill(pid, signal.SIGSTOP)  # first stop it: the launcher restarts it as soon as it is dead
+        os.kill(pid, signal.SIGSTOP)  # stop it first, because the launcher restarts it as soon as it exits
         try:
             change()
         finally:
@@ -276,7 +277,7 @@ class Nemesis:
         shutil.copytree(source, self._state)
 
     def _back_up(self) -> None:
-        """Copy the state, unless it may be another cluster's at the moment: `_confuse` puts the copy back."""
+        """Copy the manager's state, unless it may be another cluster's: `_swap_in_foreign_state` restores this copy."""
         if MANAGER in self._disrupted:
             return
         shutil.rmtree(self._copy, ignore_errors=True)
@@ -299,12 +300,12 @@ class Nemesis:
             self._record_fault("states damaged")
 
     def _truncate_files(self) -> None:
-        """Truncate each file at a random point."""
+        """Truncate each state file at a random point."""
         for file in self._state.iterdir():
             os.truncate(file, int(file.stat().st_size * self.rng.random()))
 
     def _swap_in_foreign_state(self) -> None:
-        """For a moment another cluster's manager listens at this one's port."""
+        """Briefly run the manager on the state of another cluster."""
         if self.other is None or MANAGER in self._disrupted or len(self._up()) < self._nodes:
             return
         self._back_up()

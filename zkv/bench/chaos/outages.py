@@ -1,10 +1,12 @@
-"""How long clients had to wait because of each kind of fault.
+"""Measure how long each kind of fault made clients wait.
 
-A fault's *outage* is the longest call for a few keys that was under way when it came, or began in the second after it.
-Faults overlap, and nobody can tell for which of two a client waits. So kinds of faults are compared by those that came
-*alone*: nothing was disturbed at that moment, and no other fault came within a second before or after. Clients wait
-without any fault, too, where they and the nodes share a machine: so the calls are measured that began and ended in the
-calm second before a fault.
+The *outage* of a fault is the duration of the longest small call that was in flight when the fault occurred, or started
+in the following second. When faults overlap, a delay cannot be attributed to one of them. The figures for each kind
+therefore count only isolated faults: the cluster was healthy, and no other fault occurred within a second before or
+after.
+
+Clients also wait without any fault when they share a machine with the nodes. As a baseline, the same figures are
+computed for the calls that started and finished in the quiet second before a fault.
 """
 
 from __future__ import annotations
@@ -21,31 +23,32 @@ ALL: Final = "all, also together"
 
 
 class Fault(NamedTuple):
-    """Something that was done to a cluster."""
+    """A fault that was injected into a cluster."""
 
     at_ms: float
     kind: str
     was_healthy: bool = True
-    """Whether nothing else was disturbed at that moment."""
+    """Whether no other fault was in progress at that time."""
 
 
 def outages(faults: Sequence[Fault], slots: Mapping[int, float]) -> dict[str, dict[str, Any]]:
-    """Kind of fault -> how often it came, how many outages count, and their percentiles.
+    """Return, for each kind of fault, how often it occurred, how many outages were counted, and their percentiles.
 
-    `faults`: in their order. `slots`: number of a `SLOT_MS` -> how long the longest call took that began in it.
+    `faults` must be in chronological order. `slots` maps the number of each interval of `SLOT_MS` to the duration of
+    the longest call that started in it.
     """
     waits: dict[str, list[float]] = defaultdict(list)
     counts: dict[str, int] = defaultdict(int)
     times_ms = [-inf, *(fault.at_ms for fault in faults), inf]
     for fault, before_ms, after_ms in zip(faults, times_ms, times_ms[2:], strict=False):
-        met, calm = _around(slots, fault.at_ms)
+        met, baseline = _around(slots, fault.at_ms)
         wait_ms = max(met, default=0.0)
         counts[fault.kind] += 1
         waits[ALL].append(wait_ms)
         if fault.was_healthy and fault.at_ms - before_ms >= AFTER_MS <= after_ms - fault.at_ms:
             waits[fault.kind].append(wait_ms)
         if fault.was_healthy and fault.at_ms - before_ms >= 2 * AFTER_MS:
-            waits[BASELINE].append(max(calm, default=0.0))
+            waits[BASELINE].append(max(baseline, default=0.0))
     counts |= {BASELINE: len(waits[BASELINE]), ALL: len(faults)}
     return {
         kind: {"faults": count, "counted": len(waits[kind]), **_percentiles(waits[kind])}
@@ -54,13 +57,13 @@ def outages(faults: Sequence[Fault], slots: Mapping[int, float]) -> dict[str, di
 
 
 def _around(slots: Mapping[int, float], at_ms: float) -> tuple[list[float], list[float]]:
-    """How long the calls took that met a fault, and those that had ended in the second before it."""
+    """Return the durations of the calls that a fault could affect, and of those in the second before it."""
     met: list[float] = []
-    calm: list[float] = []
+    baseline: list[float] = []
     for slot in range(int((at_ms - AFTER_MS) / SLOT_MS), int((at_ms + AFTER_MS) / SLOT_MS)):
         took_ms = slots.get(slot, 0.0)
-        (met if (slot + 1) * SLOT_MS + took_ms > at_ms else calm).append(took_ms)
-    return met, calm
+        (met if (slot + 1) * SLOT_MS + took_ms > at_ms else baseline).append(took_ms)
+    return met, baseline
 
 
 def _percentiles(waits_ms: list[float]) -> dict[str, int | None]:

@@ -1,6 +1,7 @@
-"""The client processes of a campaign. Each works until it is told to stop, and then sends a report.
+"""Run the workers of a chaos test, each in its own process.
 
-A process that fails reports why. A process whose parent has died ends by itself.
+A worker runs until it is told to stop, and then sends a report. If it fails, the report has the reason. A worker exits
+by itself if its parent dies.
 """
 
 from __future__ import annotations
@@ -23,35 +24,34 @@ from zkv.bench.chaos.recorder import Recorder
 from zkv.errors import OutOfMemory, ProtocolError, UsageError, ZkvError
 
 TIMEOUT_S: Final = 6.0
-"""Deadline of most calls. A generation of keys is deleted only when more time than this has passed since its last
-use."""
+"""Timeout of most calls. A generation of keys is deleted only when it has been unused for longer than this."""
 SLOW_CALL_MS: Final = 2000.0
-"""Calls for a few keys that take longer than this are reported one by one."""
+"""Small calls that take longer than this are reported individually."""
 EXIT_TIMEOUT_S: Final = 90.0
-"""How long a process may take to end once it is told to."""
+"""Time limit for a worker to start, and to exit once it is told to."""
 READY: Final = "ready"
 
 
 @dataclass(frozen=True)
 class Job:
-    """What a process has to do."""
+    """The parameters of a worker."""
 
     name: str
     manager: str
     directory: Path
-    """Where the records of its cluster go."""
+    """The directory for the records of its cluster."""
     began_ns: int
     seed: int
     generation_s: float
-    """Time from one generation of keys to the next. Each generation is used for twice as long."""
+    """Time between two generations of keys. Each generation is used for twice this time."""
     kinds: dict[str, int]
-    """Kinds of keys, and how many of each a generation has."""
+    """Kind of key -> number of such keys in a generation."""
     per_s: float = 0.0
-    """About how many calls the process makes a second."""
+    """The approximate number of calls per second."""
     cluster: int = 0
-    """Id of its cluster."""
+    """The id of its cluster."""
     other_manager: str = ""
-    """Manager of the cluster that dumps are loaded into."""
+    """The manager of the cluster into which dumps are loaded."""
     shards: int = 0
     large: bool = False
     """Whether values are large."""
@@ -59,26 +59,25 @@ class Job:
 
 @dataclass
 class Report:
-    """What a process reports at its end."""
+    """What a worker reports when it exits."""
 
     name: str
     counts: Counter[str] = field(default_factory=Counter)
     errors: Counter[str] = field(default_factory=Counter)
-    """Number of errors by type; those with an unknown outcome are counted separately."""
+    """Number of errors by type. Errors with an unknown outcome are counted separately."""
     slots: dict[int, float] = field(default_factory=dict)
-    """Hundredth of a second -> how long the longest of the calls for a few keys took that began in it, in
-    milliseconds."""
+    """Number of an interval of `SLOT_MS` -> duration in milliseconds of the longest small call that started in it."""
     longest_ms: float = 0.0
-    """Longest call that succeeded."""
+    """Duration of the longest successful call."""
     longest_what: str = ""
     waits: list[tuple[float, str]] = field(default_factory=list)
-    """Calls for a few keys that took long: time taken in milliseconds, and which call it was and how it ended."""
+    """(duration in milliseconds, description) of each slow small call."""
     failure: str = ""
-    """Why the process could not go on, mostly a traceback; empty if it could."""
+    """Why the worker failed, usually a traceback; empty if it did not."""
 
 
 class Worker:
-    """The work of one process, with its recorder and its report. The threads of the process share it."""
+    """Base class of the workers. The threads of a process share one worker, with its recorder and its report."""
 
     def __init__(self, job: Job) -> None:
         self.job = job
@@ -90,24 +89,24 @@ class Worker:
         self._values = 0
 
     def run(self) -> None:
-        """Work until `stopped`."""
+        """Work until `stopped` is set."""
         raise NotImplementedError
 
     def on_stop(self, message: Any) -> None:
-        """Called with the message that tells the process to stop."""
+        """Handle the message that tells the worker to stop."""
 
     def generation(self) -> int:
-        """Number of the current generation of keys."""
+        """Return the number of the current generation of keys."""
         return int(self.recorder.now_ms() / 1000 / self.job.generation_s)
 
     def pick(self, kind: str, rng: random.Random) -> Any:
-        """A random key of a kind, from this generation or the one before."""
+        """Return a random key of this kind, from the current generation or the previous one."""
         generation = max(0, self.generation() - (rng.random() < 0.2))
         key = f"{kind}-{generation:04d}-{rng.randrange(self.job.kinds[kind])}"
         return key.encode() if kind == "raw" else key
 
     def new_value_name(self) -> str:
-        """A name for a value that nobody has put before."""
+        """Return a name for a value that is unique in the whole test."""
         with self._lock:
             self._values += 1
             return f"{'big' if self.job.large else ''}{self.job.name}.{self._values}"
@@ -121,7 +120,7 @@ class Worker:
                 self.report.longest_ms, self.report.longest_what = took_ms, f"{what} at {began_ms / 1000:.1f} s"
 
     def record_latency(self, what: str, began_ms: float, error: ZkvError | None = None) -> None:
-        """Note how long a call for a few keys took, whether it succeeded or not."""
+        """Record the duration of a small call, whether or not it succeeded."""
         took_ms = self.recorder.now_ms() - began_ms
         slot = int(began_ms / SLOT_MS)
         with self._lock:
@@ -131,17 +130,17 @@ class Worker:
             self.report.waits.append((took_ms, f"{self.job.name}: {what} at {began_ms / 1000:.1f} s{end}"))
 
     def record_error(self, what: str, error: ZkvError) -> None:
-        """Count an error. Some types of errors are violations, whatever happens to the cluster."""
+        """Count an error. Some types of errors are violations, because no fault justifies them."""
         doubt = ", outcome unknown" if error.outcome_unknown else ""
         with self._lock:
             self.report.errors[f"{type(error).__name__}{doubt}"] += 1
         if isinstance(error, ProtocolError | UsageError) or type(error) is ZkvError:
-            self.recorder.violation(f"{what}: {type(error).__name__}: {error}")
+            self.recorder.violation("unexpected-error", f"{what}: {type(error).__name__}: {error}")
         if isinstance(error, OutOfMemory):
             self.recorder.note("noted", text=f"{what}: {error}", at_ms=self.recorder.now_ms())
 
     def spawn(self, *targets: Callable[[], None]) -> None:
-        """Run functions in threads until all have ended. An exception in one stops the whole process's work."""
+        """Run functions in threads and wait for all of them. An exception in one stops the whole worker."""
         threads = [threading.Thread(target=self._guarded, args=(target,), daemon=True) for target in targets]
         for thread in threads:
             thread.start()
@@ -157,13 +156,13 @@ class Worker:
 
 
 class WorkerPool:
-    """A context manager that kills processes which still run at its end."""
+    """The worker processes of a test. As a context manager, it kills those that still run on exit."""
 
     def __init__(self) -> None:
         self._workers: dict[str, tuple[Any, Connection]] = {}
 
     def start(self, kind: type[Worker], job: Job) -> None:
-        """Start a process."""
+        """Start a worker in a new process."""
         context = multiprocessing.get_context("spawn")
         ours, theirs = context.Pipe()
         process = context.Process(target=_main, args=(theirs, kind, job), daemon=True)
@@ -172,22 +171,22 @@ class WorkerPool:
         self._workers[job.name] = process, ours
 
     def wait_ready(self) -> None:
-        """Wait until all processes work."""
+        """Wait until all workers have started."""
         for name, (_, end) in self._workers.items():
             if not end.poll(EXIT_TIMEOUT_S) or end.recv() != READY:
-                raise RuntimeError(f"{name} did not begin")
+                raise RuntimeError(f"worker {name} did not start")
 
     def exited(self) -> list[str]:
-        """Names of processes that have ended by themselves. None should."""
+        """Return the names of the workers that have stopped without being told to, which indicates a failure."""
         return [name for name, (process, end) in self._workers.items() if end.poll(0) or not process.is_alive()]
 
     def stop(self, names: list[str], message: Any = None) -> list[Report]:
-        """Tell processes to stop, and return their reports."""
+        """Tell workers to stop, and return their reports."""
         for name in names:
             try:
                 self._workers[name][1].send(message)
             except OSError:
-                pass  # the process has ended already
+                pass  # the process has already exited
         return [self._report_of(name) for name in names]
 
     def _report_of(self, name: str) -> Report:
@@ -197,9 +196,9 @@ class WorkerPool:
                 report: Report = end.recv()
                 process.join(EXIT_TIMEOUT_S)
                 return report
-            failure = f"it did not end within {EXIT_TIMEOUT_S:g} s"
+            failure = f"it did not exit within {EXIT_TIMEOUT_S:g} s"
         except EOFError:
-            failure = "it died"
+            failure = "it exited without a report"
         process.kill()
         return Report(name, failure=failure)
 
@@ -217,8 +216,8 @@ class WorkerPool:
 
 
 def _main(end: Connection, kind: type[Worker], job: Job) -> None:
-    """Run a worker in its own process."""
-    os.setpgrp()  # Ctrl-C reaches only the parent, which ends this process, and lets it end its commands
+    """Run a worker. This is the entry point of its process."""
+    os.setpgrp()  # only the parent receives Ctrl-C; it then stops this worker, which stops its subprocesses
     worker = kind(job)
 
     def listen() -> None:

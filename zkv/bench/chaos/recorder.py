@@ -1,13 +1,14 @@
-"""Records what the clients of a campaign saw: each operation on each key with its times, in files for the checks at the
-end.
+"""Record every operation of a chaos test's clients in files, which are checked at the end.
 
-A call is recorded when it returns from the connection, below the client's interface. So the pages of a scan, the
-deletes of a flush and the steps of a pipeline are recorded like any other operation. (`load.describe_mismatch` checks what
-the client makes of the answers.) Rows have the fields of `zkv.linearizability.Operation`. The rows of a *group*, the keys
-of one kind and one generation (`plain-0007-…`), are in one directory and are checked together, so a check needs no more
-memory than one group takes.
+A call is recorded when the connection returns it, below the client's API. The pages of a scan, the deletes of a flush
+and the operations of a pipeline are therefore recorded like any other operation. `load.describe_mismatch` checks that
+the API reports the replies correctly.
 
-Times are of the monotonic clock, which the processes of one machine share, in milliseconds since the run began.
+Rows have the fields of `zkv.linearizability.Operation`. A *group* consists of the keys of one kind and one generation,
+such as `plain-0007-*`. The rows of a group share a directory and are checked together, so a check needs memory for only
+one group.
+
+Times are milliseconds since the start of the test, on the monotonic clock that all processes of a machine share.
 """
 
 from __future__ import annotations
@@ -37,9 +38,9 @@ from zkv.values import TYPED
 C = TypeVar("C", Connection, AsyncConnection)
 
 KEY_KINDS: Final = ("plain", "raw", "ttl", "count", "log")
-"""Prefixes of the keys' names; "raw" keys are bytes. `zkv.linearizability` has checks of its own for the last three."""
+"""Key prefixes. "raw" keys are bytes. `zkv.linearizability` has additional checks for the last three."""
 FLUSH_BYTES: Final = 32 * 1024
-"""A group's rows are written to its file when they take so much memory."""
+"""A group's buffered rows are written to its file when they reach this size."""
 KNOWN_LIMIT: Final = 20_000
 PADS: Final = (0, 8, 60, 900)
 BIG: Final = "big"
@@ -48,13 +49,13 @@ BIG_BYTES: Final = 3000
 
 
 class CallResults(NamedTuple):
-    """The results of a call."""
+    """The raw results of a call."""
 
     versions: Sequence[int]
     values: Sequence[Any]
     statuses: Sequence[int]
     failures: frozenset[int]
-    """Positions of the operations that failed."""
+    """Indexes of the operations that failed."""
 
 
 last_results: ContextVar[CallResults] = ContextVar("last_answers")
@@ -62,7 +63,7 @@ last_results: ContextVar[CallResults] = ContextVar("last_answers")
 
 
 class Row(NamedTuple):
-    """One operation."""
+    """The record of one operation."""
 
     client: str
     kind: str
@@ -70,26 +71,26 @@ class Row(NamedTuple):
     start_ms: float
     value: Any
     end_ms: float | None
-    """None: the operation may still take effect."""
+    """None if the operation may still take effect."""
     outcome: str
     version: int | None
     existed: bool
     stale: bool
     saw: list[Any]
-    """What a write says it replaced, as the only item; empty if it does not say."""
+    """A list whose only item is what a write reports to have replaced; empty if it reports nothing."""
     result: Any
     ttl_ms: float
     there: bool = False
-    """Of a read: it showed only that there is a value, and its version."""
+    """Whether this read returned only that a value exists, and its version."""
     left_ms: float | None = None
-    """Of a read of the time to live: what is left of it, negative for ever; None if the read did not show it."""
+    """The remaining TTL that this read returned, negative for no expiry; None if it returned none."""
 
 
 class EventRow(NamedTuple):
-    """An event of a watch."""
+    """The record of a watch event."""
 
     stretch: str
-    """Name of the part of the watch that it belongs to."""
+    """The name of the watch stretch that delivered it."""
     key: str
     version: int
     kind: int
@@ -98,7 +99,7 @@ class EventRow(NamedTuple):
 
 
 def value_of(name: str) -> Any:
-    """The value with this name. Its type and size follow from the name."""
+    """Return the value with this name. Its type and size are derived from the name."""
     digest = zlib.crc32(name.encode())
     pad = BIG_BYTES if name.startswith(BIG) else PADS[digest % len(PADS)]
     filling = "x" * pad
@@ -111,7 +112,7 @@ def value_of(name: str) -> Any:
 
 
 def name_of(value: Any) -> str:
-    """The name of a value. A damaged value gets a name that no value was put with."""
+    """Return the name of a value. A corrupt value gets a name that matches no write."""
     try:
         if isinstance(value, str):
             name = value.partition(":")[0]
@@ -126,58 +127,58 @@ def name_of(value: Any) -> str:
 
 
 def group_of(key: str) -> str:
-    """`plain-0007-12` -> `plain-0007`; "" for keys outside these groups."""
+    """Return the group of a key, such as `plain-0007` for `plain-0007-12`, or "" if it is in no group."""
     group = key.rpartition("-")[0]
     return group if group.partition("-")[0] in KEY_KINDS else ""
 
 
 def text_of(key: str | bytes) -> str:
-    """A key as it is in the records: always a str."""
+    """Return a key as the records store it, which is always a str."""
     return key.decode() if isinstance(key, bytes) else key
 
 
 def history_value(key: str, value: Any) -> Any:
-    """A stored value as the history has it: its name, or for counters and logs the value itself."""
+    """Return a value as the history stores it: its name or, for counters and logs, the value itself."""
     if value is None or key.startswith(("count", "log")):
         return value
     return name_of(value)
 
 
 class Recorder:
-    """The records of one process. Safe to share between threads."""
+    """Writes the records of one process. It is thread-safe."""
 
     def __init__(self, directory: Path, client: str, began_ns: int) -> None:
         self.client = client
         self.directory = directory
         self.began_ns = began_ns
         self.counts: Counter[str] = Counter()
-        """Operations by kind."""
+        """Number of operations by kind."""
         self.known: dict[str, int] = {}
         """Key -> the version that was seen last."""
         self.closed_groups: set[str] = set()
-        """Groups that are not recorded any more, because their keys are being deleted."""
+        """Groups that are no longer recorded, because their keys are being deleted."""
         self._lock = threading.Lock()
         self._buffers: dict[str, bytearray] = defaultdict(bytearray)
 
     def now_ms(self) -> float:
-        """Time since the run began."""
+        """Return the time since the start of the test."""
         return (time.monotonic_ns() - self.began_ns) / 1e6
 
     def note(self, what: str, **fields: Any) -> None:
-        """Record something that belongs to no single group."""
+        """Write a record that belongs to no single group."""
         self._write("", {"what": what, "client": self.client, **fields})
 
-    def violation(self, text: str) -> None:
-        """Record a violation."""
-        self.note("violation", text=text, at_ms=self.now_ms())
+    def violation(self, kind: str, text: str) -> None:
+        """Record a violation. `kind` is a key of `zkv.violations.KINDS`."""
+        self.note("violation", kind=kind, text=text, at_ms=self.now_ms())
 
     def event(self, row: EventRow) -> None:
-        """Record an event of a watch."""
+        """Record a watch event."""
         if group := group_of(row.key):
             self._write(group, row)
 
     def record_call(self, call: Call, start_ms: float) -> None:
-        """Record a call that returned."""
+        """Record a call that has returned."""
         versions, values, statuses, _ = call.columns()
         last_results.set(CallResults(versions, values, statuses, frozenset(call.failures)))
         end_ms = self.now_ms()
@@ -187,7 +188,7 @@ class Recorder:
             self._take_operations(call, start_ms, end_ms)
 
     def record_abandoned(self, call: Call, start_ms: float) -> None:
-        """Record a call that ended with an exception: the outcome of its writes is unknown."""
+        """Record a call that raised an exception. The outcome of its writes is unknown."""
         for place, key in enumerate(call.keys):
             op = call.op if isinstance(call.op, int) else call.op[place]
             if op in operations.WRITES:
@@ -195,7 +196,7 @@ class Recorder:
                 self.row(row._replace(ttl_ms=float(call.ttls[place]) if call.ttls else 0.0))
 
     def read(self, key: str, start_ms: float, end_ms: float, version: int, value: Any) -> None:
-        """Record as a read that an entry was seen, in a scan or a dump."""
+        """Record an entry of a scan or a dump as a read."""
         seen = history_value(key, value)
         self.row(Row(self.client, "get", key, start_ms, seen, end_ms, OK, version, True, False, [], None, 0.0))
 
@@ -211,7 +212,7 @@ class Recorder:
             for group in list(self._buffers):
                 self._flush(group)
 
-    # --- calls -----------------------------------------------------------------------------------------------------
+    # --- Calls --------------------------------------------------------------------------------------------------------
 
     def _take_operations(self, call: Call, start_ms: float, end_ms: float) -> None:
         versions, values, statuses, _ = call.columns()
@@ -231,7 +232,7 @@ class Recorder:
                 continue
             self.counts[operations.TABLE[op].name] += 1
             if call.ack == wire.ACK_PRIMARY and op in operations.WRITES:
-                self.row(row)  # it is lost if its primary dies too early (SAFETY 27)
+                self.row(row)  # the write is lost if its primary crashes too soon (SAFETY 27)
                 continue
             row = row._replace(end_ms=end_ms, version=versions[place], existed=statuses[place] == wire.OK)
             operand = 0 if call.operands is None else call.operands[place]
@@ -242,13 +243,13 @@ class Recorder:
             self._remember(key, versions[place])
             writes = row.kind != "get" and row.existed
             if isinstance(call.op, bytes) and versions[place]:
-                # Operations of one call on one key take effect in their order.
+                # The operations of one call on one key take effect in order.
                 before, newest[key] = newest.get(key, 0), versions[place]
                 if versions[place] < before or (versions[place] == before and writes):
-                    self.violation(f"operations of one call went out of order: {row}")
+                    self.violation("out-of-order", f"the operations of one call took effect out of order: {row}")
 
     def _row(self, op: int, key: str, start_ms: float, value: Any) -> Row:
-        """The row of an operation whose outcome is not known yet."""
+        """Return the row of an operation whose outcome is not known yet."""
         kind = operations.TABLE[op].effect
         word: Any = None
         if kind == "put":
@@ -260,28 +261,28 @@ class Recorder:
         return Row(self.client, kind, key, start_ms, word, None, UNKNOWN, None, True, False, [], None, 0.0)
 
     def _with_reply(self, row: Row, op: int, operand: int, status: int, value: Any) -> Row:
-        """Complete a row with what the answer says besides the version."""
+        """Return the row, completed with the status and the value of its reply."""
         row = row._replace(outcome=OK, stale=op == operations.GET_STALE)
         if status == wire.NO_ROOM:
             self.counts["refused for want of memory"] += 1
             return row._replace(outcome=NOT_DONE)
         if status not in (wire.OK, wire.UNMET):
-            self.violation(f"an answer with status {status}: {row}")
+            self.violation("wrong-result", f"a reply has the unexpected status {status}: {row}")
         self.counts["conditions that failed"] += status == wire.UNMET
         if op == operations.TTL:
             return row._replace(there=value is not None, left_ms=value)
         if op == operations.EXISTS:
             if type(value) is not bool:
-                self.violation(f"neither there nor not there: {row}")
+                self.violation("wrong-result", f"EXISTS returned a value that is not a bool: {row}")
             return row._replace(there=bool(value))
         if row.kind == "get":
             return row._replace(value=history_value(row.key, TYPED.decode(value)))
         if row.kind in ("incr", "append"):
             if value is None and row.existed:
-                self.violation(f"the result of a write is gone: {row}")
+                self.violation("wrong-result", f"the reply to a write lacks its result: {row}")
             return row._replace(result=value)
         if op == operations.PUT_IF_VERSION and not row.existed and row.version == operand and operand:
-            self.violation(f"a condition failed although it held: {row}")
+            self.violation("wrong-result", f"a conditional write failed although its condition held: {row}")
         saw = replaced_value(op, operand, value)
         if saw is NOT_REPORTED:
             return row
@@ -289,7 +290,7 @@ class Recorder:
         return row._replace(saw=[history_value(row.key, TYPED.decode(saw)) if returned else saw])
 
     def _take_pages(self, call: Call, start_ms: float, end_ms: float) -> None:
-        """Record the entries of a scan as reads. (Those of a dump are recorded from its file.)"""
+        """Record the entries of a scan as reads. Those of a dump are recorded from its file instead."""
         (mode, *_) = call.operands if call.op == operations.SURVEY else call.values  # type: ignore[misc]  # they have them
         mode &= (1 << wire.SCAN_MODE_BITS) - 1
         if mode != wire.SCAN_ENTRIES or call.failures:
@@ -307,7 +308,7 @@ class Recorder:
             self.known.clear()
         self.known[key] = version
 
-    # --- files -----------------------------------------------------------------------------------------------------
+    # --- Files --------------------------------------------------------------------------------------------------------
 
     def _write(self, group: str, content: Any) -> None:
         packed = msgpack.packb(content)
@@ -325,27 +326,27 @@ class Recorder:
 
 
 def read_records(directory: Path) -> Iterable[Any]:
-    """What all processes wrote about one group."""
+    """Yield the records that all processes wrote to one directory."""
     for path in sorted(directory.iterdir()) if directory.is_dir() else ():
         with path.open("rb") as file:
             yield from msgpack.Unpacker(file, max_buffer_size=0, strict_map_key=False)
 
 
-# --- clients that record their calls ------------------------------------------------------------------------------
+# --- Clients that record their calls ----------------------------------------------------------------------------------
 
 
 class RecordingConnection(Connection):
-    """Records each call."""
+    """A connection that records each call."""
 
     recorder: Recorder
 
     def perform(self, call: Call, user: ConnectionUser) -> None:
-        """Run one call to its end."""
+        """Run one call to completion, and record it."""
         start_ms = self.recorder.now_ms()
         try:
             super().perform(call, user)
         except ConnectionRetired:
-            raise  # nothing of the call was done, and the client repeats it
+            raise  # the call had no effect, and the client repeats it
         except BaseException:
             self.recorder.record_abandoned(call, start_ms)
             raise
@@ -364,17 +365,17 @@ class RecordingClient(Client):
 
 
 class RecordingAsyncConnection(AsyncConnection):
-    """Records each call."""
+    """An asynchronous connection that records each call."""
 
     recorder: Recorder
 
     async def perform(self, call: Call, user: ConnectionUser) -> None:
-        """Run one call to its end."""
+        """Run one call to completion, and record it."""
         start_ms = self.recorder.now_ms()
         try:
             await super().perform(call, user)
         except ConnectionRetired:
-            raise  # nothing of the call was done, and the client repeats it
+            raise  # the call had no effect, and the client repeats it
         except BaseException:
             self.recorder.record_abandoned(call, start_ms)
             raise
@@ -382,7 +383,7 @@ class RecordingAsyncConnection(AsyncConnection):
 
 
 class RecordingAsyncClient(AsyncClient):
-    """A client whose calls are all recorded."""
+    """An asynchronous client whose calls are all recorded."""
 
     def __init__(self, manager: str, recorder: Recorder, **options: Any) -> None:
         self.recorder = recorder
@@ -393,7 +394,7 @@ class RecordingAsyncClient(AsyncClient):
 
 
 def _recording_connection(kind: type[C], client: Any, **options: Any) -> C:
-    """A new connection that only this recording client uses."""
+    """Return a new recording connection for the exclusive use of `client`."""
     connection: Any = open_connection(kind, client.manager, **client._connection_options(), **options)
     connection.recorder = client.recorder
     connection.add_user(client._user)

@@ -1,16 +1,17 @@
-"""One campaign: its clusters, its clients, its faults, and what came of it.
+"""One chaos test: its clusters, workers, faults and report.
 
-A cluster of 5 nodes with 3 copies is loaded by blocking, threaded and asynchronous clients with every kind of
-operation: single, many and thousands at once, conditions, counters, appends, times to live, pipelines, reads of all
-kinds, locks, waits, scans, counts, flushes, watches, dumps (each loaded into a second cluster, and compared). Meanwhile
-nodes are killed, paused, cut off from all or from each other, added and drained; the manager is killed, restarted,
-paused and cut off, and its state is restored from an old copy, damaged, lost, or another cluster's for a moment. A
-third, small cluster is a cache that evicts, whose nodes are killed.
+Blocking, threaded and asynchronous clients use a cluster of 5 nodes with 3 replicas. They run every kind of operation:
+single, multi-key and bulk calls, conditional writes, counters, appends, TTLs, pipelines, all read modes, locks, waits,
+scans, counts, flushes, watches and dumps. Each dump is loaded into a second cluster and compared. Meanwhile `nemesis`
+injects faults into the nodes, the manager and the manager's state. A third, small cluster is an evicting cache whose
+nodes are killed.
 
-Each operation is written down with its times, and in the end everything is checked as the simulator's runs are: single
-keys are linearizable, acknowledged writes are kept, each takes effect once; scans and dumps miss nothing that lives
-throughout; watches tell everything once and in order, through resumptions; times to live are kept to; no lock has two
-holders.
+Every operation is recorded with its start and end times, and the history is checked at the end as in the simulator:
+
+- Single keys are linearizable, acknowledged writes are never lost, and each write takes effect once.
+- Scans and dumps include every key that exists throughout.
+- Watches deliver every event once and in order, also when they are resumed.
+- Entries expire on time, and no two clients hold a lock at once.
 """
 
 from __future__ import annotations
@@ -36,24 +37,24 @@ from zkv.bench.chaos.watch import WatchWorker
 from zkv.errors import ZkvError
 from zkv.launcher.local_cluster import LocalCluster
 from zkv.runtime.client.admin_link import AdminLink
+from zkv.violations import Violation
 
 GENERATION_S: Final = (3.5, 10.0)
-"""Least and greatest `Job.generation_s`."""
+"""Lower and upper bound of `Job.generation_s`."""
 TICK_S: Final = 0.05
 STEPS: Final = 60
-"""How often progress is shown, at most."""
+"""The maximum number of progress updates."""
 SHARDS: Final = 64
 CACHE_SHARDS: Final = 16
 CACHE_LIMIT: Final = "512KiB"
 KINDS: Final = {"plain": 60, "raw": 16, "ttl": 40, "count": 10, "log": 40}
 CACHE_KINDS: Final = {"plain": 300, "ttl": 100}
 REPORTED_WAITS: Final = 5
-"""How many long waits are told."""
-HURT: Final = "does not serve"
+"""How many of the slowest calls the report lists."""
 
 
 class ChaosTest:
-    """One run. Call `run`, then `figures`; then `write_history` and `write_story` if they are wanted."""
+    """One chaos test. Call `run`, then `figures`, and optionally `write_history` and `write_fault_log`."""
 
     def __init__(self, directory: Path, seconds: float, seed: int, per_s: float) -> None:
         self.directory = directory
@@ -69,19 +70,19 @@ class ChaosTest:
         self.counts: Counter[str] = Counter()
         self.errors: Counter[str] = Counter()
         self.faults: list[Fault] = []
-        """Those of the main cluster, in milliseconds since the beginning."""
+        """The faults of the main cluster, with times in milliseconds since the start."""
         self.cache_kills = 0
         self.fault_log: list[tuple[float, str]] = []
-        self.run_violations: list[str] = []
-        """Violations that the records do not show."""
+        self.run_violations: list[Violation] = []
+        """Violations that are not in the records."""
         self.slots: dict[int, float] = {}
-        """As in `Report.slots`."""
+        """The merged `Report.slots` of the main cluster's workers."""
         self.longest = (0.0, "")
         self.waits: list[tuple[float, str]] = []
-        """Calls for a few keys that took long, as in `Report.waits`."""
+        """The merged `Report.waits` of the main cluster's workers."""
 
     def run(self, show: Any, ended: Callable[[], bool] = bool) -> None:
-        """Run everything except the checks, for the given time or until `ended()`."""
+        """Run the workers and the faults for the given time, or until `ended()` is true. `figures` runs the checks."""
         with ExitStack() as stack:
             main, other, cache = self._clusters(stack)
             self.began_ns = time.monotonic_ns()
@@ -97,13 +98,15 @@ class ChaosTest:
                 for nemesis in nemeses:
                     nemesis.step()
                 show(int(now_s - began_s) // step_s * step_s, int(self.seconds))
-                time.sleep(TICK_S)  # the interval of the steps, not a wait for a condition
+                time.sleep(TICK_S)  # the interval between steps of the nemeses
             self.seconds = round(now_s - began_s, 1)
             for nemesis in nemeses:
                 try:
                     nemesis.heal()
                 except ZkvError as error:
-                    self.run_violations.append(f"the cluster {nemesis.name} does not become well: {error}")
+                    self.run_violations.append(
+                        Violation("no-convergence", f"cluster {nemesis.name} did not become healthy: {error}")
+                    )
                 self.fault_log += nemesis.log
             began_ms = self.began_ns / 1e6
             self.faults = [fault._replace(at_ms=fault.at_ms - began_ms) for fault in nemeses[0].faults]
@@ -162,8 +165,10 @@ class ChaosTest:
         return [one.name for _, one in busy], {"main": "watcher", "cache": "cache-watcher"}
 
     def _read_everything(self, name: str, cluster: LocalCluster) -> list[int] | None:
-        """Read everything once more, after all writing has ended. Returns the tokens that the watches must reach; None
-        if the cluster does not serve."""
+        """Read all keys once more, after all writers have stopped.
+
+        Return the tokens that the watches must reach, or None if the cluster is unavailable.
+        """
         kinds = CACHE_KINDS if name == "cache" else KINDS
         recorder = Recorder(self.sites[name].directory, "reader", self.began_ns)
         newest = int(recorder.now_ms() / 1000 / self.generation_s)
@@ -188,7 +193,11 @@ class ChaosTest:
                     versions: list[int] = watch.position["versions"]
                 return versions
         except ZkvError as error:
-            self.run_violations.append(f"after the storm the cluster {name} {HURT}: {type(error).__name__}: {error}")
+            self.run_violations.append(
+                Violation(
+                    "unavailable", f"cluster {name} is unavailable after the faults: {type(error).__name__}: {error}"
+                )
+            )
             return None
         finally:
             recorder.close()
@@ -202,12 +211,12 @@ class ChaosTest:
             self.longest = max(self.longest, (report.longest_ms, f"{report.name}: {report.longest_what}"))
             self.waits += report.waits
         if report.failure:
-            self.run_violations.append(f"{report.name} could not go on: {report.failure}")
+            self.run_violations.append(Violation("crash", f"worker {report.name} failed: {report.failure}"))
 
-    # --- the checks ------------------------------------------------------------------------------------------------
+    # --- Checks and results -------------------------------------------------------------------------------------------
 
     def figures(self, bar: Callable[[str, str], Any]) -> dict[str, Any]:
-        """Check everything. Returns the figures to report."""
+        """Run all checks, and return the report as a dict for JSON."""
         violations = list(self.run_violations)
         remarks: list[str] = []
         checked = {}
@@ -215,7 +224,7 @@ class ChaosTest:
             with bar(f"checking {name}", "groups of keys") as show:
                 found, notes = check(site, show)
             checked[name] = totals(found)
-            violations += [*notes.violations, *(text for one in found for text in one.violations)]
+            violations += [*notes.violations, *(violation for one in found for violation in one.violations)]
             remarks += notes.remarks
         breaches = Counter(map(breach_of, violations))
         return {
@@ -239,15 +248,15 @@ class ChaosTest:
                 f"{took_ms / 1000:.1f} s: {what}" for took_ms, what in sorted(self.waits, reverse=True)[:REPORTED_WAITS]
             ],
             "remarks": remarks,
-            "violations": violations,
+            "violations": [str(violation) for violation in violations],
         }
 
     def write_history(self, write: Callable[[bytes], object], show: Callable[[int, int], object]) -> int:
-        """Write the history of the main cluster. Returns the number of operations."""
+        """Write the history of the main cluster, and return the number of operations."""
         return write_history(self.sites["main"], write, show)
 
     def write_fault_log(self) -> None:
-        """Write what was done to the clusters, and when, to a file beside the records."""
+        """Write the faults and their times to a file next to the records."""
         began_s = self.began_ns / 1e9
         lines = [f"{at_s - began_s:9.3f} {text}\n" for at_s, text in sorted(self.fault_log)]
         (self.directory / "torment.txt").write_text("".join(lines))
@@ -259,7 +268,7 @@ def _id_of(cluster: LocalCluster) -> int:
 
 
 def _counts(counts: Counter[str], prefix: str = "") -> dict[str, int]:
-    """The counts whose names begin with the prefix, without it; of no prefix those that have none."""
+    """Return the counts whose names start with `prefix`, with it removed. By default, return those without a prefix."""
     return {
         what.removeprefix(prefix): count
         for what, count in sorted(counts.items())

@@ -1,6 +1,6 @@
-"""A campaign's client for scans, lists of keys, counts, flushes, locks and waits.
+"""A chaos test worker for scans, key listings, counts, flushes, locks and waits.
 
-It also deletes generations of keys that are not used any more, by flushing them.
+It also flushes the generations of keys that are no longer used.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ HOLD_S: Final = (0.0, 0.02, 0.1, 0.3)
 WAIT_S: Final = 0.4
 INTERVAL_S: Final = 0.15
 KEPT_GENERATIONS: Final = 4
-"""Keys are deleted after this many generations. By then no call on them is in progress."""
+"""Keys are deleted after this many generations. By then no call on them is in flight."""
 
 
 class ScanWorker(Worker):
-    """Scans, counts and flushes in one thread; other threads take locks and wait for keys."""
+    """Scans, counts and flushes in one thread, while other threads acquire locks and wait for keys."""
 
     cleared = 0
 
     def run(self) -> None:
-        """Work until `stopped`."""
+        """Work until `stopped` is set."""
         with RecordingClient(self.job.manager, self.recorder, timeout_s=TIMEOUT_S) as kv:
             lockers = (self._every(INTERVAL_S, kv, self._lock_once) for _ in range(3))
             self.spawn(
@@ -47,7 +47,7 @@ class ScanWorker(Worker):
 
         return work
 
-    # --- scans, counts and flushes ---------------------------------------------------------------------------------
+    # --- Scans, counts and flushes ------------------------------------------------------------------------------------
 
     def _scan_once(self, kv: Client, rng: random.Random) -> None:
         if self.generation() - KEPT_GENERATIONS > self.cleared - 1:
@@ -74,7 +74,7 @@ class ScanWorker(Worker):
             self.record_success(f"call: {what}", began_ms)
 
     def _prefix(self, rng: random.Random, *, whole: bool) -> Any:
-        """The prefix for a call: that of a group if `whole`, otherwise that of a kind or of everything."""
+        """Return a random prefix: that of a group if `whole`, and otherwise that of a kind or of all keys."""
         kind = rng.choice(KEY_KINDS)
         if whole:
             prefix = f"{kind}-{max(0, self.generation() - (rng.random() < 0.3)):04d}-"
@@ -93,7 +93,7 @@ class ScanWorker(Worker):
         )
 
     def _clear(self, kv: Client, generation: int) -> None:
-        """Flush the keys of a generation that is not used any more."""
+        """Flush the keys of a generation that is no longer used."""
         began_ms = self.recorder.now_ms()
         try:
             for kind in self.job.kinds:
@@ -110,7 +110,7 @@ class ScanWorker(Worker):
         self.cleared += 1
         self.record_success("call: flush", began_ms)
 
-    # --- waiting and locks -----------------------------------------------------------------------------------------
+    # --- Waits and locks ----------------------------------------------------------------------------------------------
 
     def _wait_once(self, kv: Client, rng: random.Random) -> None:
         keys = [self.pick("plain", rng), self.pick("ttl", rng)][: rng.choice((1, 2))]

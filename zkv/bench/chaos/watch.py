@@ -1,7 +1,8 @@
-"""The watches of a campaign. All events that they report are recorded, with the tokens between which they came.
+"""The watches of a chaos test. Every event is recorded, together with the tokens between which it was delivered.
 
-A *stretch* is a part of a watch in which nothing may be missing: from where it began, through any number of resumptions
-(some after a while, from a position that was stored as JSON), to where it ended or was lost.
+A *stretch* is a part of a watch in which no event may be missing. It lasts from the start of the watch until the watch
+is closed for good or lost. In between, the watch is resumed any number of times, sometimes after a delay, from a
+position that was stored as JSON.
 """
 
 from __future__ import annotations
@@ -19,10 +20,10 @@ from zkv.errors import WatchLost, ZkvError
 
 CODES: Final = {name: code for code, name in KINDS.items()}
 STRETCH_S: Final = (3.0, 8.0, 15.0)
-"""After one of these times a watch is closed, and then resumed from its position."""
+"""After one of these times a watch is closed and then resumed from its position."""
 RESUME_DELAYS_S: Final = (0.0, 0.0, 0.3, 2.0)
 CATCH_UP_S: Final = 60.0
-"""How long a watch may take to report everything after all writing has ended."""
+"""Time limit for a watch to deliver all events after the writers have stopped."""
 POLL_S: Final = 0.25
 
 
@@ -35,7 +36,7 @@ class StretchRecorder:
         self.prefix = prefix
 
     def record_start(self, position: dict[str, Any]) -> None:
-        """Record the position at which the stretch begins."""
+        """Record the position at which the stretch starts."""
         self.worker.recorder.note(
             "watch",
             stretch=self.name,
@@ -60,8 +61,7 @@ class StretchRecorder:
 
 
 class _Follower:
-    """Follows a watch. It has everything except the waiting, which differs between blocking and asynchronous
-    clients."""
+    """The logic of following a watch, without the I/O, which differs between blocking and asynchronous clients."""
 
     def __init__(self, worker: Worker, prefix: Any, until: Callable[[], Any]) -> None:
         self.worker = worker
@@ -75,7 +75,7 @@ class _Follower:
         self.stopped_ms: float | None = None
 
     def on_open(self, watch: Any) -> None:
-        """Called when a watch has begun or was resumed."""
+        """Handle a watch that was started or resumed."""
         now_ms = self.begun_ms = self.polled_ms = self.worker.recorder.now_ms()
         self.resume_ms = now_ms + 1000 * self.rng.choice(STRETCH_S)
         if self.stretch is None:
@@ -86,7 +86,7 @@ class _Follower:
             self.worker.report.counts["watches resumed"] += 1
 
     def on_poll(self, watch: Any, event: Event | None) -> bool:
-        """Record an event, if there is one. Returns whether to go on polling this watch."""
+        """Record an event, if there is one, and return whether to keep polling this watch."""
         assert self.stretch is not None
         self.polled_ms = self.worker.recorder.now_ms()
         if event is not None:
@@ -97,25 +97,27 @@ class _Follower:
         return self.polled_ms < self.resume_ms
 
     def _has_caught_up(self, watch: Any) -> bool:
-        """Whether the watch has reported everything that was written."""
+        """Return whether the watch has delivered everything that was written."""
         versions = self.until()
         if versions is None:
             return True
         return all(at >= version for at, version in zip(watch.position["versions"], versions, strict=True))
 
     def has_timed_out(self) -> bool:
-        """Whether the watch has not caught up in time after all writing has ended. That is a violation."""
+        """Return whether the watch has failed to catch up after the writers stopped, and record that as a violation."""
         recorder = self.worker.recorder
         if not self.worker.stopped.is_set():
             return False
         self.stopped_ms = self.stopped_ms or recorder.now_ms()
         late = recorder.now_ms() > self.stopped_ms + 1000 * CATCH_UP_S
         if late:
-            recorder.violation(f"the watch of {self.prefix!r} does not catch up within {CATCH_UP_S:g} s")
+            recorder.violation(
+                "no-convergence", f"the watch of {self.prefix!r} did not catch up within {CATCH_UP_S:g} s"
+            )
         return late
 
     def on_close(self, watch: Any) -> bool:
-        """Called before a watch is closed. Returns whether it has reported everything, and need not be resumed."""
+        """Save the position of a watch before it is closed. Return whether it is finished."""
         self.since = json.loads(json.dumps(watch.position))
         over = self.worker.stopped.is_set() and self._has_caught_up(watch)
         if over:
@@ -124,21 +126,21 @@ class _Follower:
         return over
 
     def on_error(self, watch: Any, error: ZkvError) -> None:
-        """Called when a watch ended with an error."""
+        """Handle a watch that raised an error."""
         self.worker.record_error("watch", error)
         if self.stretch is None or watch is None:
             return
         if isinstance(error, WatchLost):
-            # A watch that was just resumed may have been away for longer than events are remembered. One that was lost
-            # long after that is counted separately, because it was there all the time.
+            # A watch that was just resumed may have been closed for longer than the nodes keep events. A watch that is
+            # lost much later was open the whole time, so it is counted separately.
             now_ms = self.worker.recorder.now_ms()
             was_there = now_ms - self.begun_ms > 1000
             self.worker.report.counts[f"watches lost {'while there' if was_there else 'while away'}"] += 1
             self.worker.recorder.note(
                 "noted",
                 at_ms=now_ms,
-                text=f"watch of {self.prefix!r} lost, shard {error.shard}, {now_ms - self.begun_ms:.0f} ms after it "
-                f"began or went on, {now_ms - self.polled_ms:.0f} ms after it was asked last",
+                text=f"watch of {self.prefix!r} lost on shard {error.shard}, {now_ms - self.begun_ms:.0f} ms after "
+                f"it was opened and {now_ms - self.polled_ms:.0f} ms after its last poll",
             )
             self.stretch.record_end(watch.position)
             self.stretch = self.since = None
@@ -146,12 +148,12 @@ class _Follower:
             self.since = watch.position
 
     def resume_delay_s(self) -> float:
-        """How long to wait before the watch is resumed."""
+        """Return how long to wait before resuming the watch."""
         return 0.0 if self.worker.stopped.is_set() else self.rng.choice(RESUME_DELAYS_S)
 
 
 def follow(worker: Worker, kv: Client, prefix: Any, until: Callable[[], Any]) -> None:
-    """Watch a prefix until the worker has stopped, and the watch has reached the tokens that `until()` returns."""
+    """Watch a prefix until the worker has stopped and the watch has reached the tokens that `until()` returns."""
     follower = _Follower(worker, prefix, until)
     while not follower.has_timed_out():
         watch = None
@@ -168,7 +170,7 @@ def follow(worker: Worker, kv: Client, prefix: Any, until: Callable[[], Any]) ->
 
 
 async def follow_async(worker: Worker, kv: AsyncClient, prefix: Any, until: Callable[[], Any]) -> None:
-    """`follow` with an asynchronous client."""
+    """Like `follow`, but with an asynchronous client."""
     import asyncio
 
     follower = _Follower(worker, prefix, until)
@@ -187,16 +189,16 @@ async def follow_async(worker: Worker, kv: AsyncClient, prefix: Any, until: Call
 
 
 class WatchWorker(Worker):
-    """Watches everything, and parts of it, each with a client of its own."""
+    """Watches all keys and some prefixes, each with a client of its own."""
 
     until: Any = None
 
     def on_stop(self, message: Any) -> None:
-        """Get the tokens up to which to follow, after all writing has ended."""
+        """Store the tokens that the watches must reach before they stop."""
         self.until = message
 
     def run(self) -> None:
-        """Watch until everything was reported."""
+        """Watch until all events have been delivered."""
         prefixes: tuple[Any, ...] = ("", "plain-", b"") if "count" in self.job.kinds else ("",)
         self.spawn(*(self._follower(prefix) for prefix in prefixes))
 

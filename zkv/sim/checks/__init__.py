@@ -1,1 +1,11 @@
-"""The invariants that the simulator checks."""
+"""The safety checks of the simulator. A failed check raises `zkv.violations.Violation`.
+
+- `after_step`: finds what changed in a step, and calls the other checks.
+- `in_step`: subclasses of the cores that check states which do not outlast a step.
+- `committed_state`: committed writes are on all in-sync replicas, and only they are visible.
+- `lease_safety`: leases and takeovers never allow two nodes to serve one shard.
+- `replies`: replies and client errors agree with what was applied.
+- `write_ledger`: dumps are consistent snapshots.
+- `rule_coverage`: which safety rules a run has exercised.
+- `views`: the interfaces through which the checks see processes.
+"""

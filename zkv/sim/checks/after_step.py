@@ -1,7 +1,8 @@
-"""Looks at nodes in the simulation: notices after each turn what has changed, and has it checked.
+"""Check each process after its step, and each frame that a node sends.
 
-`rights` knows the leases, `truth` what is committed, `answers` what was answered. Most turns change nothing that has to
-be checked again, and a cheap comparison finds that out.
+This module detects what has changed and passes it to the checkers of leases (`lease_safety`), commits
+(`committed_state`) and replies (`replies`). Most steps change nothing that must be checked again, which a cheap
+comparison detects.
 """
 
 from __future__ import annotations
@@ -12,9 +13,10 @@ from zkv.core.client.links import CLOCK_DRIFT
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.messages import Ack, Filled, ReadReturn, read
-from zkv.linearizability import CLOCK_SKEW_MS, Violation
+from zkv.linearizability import CLOCK_SKEW_MS
 from zkv.sim.checks.in_step import CheckedNode
 from zkv.sim.processes import ClientProcess, ManagerProcess, NodeProcess
+from zkv.violations import Violation
 
 if TYPE_CHECKING:
     from zkv.core.protocol.messages import WritesPart
@@ -22,13 +24,13 @@ if TYPE_CHECKING:
 
 GRANT_KINDS: Final = frozenset((wire.GRANT, wire.READ_GRANT))
 MAX_HOLD_MS: Final = 3000.0
-"""How long a cut may hold frames back."""
+"""The longest time for which a partition holds frames back."""
 MAX_AHEAD_MS: Final = 50
-"""Clocks of different rates may be so far apart after a few seconds."""
+"""How far clocks with different rates can drift apart in a few seconds."""
 
 
 class StepChecker:
-    """Looks at the nodes of a run."""
+    """Runs the checks that follow each step of a node, client or manager."""
 
     def __init__(self, sim: SimCluster) -> None:
         self._sim = sim
@@ -55,7 +57,7 @@ class StepChecker:
             process.core.check_batch_header(frame)
 
     def check_node(self, process: NodeProcess, applied: list[WritesPart]) -> None:
-        """Check a node after a turn in which it has applied `applied`."""
+        """Check a node after a step in which it applied the writes `applied`."""
         self._check_changes(process, applied)
         self._check_single_primary(process)
         self._replies.check_shown()
@@ -63,7 +65,7 @@ class StepChecker:
             self._commits.check_applied_hidden(process.core, part)
 
     def _check_changes(self, process: NodeProcess, applied: list[WritesPart]) -> None:
-        """Check the leases, shards and commits that are new since the last turn."""
+        """Check the leases, activations and commits that are new since the node's previous step."""
         core, now_ms = process.core, self._sim.clock.now_ms
         assert isinstance(core, CheckedNode)
         primary, activated = core.primary, core.takeovers.activated
@@ -102,22 +104,27 @@ class StepChecker:
             self._leases.check_reads(process, now_ms)
 
     def _check_time(self, process: NodeProcess) -> None:
-        """Check that nodes roughly agree on cluster time, or keys live too long or too short (SAFETY 28)."""
+        """Check that nodes roughly agree on cluster time, without which keys expire early or late (SAFETY 28)."""
         cluster_ms, cluster = process.core.state.cluster_ms, process.core.map.cluster
-        # A cut may have delayed the first answer, or the heartbeats from which a new manager learns the time.
+        # A partition may have delayed the first reply, or the heartbeats from which a new manager learns the time.
         most_ms = CLOCK_SKEW_MS + MAX_HOLD_MS
         for other in self._sim.nodes.values():
             belongs = other.alive and not other.paused and other.core.map.cluster == cluster
             theirs_ms = other.core.state.clock.at(other.now_ms()) if belongs else 0
             if theirs_ms and cluster_ms and abs(theirs_ms - cluster_ms) > most_ms:
-                raise Violation(f"cluster time is {cluster_ms} at {process.pid}, and {theirs_ms} at {other.pid}")
+                raise Violation(
+                    "clock-skew", f"cluster time is {cluster_ms} at {process.pid} but {theirs_ms} at {other.pid}"
+                )
 
     def check_client(self, process: ClientProcess) -> None:
-        """Check that a client expects no answer of the dead: it would look for them again and again. Check its
-        estimates of nodes' clocks: a right one is not given up for a worse one (SAFETY 26)."""
+        """Check a client after its step.
+
+        It must not expect a reply from a dead node, because it would keep probing that node. It must not replace a
+        correct estimate of a node's clock with a worse one (SAFETY 26).
+        """
         core = process.core
         if core.pending_peers.awaited and (dead := core.pending_peers.awaited.keys() - core.map.living - {MANAGER}):
-            raise Violation(f"{process.pid} waits for an answer of the dead: {dead}")
+            raise Violation("stuck-call", f"{process.pid} still expects replies from dead nodes: {dead}")
         for boot, link in process.stepped_core.state.links.items():
             known = process.seen_clocks.get(link)
             if link.offset_ms is None or known == (link.clock_ms, link.offset_ms):
@@ -128,32 +135,40 @@ class StepChecker:
             true_ms = self._sim.by_boot[boot].now_ms() - process.now_ms()
             if known[1] >= true_ms and link.offset_ms > known[1] + CLOCK_DRIFT * (link.clock_ms - known[0]) + 1.0:
                 was_ms, is_ms = (round(offset_ms - true_ms, 1) for offset_ms in (known[1], link.offset_ms))
-                raise Violation(f"{process.pid} was wrong about a node's clock by {was_ms} ms, and now by {is_ms} ms")
+                raise Violation(
+                    "clock-skew", f"{process.pid}'s error about a node's clock grew from {was_ms} ms to {is_ms} ms"
+                )
 
     def check_manager(self, process: ManagerProcess) -> None:
-        """Check cluster time when a restarted manager has learned it: a heartbeat can only be late, so no manager is
-        ahead of all members (SAFETY 28)."""
+        """Check cluster time once a restarted manager has learned it.
+
+        Heartbeats can only arrive late, so the manager must not be ahead of all members (SAFETY 28).
+        """
         clock, cluster = process.core.clock, process.core.map.cluster
         if process.knows_time or not clock.is_known:
             return
         process.knows_time = True
         if clock._first_heard_ms is None:
-            return  # no member knew it, and it begins anew
+            return  # no member knew the time, so the manager started it again
         members = [node for node in self._sim.by_boot.values() if node.core.map.cluster == cluster]
         known_ms = [ms for node in members if (ms := node.core.state.clock.at(node.now_ms()))]
         settings = self._sim.settings
         stopped_ms = max(0.0, process.now_ms() - clock._first_heard_ms - settings.dead_ms)  # its clock drifts meanwhile
         if known_ms and clock.at(process.now_ms()) > max(known_ms) + MAX_AHEAD_MS + settings.drift_margin * stopped_ms:
-            raise Violation(f"a manager begins with {clock.at(process.now_ms())}, its members are at {max(known_ms)}")
+            raise Violation(
+                "clock-skew",
+                f"a new manager starts at cluster time {clock.at(process.now_ms())}, "
+                f"ahead of its members at {max(known_ms)}",
+            )
 
     def _check_acknowledged(self, process: NodeProcess, sender: str, frame: bytes) -> None:
-        """Check that each acknowledgement names all that was refused, or it would cover that (SAFETY 6)."""
+        """Check that an ACK lists every refused shard, whose entries it would otherwise acknowledge (SAFETY 6)."""
         peer = self._sim.processes[sender]
         stream = process.core.state.incoming.get(peer.boot) if isinstance(peer, NodeProcess) else None
         if stream is not None and stream.refused:
             named = {shard for shard, _, _ in read(Ack, frame).refusals}
             if not named.issuperset(stream.refused):
-                raise Violation(f"{process.pid} acknowledges what it has refused: {stream.refused}, not {named}")
+                raise Violation("fencing", f"{process.pid} refused {stream.refused}, but its ACK lists only {named}")
 
     def _check_single_primary(self, process: NodeProcess) -> None:
         """Check that at most one node serves a shard at any instant."""
@@ -170,7 +185,7 @@ class StepChecker:
             former_ms, other.core.state.now_ms = other.core.state.now_ms, other.now_ms()
             for shard in sorted(both):
                 if primary.covers((shard,)) and other.core.primary.covers((shard,)):
-                    raise Violation(f"{process.pid} and {other.pid} both serve shard {shard}")
+                    raise Violation("split-brain", f"{process.pid} and {other.pid} both serve shard {shard}")
             other.core.state.now_ms = former_ms
 
 

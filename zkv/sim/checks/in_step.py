@@ -1,6 +1,6 @@
-"""Nodes and clients that are checked during a turn, for states that are gone at its end.
+"""Subclasses of the node and client cores that check states which do not outlast a step.
 
-The checks are statements of docs/SAFETY.md that follow from one node's own knowledge.
+Each check is a statement of docs/SAFETY.md that follows from the knowledge of a single process.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from zkv.core.protocol.addresses import Address
 from zkv.core.protocol.messages import Ack, ReadGrant, Request, WritesPart, read, read_parts
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import ShardMap
-from zkv.linearizability import Violation
 from zkv.sim.checks.lease_safety import ROUNDING_MS
+from zkv.violations import Violation
 
 if TYPE_CHECKING:
     from zkv.sim.checks.replies import ReplyChecker
 
 
 class RecordingHistory(History):
-    """A history that also keeps all that was added since the last look: one turn may add more than a history holds."""
+    """A watch history that also collects new writes for the checks, because one step may add more than it retains."""
 
     def __init__(self, limit_bytes: int) -> None:
         super().__init__(limit_bytes)
@@ -50,7 +50,7 @@ FAST_PATH_COUNTERS: Final = {
 
 
 class RandomFastPath(FastPath):
-    """Opens the short way to only half of the frames, so that each run takes both ways."""
+    """Offers only half of the frames to the fast path, so that every run exercises both paths."""
 
     node: CheckedNode
 
@@ -64,24 +64,24 @@ class RandomFastPath(FastPath):
 
 
 class CheckedNode(Node):
-    """A node that reports the requests it gets, and checks itself when it learns a map."""
+    """A node that records the requests that it receives, and checks itself when it installs a map."""
 
     reply_checker: ReplyChecker
     record_commits: Callable[[], None]
-    """Notes what this node takes for committed."""
+    """Records what this node considers committed."""
     fast_path_class = RandomFastPath
 
-    def __init__(self, name: str, boot: int, *rest: Any, **named: Any) -> None:
+    def __init__(self, name: str, boot: int, *args: Any, **kwargs: Any) -> None:
         self.fast_path_rng = random.Random(boot)
-        super().__init__(name, boot, *rest, **named)
+        super().__init__(name, boot, *args, **kwargs)
         self.primary_since: dict[int, int] = {}
-        """shard -> the map version from which on this node has been its primary in every epoch."""
+        """Shard -> the map version since which this node has been its primary in every epoch."""
         self.joined_shards: list[int] = []
-        """Shards whose set it has joined since the last look."""
+        """Shards of which this node has become an in-sync replica since it was last checked."""
         self._frame_order: dict[int, int | None] = {}
-        """id of a frame -> its place among those of this turn; None if it came twice, or waits for a newer map."""
+        """`id` of a frame -> its position in this step's input; None if it arrived twice or waits for a newer map."""
         self._last_handled: dict[Address, int] = {}
-        """Source -> place of its last request that this turn has handled."""
+        """Source -> position of the last request from that source that this step has handled."""
 
     def _create_roles(self, settings: ClusterSettings, shard_map: ShardMap) -> None:
         super()._create_roles(settings, shard_map)
@@ -100,21 +100,23 @@ class CheckedNode(Node):
         return super().step(frames, now_ms, clock)
 
     def record_request(self, source: Address, header: wire.Header, frame: bytes) -> None:
-        """Report a request. Check that it overtakes none of the same connection (SAFETY 24)."""
+        """Record a request, and check that it does not overtake an earlier one on the same connection (SAFETY 24)."""
         self.reply_checker.record_request(source, self, header.sender, read(Request, frame))
         if (place := self._frame_order.get(id(frame))) is not None:
             if place < self._last_handled.get(source, 0):
-                raise Violation(f"{self.name} handles a request before one that came earlier on the same connection")
+                raise Violation("out-of-order", f"{self.name} handled two requests from one connection out of order")
             self._last_handled[source] = place
 
     def _on_read_lease(self, source: Address, header: wire.Header, frame: bytes) -> None:
         before = len(self.state.out)
         super()._on_read_lease(source, header, frame)
-        for _, answer in self.state.out[before:]:
-            grant = read(ReadGrant, answer)
+        for _, reply in self.state.out[before:]:
+            grant = read(ReadGrant, reply)
             until_ms = min(group.until_ms for shard in grant.shards if (group := self.primary.group_of[shard]))
             if self.state.now_ms + grant.duration_ms > until_ms + ROUNDING_MS:
-                raise Violation(f"{self.name} gives a read lease until after the end of its own (SAFETY 13)")
+                raise Violation(
+                    "invalid-lease", f"{self.name} granted a read lease that outlasts its own lease (SAFETY 13)"
+                )
 
     def _on_request(self, source: Address, header: wire.Header, frame: bytes) -> None:
         self.record_request(source, header, frame)
@@ -122,11 +124,11 @@ class CheckedNode(Node):
 
     def _on_ack(self, source: Address, header: wire.Header, frame: bytes) -> None:
         if read(Ack, frame).refusals:
-            self.record_commits()  # a refusal may end the shard's service: note first what is committed
+            self.record_commits()  # a refusal may deactivate the shard, so record its commits first
         super()._on_ack(source, header, frame)
 
     def _change_roles(self, old: ShardMap, new: ShardMap, changed: Sequence[int]) -> None:
-        self.record_commits()  # it may lose shards: note first what is committed
+        self.record_commits()  # the node may lose shards, so record their commits first
         for shard in changed:
             after, before = new.shards[shard], old.shards[shard] if old.shards else None
             if after.primary != self.boot:
@@ -144,8 +146,7 @@ class CheckedNode(Node):
                 self._check_empty(shard)
 
     def _check_empty(self, shard: int) -> None:
-        """Check that nothing is left of a shard when its fill or its new life begins: no entries, tails or session
-        records (SAFETY 20, 33)."""
+        """Check that a backfill or a reset starts with no entries, tails or session records (SAFETY 20, 33)."""
         local = self.state
         records = [
             record
@@ -154,10 +155,10 @@ class CheckedNode(Node):
         ]
         left = local.tails.collect((shard,), lambda _: 0)[shard]
         if local.store.tables[shard] or left or any(record.of_shards((shard,)) for record in records):
-            raise Violation(f"{self.name} begins anew with shard {shard}, and has kept what it had of it")
+            raise Violation("leftover-state", f"{self.name} kept old state of shard {shard}, which must start empty")
 
     def check_batch_header(self, frame: bytes) -> None:
-        """Check that the header of a batch names the map under which its entries were made (SAFETY 3)."""
+        """Check that the header of a batch names the map version under which its entries were written (SAFETY 3)."""
         if wire.decode_header(frame).map_version != self.map.version:
             return
         for part in read_parts(frame):
@@ -165,19 +166,23 @@ class CheckedNode(Node):
                 continue
             for shard, version in zip(part.shards, part.versions, strict=True):
                 if wire.epoch_of(version) != self.map.shards[shard].epoch:
-                    raise Violation(f"{self.name} vouches by map {self.map.version} for {version:#x} of shard {shard}")
+                    raise Violation(
+                        "fencing",
+                        f"{self.name} sent {version:#x} of shard {shard} under map {self.map.version}, "
+                        "which has another epoch",
+                    )
 
     def check_primary_term(self, shard: int) -> None:
-        """Check that this node refuses routes older than its unbroken reign (SAFETY 19)."""
+        """Check that this node refuses requests routed by a map older than its current primary term (SAFETY 19)."""
         if self.primary.term_start[shard] < self.primary_since.get(shard, 0):
-            raise Violation(f"{self.name} takes its reign over shard {shard} for older than it is")
+            raise Violation("fencing", f"{self.name} accepts routes to shard {shard} from before its primary term")
 
 
 class RecordingRouting(Router):
-    """Remembers the calls of the operations in a batch."""
+    """Routing that records which call each operation of a batch belongs to."""
 
-    def __init__(self, *rest: Any, **named: Any) -> None:
-        super().__init__(*rest, **named)
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
         self.owners: dict[Batch, Sequence[Call]] = {}
         """Batch of writes -> the call of each operation."""
 
@@ -188,18 +193,21 @@ class RecordingRouting(Router):
 
 
 class CheckedSending(Sender):
-    """Checks every try that leaves."""
+    """A sender that checks every attempt."""
 
     def register(self, link: Link, request: int, attempt: Attempt, sent_ms: float) -> None:
         super().register(link, request, attempt, sent_ms)
         left = attempt.batch.remaining
         if left is not None and not left.issuperset(attempt.indices):
-            # Its caller may have been told that it is not done.
-            raise Violation(f"a client sends an operation again that has ended (SAFETY 25): {attempt.batch.keys}")
+            # The caller may already have been told that the operation was not done.
+            raise Violation(
+                "failed-write-applied",
+                f"a client resent an operation that has already finished (SAFETY 25): {attempt.batch.keys}",
+            )
 
 
 class CheckedClient(ClientCore):
-    """A client that remembers the calls of its batches, and checks what it sends."""
+    """A client core that records the calls of its batches and checks what it sends."""
 
     router_class = RecordingRouting
     sender_class = CheckedSending

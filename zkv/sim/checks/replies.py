@@ -1,6 +1,7 @@
-"""Checks what nodes answer, and what clients conclude from it (SAFETY 18, 24, 25, 27, 28).
+"""Check the replies of nodes, and the outcomes that clients derive from them (SAFETY 18, 24, 25, 27, 28).
 
-A wrong answer does harm only if the right one is lost and the client then gives up. Here it is an error to send one.
+A wrong reply often causes harm only if the correct one is lost and the client then gives up. These checks treat sending
+it as a violation.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from zkv.core import operations
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Reply, Request, read
 from zkv.core.shardmap import shards_of
-from zkv.linearizability import Violation
+from zkv.violations import Violation
 
 if TYPE_CHECKING:
     from zkv.core.client.calls import Call
@@ -22,40 +23,40 @@ if TYPE_CHECKING:
 
 
 class SeenRequest(NamedTuple):
-    """A request to a node."""
+    """A request that a node has received."""
 
     client: int
     batch: int
-    """0: the request only reads."""
+    """0 if the request only reads."""
     places: Sequence[int]
     shards: Sequence[int]
     cluster_ms: int
-    """Cluster time of its arrival."""
+    """Cluster time at which the request arrived."""
     is_multi_shard_scan: bool
     writes: bool
-    """False also for the retry of a pipeline that has only reads left."""
+    """Whether the request has writes. The retry of a pipeline may have a batch number but only reads left."""
     ordered: Sequence[Any]
-    """The keys, if the operations have an order; else empty."""
+    """The keys, if the operations must take effect in order; otherwise empty."""
 
 
 class ReplyChecker:
-    """The requests of one run."""
+    """Records the requests of a run, and checks the replies to them."""
 
     def __init__(self, commits: CommitChecker) -> None:
         self._commits = commits
         self._requests: dict[tuple[Any, int, int], SeenRequest] = {}
-        """(route, request, try) -> the request."""
+        """(route, request number, attempt) -> the request."""
         self._shown: list[tuple[int, int]] = []
-        """(shard, version) of what was shown to readers in this turn."""
+        """(shard, version) of each entry that was returned to a reader in this step."""
 
     def record_request(self, route: Any, core: Node, client: int, request: Request) -> None:
-        """Note a request to a node."""
+        """Record a request that a node has received."""
         number, attempt, batch, _, _, op, indices, of, keys, *_ = request
         places = range(len(of)) if indices is None else indices
         if batch:
             self._commits.attempts[client, batch].add(attempt)
         shows = op not in operations.SHARD_READS
-        # If the network delivers a request twice, the answer may belong to the first copy.
+        # If the network delivers a request twice, the reply may belong to the first copy.
         earlier = self._requests.get((route, number, attempt))
         cluster_ms = core.state.cluster_ms if earlier is None else earlier.cluster_ms
         self._requests[route, number, attempt] = SeenRequest(
@@ -70,8 +71,11 @@ class ReplyChecker:
         )
 
     def check_reply(self, route: Any, frame: bytes, core: Node) -> None:
-        """Check a reply that leaves a node. It must not deny what the try has done (SAFETY 18, 25), show an entry that
-        had expired (28), or acknowledge a write for which there are too few copies (27)."""
+        """Check a reply that a node sends.
+
+        The reply must not refuse a write that this attempt has applied (SAFETY 18, 25), return an expired entry (SAFETY
+        28), or acknowledge a write on a shard with too few in-sync replicas (SAFETY 27).
+        """
         number, attempt, _, statuses, versions, values = read(Reply, frame)
         request = self._requests.get((route, number, attempt))
         if request is None:
@@ -79,14 +83,14 @@ class ReplyChecker:
         client, batch, places = request[:3]
         session = core.state.sessions.find(client)
         if batch and session is not None and batch < session.watermark:
-            return  # a late duplicate: no client waits for it
+            return  # a late duplicate, for which no client waits
         for place, status in zip(places, statuses or (), strict=False):
             if not batch or status not in wire.DEFINITE:
                 continue
             self._commits.refused[client, batch, place].add(attempt)
             if self._commits.made_by.get((client, batch, place), frozenset()) == {attempt}:
-                what = f"what try {attempt} of {batch}.{place} has done"
-                raise Violation(f"{core.name} denies with status {status} {what}")
+                what = f"write {batch}.{place}, which attempt {attempt} applied"
+                raise Violation("failed-write-applied", f"{core.name} replied with definite status {status} to {what}")
         if request.is_multi_shard_scan:
             for keys, packed, *_ in values or ():
                 of = shards_of(keys, len(core.map.shards)) if packed else ()
@@ -96,33 +100,39 @@ class ReplyChecker:
         for key, status, version in zip(request.ordered, all_ok, versions, strict=False):
             if status in (wire.OK, wire.UNMET) and version:
                 if version < reached.get(key, 0):
-                    raise Violation(f"{core.name} answers operations of one call as if in another order: {versions}")
+                    raise Violation(
+                        "out-of-order", f"{core.name} executed the operations of one call out of order: {versions}"
+                    )
                 reached[key] = version
-        asked_ms = min(request.cluster_ms, core.state.cluster_ms)  # the node may have corrected its clock since
+        arrived_ms = min(request.cluster_ms, core.state.cluster_ms)  # the node may have corrected its clock since
         same_map = wire.decode_header(frame).map_version == core.map.version
         for shard, status, version in zip(request.shards, all_ok, versions, strict=False):
             write = self._commits.writes[shard].get(version)
             if write is None or status not in (wire.OK, wire.UNMET):
                 continue
-            # (A retry may be told what an earlier try saw.)
-            if 0 < write.expires_ms <= asked_ms and (not batch or (status == wire.UNMET and attempt == 1)):
-                raise Violation(f"{core.name} shows {write}, which had expired when it was asked")
+            # A retry may be given the result of an earlier attempt.
+            if 0 < write.expires_ms <= arrived_ms and (not batch or (status == wire.UNMET and attempt == 1)):
+                raise Violation(
+                    "late-expiry", f"{core.name} returned {write}, which had expired before the request arrived"
+                )
             if status == wire.UNMET:
                 continue
             if request.writes and same_map and len(core.map.shards[shard].replicas) < core.state.settings.min_in_sync:
-                raise Violation(f"{core.name} acknowledges a write of shard {shard}, which has too few copies")
+                raise Violation(
+                    "under-replicated",
+                    f"{core.name} acknowledged a write to shard {shard}, which has too few in-sync replicas",
+                )
             if not batch:
                 self._shown.append((shard, version))
 
     def check_shown(self) -> None:
-        """At the end of a turn, check that all it has shown to readers is committed (SAFETY 8, 14)."""
+        """Check that everything that this step returned to readers is committed (SAFETY 8, 14)."""
         shown, self._shown = self._shown, []
         for shard, version in shown:
             self._commits.check_committed(shard, version)
 
     def check_finished_call(self, core: CheckedClient, call: Call, statuses: Sequence[int]) -> None:
-        """Check a call that has ended: a write that it reports as failed was not done, and never will be
-        (SAFETY 24, 25)."""
+        """Check that the writes that a call reports as failed are never applied (SAFETY 24, 25)."""
         unmet = {place for place, status in enumerate(statuses) if status in wire.FAILED and place not in call.failures}
         unmet.update(place for place, failure in call.failures.items() if not failure.unknown)
         for batch in call.batches if unmet else ():

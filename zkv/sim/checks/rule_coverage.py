@@ -1,7 +1,8 @@
-"""Which safety rules (docs/SAFETY.md) a run has put to the test.
+"""Determine which safety rules (docs/SAFETY.md) a run has exercised.
 
-A rule only matters in certain situations, which the simulator counts. A run without them would pass without the rule,
-too. So a run *exercises* a rule if each of its situations arose.
+A rule matters only in certain situations, and the simulator counts how often each arises. A run without them would also
+pass if the rule were not implemented. A run therefore *exercises* a rule only if all of the rule's counters are
+nonzero.
 """
 
 from __future__ import annotations
@@ -51,9 +52,9 @@ RULE_COUNTERS: Final[dict[int, tuple[str, ...]]] = {
     39: ("leaders deposed", "changes of former leaders refused"),
     40: ("swaps done without an answer",),
 }
-"""Number of the rule -> its situations, as `World.counters` names them."""
+"""Rule number -> the names of its counters in `SimCluster.counters`."""
 
 
 def exercised_rules(counters: Mapping[str, int]) -> list[int]:
-    """The rules whose situations all arose."""
+    """Return the numbers of the rules whose counters are all nonzero."""
     return [rule for rule, names in RULE_COUNTERS.items() if all(counters.get(one) for one in names)]

@@ -1,1 +1,7 @@
-"""Fault injection for simulation runs."""
+"""Fault injection for simulation runs.
+
+- `injector`: random crashes, pauses, partitions and losses of the manager's state.
+- `random_reconfig`: a manager that reconfigures shards at random, and very small limits.
+- `rare_schedules`: directed schedules for situations that random faults rarely produce.
+- `forged_frames`: frames from a client that pretends to be a member.
+"""

@@ -1,7 +1,7 @@
-"""Somebody with a client's key who sends what only members may, and knows all that they know (SAFETY 38).
+"""Frames from a client that impersonates members, with full knowledge of their state (SAFETY 38).
 
-If one of his frames counted, the other checks would find a living node taken for dead, or a lease granted to
-him. He draws no random numbers and gets no answers, so a run is the same with him and without.
+If a core accepted one of these frames, the other checks would find a live node declared dead, or a lease granted to the
+client. The forger draws no random numbers and receives no replies, so it does not otherwise affect a run.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ from zkv.core.shardmap import ShardMap
 
 ROUTE: Final = ClientRoute(b"forger")
 STEP_INTERVAL: Final = 50
-"""He has frames in one of so many turns."""
+"""Forged frames are added to one step in this many."""
 
 
 def for_manager(shard_map: ShardMap) -> Iterable[tuple[bytes, bytes]]:
-    """That a primary is dead, and that its backup cannot reach it."""
+    """Yield forged reports that a primary is dead and that its backup cannot reach it."""
     for entry in shard_map.shards[:1]:
         yield ROUTE, encode(Dead([entry.primary]), shard_map.cluster, 2**32, 0, shard_map.version)
         yield ROUTE, encode(Accuse([entry.primary]), shard_map.cluster, entry.replicas[-1], 0, shard_map.version)
 
 
 def for_node(node: Node) -> Iterable[tuple[bytes, bytes]]:
-    """In the name of its primaries: that all is committed."""
+    """Yield forged lease requests from the node's primaries, which claim that everything is committed."""
     for owner in sorted(node.primaries):
         yield ROUTE, encode(Lease(0, 2**40), node.map.cluster, owner, node.boot, node.map.version)

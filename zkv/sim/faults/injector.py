@@ -1,11 +1,12 @@
-"""The faults of a run: processes die or stop, links are cut or slow, managers lose their state.
+"""Inject random faults: processes crash or pause, links are partitioned or slow, and managers lose their state.
 
-Each seed has a few kinds of faults, not all (swarm testing: Groce et al., ISSTA 2012): many bugs need several faults of
-one kind in a row, or the absence of another kind. Faults last about as long as a lease, or as the silence after which a
-node counts as dead, because decisions fall at these times.
+Each seed uses a random subset of the kinds of faults (swarm testing: Groce et al., ISSTA 2012), because many bugs need
+several faults of one kind in a row, or the absence of another kind. Faults last about as long as a lease or the failure
+detection timeout, because the protocol makes its decisions at those times.
 
 Many faults wait for a `Trigger`: a frame of a certain kind is about to arrive, or a node has just done something rare.
-Between a decision and its news there are microseconds; chance alone hits them once in ten thousand seeds.
+The window between a decision and its announcement lasts microseconds, and randomly timed faults would hit it in about
+one seed out of ten thousand.
 """
 
 from __future__ import annotations
@@ -58,7 +59,9 @@ TRIGGERS: Final[tuple[int | str, ...]] = (
     "lease expiries",
     "re-sends",
 )
-"""What a fault may wait for: the arrival of a frame of this kind, or the growth of this counter of a node."""
+"""The events that a fault can wait for: the arrival of a frame of this kind, or an increase of this node counter.
+Repeated events are chosen more often.
+"""
 TRIGGER_COUNTERS: Final[dict[str, tuple[int | str, ...]]] = {
     "struck between decision and news": (wire.MAP_DELTA, wire.MAP),
     "struck between chunks and report": (wire.FILLED, wire.FILLED_ACK, "chunks taken", "fills reported"),
@@ -74,7 +77,7 @@ TRIGGER_COUNTERS: Final[dict[str, tuple[int | str, ...]]] = {
     ),
     "struck at a lease's end": (wire.GRANT, wire.READ_GRANT, "lease expiries"),
 }
-"""Counter -> the moments it counts."""
+"""Counter -> the triggers that it counts."""
 PAUSES: Final = {"node pauses": NodeProcess, "manager pauses": ManagerProcess, "client pauses": ClientProcess}
 FAULTS: Final = (
     "node crashes",
@@ -93,30 +96,30 @@ FAULTS: Final = (
     "leaders cut off",
     "register time-outs",
 )
-"""The counters of what is done to the cluster."""
+"""The counters of injected faults."""
 TRIGGER_TIMEOUT_MS: Final = 1500.0
-"""A fault that has waited for its moment for so long is given up."""
+"""How long a fault waits for its trigger before it is abandoned."""
 
 
 class Trigger(NamedTuple):
-    """What a fault waits for."""
+    """The event that a fault waits for."""
 
     what: int | str
     skip: int
-    """How many of them are let pass first."""
+    """How many occurrences to skip first."""
 
 
 class FaultInjector:
-    """All faults of one run."""
+    """Injects the random faults of one run."""
 
     def __init__(self, sim: SimCluster, rng: random.Random, clients: list[ClientProcess], mean_ms: float) -> None:
-        """`mean_ms`: mean time between two faults."""
+        """Choose the kinds of faults for this run. `mean_ms` is the mean time between two faults."""
         self.sim = sim
         self.rng = rng
         self.clients = clients
         self.mean_ms = mean_ms
         self.quiet_until_ms = 0.0
-        """Until this time no client begins a call."""
+        """Clients start no calls until this time."""
         settings = sim.settings
         lease_ms, dead_ms = settings.lease_ms, settings.dead_ms
         self.durations_ms: tuple[float, ...] = (
@@ -131,7 +134,7 @@ class FaultInjector:
             1.6 * dead_ms,
             3.0 * dead_ms,
         )
-        """How long a fault may last."""
+        """The possible durations of a fault."""
         kinds: list[tuple[int, Callable[[], None]]] = [
             (3, self._crash),
             (2, self._pause),
@@ -157,23 +160,23 @@ class FaultInjector:
             (1, self._quiesce_clients),
         ]
         chosen = [kind for kind in kinds if rng.random() < 0.5] or kinds
-        # Dead nodes have to come back, or there are soon none left to hit.
+        # Crashed nodes must be restarted, or there would soon be none left to disrupt.
         self._chosen = [fault for weight, fault in chosen for _ in range(weight)] + [self._restart] * max(
             1, len(chosen) // 4
         )
         self._triggered_share = rng.choice((0.0, 0.5, 0.8))
-        """Share of the faults that wait for a moment."""
+        """The fraction of faults that wait for a trigger."""
         self._triggers: list[int | str] = rng.sample(TRIGGERS, rng.choice((1, 3, 8)))
         self._stopped = False
 
-    # --- the storm -------------------------------------------------------------------------------------------------
+    # --- Scheduling ---------------------------------------------------------------------------------------------------
 
     def begin(self) -> None:
-        """Cause faults until `end`."""
+        """Inject faults until `end` is called."""
         self.sim.clock.after(self.rng.expovariate(1 / self.mean_ms), self._next)
 
     def end(self) -> None:
-        """Begin no more faults. Those under way end by themselves."""
+        """Stop injecting faults. Those in progress finish by themselves."""
         self._stopped = True
         self.sim.interceptor = None
 
@@ -189,16 +192,16 @@ class FaultInjector:
     def _duration_ms(self) -> float:
         return self.rng.choice(self.durations_ms)
 
-    # --- at the right moment ---------------------------------------------------------------------------------------
+    # --- Triggered faults ---------------------------------------------------------------------------------------------
 
     def _arm_trigger(self) -> None:
-        """Choose a moment. Strike when it comes, or give up."""
+        """Choose a trigger, and inject a fault when it occurs, unless it times out first."""
         sim, rng = self.sim, self.rng
         trigger = Trigger(rng.choice(self._triggers), skip=rng.choice((0, 0, 1, 3)))
         left = trigger.skip
 
         def met(what: int | str, sender: Process | None, receiver: Process, message: Any) -> bool:
-            """Return whether the frame must not be delivered."""
+            """Inject the fault if this event is the trigger. Return whether to drop the frame."""
             nonlocal left
             if what != trigger.what:
                 return False
@@ -219,11 +222,11 @@ class FaultInjector:
         sim.clock.after(TRIGGER_TIMEOUT_MS, give_up)
 
     def _on_trigger(self, sender: Process | None, receiver: Process, message: Any) -> bool:
-        """Disturb the link, or hit one of its ends and perhaps another node."""
+        """Disrupt the link, or one of its ends and perhaps another node. Return whether to drop the frame."""
         rng = self.rng
         gone = False
         if sender is not None and rng.random() < 0.35:
-            # Delay or lose the frame, and those that follow it on the link.
+            # Delay or drop this frame and those that follow it on the link.
             link = sender.pid, receiver.pid
             hold = rng.random() < 0.7
             self.sim.network.partition(link, hold=hold)
@@ -243,7 +246,7 @@ class FaultInjector:
         return gone
 
     def _disrupt(self, process: Process) -> None:
-        """Kill or pause a process, or cut it off from all or some others."""
+        """Crash or pause a process, or partition it from some or all others."""
         sim, rng = self.sim, self.rng
         choice = rng.random()
         if isinstance(process, ManagerProcess):
@@ -265,7 +268,7 @@ class FaultInjector:
         process.pause()
         self.sim.clock.after(self._duration_ms(), process.resume)
 
-    # --- nodes -----------------------------------------------------------------------------------------------------
+    # --- Nodes --------------------------------------------------------------------------------------------------------
 
     def _some_node(self) -> str:
         return self.rng.choice(sorted(self.sim.nodes))
@@ -280,14 +283,14 @@ class FaultInjector:
             self.sim.crash_node(name)
 
     def _disrupt_backfill(self) -> None:
-        """Hit a participant of a fill: the learner, another member, or sometimes the manager."""
+        """Disrupt a participant of a backfill: the learner, a replica, or sometimes the manager."""
         sim = self.sim
         if not sim.map.version:
             return
-        filling = [shard for shard in sim.map.shards if shard.learners]
-        if not filling:
+        backfilling = [shard for shard in sim.map.shards if shard.learners]
+        if not backfilling:
             return
-        shard = self.rng.choice(filling)
+        shard = self.rng.choice(backfilling)
         process = sim.by_boot[self.rng.choice((*shard.learners, *shard.learners, *shard.replicas))]
         if not process.alive or process is not sim.nodes[process.name]:
             return
@@ -298,28 +301,30 @@ class FaultInjector:
             self._disrupt(process)
 
     def _restart(self) -> None:
-        """Start a dead node again, empty, as a new member."""
+        """Restart a crashed node as a new member."""
         dead = [name for name, process in sorted(self.sim.nodes.items()) if not process.alive]
         if dead:
             self.sim.start_node(self.rng.choice(dead))
             self.sim.counters["node restarts"] += 1
 
     def _join(self) -> None:
-        """Start another node."""
+        """Add a node to the cluster."""
         if len(self.sim.nodes) < NODES_LIMIT:
             self.sim.start_node(f"server{len(self.sim.nodes) + 1}")
             self.sim.counters["node joins"] += 1
 
     def _drain(self) -> None:
-        """Ask a node to leave, or to stay after all."""
+        """Drain a node, or cancel its drain."""
         self.sim.send_admin(self.rng.choice(("drain", "drain", "join")), name=self._some_node(), force=False)
 
     def _rebalance(self) -> None:
         self.sim.send_admin("rebalance")
 
     def _lose_shard(self) -> None:
-        """Kill all holders of a shard, or all but one, which is paused. The shard is lost, and created anew if no copy
-        is left (SAFETY 33)."""
+        """Crash all replicas of a shard, or crash all but one and pause that one.
+
+        The shard is lost, and the manager resets it if no copy is left (SAFETY 33).
+        """
         sim = self.sim
         if sim.settings.on_loss != "reset" or not sim.map.version:
             return
@@ -336,36 +341,39 @@ class FaultInjector:
                 sim.clock.after(3 * sim.settings.dead_ms, process.resume)
 
     def _reset_shard_unnoticed(self) -> None:
-        """Withhold all frames from a backup for a while. It does not learn that it is dropped, that all others die, and
-        that the shard is created anew, perhaps with it as a member (SAFETY 33)."""
+        """Reset a shard while all frames to one of its backups are held back.
+
+        The backup does not learn that it was dropped, that the other replicas crashed, and that the shard was reset,
+        perhaps with this node as a replica again (SAFETY 33).
+        """
         sim = self.sim
         shards = [shard for shard in sim.map.shards if len(shard.replicas) > 1]
         if sim.settings.on_loss != "reset" or not shards or not sim.manager.alive:
             return
         shard = self.rng.choice(shards)
-        deaf = sim.by_boot[shard.replicas[-1]]
-        links = [(pid, deaf.pid) for pid in self._pids() if pid != deaf.pid]
+        unaware = sim.by_boot[shard.replicas[-1]]
+        links = [(pid, unaware.pid) for pid in self._pids() if pid != unaware.pid]
         for link in links:
             sim.network.partition(link, hold=True)
         self._heal_after(links, 1.5 * sim.settings.dead_ms)
-        sim.manager.core.backup_to_drop = deaf.boot
+        sim.manager.core.backup_to_drop = unaware.boot
 
-        def strike() -> None:
+        def crash_others() -> None:
             for boot in (*shard.replicas[:-1], *shard.learners):
                 if sim.by_boot[boot].alive and not self._stopped:
                     sim.crash_node(sim.by_boot[boot].name)
 
-        sim.clock.after(sim.settings.heartbeat_ms, strike)
+        sim.clock.after(sim.settings.heartbeat_ms, crash_others)
 
     def _pause(self) -> None:
         process = self.sim.nodes[self._some_node()]
         if process.alive and not process.paused:
             self._pause_process(process)
 
-    # --- clients ---------------------------------------------------------------------------------------------------
+    # --- Clients ------------------------------------------------------------------------------------------------------
 
     def _quiesce_clients(self) -> None:
-        """Stop all clients for a while, but not too often: the cluster may rest, and leases lapse."""
+        """Occasionally stop all calls for a while, so that the cluster enters idle mode and leases lapse."""
         now_ms = self.sim.clock.now_ms
         lasting_ms = self.rng.choice((1.5, 3.0)) * self.sim.settings.lease_ms
         if now_ms > self.quiet_until_ms + 2 * lasting_ms:
@@ -376,7 +384,7 @@ class FaultInjector:
         if not client.paused:
             self._pause_process(client)
 
-    # --- links -----------------------------------------------------------------------------------------------------
+    # --- Links --------------------------------------------------------------------------------------------------------
 
     def _pids(self) -> list[str]:
         return [process.pid for process in self.sim.processes.values() if process.alive]
@@ -392,12 +400,12 @@ class FaultInjector:
         self.sim.clock.after(after_ms, lambda: self.sim.network.heal(links))
 
     def _partition_link(self) -> None:
-        """Cut a link, one way or both."""
+        """Partition two processes, in one direction or both."""
         one, other = self.rng.sample(self._pids(), 2)
         self._partition_links([(one, other)] if self.rng.random() < 0.5 else [(one, other), (other, one)])
 
     def _isolate_from_manager(self) -> None:
-        """Cut a node off from the manager: it is replaced while it runs, and its peers and clients still reach it."""
+        """Partition a node from the manager, so that it is replaced while its peers and clients still reach it."""
         pid = self.sim.nodes[self._some_node()].pid
         links = [(pid, MANAGER_PID)]
         if self.rng.random() < 0.7:
@@ -405,13 +413,12 @@ class FaultInjector:
         self._partition_links(links)
 
     def _block_broadcasts(self) -> None:
-        """Have some nodes and clients miss the manager's broadcasts: they learn maps late, from others, several at
-        once."""
-        deaf = [pid for pid in self._pids() if pid != MANAGER_PID and self.rng.random() < 0.5]
-        self._partition_links([(MANAGER_PID, pid) for pid in deaf])
+        """Make some processes miss the manager's broadcasts, so that they learn several maps at once, from peers."""
+        unaware = [pid for pid in self._pids() if pid != MANAGER_PID and self.rng.random() < 0.5]
+        self._partition_links([(MANAGER_PID, pid) for pid in unaware])
 
     def _partition_pair(self) -> None:
-        """Cut two nodes off from each other. The manager reaches both."""
+        """Partition two nodes from each other. The manager still reaches both."""
         one, other = self.rng.sample([process.pid for process in self.sim.nodes.values()], 2)
         self._partition_links([(one, other), (other, one)] if self.rng.random() < 0.5 else [(one, other)])
 
@@ -419,9 +426,11 @@ class FaultInjector:
         self._isolate_process(self.sim.nodes[self._some_node()].pid)
 
     def _isolate_process(self, pid: str) -> None:
-        """Cut a process off from all others, from all but clients, or from all but one. Or it receives nothing, and the
-        manager receives nothing from it: its peers go on granting it leases, and it does not learn that it was
-        replaced."""
+        """Partition a process from all others, from all but the clients, or from all but one.
+
+        The partition may be one-way. In one form the process receives nothing and only the manager misses its frames,
+        so its peers keep granting it leases and it does not learn that it was replaced.
+        """
         others = [other for other in self._pids() if other != pid]
         choice = self.rng.random()
         if choice < 0.4:
@@ -439,7 +448,7 @@ class FaultInjector:
         self._partition_links([link for link in links if link[0] != link[1]])
 
     def _drop_isolated_backup(self) -> None:
-        """Have a backup dropped from its sets while it is cut off from all but clients."""
+        """Drop a backup from its shards while it is partitioned from everything but the clients."""
         sim = self.sim
         process = sim.nodes[self._some_node()]
         if not sim.manager.alive or not process.alive or not sim.map.version:
@@ -460,15 +469,15 @@ class FaultInjector:
         one, other = self.rng.sample(self._pids(), 2)
         self.sim.network.slow[one, other] = self.rng.choice((0.05, 0.2, 0.6)) * self.sim.settings.lease_ms
 
-        def mend() -> None:
+        def restore() -> None:
             self.sim.network.slow.pop((one, other), None)
 
-        self.sim.clock.after(1.5 * self.sim.settings.lease_ms, mend)
+        self.sim.clock.after(1.5 * self.sim.settings.lease_ms, restore)
 
-    # --- the manager -----------------------------------------------------------------------------------------------
+    # --- The manager --------------------------------------------------------------------------------------------------
 
     def _crash_manager(self) -> None:
-        """Kill the manager, perhaps between two effects, and start it again."""
+        """Crash the manager, perhaps between two effects, and restart it later."""
         if self.sim.manager.alive and self.rng.random() < 0.5:
             self.sim.manager.crash_in_effects = True
             self.sim.clock.after(self._duration_ms(), self.revive_manager)
@@ -481,8 +490,10 @@ class FaultInjector:
             self.sim.clock.after(self._duration_ms(), self.revive_manager)
 
     def _lose_manager_state(self) -> None:
-        """Kill the manager as if its machine or disk had failed: it starts again without its last change, on an old
-        copy of its state, or on none."""
+        """Crash the manager as if its machine or disk had failed.
+
+        It restarts without its last change, on an old copy of its state, or with no state.
+        """
         sim = self.sim
         if not sim.map.version or not sim.manager.alive:
             return
@@ -498,7 +509,7 @@ class FaultInjector:
         sim.clock.after(self._duration_ms(), start)
 
     def _start_rival_manager(self) -> None:
-        """Start a second manager on a copy of the state. One of several nodes takes it for its own."""
+        """Start a second manager on a copy of the state, and connect one of at least three nodes to it."""
         sim = self.sim
         members = sim.map.members
         up = {boot for boot, member in members.items() if member.state == UP}
@@ -508,7 +519,7 @@ class FaultInjector:
             sim.clock.after(self._duration_ms(), sim.stop_rival)
 
     def revive_manager(self) -> None:
-        """Start the manager if it does not run."""
+        """Start the manager if it is not running."""
         if not self.sim.manager.alive:
             self.sim.start_manager()
 

@@ -1,8 +1,8 @@
-"""A manager that changes the map for no reason, and limits so small that runs reach them.
+"""A manager that reconfigures shards at random, and overrides that make limits small enough for runs to reach them.
 
-Every change that rule 1 allows may come in any order: primaries that move and come back while the old one stays in the
-set, members dropped while they live, learners named, promoted and given up, several changes before an activation. A
-good manager makes few of these changes, but the members have to cope with all of them.
+Every change that SAFETY 1 allows may occur, in any order: a primary moves and returns while the former one stays a
+replica, live replicas are dropped, learners are added, promoted and cancelled, and several changes precede one
+activation. The real manager makes few of these changes, but nodes must tolerate all of them.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any, Final
 from zkv.core import shardmap
 from zkv.core.client import replica_selection, retry_policy, routing, sending
 from zkv.core.epochs import COUNTER_LIMIT
-from zkv.core.manager import idle_mode as rest
+from zkv.core.manager import idle_mode
 from zkv.core.manager.manager import Manager
 from zkv.core.manager.membership.roster import Liveness
 from zkv.core.manager.shards import scheduler
@@ -32,21 +32,22 @@ from zkv.sim import processes
 
 VERSIONS_LEFT: Final = 100
 WITHHOLD_RATE: Final = 0.03
-"""Probability that a change withholds a shard from its holders."""
+"""Probability that a change withholds a shard from its replicas."""
 
 
 class RandomManager(Manager):
-    """Makes legal epoch changes at random: rotates primaries, drops members; or drops one when told to."""
+    """A manager that makes legal epoch changes at random, such as moving primaries and dropping replicas."""
 
     change_rate = 0.0
-    """Probability of a change in one step."""
+    """Probability of a random change in one step."""
     drop_rate = 0.0
-    """Probability that a change of a shard drops a member."""
+    """Probability that a random change of a shard drops a replica."""
     backup_to_drop: int | None = None
-    """A member that is dropped from every set in which it is a backup, as soon as nothing else changes."""
+    """A member to drop from every shard of which it is a backup, as soon as no other change is due."""
     cancel_rate = 0.0
-    """Probability, in one step, that the learners of one of several shards with the same members and learners are given
-    up. The fill goes on for the others, and the steering begins anew with the one."""
+    """Probability per step of cancelling the backfill of one of several shards that have the same replicas and
+    learners. The backfill continues for the others, and the scheduler starts it again for that shard.
+    """
 
     def _next_delta(self, verdict: Liveness) -> Delta | None:
         delta = super()._next_delta(verdict)
@@ -56,32 +57,32 @@ class RandomManager(Manager):
         if self.backup_to_drop is not None:
             dismissed, self.backup_to_drop = self.backup_to_drop, None
             return self._drop_backup(dismissed)
-        if not hasattr(self, "_whims"):
-            self._whims = random.Random(self.boot)
-        if self.cancel_rate and self._whims.random() < self.cancel_rate and (cancelled := self._cancel_backfill()):
+        if not hasattr(self, "_rng"):
+            self._rng = random.Random(self.boot)
+        if self.cancel_rate and self._rng.random() < self.cancel_rate and (cancelled := self._cancel_backfill()):
             return cancelled
-        if not self.change_rate or self._whims.random() >= self.change_rate:
+        if not self.change_rate or self._rng.random() >= self.change_rate:
             return None
         version = old.version + 1
         changed = {}
         for number, shard in enumerate(old.shards):
-            if self._whims.random() < 0.5 or any(old.members[boot].state != UP for boot in shard.replicas):
+            if self._rng.random() < 0.5 or any(old.members[boot].state != UP for boot in shard.replicas):
                 continue
             ready = [
                 boot for boot in shard.learners if boot in self.backfilled[number] and old.members[boot].state == UP
             ]
-            if shard.learners and len(ready) < len(shard.learners) and self._whims.random() < 0.8:
+            if shard.learners and len(ready) < len(shard.learners) and self._rng.random() < 0.8:
                 continue
             replicas = list(shard.replicas) + ready
-            if self._whims.random() < 0.7:
-                self._whims.shuffle(replicas)
-            if len(replicas) > 1 and self._whims.random() < self.drop_rate:
-                replicas.pop(self._whims.randrange(len(replicas)))
+            if self._rng.random() < 0.7:
+                self._rng.shuffle(replicas)
+            if len(replicas) > 1 and self._rng.random() < self.drop_rate:
+                replicas.pop(self._rng.randrange(len(replicas)))
             wait = wait_list(shard, replicas, old.members, self._active[number] == shard.epoch)
             others = [boot for boot, member in old.members.items() if member.state == UP and boot not in replicas]
-            learners = tuple(boot for boot in others if self._whims.random() < 0.5)
-            # Withhold the shard now and then, as an operator may; the steering puts it back.
-            withheld = self._whims.random() < WITHHOLD_RATE
+            learners = tuple(boot for boot in others if self._rng.random() < 0.5)
+            # Occasionally withhold the shard, as an operator can. The scheduler releases it again.
+            withheld = self._rng.random() < WITHHOLD_RATE
             rest = () if withheld else learners, wait, shard.created_epoch, withheld
             changed[number] = Shard(shard.epoch + 1, version, tuple(replicas), *rest)
         return Delta(old.cluster, old.version, version, changed) if changed else None
@@ -92,7 +93,7 @@ class RandomManager(Manager):
         many = [number for number, key in enumerate(sets) if key[1] and sets.count(key) > 1]
         if not many:
             return None
-        number = self._whims.choice(many)
+        number = self._rng.choice(many)
         shard = old.shards[number]
         wait = wait_list(shard, shard.replicas, old.members, self._active[number] == shard.epoch)
         entry = Shard(shard.epoch + 1, version, shard.replicas, (), wait, shard.created_epoch, shard.withheld)
@@ -112,9 +113,9 @@ class RandomManager(Manager):
 
 @contextmanager
 def random_limits(rng: random.Random) -> Iterator[None]:
-    """Run with limits drawn from `rng`: often the usual ones, sometimes tiny."""
+    """Override the limits of the cores with values drawn from `rng`: often the defaults, and sometimes tiny ones."""
     copy = random.Random()
-    copy.setstate(rng.getstate())  # a copy: drawing from it leaves the runs of seeds as they are
+    copy.setstate(rng.getstate())  # drawing from a copy does not shift the other random choices of a seed
     chosen: list[tuple[Any, str, Any]] = [
         (streams, "WINDOW_BATCHES", rng.choice((3, 4096, 4096))),
         (streams, "RESEND_BATCHES", rng.choice((1, 64))),
@@ -137,7 +138,7 @@ def random_limits(rng: random.Random) -> Iterator[None]:
         (backfill, "CHUNK_ENTRIES", rng.choice((1, 2, 512))),
         (backfill, "WINDOW_CHUNKS", rng.choice((1, 4))),
         (scheduler, "REBALANCE_TICKS", rng.choice((1, 3))),
-        (rest, "IDLE_AFTER_MS", rng.choice((50.0, 50.0, 2000.0))),
+        (idle_mode, "IDLE_AFTER_MS", rng.choice((50.0, 50.0, 2000.0))),
         (manager_link, "IDLE_AFTER_MS", rng.choice((0.0, 50.0, 5000.0))),
         (read_leases, "EARLY_ACK_PAUSE_MS", copy.choice((0.0, 0.0, 1000.0))),
     ]
@@ -147,7 +148,7 @@ def random_limits(rng: random.Random) -> Iterator[None]:
 
 @contextmanager
 def large_cluster_mode(seed: int) -> Iterator[None]:
-    """In one run of seven the cluster does what large ones do, with a tree as deep as it can be, or nearly."""
+    """In one run out of seven, enable the code for large clusters, with a relay tree of nearly maximal depth."""
     chosen = [
         (shardmap, "LARGE", 0),
         (rearrange, "SLICE_WORK", 50),
@@ -172,7 +173,7 @@ def _overridden(chosen: list[tuple[Any, str, Any]]) -> Iterator[None]:
 
 
 def is_overloaded(seed: int) -> bool:
-    """Whether the nodes of a run have more work than a turn has time for, and little room for what waits."""
+    """Return whether the nodes of this run get more work than fits in a step, and have little room to queue it."""
     return seed % 12 in (10, 11)
 
 
@@ -180,17 +181,17 @@ DEFAULT_SENDER_BYTES: Final = fair_queue.SENDER_BYTES
 
 
 def end_overload() -> None:
-    """The crowd has gone: nodes have room again for what waits."""
+    """Restore the normal size of the nodes' queues."""
     vars(fair_queue)["SENDER_BYTES"] = DEFAULT_SENDER_BYTES
 
 
 @contextmanager
 def overloaded(seed: int) -> Iterator[None]:
-    """In one run of six frames wait longer for their receiver's turn, so that more of them share it."""
+    """In one run out of six, delay the steps of receivers, so that each step handles more frames."""
     former = processes.STEP_DELAY_MS, fair_queue.SENDER_BYTES
     if is_overloaded(seed):
         vars(processes)["STEP_DELAY_MS"] = 0.01, 6.0
-        vars(fair_queue)["SENDER_BYTES"] = 1  # so one frame of each sender waits
+        vars(fair_queue)["SENDER_BYTES"] = 1  # only one frame from each sender can be queued
     try:
         yield
     finally:
@@ -199,8 +200,11 @@ def overloaded(seed: int) -> Iterator[None]:
 
 @contextmanager
 def versions_nearly_exhausted(seed: int, is_active: Callable[[], bool]) -> Iterator[None]:
-    """In one run of five new primaries begin with nearly all versions used up, which else takes 13 days. `lasts`:
-    whether that goes on: with new epochs every second no long fill would ever end."""
+    """In one run out of five, make new primaries start with almost no versions left in their epoch.
+
+    Exhausting them normally takes 13 days. The override applies only while `is_active()`, because a long backfill would
+    never finish if the epoch changed every second.
+    """
     former = vars(primary)["first_counter"]
     if seed % 5 == 2:
         vars(primary)["first_counter"] = lambda cluster_ms: (

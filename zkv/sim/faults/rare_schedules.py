@@ -1,7 +1,7 @@
-"""Rare situations that chance alone hardly ever brings about: some seeds play a *scene* that makes them likely.
+"""Directed schedules for situations that random faults rarely produce.
 
-A scene begins once the cluster has formed. It changes the habits of the run, or has one thing happen after the other;
-the rest goes on as the seed decides.
+One seed in three has a schedule, which starts once the cluster has formed. A schedule changes the parameters of the run
+or scripts a sequence of events. The seed still determines everything else.
 """
 
 from __future__ import annotations
@@ -21,12 +21,14 @@ if TYPE_CHECKING:
     from zkv.sim.run import SimRun
 
 HIGH_LATENCY_MS: Final = (175.0, 190.0)
-"""One way. More questions are under way than a few round trips of neighbours would take."""
+"""A one-way latency so high that a node has many lease requests in flight."""
 
 
 def _lossy_replies(run: SimRun) -> None:
-    """Clients get few answers, shards change hands often, and everybody works on one key: so the operations of one
-    request are done by several primaries."""
+    """Lose most replies and move primaries often while all clients use one key.
+
+    The operations of one request are then executed by several primaries.
+    """
     vars(sending)["ATTEMPT_MS"] = 20.0
     run.sim.reply_loss = 0.8
     run.sim.set_reconfig_rates(0.1, 0.0, 0.0)
@@ -38,7 +40,7 @@ def _lossy_replies(run: SimRun) -> None:
 
 
 def _hot_expiring_key(run: SimRun) -> None:
-    """Everybody reads the same key, which hardly lives until the next write."""
+    """Make all clients read one key, which usually expires before its next write."""
     run.kinds = [run.EXPIRE]
     run.expiring = run.expiring[:1]
     run.ttls_ms = (30,)
@@ -48,8 +50,10 @@ def _hot_expiring_key(run: SimRun) -> None:
 
 
 def _slow_backfills(run: SimRun) -> None:
-    """Nodes leave their sets and come back, which takes long, as it goes entry by entry. Meanwhile one shard is given
-    up, and begins anew, while the fill goes on for the others."""
+    """Drop backups repeatedly, and backfill them one entry at a time.
+
+    Meanwhile the backfill of one shard is cancelled and restarted while it continues for the others.
+    """
     sim, rng = run.sim, run.rng
     vars(backfill).update(CHUNK_ENTRIES=1, WINDOW_CHUNKS=4)
     sim.network.latency_ms = 2.0, 5.0
@@ -57,16 +61,16 @@ def _slow_backfills(run: SimRun) -> None:
     run.pause_ms = 5.0
     run.faults.mean_ms *= 4
 
-    def dismiss() -> None:
+    def drop_next() -> None:
         if run.in_fault_phase:
             sim.manager.core.backup_to_drop = sim.nodes[rng.choice(sorted(sim.nodes))].boot
-            sim.clock.after(2 * sim.settings.lease_ms, dismiss)
+            sim.clock.after(2 * sim.settings.lease_ms, drop_next)
 
-    dismiss()
+    drop_next()
 
 
 def _partition(sim: SimCluster, pid: str, others: Iterable[str], lasting_ms: float) -> None:
-    """Lose all frames between one process and others for a while."""
+    """Drop all frames between one process and `others` for `lasting_ms`."""
     links = [link for other in others if other != pid for link in ((pid, other), (other, pid))]
     for link in links:
         sim.network.partition(link, hold=False)
@@ -74,8 +78,10 @@ def _partition(sim: SimCluster, pid: str, others: Iterable[str], lasting_ms: flo
 
 
 def _scans_on_isolated_nodes(run: SimRun) -> None:
-    """Clients survey all shards again and again. One node after the other is cut off from all but them. So its surveys
-    wait for commits that never come, until it learns that all of its shards are others' now."""
+    """Make clients scan continuously, and partition one node after another from everything but the clients.
+
+    That node's multi-shard scans wait for commits that never happen, until it learns that it has lost its shards.
+    """
     sim, rng = run.sim, run.rng
     lasting_ms = 1.3 * sim.settings.dead_ms
     run.kinds = [run.SCAN]
@@ -85,18 +91,20 @@ def _scans_on_isolated_nodes(run: SimRun) -> None:
     run.pause_ms = 5.0
     run.faults.mean_ms *= 4
 
-    def cut_off() -> None:
+    def isolate_next() -> None:
         if run.in_fault_phase:
             pid = sim.nodes[rng.choice(sorted(sim.nodes))].pid
             _partition(sim, pid, [other for other in sim.processes if not other.startswith("client")], lasting_ms)
-            sim.clock.after(2 * lasting_ms, cut_off)
+            sim.clock.after(2 * lasting_ms, isolate_next)
 
-    cut_off()
+    isolate_next()
 
 
 def _callers_time_out(run: SimRun) -> None:
-    """Many callers share each client, and all write. Shards change hands, and no client reaches the next node for a
-    while. So what the former one has refused waits, until the time of some callers is over, and not that of others."""
+    """Make many writers share each client, move primaries, and partition the clients from one node at a time.
+
+    Writes that the former primary refused then wait until some of their callers time out, while others do not.
+    """
     sim, rng = run.sim, run.rng
     run.kinds = [run.WRITE]
     run.callers = (8,)
@@ -104,20 +112,20 @@ def _callers_time_out(run: SimRun) -> None:
     run.faults.mean_ms *= 4
     sim.set_reconfig_rates(0.05, 0.0, 0.0)
 
-    def cut_off() -> None:
+    def isolate_next() -> None:
         if run.in_fault_phase:
             pid = rng.choice([node.pid for node in sim.nodes.values()])
             clients = [other for other in sim.processes if other.startswith("client")]
             _partition(sim, pid, clients, rng.uniform(0.5, 2.0) * sim.settings.lease_ms)
-            sim.clock.after(2 * sim.settings.lease_ms, cut_off)
+            sim.clock.after(2 * sim.settings.lease_ms, isolate_next)
 
-    cut_off()
+    isolate_next()
 
 
 def _high_latency(run: SimRun) -> None:
-    """A round trip takes most of a lease, so that many questions are under way."""
+    """Make a round trip take most of a lease, so that many lease requests are in flight."""
     run.sim.network.latency_ms = HIGH_LATENCY_MS
-    vars(streams)["RESEND_BATCHES"] = 64  # one at a time would take a round trip each
+    vars(streams)["RESEND_BATCHES"] = 64  # resending one batch at a time would take a round trip for each
     run.faults.mean_ms = 5 * run.sim.settings.dead_ms
     run.fault_phase_ms *= 2
     node, settings, clock = run.sim.nodes["server1"], run.sim.settings, run.sim.clock
@@ -126,8 +134,11 @@ def _high_latency(run: SimRun) -> None:
 
 
 def _manager_forgets_rejoin(run: SimRun) -> None:
-    """A node that counted as down comes back, and nobody else learns of that. It falls silent once more, the manager
-    loses the change, and then the node is there again (SAFETY 30)."""
+    """Make the manager forget that a node has rejoined (SAFETY 30).
+
+    A node that was marked down rejoins, and no other process learns of it. The node pauses again, the manager loses the
+    change, and then the node resumes.
+    """
     sim, when = run.sim, run.when
     run.faults.mean_ms = 10 * run.fault_phase_ms
     node = sim.nodes["server1"]
@@ -141,7 +152,7 @@ def _manager_forgets_rejoin(run: SimRun) -> None:
 
         def lose() -> None:
             assert before is not None
-            if sim.map.shards == before.map.shards:  # else the node may hold data by what nobody else knows
+            if sim.map.shards == before.map.shards:  # otherwise the node may hold data under the lost map
                 node.pause()
                 sim.crash_manager()
                 sim.restart_manager_on(before)
@@ -155,14 +166,17 @@ def _manager_forgets_rejoin(run: SimRun) -> None:
 
 
 def _only_learner_survives(run: SimRun) -> None:
-    """All members of a set die but one, and another node is filled in their place. The manager has just noted that, and
-    falls silent; when it is back the last member is dead, too. Only the learner has the data (SAFETY 22)."""
+    """Leave a shard's data on a learner only (SAFETY 22).
+
+    All replicas but one crash, and a learner is backfilled. The manager crashes just after it has persisted that. When
+    it restarts, the last replica has crashed too.
+    """
     sim, rng, when = run.sim, run.rng, run.when
     run.faults.mean_ms *= 4
     lasting_ms = 1.3 * sim.settings.dead_ms
 
     def crash(boot: int) -> None:
-        """Kill a node, unless it has the last copy of something. It comes back empty."""
+        """Crash a node unless it has the last copy of a shard, and restart it later, empty."""
         name = sim.by_boot[boot].name
 
         def start() -> None:
@@ -172,25 +186,25 @@ def _only_learner_survives(run: SimRun) -> None:
             sim.crash_node(name)
             sim.clock.after(lasting_ms, start)
 
-    def orphaned() -> list[int]:
-        """Last members of sets whose learner is filled."""
+    def last_replicas() -> list[int]:
+        """Return the nodes that are the only replica of a shard that has a backfilled learner."""
         assert sim.manager_state is not None
         shards = sim.manager_state.map.shards
         return [shards[number].primary for number in sim.manager_state.backfilled if len(shards[number].replicas) == 1]
 
-    def strike() -> None:
+    def crash_backups() -> None:
         for boot in rng.choice(sim.map.shards).replicas[1:]:
             crash(boot)
-        when(lambda: bool(orphaned()), orphan)
+        when(lambda: bool(last_replicas()), crash_last_replica)
 
-    def orphan() -> None:
+    def crash_last_replica() -> None:
         if sim.manager.alive:
             sim.crash_manager()
             sim.clock.after(lasting_ms, run.faults.revive_manager)
-        crash(orphaned()[0])
-        sim.clock.after(3 * lasting_ms, strike)
+        crash(last_replicas()[0])
+        sim.clock.after(3 * lasting_ms, crash_backups)
 
-    strike()
+    crash_backups()
 
 
 SCHEDULES: Final[dict[int, Callable[[SimRun], None]]] = {
@@ -203,18 +217,18 @@ SCHEDULES: Final[dict[int, Callable[[SimRun], None]]] = {
     17: _callers_time_out,
     21: _manager_forgets_rejoin,
 }
-"""Seed modulo 24 -> its scene."""
+"""Seed modulo 24 -> its schedule."""
 
 
 def start_schedule(run: SimRun) -> None:
-    """Begin the scene of this run, if it has one."""
+    """Start the schedule of this run, if it has one."""
     if (schedule := SCHEDULES.get(run.sim.seed % 24)) is not None:
         run.sim.counters["scenes"] += 1
         schedule(run)
 
 
 def has_high_latency(seed: int) -> bool:
-    """Whether round trips take so long that leases must not be short."""
+    """Return whether this seed's round trips are too long for short leases."""
     return SCHEDULES.get(seed % 24) is _high_latency
 
 

@@ -1,1 +1,7 @@
-"""Simulation runs that add dumps, disks, standby managers or rate limiters."""
+"""Variants of the simulation run, each of which adds one feature to the standard workload and faults.
+
+- `disk_run`: all nodes crash at once and recover from their disks.
+- `dump_run`: dumps and loads run continuously; `dump_clients` has their processes.
+- `limiter_run`: expiring counters, as rate limiters use them.
+- `standby_run`: several managers share an unreliable state store.
+"""

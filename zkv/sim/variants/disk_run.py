@@ -1,11 +1,11 @@
-"""A campaign whose nodes have disks. Again and again all of them end at once, and come back with their data.
+"""A simulation run in which all nodes repeatedly crash at once (a *full stop*) and recover from their disks.
 
-The rest is as in other campaigns, and faults hit while the nodes return, too. If the manager ends with them some of
-their machines may do so as well: then their disks lack what was written in the last moments. As long as one member of
-each set has everything, nothing may be lost; and at the end, when all nodes are back, every key must be readable.
+The usual faults continue, also during recovery. If the manager crashes with the nodes, some of their machines may lose
+power too, so that their disks lack the last appends. As long as one replica of each shard has everything, no write may
+be lost. At the end, when all nodes have restarted, every key must be readable.
 
-(Nothing here expires: after a full stop cluster time goes on by the wall clock, and the clocks of the simulation differ
-by far more than real ones.)
+No key expires in this variant. After a full stop, cluster time advances by the wall clock, and the simulated wall
+clocks differ far more than real ones do.
 """
 
 from __future__ import annotations
@@ -16,38 +16,41 @@ from functools import partial
 from typing import Any, Final
 
 from zkv.core.settings import ClusterSettings
-from zkv.linearizability import Violation
 from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import MAX_LOST_APPENDS, WALL_MS, ClientProcess, ManagerProcess, Process, SimDisk
 from zkv.sim.run import SimRun
+from zkv.violations import Violation
 
 FAULT_PHASE_MS: Final = 6000.0
 SPILL_SHARE: Final = 0.5
-"""Part of the runs in which values leave memory."""
+"""The fraction of runs in which values are spilled to disk."""
 LIMIT_BYTES: Final = 10**6
 CLONE_SHARE: Final = 0.3
-"""After how many full stops somebody copies a machine."""
+"""The fraction of full stops after which a machine is cloned."""
 CLONE: Final = "twin"
 CLONE_MS: Final = 40.0
 PADDING: Final = "." * 300
 FULL_STOP_INTERVAL_MS: Final = (500.0, 3500.0)
-"""Time between two full stops."""
+"""Range of the time between two full stops."""
 REJOIN_MS: Final = 20_000.0
-"""Within this time after the last fault every shard has a living member again."""
+"""Time limit after the last fault for every shard to have a live replica again."""
 
 
 class DiskCluster(SimCluster):
-    """A world whose nodes have disks."""
+    """A simulated cluster whose nodes have disks."""
 
     has_drives = True
 
-    def __init__(self, *given: Any, **named: Any) -> None:
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
         self.clones: dict[bytes, int] = {}
-        """Route of a node on a copied machine -> boot id of the original."""
-        super().__init__(*given, **named)
+        """Route of a node on a cloned machine -> boot id of the original node."""
+        super().__init__(*args, **kwargs)
 
     def step_process(self, process: Process) -> None:
-        """A copy is heard only while its original is: nobody could tell it from the next start (SAFETY 36)."""
+        """Run a step, but let the manager hear a clone only while it also hears the original.
+
+        Otherwise the clone could not be told from a restart of the original (SAFETY 36).
+        """
         if self.clones and isinstance(process, ManagerProcess):
             detector, soon_ms = process.core.roster._detector, self.settings.suspect_ms / 2
             lately = {
@@ -64,16 +67,16 @@ class DiskCluster(SimCluster):
 
 
 class DiskRun(SimRun):
-    """A run from one seed in which all nodes end at once, several times."""
+    """A run with several full stops."""
 
     def __init__(self, seed: int, cluster_class: type[SimCluster] = DiskCluster) -> None:
         super().__init__(seed, cluster_class)
         self.variant_rng = random.Random(seed ^ 0xD15C)
         self.fault_phase_ms = FAULT_PHASE_MS
-        self.sim.supervised = False  # whoever starts the nodes ends with them
-        self.logs = self.counters = []  # a machine may take the last moments with it
+        self.sim.supervised = False  # the supervisor crashes with the nodes
+        self.logs = self.counters = []  # a power failure may lose the last appends
         self.pads_values = self.sim.settings.overflow == "disk"
-        """Whether values are long enough to leave memory."""
+        """Whether values are padded so that they are large enough to be spilled."""
         self.sim.spill_bytes = self.variant_rng.choice((1, 2000, 6000))
 
     def _adjust_settings(self, settings: ClusterSettings) -> ClusterSettings:
@@ -93,13 +96,13 @@ class DiskRun(SimRun):
     def _expire(self, client: ClientProcess, keys: list[str]) -> None:
         self._read(client, keys)
 
-    # --- full stops ------------------------------------------------------------------------------------------------
+    # --- Full stops ---------------------------------------------------------------------------------------------------
 
     def _schedule_full_stop(self) -> None:
         self.sim.clock.after(self.variant_rng.uniform(*FULL_STOP_INTERVAL_MS), self._full_stop)
 
     def _start_clone(self) -> None:
-        """Start a node on a copy of the machine of another one, which goes on (SAFETY 36)."""
+        """Start a node on a copy of the disk of another node, which keeps running (SAFETY 36)."""
         sim, roster = self.sim, self.sim.manager.core.roster
         running = [name for name, process in sorted(sim.nodes.items()) if roster.is_responsive(process.boot)]
         if self.in_fault_phase and running and sim.manager.alive and sim.drives is not None:
@@ -115,7 +118,7 @@ class DiskRun(SimRun):
             sim.clock.after(CLONE_MS, self._stop_clone)
 
     def _stop_clone(self) -> None:
-        """If the original fell silent its copy would be taken for its next start."""
+        """Stop the clone. If the original stopped responding, the clone would be taken for its restart."""
         sim = self.sim
         if CLONE in sim.nodes and sim.drives is not None:
             if sim.nodes[CLONE].alive:
@@ -123,7 +126,7 @@ class DiskRun(SimRun):
             del sim.nodes[CLONE], sim.drives[CLONE]
 
     def _full_stop(self) -> None:
-        """End all nodes at once, and mostly the manager."""
+        """Crash all nodes at once, and usually the manager too."""
         self._stop_clone()
         if not self.in_fault_phase:
             return
@@ -141,12 +144,12 @@ class DiskRun(SimRun):
         if at_once:
             self._cut_power(dead)
         for name in dead:
-            if not sim.torn or rng.random() < 0.9:  # else another fault may start it again, or the end
+            if not sim.torn or rng.random() < 0.9:  # otherwise it is restarted by another fault or at the end
                 sim.clock.after(rng.choice((5.0, 50.0, 500.0, 3500.0)), partial(self._start, name))
         self._schedule_full_stop()
 
     def _cut_power(self, names: list[str]) -> None:
-        """Have some disks lose what was written last, and leave one member of each set with everything."""
+        """Discard the last unsynced appends on some disks, but leave one replica of each shard intact."""
         sim, rng = self.sim, self.variant_rng
         assert sim.drives is not None
         spared: set[int] = set()
@@ -164,24 +167,26 @@ class DiskRun(SimRun):
             self.sim.start_node(name)
 
     def _stop_faults(self) -> None:
-        """All nodes come back in the end."""
+        """Restart all nodes, then heal the other faults."""
         self._stop_clone()
         for name in sorted(self.sim.nodes):
             self._start(name)
         super()._stop_faults()
 
     def _declare_dead(self) -> None:
-        """No operator says that a node is gone for good: all come back."""
+        """Declare no node dead, because all of them restart with their data."""
 
     def _check_liveness(self) -> None:
         if not self._wait(lambda: not self._lost_shards(), REJOIN_MS):
             raise Violation(
-                f"all nodes are back with their data, and shards {self._lost_shards()} are lost: {self._describe_cluster()}"
+                "unavailable",
+                f"all nodes restarted with their data, but shards {self._lost_shards()} are lost: "
+                f"{self._describe_cluster()}",
             )
         super()._check_liveness()
 
     def _lost_shards(self) -> list[int]:
-        """Shards without a living member."""
+        """Return the shards that have no live replica."""
         sim = self.sim
         alive = {boot for boot, process in sim.by_boot.items() if process.alive}
         return [number for number, shard in enumerate(sim.map.shards) if alive.isdisjoint(shard.replicas)]

@@ -1,10 +1,10 @@
-"""Simulated dumps and loads: processes that run the code of `zkv-admin dump` and `load` on the client's core.
+"""Simulated processes that run the logic of `zkv-admin dump` and `zkv-admin load` on a client core.
 
-As in the commands, `zkv.dump.snapshots` and `zkv.dump.load_batches` decide which pages to fetch, what the dump has, and what a
-load puts with which time to live. A call of the blocking client is a call of a simulated process here, so between any
-two of them a node may die, or the map change.
+As in the real commands, `zkv.dump.snapshots` and `zkv.dump.load_batches` decide which pages to fetch, what goes into
+the dump, and what a load puts with which TTL. Each call of the blocking client is a call of a simulated process here,
+so a node can crash or the map can change between any two calls.
 
-A load puts entries under other names than they had in the dump: only a repeated load may write a value twice.
+A load adds a prefix to the keys of its dump, so that only a repeated load can write the same value to a key twice.
 """
 
 from __future__ import annotations
@@ -22,28 +22,29 @@ from zkv.dump.format import BadDump, End, Entries, Foot, Head, Reader, Writer
 from zkv.dump.load_batches import Batch, Batches, OffsetClock, prepare_put, verify
 from zkv.dump.snapshots import SnapshotWriter
 from zkv.errors import Unavailable
-from zkv.linearizability import LOADED, OK, Operation, Violation
+from zkv.linearizability import LOADED, OK, Operation
 from zkv.sim.checks.write_ledger import DumpedShard
 from zkv.sim.processes import MANAGER_PID, ClientProcess, Process
+from zkv.violations import Violation
 
 if TYPE_CHECKING:
     from zkv.sim.cluster import SimCluster
 
 RESEND_MS: Final = 500.0
 TIMEOUT_MS: Final = 3000.0
-"""Timeout of each call, and of asking for the time."""
+"""Timeout of each call, and of the request for cluster time."""
 CALLS_AT_ONCE: Final = 3
 
 
 class ClusterTimeQuery(Process):
-    """Asks the manager for the cluster's time, as a command does before it begins, until the timeout."""
+    """Requests cluster time from the manager, as a command does before it starts, and retries until the timeout."""
 
     def __init__(self, sim: SimCluster, pid: str, on_done: Callable[[int | None], None]) -> None:
-        """`then` is given the time (0: the manager does not know it), or None where no manager answered."""
+        """Start the query. `on_done` gets the time, 0 if the manager does not know it, or None after a timeout."""
         super().__init__(sim, pid)
         self._on_done = on_done
         self._until_ms = self.now_ms() + TIMEOUT_MS
-        self._asked_ms = float("-inf")
+        self._requested_ms = float("-inf")
         sim.processes[pid] = self
         self.wake_in(0.0)
 
@@ -55,11 +56,11 @@ class ClusterTimeQuery(Process):
                 return
         if now_ms >= self._until_ms:
             self._end(None)
-        elif now_ms >= self._asked_ms + RESEND_MS:
-            self._asked_ms = now_ms
+        elif now_ms >= self._requested_ms + RESEND_MS:
+            self._requested_ms = now_ms
             frame = encode(Hello(None), 0, 1, 0, 0)
             self.sim.network.send(self.pid, MANAGER_PID, (self.pid.encode(), frame))
-        self.wake_at(min(self._asked_ms + RESEND_MS, self._until_ms))
+        self.wake_at(min(self._requested_ms + RESEND_MS, self._until_ms))
 
     def _end(self, cluster_ms: int | None) -> None:
         self.kill()
@@ -67,10 +68,10 @@ class ClusterTimeQuery(Process):
 
 
 class Command:
-    """A process that dumps or loads. If it is killed, what it has done stays, and `then` is not called."""
+    """Base class of dumps and loads. If a command is killed, its effects remain and `on_done` is not called."""
 
     def __init__(self, sim: SimCluster, pid: str, on_done: Callable[[bool], None]) -> None:
-        """`then` is called with whether all was done, unless it is killed."""
+        """Start the command. `on_done` is called with whether it succeeded."""
         self.sim = sim
         self.began_ms = sim.clock.now_ms
         self._on_done = on_done
@@ -79,23 +80,23 @@ class Command:
         sim.processes[pid] = self.client
 
     def kill(self) -> None:
-        """SIGKILL."""
+        """Terminate the command, as with SIGKILL."""
         self._time_query.kill()
         self.client.kill()
 
     def pause(self) -> None:
-        """SIGSTOP."""
+        """Pause the command, as with SIGSTOP."""
         self._time_query.pause()
         self.client.pause()
 
     def resume(self) -> None:
-        """SIGCONT."""
+        """Resume the command, as with SIGCONT."""
         self._time_query.resume()
         self.client.resume()
 
     @property
     def alive(self) -> bool:
-        """Whether it is under way."""
+        """Whether the command is still running."""
         return self.client.alive
 
     def _on_time(self, cluster_ms: int | None) -> None:
@@ -114,7 +115,7 @@ class Command:
 
 
 class Dump(Command):
-    """`zkv-admin dump`."""
+    """A simulated `zkv-admin dump`."""
 
     def __init__(
         self, sim: SimCluster, pid: str, rng: random.Random, at_once: int, on_done: Callable[[bool], None]
@@ -124,25 +125,25 @@ class Dump(Command):
         self._sink = io.BytesIO()
         self._pages: SnapshotWriter | None = None
         self._first_ms: dict[tuple[int, int], float] = {}
-        """(shard, attempt) -> when its first page was asked for."""
+        """(shard, attempt) -> when its first page was requested."""
         self._last: dict[tuple[int, int], tuple[float, int]] = {}
-        """(shard, attempt) -> when its last page came: in true time, and the latest cluster time of all nodes."""
+        """(shard, attempt) -> (true time, highest cluster time of any node) when its last page arrived."""
         super().__init__(sim, pid, on_done)
 
     @property
     def data(self) -> bytes:
-        """What is written so far."""
+        """The bytes that have been written so far."""
         return self._sink.getvalue()
 
     @property
     def restarts(self) -> int:
-        """How many pictures it began anew."""
+        """How often the snapshot of a shard was restarted."""
         return 0 if self._pages is None else self._pages.state.restarts
 
     def _begin(self, cluster_ms: int) -> None:
-        """Learn the map; write the head."""
+        """Fetch the shard map, then write the header of the dump."""
 
-        def mapped() -> None:
+        def on_map() -> None:
             if call.failures:
                 self._finish(False)
                 return
@@ -151,25 +152,25 @@ class Dump(Command):
             self._pages = SnapshotWriter(self._sink, head, self._rng.getrandbits, concurrency=self._at_once)
             self._request_pages()
 
-        call: Call = self.client.submit(operations.GET, [], None, TIMEOUT_MS, ([], mapped))
+        call: Call = self.client.submit(operations.GET, [], None, TIMEOUT_MS, ([], on_map))
 
     def _request_pages(self) -> None:
-        """Fetch the next pages, or end."""
+        """Request the next pages, or finish if there are none."""
         pages = self._pages
         assert pages is not None
         if pages.done:
             self.sim.counters["pictures begun anew"] += self.restarts
             self._finish(True)
             return
-        asked = pages.next_request()
-        for name in zip(asked.shards, asked.attempts, strict=True):
+        request = pages.next_request()
+        for name in zip(request.shards, request.attempts, strict=True):
             self._first_ms.setdefault(name, self.sim.clock.now_ms)
 
-        def came() -> None:
+        def on_reply() -> None:
             if call.failures:
                 self._finish(False)
                 return
-            for name in zip(asked.shards, asked.attempts, strict=True):
+            for name in zip(request.shards, request.attempts, strict=True):
                 self._last[name] = self.sim.clock.now_ms, self._latest_ms()
             versions, values, _, _ = call.columns()
             try:
@@ -182,12 +183,12 @@ class Dump(Command):
 
         call: Call = self.client.submit(
             operations.SCAN,
-            asked.prefixes,
-            asked.values,
+            request.prefixes,
+            request.values,
             TIMEOUT_MS,
-            ([], came),
-            operands=asked.operands,
-            shards=asked.shards,
+            ([], on_reply),
+            operands=request.operands,
+            shards=request.shards,
         )
 
     def _latest_ms(self) -> int:
@@ -195,8 +196,10 @@ class Dump(Command):
         return max((process.core.state.clock.at(process.now_ms()) for process in nodes), default=0)
 
     def snapshots(self) -> list[DumpedShard]:
-        """The finished pictures, read as from any dump. Raises `Violation` where an incomplete dump passes for a whole
-        one, or the other way round."""
+        """Parse the dump and return its complete snapshots.
+
+        Raise `Violation` if an interrupted dump appears complete, or a complete one appears interrupted.
+        """
         done = []
         rows: dict[tuple[int, int], dict[str, tuple[int, Any, int]]] = {}
         whole = False
@@ -206,7 +209,7 @@ class Dump(Command):
                     held = rows.setdefault((content.shard, content.attempt), {})
                     for key, row in _rows_of(content):
                         if held.setdefault(key, row) is not row:
-                            raise Violation(f"a dump shows {key} twice in one picture: {content}")
+                            raise Violation("wrong-dump", f"a dump has {key} twice in one snapshot: {content}")
                 elif isinstance(content, End):
                     name = content.shard, content.attempt
                     ended_ms, cluster_ms = self._last[name]
@@ -215,10 +218,10 @@ class Dump(Command):
                     done.append(snapshot)
                 whole |= isinstance(content, Foot)
         except BadDump as error:
-            if "cut short" not in str(error) and self.data:
-                raise Violation(f"a dump that was broken off is damaged: {error}") from error
+            if error.offset != len(self.data):  # a simulated dump can only be interrupted between two blocks
+                raise Violation("wrong-dump", f"an interrupted dump is corrupt, not just truncated: {error}") from error
         if whole != (self._pages is not None and self._pages.done):
-            raise Violation(f"a dump that was broken off passes for a whole one, or a whole one does not: {done}")
+            raise Violation("wrong-dump", f"an interrupted dump has a footer, or a complete dump lacks one: {done}")
         return done
 
 
@@ -228,8 +231,10 @@ def _rows_of(entries: Entries) -> Iterator[tuple[Any, tuple[int, Any, int]]]:
 
 
 def with_key_prefix(dump: bytes, prefix: str) -> bytes:
-    """The same dump with a prefix before each key. Entries from earlier loads are left out, or their number would
-    grow."""
+    """Return the dump with `prefix` added to each key.
+
+    Entries from earlier loads are omitted, because their number would grow with every round.
+    """
     sink = io.BytesIO()
     writer = Writer(sink)
     for _, content in Reader(io.BytesIO(dump)):
@@ -250,17 +255,17 @@ def with_key_prefix(dump: bytes, prefix: str) -> bytes:
 
 
 class LoadedPut(NamedTuple):
-    """A put of a load."""
+    """One put of a load."""
 
     operation: Operation
     expires_ms: int
-    """As in the dump."""
+    """The expiry in the dump."""
     late_ms: float
-    """How far the load's estimate of cluster time may have been behind."""
+    """How far the load's estimate of cluster time may have lagged."""
 
 
 class Load(Command):
-    """`zkv-admin load`."""
+    """A simulated `zkv-admin load`."""
 
     def __init__(
         self,
@@ -279,7 +284,7 @@ class Load(Command):
         self._batches: Iterator[Batch] = iter(())
         self._in_flight = 0
         self._ended = False
-        self._asked_ms = sim.clock.now_ms
+        self._requested_ms = sim.clock.now_ms
         self._replied_ms = 0.0
         self._time: OffsetClock | None = None
         self.puts: list[LoadedPut] = []
@@ -297,7 +302,7 @@ class Load(Command):
         self._send_batches()
 
     def _send_batches(self) -> None:
-        """Keep `CALLS_AT_ONCE` calls under way, then end."""
+        """Keep `CALLS_AT_ONCE` calls in flight, and finish after the last one."""
         while not self._ended and self._in_flight < CALLS_AT_ONCE:
             batch = next(self._batches, None)
             if batch is None:
@@ -318,7 +323,7 @@ class Load(Command):
             return
         expiries = dict(zip(batch.keys, batch.expiries, strict=True))
         slowest, fastest = sim.clock_rates
-        late_ms = fastest * (self._replied_ms - self._asked_ms) + (fastest - slowest) * (now_ms - self._replied_ms)
+        late_ms = fastest * (self._replied_ms - self._requested_ms) + (fastest - slowest) * (now_ms - self._replied_ms)
         operations = []
         for key, value, ttl_ms in zip(put.keys, put.values, put.ttls or [0] * len(put.keys), strict=True):
             operation = sim.history.begin(self.client.pid, "put", str(key), value, now_ms)
@@ -326,10 +331,10 @@ class Load(Command):
             operations.append(operation)
             self.puts.append(LoadedPut(operation, expiries[key], late_ms))
 
-        def came() -> None:
+        def on_reply() -> None:
             self._in_flight -= 1
             if any(operation.outcome != OK for operation in operations):
-                self._finish(False)  # no answer, or no room
+                self._finish(False)  # a timeout, or the memory limit
                 return
             self.kept += sum(not operation.existed for operation in operations)
             sim.counters["entries loaded"] += len(operations)
@@ -338,22 +343,23 @@ class Load(Command):
 
         self._in_flight += 1
         keys = [operation.key for operation in operations]
-        self.client.submit(self._op, keys, put.values, TIMEOUT_MS, (operations, came), ttls=put.ttls)
+        self.client.submit(self._op, keys, put.values, TIMEOUT_MS, (operations, on_reply), ttls=put.ttls)
 
     def _check_complete(self) -> None:
-        """Raise `Violation` unless the load has put all entries of the dump that had not expired, each once, and no
-        others."""
+        """Raise `Violation` unless the load put each unexpired entry of the dump exactly once, and nothing else."""
         assert self._time is not None
         put = {put.operation.key: (put.operation.value, put.expires_ms) for put in self.puts}
         held = entries_of(self.dump)
         now_ms = self._time.now_ms()
         wanted = {key: row for key, row in held.items() if not 0 < row[1] <= now_ms}
         if not wanted.items() <= put.items() <= held.items() or len(self.puts) + self.expired != self._contents.keys:
-            raise Violation(f"a load put {put}, and {self.expired} had expired, of {held}")
+            raise Violation(
+                "wrong-load", f"a load put {put} and skipped {self.expired} expired entries, but its dump has {held}"
+            )
 
 
 def entries_of(dump: bytes) -> dict[str, tuple[Any, int]]:
-    """Key -> (value, expiry) of all entries of a dump that count: those of each shard's last attempt."""
+    """Return key -> (value, expiry) for the valid entries of a dump, which are those of each shard's last attempt."""
     found: dict[str, tuple[Any, int]] = {}
     latest: dict[int, tuple[int, dict[str, tuple[Any, int]]]] = {}
     for _, content in Reader(io.BytesIO(dump)):

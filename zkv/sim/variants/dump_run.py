@@ -1,14 +1,14 @@
-"""A campaign in which dumps and loads run all the time, beside the clients and under every kind of fault.
+"""A simulation run in which dumps and loads run continuously, alongside the usual workload and faults.
 
-The rest is as in other campaigns. Dumps and loads have a random generator of their own, so they do not change the
-random choices of the rest. They are killed and paused as well, and interrupted loads may be repeated. At the end
+Dumps and loads have their own random generator, so they do not shift the other random choices. They are killed and
+paused too, and an interrupted load may be repeated. The run checks the following:
 
-- each picture of a shard in any dump shows the shard at one moment (`ledger`), and not an earlier one than the start of
-  the picture; its entries count as reads in the history;
-- a dump that was interrupted is recognised as incomplete;
-- a load that finished has put all entries of its dump and nothing else, as ordinary writes, which are in the history;
-  these entries expire when the dumped ones would have, later by at most the time that the put took;
-- once there are no more faults a dump and a load succeed, and what is loaded is what was dumped.
+- Each snapshot of a shard shows the shard at one instant, no earlier than the start of the snapshot
+  (`zkv.sim.checks.write_ledger`). Its entries count as reads in the history.
+- An interrupted dump is recognised as incomplete.
+- A finished load has put all entries of its dump and nothing else, as ordinary writes in the history. These entries
+  expire when the dumped ones would have, or later by at most the duration of the put.
+- After all faults are healed, a dump and a load succeed, and the loaded entries equal the dumped ones.
 """
 
 from __future__ import annotations
@@ -24,25 +24,26 @@ from zkv.core import operations
 from zkv.core.node.serving import scan
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import shard_of
-from zkv.linearizability import CLOCK_SKEW_MS, EXPIRING, LOADED, NOT_DONE, OK, Operation, Violation
+from zkv.linearizability import CLOCK_SKEW_MS, EXPIRING, LOADED, NOT_DONE, OK, Operation
 from zkv.sim.checks.write_ledger import LedgerRow, WriteLedger
 from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import ClientProcess
 from zkv.sim.run import SimRun
 from zkv.sim.variants.dump_clients import Command, Dump, Load, LoadedPut, entries_of, with_key_prefix
+from zkv.violations import Violation
 
 FAULT_PHASE_MS: Final = 3000.0
 LONG_TTLS_MS: Final = (1500, 4000, 8000, 30_000)
-"""Times to live, so long that loaded entries expire some time after they were dumped."""
+"""TTLs that are long enough for entries to be dumped and loaded before they expire."""
 ATTEMPTS: Final = 5
-"""After the last fault one of so many dumps must succeed, and one of so many loads."""
+"""After the last fault, a dump and a load must each succeed within this many attempts."""
 ATTEMPT_MS: Final = 8000.0
-"""Time limit of each try."""
+"""Time limit of each attempt."""
 
 
 @contextmanager
 def random_scan_timeout(rng: random.Random) -> Iterator[None]:
-    """Run with nodes that may forget idle walks early."""
+    """Choose how soon nodes discard idle scans, which may be much sooner than usual."""
     former = scan.IDLE_MS
     scan.IDLE_MS = rng.choice((100.0, 400.0, 10_000.0))  # type: ignore[misc]
     try:
@@ -52,7 +53,7 @@ def random_scan_timeout(rng: random.Random) -> Iterator[None]:
 
 
 class DumpRun(SimRun):
-    """A run from one seed with dumps and loads."""
+    """A run with dumps and loads."""
 
     def __init__(self, seed: int, cluster_class: type[SimCluster] = SimCluster) -> None:
         super().__init__(seed, cluster_class)
@@ -62,15 +63,15 @@ class DumpRun(SimRun):
         self.dumps: list[Dump] = []
         self.loads: list[Load] = []
         self._last_dump: bytes | None = None
-        """The last dump that was completed."""
+        """The last complete dump."""
         self._has_void_attempts = False
-        """Whether that dump has void attempts and is not loaded yet. Loading it must leave them out."""
+        """Whether that dump has abandoned attempts and is not loaded yet. A load must skip their entries."""
         self._partly_loaded: bytes | None = None
-        """The dump of the last load, if that did not finish."""
+        """The dump of the last load, if that load did not finish."""
         self._started = 0
 
     def _adjust_settings(self, settings: ClusterSettings) -> ClusterSettings:
-        return replace(settings, history_bytes=16 * 2**20)  # the ledger reads the histories of nodes
+        return replace(settings, history_bytes=16 * 2**20)  # the ledger reads the nodes' watch histories
 
     def run(self, fault_phase_ms: float | None = FAULT_PHASE_MS) -> SimCluster:
         with random_scan_timeout(self.variant_rng):
@@ -83,10 +84,10 @@ class DumpRun(SimRun):
         self._put_long_lived(setter)
         self._schedule_command()
 
-    # --- load and faults -------------------------------------------------------------------------------------------
+    # --- Workload and faults ------------------------------------------------------------------------------------------
 
     def _put_long_lived(self, setter: ClientProcess) -> None:
-        """Now and then put a key that lives for seconds."""
+        """Keep putting keys with a TTL of several seconds, at random intervals."""
         sim, rng = self.sim, self.variant_rng
 
         def put() -> None:
@@ -96,13 +97,13 @@ class DumpRun(SimRun):
             self.values += 1
             operation = sim.history.begin(setter.pid, "put", key, f"v{self.values}", sim.clock.now_ms)
             operation.ttl_ms = ttl_ms
-            note = [operation], lambda: self._put_long_lived(setter)
-            setter.submit(operations.PUT, [key], [operation.value], 1500.0, note, ttls=[ttl_ms])
+            context = [operation], lambda: self._put_long_lived(setter)
+            setter.submit(operations.PUT, [key], [operation.value], 1500.0, context, ttls=[ttl_ms])
 
         sim.clock.after(rng.uniform(10.0, 300.0), put)
 
     def _schedule_command(self) -> None:
-        """Start one dump or load after the other, until the storm ends."""
+        """Start the next dump or load after a short pause, unless the fault phase is over."""
 
         def start() -> None:
             if not self.in_fault_phase:
@@ -150,7 +151,7 @@ class DumpRun(SimRun):
         return load
 
     def _disrupt(self, command: Command) -> None:
-        """At random, kill or pause a dump or a load, or crash a node while it runs."""
+        """At random, kill or pause a command, or crash a node while it runs."""
         clock, rng = self.sim.clock, self.variant_rng
         lasting_ms = 60.0 if isinstance(command, Dump) else 20.0
         choice, when_ms = rng.random(), rng.expovariate(1 / lasting_ms)
@@ -165,7 +166,7 @@ class DumpRun(SimRun):
             command.pause()
             clock.after(rng.choice((150.0, 500.0, 1500.0)), command.resume)
 
-        def strike() -> None:
+        def crash_node() -> None:
             name = rng.choice(sorted(self.sim.nodes))
             if command.alive and self.in_fault_phase and self.sim.may_crash(name):
                 self.sim.crash_node(name)
@@ -173,13 +174,13 @@ class DumpRun(SimRun):
                 clock.after(rng.uniform(100.0, 1000.0), lambda: self._start_again(name))
 
         if choice < 0.7:
-            clock.after(when_ms, kill if choice < 0.25 else pause if choice < 0.45 else strike)
+            clock.after(when_ms, kill if choice < 0.25 else pause if choice < 0.45 else crash_node)
 
     def _start_again(self, name: str) -> None:
         if not self.sim.nodes[name].alive:
             self.sim.start_node(name)
 
-    # --- the end ---------------------------------------------------------------------------------------------------
+    # --- Liveness phase -----------------------------------------------------------------------------------------------
 
     def _all_keys(self) -> list[str]:
         return [
@@ -196,15 +197,17 @@ class DumpRun(SimRun):
             self._check_restore()
 
     def _check_restore(self) -> None:
-        """After the storm: dump, load, and check that every entry is there."""
+        """Dump the healed cluster, load the dump, and check that every entry is present."""
         sim = self.sim
         if not any(self._succeeds(self._dump()) for _ in range(ATTEMPTS)):
-            raise Violation(f"a cluster that works cannot be dumped, in {ATTEMPTS} tries: {self._describe_cluster()}")
+            raise Violation(
+                "unavailable", f"dumping a healthy cluster failed {ATTEMPTS} times: {self._describe_cluster()}"
+            )
         assert self._last_dump is not None
         dump = with_key_prefix(self._last_dump, f"{LOADED}0:")
         if not any(self._succeeds(self._load(dump)) for _ in range(ATTEMPTS)):
             raise Violation(
-                f"into a cluster that works nothing can be loaded, in {ATTEMPTS} tries: {self._describe_cluster()}"
+                "unavailable", f"loading into a healthy cluster failed {ATTEMPTS} times: {self._describe_cluster()}"
             )
         held = dict(sorted(entries_of(dump).items()))  # the order in a dump can depend on PYTHONHASHSEED
         client = ClientProcess(sim, "client-restored", subscribed=True)
@@ -216,10 +219,12 @@ class DumpRun(SimRun):
         for read in reads:
             value, expires_ms = held[read.key]
             if read.outcome != OK or (read.value != value and not (expires_ms and read.value is None)):
-                raise Violation(f"{read.key} is to be {value!r} after a load, and is {read.value!r} ({read.outcome})")
+                raise Violation(
+                    "wrong-load", f"{read.key} should be {value!r} after a load, but is {read.value!r} ({read.outcome})"
+                )
 
     def _succeeds(self, command: Command) -> bool:
-        """Whether a command succeeds within `ATTEMPT_MS`."""
+        """Run the simulation for up to `ATTEMPT_MS`, and return whether the command succeeded."""
         sim = self.sim
         name = "dumps" if isinstance(command, Dump) else "loads"
         before, until_ms = sim.counters[name], sim.clock.now_ms + ATTEMPT_MS
@@ -245,7 +250,7 @@ class DumpRun(SimRun):
         self._check_loaded(ledger)
 
     def _check_loaded(self, ledger: WriteLedger) -> None:
-        """Check that each entry made by a load was in its dump, and expires when it should."""
+        """Check that each loaded entry was in its dump and has the correct expiry."""
         puts: defaultdict[str, list[LoadedPut]] = defaultdict(list)
         for load in self.loads:
             for put in load.puts:
@@ -257,7 +262,7 @@ class DumpRun(SimRun):
                 made = [put for put in puts[row.key] if _may_have_written(put, row)]
                 made = [put for put in made if put.operation.version == version] or made
                 if not any(self._expires_in_time(put, row) for put in made):
-                    raise Violation(f"{row} was loaded, by {made}")
+                    raise Violation("wrong-load", f"the loaded entry {row} matches none of the puts {made}")
 
     def _expires_in_time(self, put: LoadedPut, row: LedgerRow) -> bool:
         if not put.expires_ms or not row.expires_ms:
@@ -272,7 +277,7 @@ def _is_loaded(key: str) -> bool:
 
 
 def _may_have_written(put: LoadedPut, row: LedgerRow) -> bool:
-    """Whether a put may have made an entry."""
+    """Return whether this put may have written the entry `row`."""
     one = put.operation
     return one.outcome != NOT_DONE and one.value == row.value and one.start_ms <= row.seen_ms
 

@@ -1,7 +1,7 @@
-"""A campaign for the operations whose effect on an expiry depends on the entry.
+"""A simulation run for the operations whose effect on the expiry depends on the existing entry.
 
-Its counters are those of a rate limiter: INCR_WITH_TTL creates them, INCR_IF_PRESENT never does, and they expire. Other
-expiring keys are also rewritten by PUT_KEEPING_TTL.
+Its counters behave like those of a rate limiter: INCR_WITH_TTL creates them, INCR_IF_PRESENT never does, and they
+expire. Other expiring keys are also overwritten with PUT_KEEPING_TTL.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _INCREMENTS: Final = OPS[:2]
 
 
 class LimiterRun(SimRun):
-    """A run from one seed with counters that expire."""
+    """A run with expiring counters."""
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed)

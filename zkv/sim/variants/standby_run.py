@@ -1,10 +1,12 @@
-"""A campaign with two or three managers on one register, which is slow, times out, and does swaps long after that.
+"""A simulation run with two or three managers that share an unreliable state store.
 
-Managers are killed, cut off from the register or from everybody else, and stopped at any point: before a request
-leaves, before its answer is read, and between any two things that they say. All other faults go on meanwhile.
+The store is slow, times out, and may apply a swap long after the timeout. Managers are crashed, partitioned from the
+store or from everything else, and paused at any point: before a request is sent, before its reply is read, and between
+any two effects. The usual faults continue.
 
-Checked besides: each change that the register takes follows on the one before, whoever made that; its pages say what
-was decided; and nobody hears of a map that it does not hold (SAFETY 39, 40).
+The run also checks that each change that the store accepts follows from the previous one, whichever manager made it;
+that the stored pages match the leader's decisions; and that no manager announces a map that is not stored (SAFETY 39,
+40).
 """
 
 from __future__ import annotations
@@ -24,19 +26,19 @@ from zkv.core.mapsync.leader_discovery import LeaderDiscovery
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH
 from zkv.core.settings import ClusterSettings
-from zkv.linearizability import Violation
 from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, NodeProcess, Process
 from zkv.sim.run import SimRun
+from zkv.violations import Violation
 
 PIDS: Final = (MANAGER_PID, "manager2", "manager3")
 STORE_PID: Final = "register"
 STORE_LATENCY_MS: Final = (0.2, 6.0)
-"""To the register, or back."""
+"""Range of the one-way latency to the state store."""
 
 
 class StandbyProcess(ManagerProcess):
-    """One of the managers. `core` is that of its last term."""
+    """A manager that takes part in leader election. `core` is the core of its latest term as leader."""
 
     sim: StandbyCluster
 
@@ -46,7 +48,7 @@ class StandbyProcess(ManagerProcess):
         self.store_reply: StoreReply | None = None
         self._decided: list[Persist] = []
         self._sent: dict[int, list[Persist]] = {}
-        """Serial number -> the decisions in that swap."""
+        """Serial number of a swap -> the changes that it contains."""
         self._pending: deque[Effect | Read | Swap] = deque()
 
     def _create_manager(self, pages: StatePages, now_ms: float) -> Manager:
@@ -79,9 +81,9 @@ class StandbyProcess(ManagerProcess):
         self.wake_at(self.now_ms() if self.inbox or self.store_reply else self.leadership.next_wake_ms)
 
     def _step_leadership(self) -> None:
-        (probes, self.probes), (answer, self.store_reply) = (self.probes, []), (self.store_reply, None)
+        (probes, self.probes), (reply, self.store_reply) = (self.probes, []), (self.store_reply, None)
         wall_ms, led = self.wall_ms + int(self.sim.clock.now_ms - self.born_ms), self.leadership.election.leads
-        effects, request = self.leadership.step(self.drain(), self.now_ms(), probes, wall_ms, reply=answer)
+        effects, request = self.leadership.step(self.drain(), self.now_ms(), probes, wall_ms, reply=reply)
         if led and not self.leadership.election.leads:
             self.sim.counters["leaders deposed"] += 1
             self._decided, self._sent = [], {}
@@ -92,7 +94,9 @@ class StandbyProcess(ManagerProcess):
         if isinstance(effect, Send | Publish):
             version = wire.decode_header(effect.frame).map_version
             if version and not sim.map.descends_from(version):
-                raise Violation(f"{self.pid} tells of map {version}, which the register does not hold (SAFETY 39)")
+                raise Violation(
+                    "invalid-map", f"{self.pid} announced map {version}, which is not in the state store (SAFETY 39)"
+                )
         match effect:
             case Send(route, frame):
                 sim.network.send(self.pid, route.decode(), (MANAGER, frame))
@@ -111,9 +115,9 @@ class StandbyProcess(ManagerProcess):
 
 
 class StandbyCluster(SimCluster):
-    """`manager` is the one that the register names."""
+    """A cluster with several managers and a state store. `manager` is the leader that the store names."""
 
-    def __init__(self, seed: int, settings: ClusterSettings, **named: Any) -> None:
+    def __init__(self, seed: int, settings: ClusterSettings, **options: Any) -> None:
         self.pids = PIDS[: 2 + seed % 2]
         self.leaders: dict[str, LeaderDiscovery] = defaultdict(
             lambda: LeaderDiscovery(self.rng.sample(self.pids, len(self.pids)))
@@ -121,15 +125,15 @@ class StandbyCluster(SimCluster):
         self.pages: dict[str, bytes] = {}
         self.version = 0
         self.timeout_rate = self.pause_rate = 0.0
-        """Probabilities that a request times out, and that a manager stops before an effect."""
-        super().__init__(seed, settings, **named)
+        """Probabilities that a store request times out, and that a manager pauses before an effect."""
+        super().__init__(seed, settings, **options)
 
     def fault_duration_ms(self) -> float:
-        """How long a fault lasts: about as long as standbys wait."""
+        """Return a random duration for a fault, on the order of the election timeout."""
         return self.rng.choice((0.1, 0.5, 1.0, 1.3, 1.5, 2.0, 4.0, 8.0)) * self.settings.dead_ms
 
     def start_manager(self) -> ManagerProcess:
-        """Start those that do not run."""
+        """Start every manager that is not running."""
         for pid in self.pids:
             if pid not in self.processes or not self.processes[pid].alive:
                 self.processes[pid] = process = StandbyProcess(self, pid)
@@ -138,39 +142,39 @@ class StandbyCluster(SimCluster):
         return self.manager
 
     def restart_manager_on(self, stored: StoredState | None) -> None:
-        self.start_manager()  # the register loses nothing
+        self.start_manager()  # the state store never loses data
 
     def start_rival(self, misled: NodeProcess) -> None:
-        pass  # there are enough
+        pass  # this cluster has several managers already
 
-    # --- the register ----------------------------------------------------------------------------------------------
+    # --- The state store ----------------------------------------------------------------------------------------------
 
     def send_to_store(self, sender: StandbyProcess, request: Read | Swap, decided: list[Persist]) -> None:
-        """Answer a request, or let it time out: then it is done at once, late, or never."""
+        """Serve a request, or let it time out. A request that times out is applied at once, late, or never."""
         after, rng = self.clock.after, self.rng
 
-        def tell(answer: StoreReply) -> None:
-            sender.store_reply = answer
+        def deliver(reply: StoreReply) -> None:
+            sender.store_reply = reply
             sender.wake_in(0.0)
 
-        def unanswered() -> None:
+        def serve_after_timeout() -> None:
             is_done = self._serve(sender, request, decided).version is not None
             self.counters["swaps done without an answer"] += is_done and bool(decided)
 
-        def answered() -> None:
-            after(rng.uniform(*STORE_LATENCY_MS), partial(tell, self._serve(sender, request, decided)))
+        def serve_in_time() -> None:
+            after(rng.uniform(*STORE_LATENCY_MS), partial(deliver, self._serve(sender, request, decided)))
 
         is_partitioned = (sender.pid, STORE_PID) in self.network.partitioned
         if not is_partitioned and rng.random() >= self.timeout_rate:
-            after(rng.uniform(*STORE_LATENCY_MS), answered)
+            after(rng.uniform(*STORE_LATENCY_MS), serve_in_time)
             return
         timeout_ms = rng.choice((0.02, 0.5)) * self.settings.dead_ms
         self.counters["register time-outs"] += 1
-        after(timeout_ms, partial(tell, StoreReply(trouble="timed out")))
+        after(timeout_ms, partial(deliver, StoreReply(trouble="timed out")))
         if not is_partitioned and rng.random() < 0.8:
             after(
                 rng.choice((0.0, timeout_ms, self.fault_duration_ms())) + rng.uniform(0, 2 * STORE_LATENCY_MS[1]),
-                unanswered,
+                serve_after_timeout,
             )
 
     def _serve(self, sender: StandbyProcess, request: Read | Swap, decided: list[Persist]) -> StoreReply:
@@ -178,13 +182,16 @@ class StandbyCluster(SimCluster):
             return StoreReply(
                 self.version, {name: self.pages[name] for name in self.pages if request.whole or name == HEAD}
             )
-        leader, named = head_of(self.pages).leader, head_of(request.pages).leader
+        leader, proposed = head_of(self.pages).leader, head_of(request.pages).leader
         if request.version != self.version:
-            self.counters["changes of former leaders refused"] += bool(decided) and named != leader
+            self.counters["changes of former leaders refused"] += bool(decided) and proposed != leader
             return StoreReply()
-        if named != leader:
+        if proposed != leader:
             if decided:
-                raise Violation(f"a change of {sender.pid} counts, while {self.manager.pid} leads (SAFETY 39)")
+                raise Violation(
+                    "invalid-map",
+                    f"the store accepted a change from {sender.pid} while {self.manager.pid} is leader (SAFETY 39)",
+                )
             self.manager = sender
             self.counters["leaders elected"] += 1
         self.pages |= request.pages
@@ -193,14 +200,16 @@ class StandbyCluster(SimCluster):
             for persist in decided:
                 self.persist(persist)
         except ValueError as error:
-            raise Violation(f"a change of {sender.pid} does not follow on the last one: {error}") from error
+            raise Violation(
+                "invalid-map", f"a change from {sender.pid} does not follow from the previous one: {error}"
+            ) from error
         if decided and (
             (stored := StatePages(self.pages).stored) is None or replace(stored, events=()) != self.manager_state
         ):
-            raise Violation("the pages do not say what was decided")
+            raise Violation("invalid-map", "the stored pages differ from the state that the leader decided on")
         return StoreReply(self.version)
 
-    # --- finding the leader, as `zkv.runtime.transport.links` does ---------------------------------------------------------------
+    # --- Leader discovery, as in `zkv.runtime.transport.links` --------------------------------------------------------
 
     def _manager_of(self, process: Process, frame: bytes) -> str:
         leaders = self.leaders[process.pid]
@@ -229,14 +238,14 @@ class StandbyCluster(SimCluster):
 
 
 class StandbyRun(SimRun):
-    """A run from one seed with several managers."""
+    """A run with several managers."""
 
     sim: StandbyCluster
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed, StandbyCluster)
         self.fault_phase_ms *= 1.5
-        self.pause_ms *= 3  # what matters here are changes of the map
+        self.pause_ms *= 3  # this variant tests map changes, so fewer calls suffice
 
     def _form(self) -> None:
         super()._form()
@@ -248,7 +257,7 @@ class StandbyRun(SimRun):
         self.sim.clock.after(self.rng.expovariate(0.25 / self.sim.settings.dead_ms), self._disrupt_leader)
 
     def _disrupt_leader(self) -> None:
-        """Kill the leader, stop it, or cut it off: from the register, from all others, or from both."""
+        """Crash or pause the leader, or partition it from the state store, from all other processes, or from both."""
         sim, leader = self.sim, self.sim.manager
         if not self.in_fault_phase:
             return

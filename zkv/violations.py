@@ -1,0 +1,85 @@
+"""The kinds of safety and liveness violations that the simulator and the chaos test detect.
+
+Each `Violation` has a kind from `KINDS`. Kinds are stable, so tests and reports rely on them instead of on messages.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+
+class KindInfo(NamedTuple):
+    """The meaning of a kind of violation."""
+
+    description: str
+    rules: tuple[int, ...] = ()
+    """The rules of docs/SAFETY.md that prevent it. Empty if no numbered rule does."""
+
+
+KINDS: Final[dict[str, KindInfo]] = {
+    # Results that clients see
+    "lost-write": KindInfo("An acknowledged write is missing from later results.", (5, 16, 17, 22, 34, 35, 37)),
+    "stale-read": KindInfo("A result is older than one that was returned earlier.", (11, 13, 15, 19)),
+    "uncommitted-read": KindInfo("A node returned, or would return, a write that is not committed.", (6, 8, 14, 27)),
+    "phantom-read": KindInfo("A read returned a value that had not been written.", (9,)),
+    "duplicate-write": KindInfo("One write took effect more than once.", (19, 23, 24)),
+    "failed-write-applied": KindInfo("A write that was reported as not done took effect, or still could.", (18, 25)),
+    "out-of-order": KindInfo("Operations of one call or one connection took effect out of order.", (24,)),
+    "wrong-result": KindInfo("A status or result contradicts what the operation did.", (9, 24)),
+    "early-expiry": KindInfo("An entry disappeared before its expiry.", (28,)),
+    "late-expiry": KindInfo("An entry was returned or kept after its expiry.", (23, 28)),
+    "wrong-ttl": KindInfo("The remaining lifetime of an entry disagrees with the TTL that was written.", (28,)),
+    "wrong-scan": KindInfo("A scan or count missed, repeated or invented a key."),
+    "wrong-watch": KindInfo("A watch missed, repeated, reordered or altered an event."),
+    "wrong-dump": KindInfo("A dump is not a consistent snapshot, or its completeness is misreported."),
+    "wrong-load": KindInfo("The loaded entries or their expiries differ from the dump."),
+    "wrong-lock": KindInfo("Two clients held a lock at once, or its fencing tokens did not increase."),
+    "unexpected-error": KindInfo("A client got an error that no fault justifies, or missed one that was due."),
+    # Replication
+    "version-conflict": KindInfo("One version identifies two different writes.", (3, 9)),
+    "missing-commit": KindInfo("A node that counts as in sync lacks a committed write.", (1, 5, 7, 16, 17, 21, 22)),
+    "replica-divergence": KindInfo("In-sync replicas have different entries or session records.", (16, 17, 23, 24)),
+    "under-replicated": KindInfo("A write was acknowledged with fewer than `min_in_sync` replicas.", (27,)),
+    "fencing": KindInfo("A node ignored an epoch change or a refusal that should have fenced it.", (3, 6, 19)),
+    "wrong-backfill": KindInfo("A backfill dropped a tombstone, or was reported too early or too late.", (20, 22)),
+    "leftover-state": KindInfo("A node kept data of a shard that had to start empty.", (20, 33)),
+    "watch-history-gap": KindInfo("A replica accepts a watch token although it lacks later events.", (22,)),
+    # Leases and time
+    "split-brain": KindInfo("Two nodes serve one shard at the same time.", (11, 12, 15)),
+    "invalid-lease": KindInfo("A node holds or grants a lease that no grant supports.", (11, 12, 13)),
+    "early-takeover": KindInfo("A new primary does not wait until earlier leases have expired.", (1, 13, 15, 29)),
+    "clock-skew": KindInfo("An estimate of cluster time or of a node's clock is too far off.", (26, 28)),
+    # The manager and the protocol
+    "invalid-map": KindInfo("A map was used before it was durable, or does not follow the last one.", (1, 30, 39, 40)),
+    "false-death": KindInfo("The manager treated a live node as dead.", (32, 33, 36, 38)),
+    "forged-frame": KindInfo("A node accepted a members-only frame from a client.", (38,)),
+    "malformed-frame": KindInfo("A node rejected a frame from a correct process as malformed."),
+    "invariant": KindInfo("An assertion in a core failed."),
+    # Liveness
+    "unavailable": KindInfo("The cluster does not serve although no fault prevents it."),
+    "no-convergence": KindInfo("Replicas, maps or watches do not catch up after all faults were healed."),
+    "stuck-call": KindInfo("A client waits past a deadline, or for a dead node.", (26,)),
+    "livelock": KindInfo("A simulation run exceeded its limit of processor time."),
+    "crash": KindInfo("A process failed with an unexpected exception."),
+}
+
+
+class Violation(AssertionError):
+    """A guarantee of zkv was violated. `kind` is a key of `KINDS`, and `str()` returns the message."""
+
+    def __init__(self, kind: str, message: str) -> None:
+        if kind not in KINDS:
+            raise ValueError(f"unknown kind of violation {kind!r}; add it to zkv.violations.KINDS")
+        super().__init__(kind, message)  # with both arguments, the exception can be pickled
+        self.kind = kind
+        self.message = message
+
+    def __str__(self) -> str:
+        return self.message
+
+
+def kind_of(error: BaseException) -> str:
+    """Return the kind of violation that an exception from a simulation run represents."""
+    if isinstance(error, Violation):
+        return error.kind
+    return "invariant" if isinstance(error, AssertionError) else "crash"
