@@ -1,6 +1,6 @@
-"""A node survives all frames that may arrive: some do not parse, some have wrong types, some are meant for others.
+"""Tests that a node survives frames that do not parse, have wrong types or are addressed elsewhere.
 
-`Node.step` must never raise on account of a frame, and no frame of a stranger may change what the node holds.
+No frame may make `Node.step` raise, and no frame from an unknown peer may change the node's data.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ KINDS = sorted(wire.KIND_NAMES)
 
 @pytest.fixture(scope="module")
 def formed() -> Bench:
-    """A cluster that hypothesis sends its frames to: each must leave it as healthy as it was."""
+    """Return a cluster that is shared by the generated examples. Each example must leave it healthy."""
     return Bench(s="PB", t="PC")
 
 
 def check_health(bench: Bench) -> None:
-    """P, which gets the frames, still serves reads and writes of both shards."""
+    """Assert that P, which receives the frames, still serves reads and writes of both shards."""
     bench.advance(30)
     write = bench.put("P", [S, T], ["healthy", "too"], client="h")
     bench.advance(30)
@@ -41,7 +41,7 @@ def check_health(bench: Bench) -> None:
 
 
 def request(**changes: Any) -> bytes:
-    """A REQUEST of client x to P, correct but for `changes`."""
+    """Return a REQUEST from client x to P that is valid except for `changes`."""
     fields: dict[str, Any] = {
         "request": 10**6,
         "attempt": 1,
@@ -61,14 +61,14 @@ def request(**changes: Any) -> bytes:
     return wire.encode(wire.REQUEST, CLUSTER, LOW + ord("x"), 0, 1, body)
 
 
-def statuses(bench: Bench, frame: bytes, at: str = "P") -> Iterator[str]:
-    """Send `frame` from a stranger, and return the kinds of the answers."""
+def reply_kinds(bench: Bench, frame: bytes, at: str = "P") -> Iterator[str]:
+    """Send `frame` from an unknown peer, and return the message kinds of the replies."""
     before = len(bench.trace)
-    answers = bench.hold(at, "q")
+    replies = bench.hold(at, "q")
     bench.replay(Frame("q", at, b"q", frame))
-    assert answers.held is not None
-    held, answers.held = answers.held, []
-    bench.heal(answers)
+    assert replies.held is not None
+    held, replies.held = replies.held, []
+    bench.heal(replies)
     assert len(bench.trace) >= before
     return iter([frame.kind for frame in held])
 
@@ -79,8 +79,8 @@ def statuses(bench: Bench, frame: bytes, at: str = "P") -> Iterator[str]:
 @given(st.binary(max_size=80))
 @example(b"")
 @example(b"zk\x01\x16" + bytes(31))
-def test_noise_is_dropped(formed: Bench, frame: bytes) -> None:
-    assert list(statuses(formed, frame)) == []
+def test_random_bytes_are_dropped(formed: Bench, frame: bytes) -> None:
+    assert list(reply_kinds(formed, frame)) == []
 
 
 @given(st.sampled_from(KINDS), st.binary(max_size=60))
@@ -88,20 +88,20 @@ def test_noise_is_dropped(formed: Bench, frame: bytes) -> None:
 @example(wire.BATCH, b"")
 @example(wire.HELLO, b"\x91" * 600 + b"\x01")
 @example(wire.LEASE, b"\x92" + b"\x91" * 600 + b"\x01\x01")
-def test_a_header_before_noise_is_dropped(formed: Bench, kind: int, body: bytes) -> None:
+def test_valid_header_with_random_body_is_harmless(formed: Bench, kind: int, body: bytes) -> None:
     for sender in (LOW + ord("q"), formed.boot("B")):
         header = wire.encode_header(kind, CLUSTER, sender, formed.boot("P"), 1)
-        list(statuses(formed, header + body))
+        list(reply_kinds(formed, header + body))
     check_health(formed)
 
 
-# --- frames that parse, and say something strange --------------------------------------------------------------------
+# --- frames that parse but are invalid --------------------------------------------------------------------------------
 
 
 @given(st.sampled_from([kind for kind in KINDS if kind not in (wire.WELCOME, wire.MAP, wire.MAP_DELTA)]), BODIES)
-def test_a_body_of_anything_from_a_stranger_does_no_harm(formed: Bench, kind: int, body: Any) -> None:
+def test_arbitrary_body_from_unknown_peer_is_harmless(formed: Bench, kind: int, body: Any) -> None:
     frame = wire.encode(kind, CLUSTER, LOW + ord("q"), 0, 1, body)
-    list(statuses(formed, frame))
+    list(reply_kinds(formed, frame))
     check_health(formed)
 
 
@@ -122,8 +122,8 @@ FIELDS = [
 ]
 
 
-def test_the_request_that_the_others_alter_is_served(formed: Bench) -> None:
-    assert list(statuses(formed, request(deadline_ms=formed.clock_ms("P") + 100))) == ["REPLY"]
+def test_unmodified_request_is_served(formed: Bench) -> None:
+    assert list(reply_kinds(formed, request(deadline_ms=formed.clock_ms("P") + 100))) == ["REPLY"]
 
 
 @given(st.sampled_from(FIELDS), BODIES)
@@ -151,9 +151,9 @@ def test_the_request_that_the_others_alter_is_served(formed: Bench) -> None:
 @example("ttls", wire.pack_u64([2**64 - 1]))
 @example("ttls", b"1234567")
 @example("ttls", [5])
-def test_a_request_with_one_strange_column_does_no_harm(formed: Bench, name: str, value: Any) -> None:
+def test_request_with_one_arbitrary_field_is_harmless(formed: Bench, name: str, value: Any) -> None:
     bench = formed
-    kinds = list(statuses(bench, request(**{name: value, "deadline_ms": bench.clock_ms("P") + 100} | {name: value})))
+    kinds = list(reply_kinds(bench, request(**{name: value, "deadline_ms": bench.clock_ms("P") + 100} | {name: value})))
     assert kinds in ([], ["REPLY"], ["REFUSED"])
     check_health(bench)
 
@@ -162,46 +162,47 @@ def test_a_request_with_one_strange_column_does_no_harm(formed: Bench, name: str
     ("name", "value"),
     [("batch", float("inf")), ("batch", "9" * 30), ("watermark", "9" * 30), ("request", [1]), ("attempt", None)],
 )
-def test_an_identity_that_is_no_number_is_refused(name: str, value: Any) -> None:
+def test_request_with_invalid_identity_is_refused(name: str, value: Any) -> None:
     bench = Bench(s="PB", t="PC")
     frame = request(**{"deadline_ms": bench.clock_ms("P") + 100, name: value})
-    assert set(statuses(bench, frame)) <= {"REFUSED"}
+    assert set(reply_kinds(bench, frame)) <= {"REFUSED"}
     assert bench.held_by("P", S2) is None
     check_health(bench)
 
 
 @pytest.mark.parametrize("values", [{"v": 1, "w": 2}, "vw"])
-def test_values_that_are_no_list_are_refused_before_anything_is_applied(values: Any) -> None:
-    """An error halfway through would leave writes that are applied here, and replicated to only some of the sets."""
+def test_request_with_non_list_values_is_refused_before_any_write(values: Any) -> None:
+    """An error partway through would leave writes applied here but replicated to only some of the groups."""
     bench = Bench(s="PB", t="PC")
     columns = {"shards": wire.pack_u16([0, 1]), "keys": [S, T], "values": values}
     frame = request(deadline_ms=bench.clock_ms("P") + 100, **columns)
-    assert list(statuses(bench, frame)) == ["REFUSED"]
+    assert list(reply_kinds(bench, frame)) == ["REFUSED"]
     assert bench.held_by("P", S) is bench.held_by("P", T) is None
     check_health(bench)
 
 
-# --- frames that are meant for others --------------------------------------------------------------------------------
+# --- frames that are addressed elsewhere ------------------------------------------------------------------------------
 
 
-def test_a_frame_of_another_cluster_is_refused() -> None:
+def test_frame_from_other_cluster_is_refused() -> None:
     bench = Bench(s="PB", t="PC")
     frame = wire.encode(wire.LEASE, CLUSTER + 1, bench.boot("B"), 0, 9, [1, 0])
-    assert list(statuses(bench, frame)) == ["REFUSED"]
+    assert list(reply_kinds(bench, frame)) == ["REFUSED"]
     assert bench.node("P").state.grants.granted_ms(bench.boot("B")) == float("-inf")
 
 
-def test_a_refusal_is_never_refused() -> None:
-    """Otherwise two nodes of different clusters, one on the other's former port, would refuse each other for ever."""
+def test_refusal_is_never_refused() -> None:
+    """Otherwise two nodes of different clusters, one on the other's former port, would refuse each other forever."""
     bench = Bench(s="PB", t="PC")
     for cluster, target in ((CLUSTER + 1, 0), (CLUSTER, 12345)):
         frame = wire.encode(wire.REFUSED, cluster, bench.boot("B"), target, 1, [0, wire.WRONG_CLUSTER, "not here"])
-        assert list(statuses(bench, frame)) == []
+        assert list(reply_kinds(bench, frame)) == []
 
 
-def test_a_refusal_of_what_a_node_asked_in_a_former_cluster_does_not_end_it() -> None:
-    """A manager without state lets it in, and then takes over the cluster of the members. The answer to an earlier JOIN
-    still names the first cluster."""
+def test_stale_refusal_from_former_cluster_does_not_stop_node() -> None:
+    """A manager without state admits the node and then adopts the members' cluster. The reply to an earlier JOIN still
+    names the first cluster.
+    """
     bench = Bench(s="PB", t="PC")
     bench.start("N")
     refusal = wire.encode(wire.REFUSED, CLUSTER, bench.manager_boot, 0, 1, [0, wire.WRONG_CLUSTER, "not that one"])
@@ -209,10 +210,10 @@ def test_a_refusal_of_what_a_node_asked_in_a_former_cluster_does_not_end_it() ->
     assert (bench.node("N").manager_link.rejected, bench.node("N").manager_link.trouble) == (None, None)
 
 
-def test_a_refused_request_is_told_by_its_number() -> None:
+def test_invalid_request_is_refused_with_its_number() -> None:
     bench = Bench(s="PB", t="PC")
-    ask = bench.put("P", "k" * 70_000, "v")
-    assert ask.status == "REFUSED"
+    call = bench.put("P", "k" * 70_000, "v")
+    assert call.status == "REFUSED"
     assert bench.put("P", S2, None).status == "REFUSED"
     assert bench.put("P", [S2, S], ["one"]).status == "REFUSED"
 
@@ -232,7 +233,7 @@ def test_a_refused_request_is_told_by_its_number() -> None:
         (2**40, [[2**40, "a", "v", 1, 1, 1, None]]),
     ],
 )
-def test_a_tail_that_cannot_be_is_dropped(position: Any, rows: list[Any]) -> None:
+def test_invalid_tail_is_dropped(position: Any, rows: list[Any]) -> None:
     bench = Bench(s="PB", t="PB")
     silent = bench.drop("B", "P", "TAILS")
     bench.change(s="PB")
@@ -243,27 +244,27 @@ def test_a_tail_that_cannot_be_is_dropped(position: Any, rows: list[Any]) -> Non
     check_health(bench)
 
 
-def test_a_tail_that_comes_after_the_activation_is_not_read() -> None:
-    """A TAIL_PULL may be repeated, so a late answer may contain entries made since the activation. That is no error."""
+def test_tail_arriving_after_activation_is_ignored() -> None:
+    """A TAIL_PULL may be repeated, so a late reply may validly contain entries created since the activation."""
     bench = Bench(s="PB", t="PB")
-    asked = bench.hold("P", "B", "TAIL_PULL")
+    pulls = bench.hold("P", "B", "TAIL_PULL")
     bench.change(s="PB")
     bench.advance(120)
-    first, again = (asked.held or [])[:2]
+    first, again = (pulls.held or [])[:2]
     bench.replay(first)
     bench.advance(30)
     assert bench.put("P", S, "made since").status == "OK"
-    answers = bench.hold("B", "P", "TAILS")
+    replies = bench.hold("B", "P", "TAILS")
     bench.replay(again)
     bench.advance(5)
-    assert answers.held
-    bench.heal(answers)
+    assert replies.held
+    bench.heal(replies)
     bench.advance(5)
     assert bench.node("P").state.counters["malformed frames"] == 0
     check_health(bench)
 
 
-def test_frames_under_a_map_that_never_comes_are_not_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stash_is_bounded_and_expires_when_map_never_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node, "STASH_BYTES", 1000)
     bench = Bench(s="PB", t="PB")
     stash = bench.node("P")._stash
@@ -276,9 +277,9 @@ def test_frames_under_a_map_that_never_comes_are_not_kept(monkeypatch: pytest.Mo
     check_health(bench)
 
 
-# --- what a primary would never send ---------------------------------------------------------------------------------
+# --- frames that a correct sender never sends -------------------------------------------------------------------------
 
-WRITES, ADOPT, FILL = map(PARTS.index, (WritesPart, AdoptPart, BackfillPart))
+WRITES, ADOPT, BACKFILL = map(PARTS.index, (WritesPart, AdoptPart, BackfillPart))
 TWO = wire.pack_u64([(1 << 40) + 10**6, (1 << 40) + 10**6 + 1])
 S_TWICE = wire.pack_u16([0, 0])
 
@@ -292,13 +293,13 @@ S_TWICE = wire.pack_u16([0, 0])
         [WRITES, 5, 1, 0, None, S_TWICE, TWO, [S, S2], ["v", "w"], [1], None],
         [WRITES, 5, 1, 0, None, S_TWICE, TWO, [S], ["v", "w"], None, None],
         [WRITES, 5, 1, 0, None, S_TWICE, TWO, [S, S2], ["v"], None, TWO],
-        [FILL, 0, 1, [S], wire.pack_u64([7]), ["v"]],
-        [FILL, 0, 1, [S], wire.pack_u64([7]), ["v"], "soon"],
+        [BACKFILL, 0, 1, [S], wire.pack_u64([7]), ["v"]],
+        [BACKFILL, 0, 1, [S], wire.pack_u64([7]), ["v"], "soon"],
         [ADOPT, [[0, 1, [[2**40 + 10**6, S, "v", 5, 1, 0, None, 0, 0]]]]],
         [ADOPT, [[0, 1, [[2**40 + 10**6, S, "v", 5, 1, 0, None, -1]]]]],
     ],
 )
-def test_a_part_that_cannot_be_is_not_taken_and_not_acknowledged(part: list[Any]) -> None:
+def test_invalid_part_is_neither_applied_nor_acknowledged(part: list[Any]) -> None:
     bench = Bench(s="PB", t="PC")
     bench.put("P", [S, S2], ["old", "old"], ttls=[5000, 0])
     store = bench.node("B").state.store
@@ -315,7 +316,7 @@ def test_a_part_that_cannot_be_is_not_taken_and_not_acknowledged(part: list[Any]
 
 
 @pytest.mark.parametrize("cluster_ms", [None, "noon", -1, 1.5, float("nan"), 2**63, True])
-def test_a_welcome_without_a_time_is_dropped(cluster_ms: Any) -> None:
+def test_welcome_with_invalid_time_is_dropped(cluster_ms: Any) -> None:
     bench = Bench(s="PB", t="PC")
     body = [bench.settings.to_wire(), "tcp://m:1", "tcp://m:2", bench.manager_boot, cluster_ms]
     bench.replay(Frame("M", "P", MANAGER, wire.encode(wire.WELCOME, CLUSTER, bench.manager_boot, 0, 0, body)))

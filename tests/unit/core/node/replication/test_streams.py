@@ -1,4 +1,4 @@
-"""Both ends of a numbered stream (SAFETY 6 and 7), each by itself and together."""
+"""Tests of both ends of a replication stream, separately and together (SAFETY 6, 7)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def push(stream: OutStream, now_ms: float = 0.0, frame: bytes = b"frame") -> int
     return seq
 
 
-def test_an_acknowledgement_is_cumulative() -> None:
+def test_ack_is_cumulative() -> None:
     stream = OutStream()
     for _ in range(3):
         push(stream)
@@ -32,7 +32,7 @@ def test_an_acknowledgement_is_cumulative() -> None:
     assert stream.bytes == len(b"frame")
 
 
-def test_acknowledgements_never_go_back_nor_ahead_of_what_was_sent() -> None:
+def test_ack_of_old_or_unsent_batch_is_ignored() -> None:
     stream = OutStream()
     push(stream)
     push(stream)
@@ -43,7 +43,7 @@ def test_acknowledgements_never_go_back_nor_ahead_of_what_was_sent() -> None:
     assert stream.acked == 1
 
 
-def test_silence_makes_it_send_again_ever_more_patiently() -> None:
+def test_retransmission_backs_off_until_ack_arrives() -> None:
     stream = OutStream()
     push(stream)
     assert stream.resend_overdue(RESEND_MS - 1) == []
@@ -58,7 +58,7 @@ def test_silence_makes_it_send_again_ever_more_patiently() -> None:
     assert stream.resend_overdue(now_ms + 10 * RESEND_MAX_MS) == []
 
 
-def test_a_gap_is_filled_at_once_but_not_for_every_batch_behind_it() -> None:
+def test_gap_triggers_immediate_but_rate_limited_retransmission() -> None:
     stream = OutStream()
     push(stream)
     assert stream.resend_for_gap(100.0) == [b"frame"]
@@ -66,32 +66,32 @@ def test_a_gap_is_filled_at_once_but_not_for_every_batch_behind_it() -> None:
     assert stream.resend_for_gap(100.0 + GAP_MS) == [b"frame"]
 
 
-def test_what_is_on_its_way_is_not_sent_again_however_far_the_peer_is() -> None:
+def test_retransmission_waits_for_long_round_trip() -> None:
     stream = OutStream()
     stream.round_trip.record(500.0)
     push(stream)
     assert stream.resend_overdue(500.0 + RESEND_MS - 1) == []
     assert stream.resend_overdue(stream.overdue_ms) == [b"frame"]
     now_ms = stream.overdue_ms
-    assert stream.resend_for_gap(now_ms) == [b"frame"], "no batch was sent again for so long"
+    assert stream.resend_for_gap(now_ms) == [b"frame"], "the last retransmission was long enough ago"
     assert stream.resend_for_gap(now_ms + 499) == [], "the peer cannot have it yet"
     assert stream.resend_for_gap(now_ms + stream.round_trip.bound_ms) == [b"frame"]
 
 
-def test_one_resend_is_bounded_and_starts_at_the_oldest() -> None:
+def test_retransmission_is_bounded_and_starts_at_oldest_batch() -> None:
     stream = OutStream()
     for number in range(RESEND_BATCHES + 10):
         push(stream, frame=b"%d" % number)
     assert stream.resend_for_gap(0.0) == [b"%d" % number for number in range(RESEND_BATCHES)]
 
 
-def test_a_lost_window_is_sent_again_as_fast_as_it_is_acknowledged() -> None:
+def test_lost_window_is_retransmitted_as_acks_arrive() -> None:
     stream = OutStream()
     for number in range(2 * RESEND_BATCHES + 10):
         push(stream, frame=b"%d" % number)
     stream.resend_for_gap(0.0)
     stream.acknowledge(RESEND_BATCHES - 1, 1.0)
-    assert stream.continue_resend(1.0) == [], "the peer has yet to take what was sent"
+    assert stream.continue_resend(1.0) == [], "the previous retransmission is not fully acknowledged"
     stream.acknowledge(RESEND_BATCHES, 2.0)
     assert stream.continue_resend(2.0) == [b"%d" % number for number in range(RESEND_BATCHES, 2 * RESEND_BATCHES)]
     stream.acknowledge(2 * RESEND_BATCHES, 3.0)
@@ -101,13 +101,13 @@ def test_a_lost_window_is_sent_again_as_fast_as_it_is_acknowledged() -> None:
     assert stream.continue_resend(5.0) == [], "a batch that was never lost is not sent twice"
 
 
-def test_new_batches_wait_until_the_lost_ones_have_come() -> None:
+def test_new_batches_wait_until_retransmitted_ones_are_acked() -> None:
     stream = OutStream()
     push(stream, frame=b"lost")
     push(stream, frame=b"behind")
     assert stream.resend_for_gap(0.0) == [b"lost", b"behind"]
     stream.next_seq()
-    assert not stream.push(b"new", 1.0), "the peer could not take it"
+    assert not stream.push(b"new", 1.0), "the peer would reject it"
     stream.acknowledge(1, 2.0)
     assert stream.take_sendable(2.0) == []
     stream.acknowledge(2, 3.0)
@@ -116,7 +116,7 @@ def test_new_batches_wait_until_the_lost_ones_have_come() -> None:
     assert stream.push(b"next", 3.0)
 
 
-def test_a_full_window_says_so() -> None:
+def test_stream_is_full_at_limit_of_unacked_batches() -> None:
     stream = OutStream()
     for _ in range(WINDOW_BATCHES):
         assert not stream.full
@@ -127,19 +127,19 @@ def test_a_full_window_says_so() -> None:
 
 
 @given(st.permutations(range(1, 9)))
-def test_the_commit_point_is_the_last_batch_before_the_first_unsettled_one(order: list[int]) -> None:
+def test_commit_point_stops_before_first_unsettled_batch(order: list[int]) -> None:
     stream = OutStream()
     for _ in range(8):
         push(stream)
     settled: set[int] = set()
     for seq in order:
         stream.settle(seq)
-        stream.settle(seq)  # once more is no harm
+        stream.settle(seq)  # settling is idempotent
         settled.add(seq)
         assert stream.committed == next(number for number in range(9) if number + 1 not in settled)
 
 
-def test_a_gap_is_refused_until_it_is_filled() -> None:
+def test_receiver_rejects_gaps_and_duplicates() -> None:
     stream = InStream()
     assert stream.accept(1)
     assert not stream.accept(3)
@@ -151,7 +151,7 @@ def test_a_gap_is_refused_until_it_is_filled() -> None:
     assert not stream.gap
 
 
-def test_a_refusal_keeps_its_first_batch_and_its_newest_epoch() -> None:
+def test_refusal_keeps_first_batch_and_newest_epoch() -> None:
     stream = InStream()
     stream.refuse(7, 3, 2)
     stream.refuse(7, 5, 4)
@@ -159,7 +159,7 @@ def test_a_refusal_keeps_its_first_batch_and_its_newest_epoch() -> None:
 
 
 @given(st.lists(st.sampled_from(["send", "lose", "arrive", "twice", "ack", "ack lost", "wait"]), max_size=60))
-def test_whatever_is_lost_or_doubled_everything_arrives_once_and_in_order(events: list[str]) -> None:
+def test_stream_delivers_once_in_order_despite_loss_and_duplication(events: list[str]) -> None:
     out, receiver = OutStream(), InStream()
     wire: list[tuple[int, bytes]] = []
     applied: list[bytes] = []

@@ -1,4 +1,4 @@
-"""The writes that a member keeps until it knows that they are committed, and the tails made of them (SAFETY 16, 17)."""
+"""Tests of the uncommitted batches that a replica keeps, and of the tails computed from them (SAFETY 16, 17)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from zkv.core.protocol.messages import Row, WritesPart
 
 
 def part(*entries: tuple[int, int], indices: list[int] | None = None, batch: int = 1) -> WritesPart:
-    """A part of (shard, version) entries."""
+    """Return a part with these (shard, version) entries."""
     shards, versions = zip(*entries, strict=True)
     return WritesPart(9, batch, 0, indices, shards, versions, [f"k{v}" for v in versions], [f"v{v}" for v in versions])
 
@@ -19,7 +19,7 @@ def versions_of(tails: Tails, shard: int, committed: int = 0) -> list[int]:
     return [row.version for row in tails.collect({shard}, lambda _: committed)[shard]]
 
 
-def test_a_tail_is_collected_over_all_sources_each_version_once() -> None:
+def test_collect_merges_sources_without_duplicates() -> None:
     tails = Tails()
     tails.keep(11, 1, [part((0, 1), (1, 2))])
     tails.keep(12, 1, [part((0, 5))])
@@ -29,13 +29,13 @@ def test_a_tail_is_collected_over_all_sources_each_version_once() -> None:
     assert versions_of(tails, 2) == []
 
 
-def test_a_tail_lies_above_the_commit_position() -> None:
+def test_collect_omits_entries_up_to_commit_position() -> None:
     tails = Tails()
     tails.keep(11, 1, [part((0, 1), (0, 2), (0, 3))])
     assert versions_of(tails, 0, committed=2) == [3]
 
 
-def test_rows_carry_the_identity_of_their_write() -> None:
+def test_collected_rows_carry_write_identity() -> None:
     tails = Tails()
     tails.keep(11, 1, [part((0, 1), (0, 2), indices=[4, 7], batch=5), part((0, 3), batch=6)])
     rows = tails.collect({0}, lambda _: 0)[0]
@@ -43,7 +43,7 @@ def test_rows_carry_the_identity_of_their_write() -> None:
     assert [(row.batch, row.place) for row in rows] == [(5, 4), (5, 7), (6, 0)]
 
 
-def test_release_lets_go_of_one_source_up_to_a_mark() -> None:
+def test_release_drops_batches_of_one_source_up_to_mark() -> None:
     tails = Tails()
     for mark in (1, 2, 3):
         tails.keep(11, mark, [part((0, mark))])
@@ -53,18 +53,18 @@ def test_release_lets_go_of_one_source_up_to_a_mark() -> None:
     assert versions_of(tails, 0) == [3, 9]
 
 
-def test_prune_keeps_a_batch_until_all_of_it_is_settled() -> None:
+def test_prune_keeps_batch_until_all_entries_are_settled() -> None:
     tails = Tails()
     tails.keep(11, 1, [part((0, 1), (1, 2))])
     tails.keep(11, 2, [part((0, 3))])
     tails.prune(tails.sources(), lambda shard, version: shard == 0)
     assert versions_of(tails, 1) == [2]
-    assert versions_of(tails, 0) == [1], "its batch is still kept; a commit position says what counts"
+    assert versions_of(tails, 0) == [1], "its batch is still kept; only a commit position removes it from the tail"
     tails.prune([11, 12], lambda shard, version: True)
     assert tails.sources() == []
 
 
-def test_the_lowest_counter_of_a_source_is_not_its_oldest_batch() -> None:
+def test_lowest_counter_considers_all_batches_of_source() -> None:
     tails = Tails()
     epoch = 3 << 40
     tails.keep(11, 1, [part((0, epoch + 8))])
@@ -79,14 +79,14 @@ def test_the_lowest_counter_of_a_source_is_not_its_oldest_batch() -> None:
     st.lists(st.integers(0, 12), max_size=4),
     st.integers(0, 40),
 )
-def test_nothing_above_both_the_commit_position_and_the_mark_is_ever_lost(
+def test_unreleased_uncommitted_entries_are_never_lost(
     batches: list[list[int]], releases: list[int], committed: int
 ) -> None:
     tails = Tails()
     kept: list[tuple[int, int, int]] = []
     version = 0
     for mark, shards in enumerate(batches, start=1):
-        entries = [(shard, version + place) for place, shard in enumerate(shards, start=1)]
+        entries = [(shard, version + offset) for offset, shard in enumerate(shards, start=1)]
         version += len(entries)
         tails.keep(11, mark, [part(*entries)])
         kept += [(mark, *entry) for entry in entries]

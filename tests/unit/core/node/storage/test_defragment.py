@@ -1,4 +1,4 @@
-"""Defragmentation of the store, the filter of used keys, and the scheduling of passes."""
+"""Tests of store defragmentation, the filter of used keys, and the scheduling of memory reclamation."""
 
 import random
 import sys
@@ -115,7 +115,7 @@ def test_key_filter_with_few_keys_is_exact_and_with_too_many_is_full():
 
 @pytest.fixture
 def node(monkeypatch):
-    """A node whose resident memory and time the test sets, and which counts its defragmentations."""
+    """Return a fake node whose resident memory and time the test controls, and which counts defragmentations."""
     state = SimpleNamespace(rss=30 * MIB, ms=0.0, passes=0, trimmed=0)
 
     def defragment():

@@ -1,4 +1,4 @@
-"""The form in which a node stores entries: small ones as one bytes object, larger ones as a tuple."""
+"""Tests of the stored form of entries: one bytes object for a small value, and a tuple for a large one."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ ROWS = (
 
 
 @given(NUMBERS, VALUES, NUMBERS)
-def test_what_is_stored_is_what_is_opened(version: int, value: Any, expires_ms: int) -> None:
+def test_unpack_entry_is_inverse_of_pack_entry(version: int, value: Any, expires_ms: int) -> None:
     entry = pack_entry(version, value, expires_ms)
     found = unpack_entry(entry)
     assert found == (version, value, expires_ms)
@@ -53,10 +53,10 @@ def test_what_is_stored_is_what_is_opened(version: int, value: Any, expires_ms: 
 
 
 @given(ROWS)
-def test_a_column_is_kept_as_its_rows_are(rows: list[Entry]) -> None:
-    versions, values, expiries = ([row[place] for row in rows] for place in range(3))
+def test_column_functions_match_single_entry_functions(rows: list[Entry]) -> None:
+    versions, values, expiries = ([row[column] for row in rows] for column in range(3))
     entries = pack_entries(versions, values, expiries)
-    assert entries == [pack_entry(*row) for row in rows], "the form follows from the contents"
+    assert entries == [pack_entry(*row) for row in rows], "the stored form depends only on the contents"
     assert pack_entries(versions, values, None) == [pack_entry(version, value, 0) for version, value, _ in rows]
     assert list(map(list, columns_of(entries))) == [versions, values, expiries]
     assert versions_of(entries) == versions
@@ -67,7 +67,7 @@ def test_a_column_is_kept_as_its_rows_are(rows: list[Entry]) -> None:
 @pytest.mark.parametrize(
     "value", [b"", b"x" * (MAX_PACKED_BYTES - 2), "", "x" * (MAX_PACKED_BYTES - 2), None, True, 7, 2**64 - 1, 0.5]
 )
-def test_small_values_are_one_object(value: Any) -> None:
+def test_small_value_is_packed_into_one_object(value: Any) -> None:
     entry = pack_entry(2**50, value, 0)
     assert type(entry) is bytes
     assert size_of_stored(entry) == sys.getsizeof(entry)
@@ -82,20 +82,20 @@ def test_small_values_are_one_object(value: Any) -> None:
         ExtType(1, b"x" * 300),
     ],
 )
-def test_large_values_are_not_copied(value: Any) -> None:
+def test_large_value_is_not_copied(value: Any) -> None:
     entry = pack_entry(2**50, value, 0)
     assert unpack_entry(entry)[1] is value
     assert unpack_entry(pack_entries([1], [value], None)[0])[1] is value
 
 
-def test_a_reply_brings_what_any_client_reads() -> None:
+def test_packed_values_is_plain_messagepack() -> None:
     values = [b"bytes", "text", None, 5, "long" * 100, ExtType(3, b"tag")]
     entries = pack_entries(range(1, 7), values, None)
     assert msgpack.unpackb(packed_values(entries)) == values
     assert packed_values([]) == msgpack.packb([])
 
 
-def test_what_is_there() -> None:
+def test_is_live_is_false_for_absent_and_expired_entries() -> None:
     assert unpack_entry(ABSENT) == (0, None, 0)
     assert not is_live(None, 0)
     assert not is_live(ABSENT, 0)

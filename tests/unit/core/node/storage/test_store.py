@@ -1,4 +1,4 @@
-"""The entries that a node stores, and the memory that it counts for them (SAFETY 10, 16, 17)."""
+"""Tests of the store's entries, positions and memory accounting (SAFETY 10, 16, 17)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from zkv.core.protocol.messages import Row
 
 
 def recount(store: Store) -> int:
-    """The memory of all entries, counted one by one."""
+    """Return the memory of all entries, counted one at a time."""
     return sum(
         ENTRY_BYTES + size_of(key) + size_of_stored(entry) + (EXPIRY_BYTES if expires_ms_of(entry) else 0)
         for table in store.tables
@@ -26,7 +26,7 @@ def recount(store: Store) -> int:
 
 
 def check(store: Store) -> None:
-    """The store's count of bytes is exact, and its timing wheel holds exactly the entries that expire."""
+    """Assert that the byte count is exact and that the timing wheel holds exactly the entries with a TTL."""
     assert store.bytes == recount(store)
     expiring = {
         (shard, key) for shard, table in enumerate(store.tables) for key, entry in table.items() if expires_ms_of(entry)
@@ -45,13 +45,13 @@ def test_apply_sets_entries_and_positions() -> None:
     assert store.count() == 3
 
 
-def test_the_last_of_one_batch_wins() -> None:
+def test_apply_keeps_last_write_of_key_in_batch() -> None:
     store = Store(1)
     store.apply([0, 0], ["a", "a"], [1, 2], ["old", "new"])
     assert store.unpacked(0) == {"a": (2, "new", 0)}
 
 
-def test_adopted_rows_at_or_below_the_position_are_skipped() -> None:
+def test_adopt_skips_rows_up_to_position() -> None:
     store = Store(1)
     store.apply([0, 0], ["a", "b"], [3, 4], ["new", "b"])
     rows = [Row(2, "a", "old", 1, 1, 0), Row(4, "b", "other", 1, 1, 0), Row(5, "c", None, 1, 1, 1)]
@@ -60,7 +60,7 @@ def test_adopted_rows_at_or_below_the_position_are_skipped() -> None:
     assert store.positions[0] == 5
 
 
-def test_a_tombstone_is_dropped_unless_the_key_was_written_since() -> None:
+def test_drop_tombstone_spares_rewritten_key() -> None:
     store = Store(1)
     store.apply([0, 0], ["a", "b"], [1, 2], [None, None])
     store.apply([0], ["b"], [3], ["again"])
@@ -71,7 +71,7 @@ def test_a_tombstone_is_dropped_unless_the_key_was_written_since() -> None:
     assert store.positions[0] == 3
 
 
-def test_a_cleared_shard_leaves_nothing_and_the_others_alone() -> None:
+def test_clear_empties_only_its_shard() -> None:
     store = Store(2)
     store.apply([0, 1], ["a", "b"], [1, 2], ["x", "y"])
     store.committed[0] = 1
@@ -85,10 +85,10 @@ entries = st.lists(st.tuples(st.sampled_from("abc"), st.none() | st.integers(0, 
 
 
 @given(entries, st.data())
-def test_adopting_any_overlapping_tail_gives_the_history_of_who_had_it_all(
+def test_adopting_overlapping_tails_yields_full_history(
     history: list[tuple[str, int | None]], data: st.DataObject
 ) -> None:
-    """One member applied everything at once, another adopted tails that overlap in any way."""
+    """One replica applies everything at once, and the other adopts tails that overlap arbitrarily."""
     rows = [Row(version, key, value, 1, version, 0) for version, (key, value) in enumerate(history, start=1)]
     whole, late = Store(1), Store(1)
     whole.adopt(0, rows)
@@ -101,10 +101,10 @@ def test_adopting_any_overlapping_tail_gives_the_history_of_who_had_it_all(
     assert late.positions == whole.positions
 
 
-# --- the account ------------------------------------------------------------------------------------------------------
+# --- memory accounting ------------------------------------------------------------------------------------------------
 
 KEYS: list[Any] = ["a", "b", "c", "\u043a\u043b\u044e\u0447", b"a", b"b"]
-"""A str and a bytes key of the same text are two keys."""
+"""A str key and a bytes key with the same text are distinct."""
 VALUES: list[Any] = [
     None,
     None,
@@ -126,16 +126,16 @@ Columns = tuple[list[int], list[Any], list[Any], list[int] | None]
 
 
 def some_columns(rng: random.Random, shards: int, versions: range) -> Columns:
-    """Shards, keys, values and expiries of a batch, keys more than once among them."""
-    places = [rng.randrange(len(KEYS)) for _ in versions]
+    """Return random shards, keys, values and expiries for a batch. Keys may repeat."""
+    indices = [rng.randrange(len(KEYS)) for _ in versions]
     values = [rng.choice(VALUES) for _ in versions]
     expiries = [rng.choice((0, 0, 1000, 10**6, 2**40)) if value is not None else 0 for value in values]
-    keys = [KEYS[place] for place in places]
-    return [place % shards for place in places], keys, values, expiries if any(expiries) else None
+    keys = [KEYS[index] for index in indices]
+    return [index % shards for index in indices], keys, values, expiries if any(expiries) else None
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_the_account_is_exact_after_anything(seed: int) -> None:
+def test_accounting_is_exact_after_random_operations(seed: int) -> None:
     rng = random.Random(seed)
     shards = 3
     store = Store(shards)
@@ -145,10 +145,10 @@ def test_the_account_is_exact_after_anything(seed: int) -> None:
         versions = range(version + 1, version + rng.randrange(2, 9))
         version = versions[-1]
         columns = some_columns(rng, shards, versions)
-        kind = rng.choice(("apply", "apply", "apply", "adopt", "fill", "drop", "clear", "due"))
+        kind = rng.choice(("apply", "apply", "apply", "adopt", "backfill", "drop", "clear", "due"))
         if kind == "apply":
             store.apply(columns[0], columns[1], list(versions), columns[2], columns[3])
-        elif kind in ("adopt", "fill"):
+        elif kind in ("adopt", "backfill"):
             shard = rng.randrange(shards)
             rows = [
                 (version, key, value, until)
@@ -184,7 +184,7 @@ def test_the_account_is_exact_after_anything(seed: int) -> None:
     assert store.bytes == 0
 
 
-def test_entries_of_one_batch_on_one_key_are_counted_once() -> None:
+def test_repeated_key_in_batch_is_counted_once() -> None:
     store = Store(1)
     store.apply([0] * 4, ["k"] * 4, [1, 2, 3, 4], ["long" * 50, None, "x", "y"], [0, 0, 5000, 9000])
     check(store)
@@ -195,8 +195,8 @@ def test_entries_of_one_batch_on_one_key_are_counted_once() -> None:
     assert store.expiry.count == 0
 
 
-def test_a_key_in_two_shards_does_not_break_the_account() -> None:
-    """A client with a wrong hash function can cause this. Only its own keys may suffer."""
+def test_accounting_survives_key_in_two_shards() -> None:
+    """A client with a wrong hash function can cause this. Only its own keys may be affected."""
     store = Store(2)
     store.apply([0, 1], ["k", "k"], [1, 2], ["v", "w"], [5000, 5001])
     store.apply([0], ["k"], [3], ["v"])
@@ -211,7 +211,7 @@ def test_a_key_in_two_shards_does_not_break_the_account() -> None:
     assert store.bytes == store.expiry.count == 0
 
 
-def test_adopted_and_filled_entries_expire_too() -> None:
+def test_adopted_and_backfilled_entries_expire() -> None:
     store = Store(1)
     store.adopt(0, [Row(3, "a", "v", 1, 1, 0, None, 7000), Row(4, "b", "v", 1, 1, 1, None, 0)])
     store.apply_chunk(0, ["c", "a"], [1, 2], ["v", "old"], [8000, 9000])
@@ -221,10 +221,10 @@ def test_adopted_and_filled_entries_expire_too() -> None:
 
 
 @given(entries, st.data())
-def test_a_fill_in_any_order_beside_the_subscription_is_the_copy_of_who_has_it_all(
+def test_backfill_interleaved_with_writes_converges_to_primary(
     history: list[tuple[str, int | None]], data: st.DataObject
 ) -> None:
-    """A chunk holds the entries as they were when it was made. Later writes may arrive before or after it."""
+    """A chunk holds the entries as they were when it was built. Later writes may arrive before or after it."""
     primary, learner = Store(1), Store(1)
     for version, (key, value) in enumerate(history, start=1):
         until = [] if value is None else [version * 1000 * (value % 2)]
