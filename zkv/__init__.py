@@ -1,4 +1,4 @@
-"""zkv: a replicated, sharded, in-memory key-value cluster that is one `pip install` away.
+"""zkv: a replicated, sharded, in-memory key-value cluster, installed with `pip install`.
 
     from zkv import Client, LocalCluster
 
@@ -6,8 +6,19 @@
         kv.put("key1", "value1")        # -> PutResult(version, server)
         kv.get("key1")                  # -> "value1"
 
-The names below are the public interface. They are loaded when first used, so that a command which needs one
-of them does not pay for the others.
+The names in `__all__` are the public interface. Each is imported on first use, so that commands start quickly.
+
+    client, values      the Python client, and the encoding of keys and values
+    errors, codecs      exceptions, and codecs for types that zkv cannot encode itself
+    integrations        adapters for Django, Celery and other frameworks
+    core                the node, manager and client protocols, as state machines without I/O
+    runtime             runs those state machines on ZeroMQ sockets, disks and real clocks
+    sim                 runs them in a deterministic simulator
+    launcher            starts and supervises the processes of a cluster
+    cli, text           the commands, and the formatting of their output
+    dump                backup and restore
+    monitor, web        cluster monitoring and the dashboard
+    bench               the load generator and the chaos test
 """
 
 from __future__ import annotations

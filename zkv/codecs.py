@@ -1,12 +1,13 @@
-"""Codecs: how a program stores values that zkv has no type for.
+"""Codecs, which let a program store types that zkv cannot encode itself.
 
-A client that is opened with a codec, `Client(codec=…)`, uses it for values that would be refused otherwise, also inside
-lists and dicts. It is also offered values of subclasses of containers, dates, times, Decimal, complex and UUID, such as
-an OrderedDict; if it raises an exception for one, the value is stored as its base type. All other values are stored as
-always, and every client can read them. What a codec has encoded can be read only by clients with the same codec.
+A client that is opened with `Client(codec=…)` passes such values to the codec, including those nested in lists and
+dicts. It also offers the codec instances of subclasses of containers, dates, times, Decimal, complex and UUID, such as
+an OrderedDict. If the codec raises an exception for one of these, the value is stored as its base type. All other
+values are stored as usual and can be read by any client. A value that a codec has encoded can be read only by clients
+with the same codec.
 
-A codec cannot encrypt or compress everything: for that, open the client with `raw=True`, and put bytes that you have
-encoded yourself.
+Because a codec does not see every value, it is not suitable for encryption or compression. For those, open the client
+with `raw=True` and store bytes that you have encoded yourself.
 """
 
 from __future__ import annotations
@@ -15,16 +16,16 @@ from typing import Any, Protocol
 
 
 class Codec(Protocol):
-    """Any object with these two methods. An exception in them becomes the cause of a `ZkvError`.
+    """The interface of a codec: any object with the methods `encode` and `decode`.
 
-    For a pandas DataFrame, `value.to_parquet()` makes the bytes, and `pandas.read_parquet(io.BytesIO(data))` reads
-    them.
+    An exception in either method becomes the cause of a `ZkvError`. For example, a codec for pandas DataFrames can
+    encode with `value.to_parquet()` and decode with `pandas.read_parquet(io.BytesIO(data))`.
 
     >>> from fractions import Fraction
     >>> class Fractions:
     ...     def encode(self, value):
     ...         if not isinstance(value, Fraction):
-    ...             raise TypeError("it is no fraction")
+    ...             raise TypeError("not a Fraction")
     ...         return str(value).encode()
     ...     def decode(self, data):
     ...         return Fraction(data.decode())
@@ -35,18 +36,18 @@ class Codec(Protocol):
     """
 
     def encode(self, value: Any, /) -> bytes:
-        """Return the bytes for a value that zkv has no type for. May raise anything if it cannot."""
+        """Return `value` encoded as bytes. Raise any exception if the codec does not support it."""
 
     def decode(self, data: bytes, /) -> Any:
-        """Return the value that `encode` was given."""
+        """Return the value that `encode` turned into `data`."""
 
 
 class PickleCodec:
-    """Stores any object that can be pickled. **Only for clusters in which you trust every writer.**
+    """A codec for any picklable object. **Use it only if you trust every client that can write to the cluster.**
 
-    A pickle is a program: whoever can write to the cluster can run code in every process that reads it with this codec,
-    and zkv does not tell writers apart. So no client uses it by default. Pickled values can only be read by Python,
-    with the same modules installed.
+    Unpickling can execute arbitrary code, and zkv does not distinguish between writers. Any writer can therefore run
+    code in every process that reads with this codec, which is why it is not the default. Pickled values can be read
+    only by Python programs that have the same modules installed.
 
     >>> from zkv.codecs import PickleCodec
     >>> with Client(cluster.manager, codec=PickleCodec()) as client:
@@ -56,13 +57,13 @@ class PickleCodec:
     """
 
     def encode(self, value: Any, /) -> bytes:
-        """The value as a pickle."""
+        """Return the pickle of `value`."""
         import pickle
 
         return pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
 
     def decode(self, data: bytes, /) -> Any:
-        """Unpickle the value. This may run any code."""
+        """Unpickle `data` and return the value. This may execute arbitrary code."""
         import pickle
 
         return pickle.loads(data)

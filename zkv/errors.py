@@ -1,29 +1,30 @@
-"""The exceptions that zkv raises, in one tree.
+"""The exceptions that zkv raises.
 
     ZkvError
-    ├── UsageError (also ValueError)   the caller's mistake: a bad key, value, argument; nothing was changed
-    │   ├── SettingError               a setting out of its bounds, or at odds with another
+    ├── UsageError (also ValueError)   a key, value or argument is invalid; nothing was changed
+    │   ├── SettingError               a setting is out of range or conflicts with another
     │   ├── TooLarge                   a key, a value or a sum exceeds the cluster's limits
-    │   ├── AccessDenied               the secret is missing or wrong, or does not allow this
+    │   ├── AccessDenied               the secret is missing or wrong, or does not permit the request
     │   ├── Unsupported                the cluster lacks a feature that the call needs; upgrade the cluster
-    │   └── AdminRefused               the manager refuses a request, for example to drain a node
-    ├── WrongType (also TypeError)     `incr` of no number, `append` to another type, a raw read of other than bytes
-    ├── Unavailable                    nobody can serve this now; trying later may succeed
-    │   ├── ManagerUnreachable         (also ConnectionError) neither the manager nor any known node answers
-    │   ├── NotFormed                  the manager still waits for nodes to join
+    │   └── AdminRefused               the manager rejected a request, for example to drain a node
+    ├── WrongType (also TypeError)     the stored value has the wrong type for `incr`, `append` or this client
+    ├── Unavailable                    the cluster cannot serve the request now; a later retry may succeed
+    │   ├── ManagerUnreachable         (also ConnectionError) neither the manager nor any known node responds
+    │   ├── NotFormed                  the manager is waiting for nodes to join
     │   └── ShardUnavailable           the key's shard has no active primary
-    ├── TimedOut (also TimeoutError)   the deadline passed; look at `outcome_unknown`
-    ├── OutOfMemory                    the node has no room for this write; nothing was changed
-    ├── WatchLost                      the cluster no longer remembers what a watch has missed
-    ├── LockLost                       somebody else may hold the lock by now
-    ├── LaunchError                    a cluster of local processes could not be started, or changed
-    ├── ProtocolError                  a peer sent what the protocol does not allow
-    └── ClosedError                    the client was closed
+    ├── TimedOut (also TimeoutError)   the deadline passed; check `outcome_unknown`
+    ├── OutOfMemory                    the node has no room for the write; nothing was changed
+    ├── WatchLost                      the cluster no longer has the events that a watch missed
+    ├── LockLost                       another client may hold the lock now
+    ├── LaunchError                    a cluster could not be started or changed
+    ├── ProtocolError                  a peer sent an invalid message
+    └── ClosedError                    the client has been closed
 
-A missing key is no error: `get` returns None or the default. `except ZkvError` catches everything. After a failed
-write, `error.outcome_unknown`, which every class has, says whether the write may have been done (SAFETY 25). It is
-False only when it is certain that the write was not done and never will be. `endpoint`, `shard` and `tries` say where
-the operation was sent, if it was.
+`except ZkvError` catches all of them. A missing key is not an error: `get` returns None or the default.
+
+Every exception has the attribute `outcome_unknown`. After a failed write, it is False only if it is certain that the
+write has not taken effect and never will (SAFETY 25). If the operation was sent, `endpoint`, `shard` and `tries` tell
+where and how often.
 """
 
 from __future__ import annotations
@@ -54,12 +55,14 @@ __all__ = [
 
 
 class ZkvError(Exception):
-    """The base class of all exceptions that zkv raises.
+    """The base class of all exceptions that zkv raises. It has these attributes:
 
-    `outcome_unknown`: True where a write that met this error may still have taken effect, or may yet do so. `endpoint`:
-    address of the node or manager that was asked, or was to be asked (`tcp://HOST:PORT`), or None. `shard`: number of
-    the key's shard, or None. `tries`: how many requests were sent for it. `former`: if a `getset` was done, but this
-    client cannot read the former value: a function that tries to read it again; else None.
+    - `outcome_unknown`: True if the failed write may have taken effect, or may still do so.
+    - `endpoint`: the address (`tcp://HOST:PORT`) of the node or manager that the request was meant for, or None.
+    - `shard`: the number of the key's shard, or None.
+    - `tries`: the number of attempts that were sent.
+    - `former`: if a `getset` succeeded but its previous value could not be decoded, a function that tries to decode it
+      again. Otherwise None.
     """
 
     former: Callable[[], Any] | None = None
@@ -82,47 +85,55 @@ class ZkvError(Exception):
     def __str__(self) -> str:
         where = [] if self.shard is None else [f"shard {self.shard}"]
         where += [] if self.endpoint is None or self.shard is None else [self.endpoint]
-        where += [] if not self.tries else [f"{self.tries} tries" if self.tries > 1 else "1 try"]
+        where += [] if not self.tries else [f"{self.tries} attempts" if self.tries > 1 else "1 attempt"]
         return super().__str__() + (f" ({', '.join(where)})" if where else "")
 
     def __reduce__(self) -> tuple[object, ...]:
-        # By default only the positional arguments of an exception are pickled. Then the attributes would be lost on the
-        # way out of a worker process, and "unknown" would be read as "not done".
+        # By default, only an exception's positional arguments are pickled. An exception from a worker process would
+        # lose its attributes, and an unknown outcome would be mistaken for a write that did not happen.
         return (type(self), self.args, dict(vars(self)))
 
 
 class UsageError(ZkvError, ValueError):
-    """A key, value or argument that zkv does not take. Nothing was changed."""
+    """A key, value or argument is invalid. Nothing was changed."""
 
 
 class SettingError(UsageError):
-    """A setting outside its bounds, or settings that contradict each other. The message names them."""
+    """A setting is out of range, or several settings conflict. The message names them."""
 
 
 class AccessDenied(UsageError):
-    """The cluster wants a secret and this process has none, or another, or one that does not allow this: a read-only
-    one for a write, a client's for an operator's request. Trying again will not help."""
+    """The cluster requires a secret, and this process's secret is missing, wrong or insufficient.
+
+    A read-only secret does not permit writes, and a client secret does not permit administrative requests. Retrying
+    does not help.
+    """
 
 
 class Unsupported(UsageError):
     """The call needs a feature that the cluster has not enabled, or the cluster does not speak this client's protocol.
-    The message names the feature or the protocol. Upgrade the cluster; until then a retry fails in the same way."""
+
+    The message names the feature or the protocol. Retrying does not help until the cluster is upgraded.
+    """
 
 
 class WrongType(ZkvError, TypeError):
-    """The stored value is not of the type that the operation works on, or that this client reads. Nothing was changed,
-    except by a `getset` whose former value cannot be read: then `outcome_unknown` is True."""
+    """The stored value has a type that the operation does not support or that this client cannot read.
+
+    Nothing was changed, unless a `getset` could not decode the previous value. In that case `outcome_unknown` is True.
+    """
 
 
 class TooLarge(UsageError):
-    """The key or value is longer than this cluster takes, or a sum does not fit into 64 bits. Nothing was changed."""
+    """A key or value exceeds the cluster's size limit, or a sum does not fit into 64 bits. Nothing was changed."""
 
 
 class OutOfMemory(ZkvError):
-    """The key's primary has no room for this write within its memory limit. Nothing was changed; reads and deletes go
-    on.
+    """The write would exceed the memory limit of the key's primary.
 
-    `used_bytes`: memory that the node's entries use, as it accounts for them. `limit_bytes`: its limit.
+    Nothing was changed, and reads and deletes still work.
+
+    `used_bytes` is the memory that the node's entries use by its own accounting, and `limit_bytes` is its limit.
     """
 
     def __init__(
@@ -142,38 +153,39 @@ class OutOfMemory(ZkvError):
 
 
 class WatchLost(ZkvError):
-    """What happened after a watch's position is no longer remembered: the watch was away for too long, or too slow.
+    """The cluster no longer has the events after a watch's position, because the watch fell too far behind.
 
-    All events that it delivered before were right; what has changed since must be read anew.
+    The events delivered so far were correct. Read the keys again to learn what has changed since.
     """
 
 
 class LockLost(ZkvError):
-    """A lock is no longer held: its time ran out, and somebody else may hold it by now."""
+    """A lock is no longer held: its time to live has passed, and another client may hold it now."""
 
 
 class Unavailable(ZkvError):
-    """Nobody can serve the request now."""
+    """The cluster cannot serve the request at the moment. A later retry may succeed."""
 
 
 class ManagerUnreachable(Unavailable, ConnectionError):
-    """No manager answers, and the client has no shard map, or all nodes in it are gone.
+    """No manager responds, and the client either has no shard map or cannot reach any node in it.
 
-    `certain`: True if no manager can be listening at its endpoint; False if it may just be silent.
+    `certain` is True if it is certain that no manager is listening at the endpoint, and False if one may merely be
+    unresponsive.
     """
 
     certain = False
 
 
 NOT_LISTENING: Final = "nothing listens there"
-RESTART_ADVICE: Final = "; if its nodes still run, start its manager again, on the same --state-dir"
-"""Added to the advice to start a cluster, because this one may have lost only its manager."""
+RESTART_ADVICE: Final = "; if its nodes are still running, restart its manager with the same --state-dir"
+"""Follows the advice to start a cluster, because an existing cluster may have lost only its manager."""
 
 
 def unreachable(endpoint: str, reason: str, *, certain: bool = True) -> ManagerUnreachable:
-    """The error for an unreachable manager at `endpoint`, with advice if nothing listens there."""
+    """Return the exception for an unreachable manager at `endpoint`, with advice if nothing is listening there."""
     advice = (
-        f": start a cluster with `zkv-launch start`, or name another manager{RESTART_ADVICE}"
+        f": start a cluster with `zkv-launch start`, or specify another manager{RESTART_ADVICE}"
         if reason == NOT_LISTENING
         else ""
     )
@@ -183,17 +195,17 @@ def unreachable(endpoint: str, reason: str, *, certain: bool = True) -> ManagerU
 
 
 class NotFormed(Unavailable):
-    """The cluster has not formed: the manager still waits for nodes to join."""
+    """The cluster has not formed yet: the manager is waiting for nodes to join."""
 
 
 class ShardUnavailable(Unavailable):
-    """The shard of this key has no primary that serves."""
+    """The key's shard has no active primary."""
 
 
 class TimedOut(ZkvError, TimeoutError):
-    """The request's deadline passed.
+    """The deadline of the request passed.
 
-    Here `outcome_unknown` is True by default: a request that was sent and not answered may have been done.
+    `outcome_unknown` defaults to True, because a request that received no reply may have been executed.
     """
 
     def __init__(
@@ -209,30 +221,30 @@ class TimedOut(ZkvError, TimeoutError):
 
 
 class ProtocolError(ZkvError):
-    """A peer sent something that the protocol does not allow."""
+    """A peer sent a message that violates the protocol."""
 
 
 class ClosedError(ZkvError):
-    """The client is closed."""
+    """The client, watch or mirror has been closed."""
 
 
 class LaunchError(ZkvError):
-    """A cluster of local processes could not be started, or a request to its launcher failed.
+    """A cluster could not be started, or a request to its launcher failed.
 
-    `exit_status`: the exit status of a command that ends with this error: 2 if it was asked for something impossible (a
-    port in use, an unknown name), else 3, as with all commands.
+    `exit_status` is the status with which a command exits on this error: 2 if the request was invalid (for example a
+    port in use or an unknown node name), and otherwise 3.
     """
 
     def __init__(self, message: str, *, exit_status: int = 3, **details: Any) -> None:
         super().__init__(message, **details)
         self.exit_status = exit_status
         self.nodes: list[dict[str, Any]] = []
-        """The nodes that a request to add several has started despite this error."""
+        """The nodes that were started before the error, if the request was to add several."""
 
 
 class NotRunning(LaunchError):
-    """No launcher runs in the run directory."""
+    """No launcher is running in the run directory."""
 
 
 class NoAnswer(LaunchError):
-    """The launcher did not answer in time. It may still carry out the request."""
+    """The launcher did not reply in time. It may still execute the request."""

@@ -1,24 +1,23 @@
-"""The Python interface: one set of operations, and two *faces* that run them, `Client` and `AsyncClient`.
+"""The Python client: one set of operations, and the two front ends that run them, `Client` and `AsyncClient`.
 
-    results         what operations return
-    plans           an operation as a plan: what to ask, and what to make of the answer
-    options         what a client is opened with
-    arguments       checks of what operations take
-    operations      every operation on keys, once, for all faces
-    namespaces      adds the prefix of a namespace to plans, and removes it from answers
-    pipelines       operations queued, then sent together
-    locks           locks with a lifetime
-    updating        read, modify and write one key atomically
-    waits           waiting until keys exist
-    scanning        the keys with a prefix, page by page
-    watching        their changes, as they happen
-    events          the requests of a watch, and their answers
-    failures        failures in the core as exceptions
-    blocking        `Client`: runs plans in the calling thread
-    awaiting        `AsyncClient`: runs plans in an asyncio loop
-    mapping         `Map`: a dict on a prefix of the keys
+    sync_client     `Client`: runs plans in the calling thread
+    async_client    `AsyncClient`: runs plans in an asyncio event loop
+    options         constructor options and state that both clients share
+    plans           describes an operation as a plan: what to send, and how to turn the reply into a result
+    operations      the operations on keys, each written once for all front ends
+    arguments       validates the arguments of operations
+    results         the types that operations return
+    translate       converts plans to calls of the client core, and failures to exceptions
+    namespaces      adds the namespace prefix to keys, and strips it from replies
+    pipelines       queues operations and sends them together
+    scan            iterates over, counts and deletes the keys with a prefix
+    watch           streams the changes of the keys with a prefix
+    events          the `Event` type, and the watch requests that fetch events
+    notebook        HTML output for Jupyter notebooks
+    locks           the public import path of the lock classes
+    recipes/        locks, queues, caches and other tools built on the operations
 
-The protocol is in `zkv.core.client`, the sockets are in `zkv.runtime`.
+The client protocol is in `zkv.core.client`, and its sockets are in `zkv.runtime.client`.
 """
 
 from __future__ import annotations
@@ -45,6 +44,6 @@ _MODULES = {
 def __getattr__(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    import importlib  # imports only what the program uses: asyncio alone takes as long as all of zkv
+    import importlib  # import on demand: importing asyncio takes as long as importing all of zkv
 
     return getattr(importlib.import_module(_MODULES.get(name, "zkv.client.results")), name)

@@ -1,4 +1,4 @@
-"""Checks the arguments of operations: a wrong one raises UsageError before anything is sent."""
+"""Validate the arguments of operations. An invalid argument raises UsageError before anything is sent."""
 
 from __future__ import annotations
 
@@ -19,28 +19,28 @@ from zkv.values import check_keys
 from zkv.values.codes import short
 
 TTL_LIMIT_S: Final = 100 * 366 * 86400
-"""Longest time to live: a hundred years."""
+"""The longest time to live: 100 years."""
 READ_OPS: Final = {"primary": operations.GET, "any": operations.GET_ANY, "stale": operations.GET_STALE}
 
 
 def read_op(read: str) -> int:
-    """Return the operation for a value of `read`. Raises UsageError."""
+    """Return the operation code for a read mode. Raise UsageError if the mode is unknown."""
     if read not in READ_OPS:
-        raise UsageError(f'read is {read!r}, it must be "primary", "any" or "stale"')
+        raise UsageError(f'read must be "primary", "any" or "stale", not {read!r}')
     return READ_OPS[read]
 
 
 def ack_level(ack: str | None) -> int:
-    """The wire's number for an acknowledgement level. Raises UsageError."""
+    """Return the wire code for an acknowledgement level. Raise UsageError if the level is unknown."""
     if ack is None:
         return wire.ACK_DEFAULT
     if ack not in wire.ACK_LEVELS:
-        raise UsageError(f'ack is {ack!r}, it must be "all" or "primary"')
+        raise UsageError(f'ack must be "all" or "primary", not {ack!r}')
     return wire.ACK_LEVELS[ack]
 
 
 def checked_key(key: Key) -> Key:
-    """Return the key. Raises UsageError if it is invalid."""
+    """Return `key` as a plain str or bytes. Raise UsageError if it is invalid or reserved."""
     if type(key) is not str or not key.isascii() or len(key) > MAX_KEY_BYTES or key < "\1":
         key = check_keys((key,))[0]
         _reject_reserved(key)
@@ -48,12 +48,14 @@ def checked_key(key: Key) -> Key:
 
 
 def checked_keys(keys: Sequence[Key]) -> Sequence[Key]:
-    """A copy of the keys. Raises UsageError."""
+    """Return a validated copy of `keys`. Raise UsageError if a key is invalid or reserved."""
     if isinstance(keys, str | bytes):
-        raise UsageError(f"keys are a sequence of keys, not one: write [{keys!r}]")
-    keys = check_keys(list(keys))  # a copy, because the caller may change the keys during the call
-    with suppress(TypeError):  # str and bytes keys are mixed
-        if not keys or ((lowest := min(keys)) and ord(lowest[:1])):  # no key begins with NUL, as the marker does
+        raise UsageError(f"keys must be a sequence of keys, not a single key: write [{keys!r}]")
+    keys = check_keys(list(keys))  # copy, because the caller may modify the sequence during the call
+    with suppress(TypeError):  # min() fails if str and bytes keys are mixed
+        if not keys or (
+            (lowest := min(keys)) and ord(lowest[:1])
+        ):  # fast path: only a key with a leading NUL is reserved
             return keys
     for key in keys:
         _reject_reserved(key)
@@ -63,13 +65,16 @@ def checked_keys(keys: Sequence[Key]) -> Sequence[Key]:
 def _reject_reserved(key: Key) -> None:
     if is_reserved(key):
         raise UsageError(
-            f"the key {short(key)} begins with {MARKER!r}, which is reserved for the stored keys of namespaces: open "
-            "the client with namespace=… instead"
+            f"the key {short(key)} begins with {MARKER!r}, which is reserved for namespaces: open the client with "
+            "namespace=… instead"
         )
 
 
 def warn_if_pattern(prefix: Key) -> None:
-    """Warn that a prefix such as `user:*` is no pattern. This is no error, because a key may contain a *."""
+    """Warn if a prefix such as `user:*` looks like a glob pattern.
+
+    This is not an error, because keys may contain `*`.
+    """
     text = prefix if isinstance(prefix, str) else prefix.decode("latin-1")
     before, star, _ = text.partition("*")
     if not star:
@@ -79,37 +84,39 @@ def warn_if_pattern(prefix: Key) -> None:
         frame, level = frame.f_back, level + 1
     start = before if isinstance(prefix, str) else before.encode("latin-1")
     warnings.warn(
-        f"{prefix!r} is a prefix, not a pattern, and its * stands for itself: "
-        f"write {start!r} for the keys that begin with that",
+        (
+            f"{prefix!r} is used as a prefix, not as a pattern, so * is matched literally: "
+            f"pass {start!r} to select the keys that begin with it"
+        ),
         stacklevel=level,
     )
 
 
 def checked_ttl_ms(ttl_s: Duration | None, *, required: bool = False) -> int:
-    """Return a time to live in milliseconds; 0: for ever. Raises UsageError."""
+    """Return a time to live in milliseconds, or 0 for no expiry. Raise UsageError if it is invalid."""
     if ttl_s is None and not required:
         return 0
     ttl_s = seconds(ttl_s)
     if not isinstance(ttl_s, int | float) or isinstance(ttl_s, bool) or not 0.001 <= ttl_s <= TTL_LIMIT_S:
         raise UsageError(
-            f"ttl_s is {ttl_s!r}: it must be a number of seconds from 0.001 to {TTL_LIMIT_S}; "
-            + ("persist() has a key stay for ever" if required else "without it the key stays for ever")
+            f"ttl_s must be a number of seconds from 0.001 to {TTL_LIMIT_S}, not {ttl_s!r}; "
+            + ("use persist() to remove the expiry" if required else "omit it for a key that does not expire")
         )
     return round(1000 * ttl_s)
 
 
 def checked_version(version: Any) -> int:
-    """Return the version. Raises UsageError if it is invalid."""
+    """Return `version`. Raise UsageError if it is not an unsigned 64-bit integer."""
     if type(version) is not int or not 0 <= version < 2**64:
-        raise UsageError(f"a version is a number that a read or a write returned, not {version!r}")
+        raise UsageError(f"version must be an integer returned by a read or a write, not {version!r}")
     return version
 
 
 def put_condition(if_absent: bool, if_present: bool, if_version: int | None) -> tuple[int, int | None]:
-    """Return the operation and the operand of a put with a condition. Raises UsageError for more than one condition."""
+    """Return the operation code and the operand of a put. Raise UsageError if more than one condition is given."""
     given = bool(if_absent) + bool(if_present) + (if_version is not None)
     if given > 1:
-        raise UsageError("choose one of if_absent, if_present and if_version")
+        raise UsageError("pass at most one of if_absent, if_present and if_version")
     if if_absent:
         return operations.PUT_IF_ABSENT, None
     if if_present:

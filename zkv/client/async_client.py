@@ -1,4 +1,4 @@
-"""The asynchronous client: runs plans in an asyncio loop, plain or uvloop.
+"""The asynchronous client, which runs plans in an asyncio or uvloop event loop.
 
 async with AsyncClient("tcp://127.0.0.1:5550") as kv:
     await kv.put("key1", "value1")      # -> PutResult(version=…, server="server1")
@@ -46,10 +46,10 @@ if TYPE_CHECKING:
 class AsyncClient(ClientBase, Operations, ScanOperations, UpdateOperations, WaitOperations, Awaiting):
     __doc__ = client_docstring(
         """\
-        A client of one cluster whose calls are awaited; the methods are those of `Client`.
+        An asynchronous client of one cluster. It has the methods of `Client`, as coroutines.
 
-        Shared by many coroutines: what they ask for in one round of the loop travels together. It belongs to the loop
-        that it is first used in. A call that is cancelled may have been done.
+        Tasks may share a client. Operations that start in the same iteration of the event loop are batched. The client
+        is bound to the loop in which it is first used. A write that is cancelled may still take effect.
 
         >>> async def main():
         ...     async with AsyncClient(cluster.manager) as kv:
@@ -63,7 +63,8 @@ class AsyncClient(ClientBase, Operations, ScanOperations, UpdateOperations, Wait
     _connection: AsyncConnection | None = None
 
     if TYPE_CHECKING:
-        # With a condition the result may be None: `Operation` cannot say that.
+        # These overloads tell type checkers that only a conditional call can return None. `Operation` cannot express
+        # that.
 
         @overload
         def put(
@@ -103,10 +104,9 @@ class AsyncClient(ClientBase, Operations, ScanOperations, UpdateOperations, Wait
     def pipeline(
         self, *, timeout_s: Duration | None = None, ack: str | None = None, return_exceptions: bool = False
     ) -> AsyncPipeline:
-        """Queue operations, and send them together: one message a node, all nodes in parallel, results in order.
+        """Return a pipeline, which queues operations and sends them together.
 
-        Operations on one key take effect in their order. `return_exceptions`: errors are returned in the places of
-        results, instead of raising the first. `timeout_s`, `ack`: for the whole pipeline.
+        Use it with `async with`. The arguments and guarantees are those of `Client.pipeline`.
 
         >>> async def load():
         ...     async with AsyncClient(cluster.manager) as kv, kv.pipeline() as p:
@@ -118,11 +118,9 @@ class AsyncClient(ClientBase, Operations, ScanOperations, UpdateOperations, Wait
         return AsyncPipeline(self, timeout_s, ack, return_exceptions)
 
     def scan(self, prefix: Key = "", *, timeout_s: Duration | None = None) -> AsyncIterator[Entry]:
-        """The entries whose keys begin with `prefix`, in no order, a page at a time. For `async for`.
+        """Return an iterator over the entries whose keys begin with `prefix`, in arbitrary order.
 
-        A key that exists during the whole scan is returned exactly once, whatever fails or moves meanwhile. Keys that
-        come, go or change meanwhile may be returned as they were or as they are. A str prefix finds str keys, a bytes
-        prefix bytes keys. `timeout_s`: for each single request.
+        Use it with `async for`. The arguments and guarantees are those of `Client.scan`.
 
         >>> async def fruits():
         ...     async with AsyncClient(cluster.manager) as kv:
@@ -140,10 +138,10 @@ class AsyncClient(ClientBase, Operations, ScanOperations, UpdateOperations, Wait
                     yield entry
 
     def watch(self, prefix: Key = "", *, since: Mapping[str, Any] | None = None) -> AsyncWatch:
-        """Watch the keys that begin with `prefix`: puts, deletes, expiries, evictions, as they take effect.
+        """Return a watch for the puts, deletes, expirations and evictions of the keys that begin with `prefix`.
 
-        Use it with `async with` and `async for`, or `await watch.poll(timeout_s)`. It begins when the block is entered.
-        `since`: the `position` of an earlier watch of the same cluster, to go on from there.
+        The watch starts when its `async with` block is entered. Read the events with `async for` or `await
+        watch.poll(timeout_s)`. To resume an earlier watch of the same cluster, pass its `position` as `since`.
 
         >>> async def first():
         ...     async with AsyncClient(cluster.manager) as kv, kv.watch("color") as events:
@@ -155,10 +153,12 @@ class AsyncClient(ClientBase, Operations, ScanOperations, UpdateOperations, Wait
         return AsyncWatch(self, prefix, since)
 
     def lock(self, name: str, ttl_s: Duration = 10.0) -> AsyncLock:
-        """A lock with a lifetime and a fencing token, to be taken in an `async with` block, or by `acquire()`.
+        """Return a distributed lock with a time to live and a fencing token.
 
-        To hold it for longer than `ttl_s`, call `renew()` in time. `zkv.client.recipes.locks` says what such a lock cannot
-        promise, and what the token is for.
+        Acquire it with `async with` or `acquire()`.
+
+        To hold the lock for longer than `ttl_s` seconds, call `renew()` before they have passed.
+        `zkv.client.recipes.locks` explains the limits of such a lock and how to use the token.
 
         >>> async def nightly():
         ...     async with AsyncClient(cluster.manager) as kv, kv.lock("nightly", ttl_s=5) as lock:
@@ -169,8 +169,9 @@ class AsyncClient(ClientBase, Operations, ScanOperations, UpdateOperations, Wait
         return AsyncLock(self, name, seconds(ttl_s))
 
     def queue(self, name: str, *, hide_s: Duration = 30.0, tries: int | None = 5) -> AsyncWorkQueue:
-        """A work queue (docs/RECIPES.md). A job that is taken from it is hidden from others for `hide_s`, and comes
-        back unless it is done by then, or extended. After so many `tries` it is a dead letter; None: never.
+        """Return the work queue called `name`. Its methods are coroutines.
+
+        The arguments and guarantees are those of `Client.queue`.
 
         >>> async def main():
         ...     async with AsyncClient(cluster.manager) as kv:
@@ -186,7 +187,9 @@ class AsyncClient(ClientBase, Operations, ScanOperations, UpdateOperations, Wait
         return AsyncWorkQueue(self, name, seconds(hide_s), tries)
 
     def mirror(self, prefix: str) -> AsyncMirror:
-        """The keys that begin with `prefix`, as a mapping in this process that a watch keeps current.
+        """Return a read-only local copy of the keys that begin with `prefix`. Use it with `async with`.
+
+        A background task keeps the copy up to date. Its keys do not include the prefix.
 
         >>> async def main():
         ...     async with AsyncClient(cluster.manager) as kv:
@@ -208,11 +211,9 @@ class AsyncClient(ClientBase, Operations, ScanOperations, UpdateOperations, Wait
         key: Callable[..., Any] | None = None,
         name: str | None = None,
     ) -> Callable[[Callable[P, T]], Cached[P, T]]:
-        """A decorator that keeps results for `ttl_s`: one caller computes, in whatever process, and the others wait.
+        """Return a decorator that caches the results of a function in the cluster for `ttl_s` seconds.
 
-        For `stale_s` longer they get the old result instead of waiting. `key(*arguments)`: what tells calls apart, if
-        not all arguments. `name`: instead of the function's. `function.forget(*arguments)` drops a result. Exceptions
-        are not kept. While the cluster does not answer every caller computes, with a warning.
+        The function must be a coroutine function. The arguments and guarantees are those of `Client.cached`.
 
         >>> async def main():
         ...     async with AsyncClient(cluster.manager) as kv:
@@ -228,9 +229,7 @@ class AsyncClient(ClientBase, Operations, ScanOperations, UpdateOperations, Wait
         return cached(self, seconds(ttl_s), seconds(stale_s), key, name)
 
     def stats(self) -> dict[str, int]:
-        """What this client sent so far: "requests", "operations" in them, "retries", "hedges", "hedged operations".
-
-        Similar clients of one process share a connection: what others have sent since this one connected is included.
+        """Return counters of what this client has sent. See `Client.stats`.
 
         >>> async def count():
         ...     async with AsyncClient(cluster.manager) as kv:
@@ -241,11 +240,13 @@ class AsyncClient(ClientBase, Operations, ScanOperations, UpdateOperations, Wait
         """
         return self._collect_stats(self._get_connection().core)
 
-    # --- life ------------------------------------------------------------------------------------------------------
+    # --- closing ------------------------------------------------------------------------------------------------------
 
     async def close(self) -> None:
-        """Close the sockets. Further calls raise `ClosedError`, and so do those that are under way. But first tasks may
-        release their locks, for two seconds at most: after Ctrl-C, `gather` returns when one of them has ended.
+        """Close the client. Calls in flight and later calls raise ClosedError.
+
+        First wait up to two seconds for tasks that are releasing locks. After Ctrl-C, `asyncio.gather` returns as soon
+        as one task has finished, while others may still be cleaning up.
 
         >>> async def use_it_closed():
         ...     kv = AsyncClient(cluster.manager)
@@ -268,15 +269,18 @@ class AsyncClient(ClientBase, Operations, ScanOperations, UpdateOperations, Wait
     ) -> None:
         await self.close()
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- running plans ------------------------------------------------------------------------------------------------
 
     def _connect(self) -> AsyncConnection:
-        """Return the connection that this client shares with similar ones in the same loop."""
+        """Return the connection that this client shares with clients that have the same options and event loop."""
         loop = asyncio.get_running_loop()
         return acquire_connection(self._user, AsyncConnection, self.manager, loop=loop, **self._connection_options())
 
     def _get_connection(self) -> AsyncConnection:
-        """Return the connection; a new one after a fork, an error during a turn, or the end of its cluster or loop."""
+        """Return a usable connection.
+
+        Reconnect after a fork, an error during a step, or the loss of the cluster or loop.
+        """
         if self._user.closed:
             raise ClosedError("this client is closed")
         connection = self._connection
@@ -287,7 +291,7 @@ class AsyncClient(ClientBase, Operations, ScanOperations, UpdateOperations, Wait
         return connection
 
     async def _run(self, plan: Any) -> Any:
-        """Run a plan to its end."""
+        """Run a plan and return its result."""
         kind = type(plan)
         if kind is FetchMap and (known := self._get_connection().fresh_map) is not None:
             return known
@@ -295,7 +299,7 @@ class AsyncClient(ClientBase, Operations, ScanOperations, UpdateOperations, Wait
             timeout_ms = self._timeout_ms(plan.timeout_s)
             start_ms = now_ms()
             while True:
-                connection = self._get_connection()  # first, because it may find the namespace in ZKV_MANAGER
+                connection = self._get_connection()  # first, because it may take the namespace from ZKV_MANAGER
                 sent = plan if self.namespace is None else in_namespace(self.namespace, plan)
                 call = call_of(sent, start_ms, timeout_ms)
                 try:
@@ -325,25 +329,25 @@ class AsyncClient(ClientBase, Operations, ScanOperations, UpdateOperations, Wait
     async def _wait_any(self, plan: WaitAny) -> ShardMap:
         connection = self._get_connection()
         if any(one.connection is not connection for one in plan.pending):
-            raise Unavailable("the connection of these calls is no more")
+            raise Unavailable("connection closed with calls pending")
         await connection.wait_any(plan.pending, 1000 * plan.seconds, self._user)
         return connection.core.map
 
     async def _run_procedure(self, steps: Generator[Any, Any, Any]) -> Any:
-        """Run a procedure: after each step it is sent the outcome."""
+        """Run each step that a procedure yields, and send the result or throw the exception back into the procedure."""
         try:
             step = next(steps)
             while True:
                 try:
                     outcome = await self._run(step)
-                except Exception as error:  # noqa: BLE001 - the procedure may have an answer to it
+                except Exception as error:  # noqa: BLE001 - the procedure may handle it
                     step = steps.throw(error)
                 else:
                     step = steps.send(outcome)
         except StopIteration as end:
             return end.value
         finally:
-            steps.close()  # at once, and not whenever it is garbage-collected
+            steps.close()  # run its cleanup now, not when it is garbage-collected
 
 
 bind_operations(AsyncClient, AsyncClient._run)

@@ -1,4 +1,4 @@
-"""The events of a watch as programs see them, and the requests and answers that fetch them."""
+"""The `Event` type, and the functions that build watch requests and parse their replies."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ KINDS: Final = {
 
 
 class Event(NamedTuple):
-    """Something that happened to a key.
+    """A change of a key, as delivered by a watch.
 
     >>> with kv.watch("color") as events:
     ...     put = kv.put("color", "green")
@@ -35,25 +35,25 @@ class Event(NamedTuple):
     """
 
     kind: str
-    """"put", "delete", "expire" or "evict"."""
+    """One of "put", "delete", "expire" and "evict"."""
     key: Key
     value: Any
-    """The new value; None if the key is gone."""
+    """The new value, or None if the key was removed."""
     version: int
-    """The key's new version, greater than in every earlier event of this key."""
+    """The key's new version. It is greater than in every earlier event of this key."""
 
 
 def watch_plan(
     prefixes: Sequence[Key], tokens: Sequence[int], shards: Sequence[int], finish: Any, timeout_s: float | None
 ) -> Many[Any]:
-    """The plan of a request for events: for each shard, those under a prefix after a token."""
+    """Return a plan that requests, for each shard, the events that match its prefix and come after its token."""
     return Many(operations.WATCH, prefixes, finish, operands=tokens, shards=shards, timeout_s=timeout_s)
 
 
 def tokens_plan(
     manager: str, prefixes: Sequence[Key], shards: Sequence[int], timeout_s: float | None = None
 ) -> Many[list[int]]:
-    """The plan that returns the present tokens, where a new watch begins."""
+    """Return a plan that fetches the current token of each shard, which is where a new watch starts."""
 
     def finish(call: Call, _: ShardMap) -> list[int]:
         if call.failures:
@@ -64,13 +64,16 @@ def tokens_plan(
 
 
 def events_of(value: Any, prefix: Key = "") -> Sequence[tuple[int, int, Key, Any]]:
-    """Return (version, kind, key, encoded value) of each event found for a stored prefix. Raises ProtocolError."""
+    """Return (version, kind, key, encoded value) for each event in a watch reply for the stored prefix `prefix`.
+
+    Raise ProtocolError if the reply is malformed.
+    """
     try:
         packed, kinds, keys, values, _ = messages.WatchEvents(*value)
         versions = wire.unpack_u64(packed)
         if not set(kinds) <= KINDS.keys() or any(late <= early for early, late in pairwise(versions)):
-            raise ProtocolError("a node sent events of an unknown kind, or out of order")
+            raise ProtocolError("invalid watch reply: events are out of order or of an unknown kind")
         keys, *columns = strip_namespace(prefix, keys, versions, kinds, values)
         return list(zip(columns[0], columns[1], keys, columns[2], strict=True))
     except (TypeError, ValueError, AttributeError, IndexError) as error:
-        raise ProtocolError(f"a node sent events that cannot be read: {error}") from error
+        raise ProtocolError(f"invalid watch reply: {error}") from error

@@ -1,6 +1,6 @@
-"""Applies a client's namespace: adds its prefix to the keys of plans, and removes it from pages and events.
+"""Apply a client's namespace: add its prefix to the keys of plans, and strip it from scan pages and events.
 
-Everything above plans (operations, pipelines, locks, queues) works with the keys that the program wrote.
+The layers above plans (operations, pipelines, locks, queues) see only the keys that the application passed.
 `zkv.core.namespaces` defines the stored format.
 """
 
@@ -21,7 +21,7 @@ from zkv.values import check_keys
 
 
 def stored_key(namespace: str | None, key: Key) -> Key:
-    """Return a key or a prefix as the nodes see it."""
+    """Return a key or a prefix in the form in which nodes store it."""
     if namespace is None:
         return key
     prefix = prefix_of(namespace)
@@ -29,7 +29,7 @@ def stored_key(namespace: str | None, key: Key) -> Key:
 
 
 def in_namespace(namespace: str, plan: Any) -> Any:
-    """Return a copy of the plan with stored keys. Raises TooLarge if the prefix makes a key too long."""
+    """Return a copy of `plan` with prefixed keys. Raise TooLarge if the prefix makes a key too long."""
     prefix = prefix_of(namespace)
     if type(plan) is One:
         return _prefix_one(prefix, plan)
@@ -37,9 +37,9 @@ def in_namespace(namespace: str, plan: Any) -> Any:
 
 
 def strip_namespace(prefix: Key, keys: Sequence[Any], *columns: Sequence[Any]) -> list[Any]:
-    """Return the keys that a node sent for a stored prefix as the program names them, followed by their other columns.
+    """Strip the namespace from the keys that a node returned for the stored prefix `prefix`. Return [keys, *columns].
 
-    Nodes of zkv 0.1 also send the keys of namespaces to a client without one. Those rows are removed.
+    Nodes of zkv 0.1 also return namespaced keys to a client without a namespace. Those rows are dropped.
     """
     if prefix_length := len(prefix) - len(split(prefix)[1]):
         return [[key[prefix_length:] for key in keys], *columns]
@@ -51,10 +51,10 @@ def strip_namespace(prefix: Key, keys: Sequence[Any], *columns: Sequence[Any]) -
 
 
 def _prefix_one(prefix: str, plan: One[Any]) -> One[Any]:
-    def finish(answer: OpResult, shard_map: ShardMap) -> Any:
-        if answer.status == wire.TOO_LARGE:
-            _add_prefix_length(answer.value, prefix)
-        return plan.finish(answer, shard_map)
+    def finish(reply: OpResult, shard_map: ShardMap) -> Any:
+        if reply.status == wire.TOO_LARGE:
+            _add_prefix_length(reply.value, prefix)
+        return plan.finish(reply, shard_map)
 
     (key,) = _prefixed(prefix, (plan.key,))
     return One(
@@ -85,12 +85,12 @@ def _prefix_many(prefix: str, plan: Many[Any]) -> Many[Any]:
 
 def _prefixed(prefix: str, keys: Sequence[Key]) -> list[Key]:
     if 4 * max(map(len, keys), default=0) + len(prefix) > MAX_KEY_BYTES:
-        check_keys(keys, MAX_KEY_BYTES - len(prefix))  # a longer key would make the node refuse the whole request
+        check_keys(keys, MAX_KEY_BYTES - len(prefix))  # a longer key would make the node reject the whole request
     binary = prefix.encode()
     return [prefix + key if isinstance(key, str) else binary + key for key in keys]
 
 
 def _add_prefix_length(limits: Any, prefix: str) -> None:
-    """Extend the limits in a TOO_LARGE answer, so that the error can say how much of a key the namespace takes."""
+    """Append the prefix length to the limits in a TOO_LARGE reply, so that the error message can mention it."""
     if isinstance(limits, list):
         limits[2:] = [len(prefix)]

@@ -1,4 +1,4 @@
-"""How clusters, clients and entries show themselves in a notebook, and bars for what takes long there."""
+"""Render clusters, clients and entries as HTML for Jupyter notebooks, and show progress bars there."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from zkv.runtime.clock import now_ms
 
 MAX_ROWS: Final = 20
 REDRAW_S: Final = 0.3
-"""What is done sooner gets no bar."""
+"""The shortest interval between two redraws. A task that finishes sooner shows no bar."""
 
 
 def table(caption: str, head: Sequence[str], rows: Iterable[Sequence[object]], link: str | None = None) -> str:
     cells = ["".join(f"<td>{escape(str(cell))}</td>" for cell in row) for row in rows]
     more = f"… and {len(cells) - MAX_ROWS:,} more" * (len(cells) > MAX_ROWS)
     lines = ["".join(f"<th>{name}</th>" for name in head), *cells[:MAX_ROWS]] if cells else []
-    page = f' · <a href="{escape(link)}" target="_blank">See it live</a>' if link else ""
+    page = f' · <a href="{escape(link)}" target="_blank">Open dashboard</a>' if link else ""
     return (
         f"<div><b>{escape(caption)}</b>{page}<table>{''.join(f'<tr>{line}</tr>' for line in lines)}</table>{more}</div>"
     )
@@ -40,7 +40,10 @@ def status_table(status: Mapping[str, Any], link: str | None) -> str:
 
 @contextmanager
 def progress_bar(label: str) -> Iterator[Callable[[int], None]]:
-    """The block says how much is left. Outside of a notebook nothing is shown."""
+    """Yield a function that takes the amount of work left and updates a progress bar.
+
+    Show nothing outside a notebook.
+    """
     shell = sys.modules["IPython"].get_ipython() if "IPython" in sys.modules else None
     handle: Any = None
     total, drawn_s = 1, now_ms() / 1000

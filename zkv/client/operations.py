@@ -1,7 +1,7 @@
-"""All operations on keys, each written once. `zkv.client.plans` says how faces run them.
+"""The operations on keys, each written once as a plan. `zkv.client.plans` explains how the front ends run them.
 
-Keys are str or bytes (distinct, as in a dict); `zkv.values` describes the values, which come back as the type they were
-put. Every operation is linearizable, and every write takes effect at most once, however often it is retried.
+Keys are str or bytes, and the two are distinct, as in a dict. Values are returned as the type that was stored; see
+`zkv.values`. Every operation is linearizable, and every write takes effect at most once, however often it is retried.
 """
 
 from __future__ import annotations
@@ -35,7 +35,9 @@ from zkv.values import Encoding, plain
 
 
 class _MisnamedMethod:
-    """A method that other stores have and zkv calls differently. Looking it up raises an AttributeError with advice.
+    """A placeholder for a method that zkv names differently from other stores.
+
+    Looking it up raises AttributeError with a hint.
 
     Unlike `__getattr__`, a descriptor does not slow down the lookup of other attributes.
 
@@ -52,7 +54,7 @@ class _MisnamedMethod:
 
     def __get__(self, instance: object, owner: type) -> _MisnamedMethod:
         if instance is None:
-            return self  # tools look up every name that dir() lists for a class
+            return self  # introspection tools look up every name that dir() lists for a class
         # With name=None, Python does not add its own suggestion ("Did you mean: 'get'?").
         raise AttributeError(
             f"{owner.__name__!r} object has no attribute {self._name!r}: use {self._advice}", name=None
@@ -60,7 +62,7 @@ class _MisnamedMethod:
 
 
 class _MethodHints:
-    """Points users of other stores to the methods of zkv."""
+    """Points users of other stores to the equivalent methods of zkv."""
 
     if not TYPE_CHECKING:
         set = _MisnamedMethod("put(key, value, ttl_s=…)")
@@ -72,7 +74,7 @@ class _MethodHints:
 
 
 class KeyOperations(_MethodHints):
-    """Operations on one key, of clients and pipelines."""
+    """The operations on a single key, which clients and pipelines share."""
 
     _codec: Encoding
     _read: int
@@ -83,7 +85,7 @@ class KeyOperations(_MethodHints):
     def get(
         self, key: Key, default: Any = None, *, read: str | None = None, timeout_s: Duration | None = None
     ) -> One[Any]:
-        """The value under `key`, or `default` where there is none.
+        """Return the value of `key`, or `default` if the key does not exist.
 
         >>> kv.put("color", "green")
         PutResult(version=..., server='server...')
@@ -92,14 +94,14 @@ class KeyOperations(_MethodHints):
         """
         decode = self._codec.decode
 
-        def finish(answer: OpResult, _: ShardMap) -> Any:
-            return decode(answer.value, default)
+        def finish(reply: OpResult, _: ShardMap) -> Any:
+            return decode(reply.value, default)
 
         return One(self._read if read is None else read_op(read), checked_key(key), finish, timeout_s=timeout_s)
 
     @operation
     def entry(self, key: Key, *, read: str | None = None, timeout_s: Duration | None = None) -> One[Entry | None]:
-        """The value under `key` with its version and the server that answered; None where there is none.
+        """Return the `Entry` of `key` (value, version and replying server), or None if the key does not exist.
 
         >>> put = kv.put("color", "green")
         >>> kv.entry("color")
@@ -109,24 +111,24 @@ class KeyOperations(_MethodHints):
         """
         decode = self._codec.decode
 
-        def finish(answer: OpResult, shard_map: ShardMap) -> Entry | None:
-            if answer.value is None:
+        def finish(reply: OpResult, shard_map: ShardMap) -> Entry | None:
+            if reply.value is None:
                 return None
-            return Entry(key, decode(answer.value), answer.version, shard_map.name_of(answer.source))
+            return Entry(key, decode(reply.value), reply.version, shard_map.name_of(reply.source))
 
         return One(self._read if read is None else read_op(read), checked_key(key), finish, timeout_s=timeout_s)
 
     @operation
     def exists(self, key: Key, *, timeout_s: Duration | None = None) -> One[bool]:
-        """Whether there is a value under `key`, without fetching it.
+        """Return True if `key` exists. The value is not transferred.
 
         >>> put = kv.put("color", None)
         >>> kv.exists("color"), kv.exists("no such key")
         (True, False)
         """
 
-        def finish(answer: OpResult, _: ShardMap) -> bool:
-            return bool(answer.value)
+        def finish(reply: OpResult, _: ShardMap) -> bool:
+            return bool(reply.value)
 
         return One(operations.EXISTS, checked_key(key), finish, timeout_s=timeout_s)
 
@@ -142,15 +144,17 @@ class KeyOperations(_MethodHints):
         timeout_s: Duration | None = None,
         ack: str | None = None,
     ) -> One[PutResult | None]:
-        """Store `value` under `key`; returns once every in-sync replica has it (see `ack` of the class).
+        """Store `value` under `key` and return a `PutResult`.
 
-        At most one condition: `if_absent`, the key must not exist; `if_present`, it must exist; `if_version`, it must
-        have this version (0: it must not exist; None is no condition, but `cas` refuses it). If the condition does not
-        hold, nothing is written and None is returned. `ttl_s`: seconds until the key expires; without it the key stays
-        for ever, even if it had an expiry.
+        By default the call returns once every in-sync replica has the value; see the client's `ack` option. The key
+        expires after `ttl_s` seconds. Without `ttl_s` it does not expire, even if it had an expiry before.
 
-        Raises UsageError for a value that cannot be stored; nothing was sent then. Raises TooLarge if the value exceeds
-        the cluster's limit, 16 MiB by default, and OutOfMemory if the key's primary has no room for it.
+        At most one condition may be given: `if_absent` requires that the key does not exist, `if_present` that it
+        exists, and `if_version` that it has this version (0 means that it does not exist, and None sets no condition).
+        If the condition does not hold, nothing is written and None is returned.
+
+        Raises UsageError, before anything is sent, if the value cannot be encoded. Raises TooLarge if the value exceeds
+        the cluster's limit (16 MiB by default), and OutOfMemory if the key's primary has no room for it.
 
         >>> kv.put("owner", "ada", if_absent=True)
         PutResult(version=..., server='server...')
@@ -158,14 +162,14 @@ class KeyOperations(_MethodHints):
         (True, 'ada')
         >>> kv.put("owner", object())
         Traceback (most recent call last):
-        zkv.errors.UsageError: a value of type object cannot be stored; ...
+        zkv.errors.UsageError: cannot store a value of type object. ...
         >>> kv.put("session", "ada", ttl_s=60).version == kv.entry("session").version, 59 < kv.ttl("session") <= 60
         (True, True)
         """
         op, operand = put_condition(if_absent, if_present, if_version)
 
-        def finish(answer: OpResult, shard_map: ShardMap) -> PutResult | None:
-            return _write_result(answer, key, shard_map)
+        def finish(reply: OpResult, shard_map: ShardMap) -> PutResult | None:
+            return _write_result(reply, key, shard_map)
 
         wire_value = self._codec.encode(value)
         return One(
@@ -192,9 +196,12 @@ class KeyOperations(_MethodHints):
         timeout_s: Duration | None = None,
         ack: str | None = None,
     ) -> One[PutResult | None]:
-        """Compare and set: store `value` if the key still has `version` (0: if it does not exist), else return None.
+        """Compare and swap: store `value` only if `key` still has `version`.
 
-        `ttl_s`: as with `put`.
+        Return a `PutResult`, or None if it does not.
+
+        Version 0 means that the key must not exist. Unlike `put(if_version=None)`, a version of None raises UsageError.
+        `ttl_s` and the other errors are as for `put`.
 
         >>> seen = kv.put("balance", 100)
         >>> kv.cas("balance", 90, version=seen.version)
@@ -202,7 +209,7 @@ class KeyOperations(_MethodHints):
         >>> kv.cas("balance", 80, version=seen.version) is None, kv.get("balance")
         (True, 90)
         """
-        checked_version(version)  # None would mean no condition
+        checked_version(version)  # reject None, which `put` takes as no condition
         return KeyOperations._put(self, key, value, if_version=version, ttl_s=ttl_s, timeout_s=timeout_s, ack=ack)
 
     @operation
@@ -216,21 +223,24 @@ class KeyOperations(_MethodHints):
         timeout_s: Duration | None = None,
         ack: str | None = None,
     ) -> One[Any]:
-        """Store `value` under `key`; returns the former value, `default` where there was none. `ttl_s`: as with `put`.
+        """Store `value` under `key` and return the previous value, or `default` if the key did not exist.
+
+        `ttl_s` and the errors are as for `put`. If the previous value cannot be decoded, the error is raised although
+        the new value has been stored; `error.former()` tries to decode it again.
 
         >>> kv.getset("shift", "day", "nobody"), kv.getset("shift", "night")
         ('nobody', 'day')
         """
         decode = self._codec.decode
 
-        def finish(answer: OpResult, shard_map: ShardMap) -> Any:
-            check_status(answer, key, shard_map)
+        def finish(reply: OpResult, shard_map: ShardMap) -> Any:
+            check_status(reply, key, shard_map)
             try:
-                return decode(answer.value, default)
-            except ZkvError as error:  # the write was done, but its former value cannot be read
+                return decode(reply.value, default)
+            except ZkvError as error:  # the write succeeded, but the previous value cannot be decoded
                 error.outcome_unknown = True
-                error.former = partial(decode, answer.value)
-                error.add_note("The new value was stored; error.former() is the old one, once it can be read.")
+                error.former = partial(decode, reply.value)
+                error.add_note("The new value was stored. Call error.former() to try decoding the old value again.")
                 raise
 
         wire_value = self._codec.encode(value)
@@ -247,10 +257,10 @@ class KeyOperations(_MethodHints):
     def _delete(
         self, key: Key, *, if_version: int | None = None, timeout_s: Duration | None = None, ack: str | None = None
     ) -> One[DeleteResult | None]:
-        """Remove `key`; the result is true if it existed.
+        """Delete `key` and return a `DeleteResult`, which is true if the key existed.
 
-        With `if_version`: only if the key has this version; otherwise the result is None. (`if_version=None` is no
-        condition.)
+        With `if_version`, delete the key only if it has this version, and return None otherwise. `if_version=None` sets
+        no condition.
 
         >>> put = kv.put("note", "milk, bread")
         >>> bool(kv.delete("note")), bool(kv.delete("note"))
@@ -262,10 +272,10 @@ class KeyOperations(_MethodHints):
         """
         conditional = if_version is not None
 
-        def finish(answer: OpResult, shard_map: ShardMap) -> DeleteResult | None:
-            if answer.status and conditional:
+        def finish(reply: OpResult, shard_map: ShardMap) -> DeleteResult | None:
+            if reply.status and conditional:
                 return None
-            return DeleteResult(not answer.status, answer.version, shard_map.name_of(answer.source))
+            return DeleteResult(not reply.status, reply.version, shard_map.name_of(reply.source))
 
         op, operand = operations.DELETE, None
         if conditional:
@@ -285,13 +295,13 @@ class KeyOperations(_MethodHints):
         timeout_s: Duration | None = None,
         ack: str | None = None,
     ) -> One[Any]:
-        """Add `by` to the number under `key`; returns the sum. A missing key counts from 0.
+        """Atomically add `by` to the number under `key` and return the sum. A missing key counts as 0.
 
-        An existing key keeps its expiry. `ttl_s` is the time to live of the key if this call creates it. With
-        `if_present` a missing key is not created, and the result is None. Each form is one atomic operation.
+        An existing key keeps its expiry; `ttl_s` applies only if this call creates the key. If `if_present` is true, a
+        missing key is not created and None is returned.
 
-        Raises WrongType if the value is no number, and TooLarge if the sum does not fit into 64 bits or a finite float.
-        `ttl_s` and `if_present` raise Unsupported while the cluster has a process of zkv 0.1.
+        Raises WrongType if the value is not a number, and TooLarge if the sum does not fit into 64 bits or a finite
+        float. `ttl_s` and `if_present` raise Unsupported while any process of the cluster runs zkv 0.1.
 
         >>> kv.incr("visits"), kv.incr("visits", 10), kv.incr("visits", -1)
         (1, 11, 10)
@@ -302,23 +312,23 @@ class KeyOperations(_MethodHints):
         >>> put = kv.put("name", "ada")
         >>> kv.incr("name")
         Traceback (most recent call last):
-        zkv.errors.WrongType: the value under 'name' is no number that incr can add to: an int of 64 bits, or a float
+        zkv.errors.WrongType: cannot increment 'name': its value is not a 64-bit int or a float
         """
         value = self._numbers.encode(by) if type(by) in (int, float) else None
         if type(value) not in (int, float) or not isfinite(by):
-            raise UsageError(f"by is {by!r}: it must be an int of 64 bits or a finite float")
+            raise UsageError(f"by must be a 64-bit int or a finite float, not {by!r}")
         op = operations.INCR_IF_PRESENT if if_present else operations.INCR
         if ttl_s is not None:
             if if_present:
-                raise UsageError("choose one of ttl_s and if_present: ttl_s applies only to a key that incr creates")
+                raise UsageError("cannot combine ttl_s and if_present: ttl_s applies only to a key that incr creates")
             op = operations.INCR_WITH_TTL
 
-        def finish(answer: OpResult, shard_map: ShardMap) -> Any:
-            if answer.status == wire.WRONG_TYPE:  # an int beyond 64 bits is stored, too, and nodes cannot read it
-                what = "no number that incr can add to: an int of 64 bits, or a float"
-                raise WrongType(f"the value under {key!r} is {what}")
-            check_status(answer, key, shard_map)
-            return answer.value
+        def finish(reply: OpResult, shard_map: ShardMap) -> Any:
+            if reply.status == wire.WRONG_TYPE:  # includes ints beyond 64 bits, which are opaque to nodes
+                what = "not a 64-bit int or a float"
+                raise WrongType(f"cannot increment {key!r}: its value is {what}")
+            check_status(reply, key, shard_map)
+            return reply.value
 
         return One(
             op,
@@ -334,20 +344,20 @@ class KeyOperations(_MethodHints):
     def append(
         self, key: Key, piece: str | bytes, *, timeout_s: Duration | None = None, ack: str | None = None
     ) -> One[int]:
-        """Append `piece` to the str or bytes under `key`; returns the new length. A missing key counts as empty.
+        """Append `piece` to the str or bytes under `key` and return the new length. A missing key counts as empty.
 
-        The key's expiry stays as it is. Raises WrongType if the value is of another type than the piece, TooLarge if it
-        would exceed the limit of a value.
+        The key keeps its expiry. Raises WrongType if the value and `piece` have different types, and TooLarge if the
+        result would exceed the cluster's limit for values.
 
         >>> kv.append("log", "one "), kv.append("log", "two"), kv.get("log")
         (4, 7, 'one two')
         """
         if not isinstance(piece, str | bytes):
-            raise UsageError(f"a piece must be str or bytes, not {type(piece).__name__}")
+            raise UsageError(f"piece must be str or bytes, not {type(piece).__name__}")
 
-        def finish(answer: OpResult, shard_map: ShardMap) -> int:
-            check_status(answer, key, shard_map)
-            return int(answer.value)
+        def finish(reply: OpResult, shard_map: ShardMap) -> int:
+            check_status(reply, key, shard_map)
+            return int(reply.value)
 
         value = self._codec.encode(plain(piece))
         return One(
@@ -358,9 +368,9 @@ class KeyOperations(_MethodHints):
     def touch(
         self, key: Key, ttl_s: Duration, *, timeout_s: Duration | None = None, ack: str | None = None
     ) -> One[PutResult | None]:
-        """Let `key` expire in `ttl_s` seconds from now, and keep its value; None if there is no such key.
+        """Set `key` to expire `ttl_s` seconds from now. Return a `PutResult`, or None if the key does not exist.
 
-        This counts as a change: the key gets a new version.
+        The key keeps its value and gets a new version.
 
         >>> put = kv.put("session", "ada", ttl_s=60)
         >>> kv.touch("session", 600).version > put.version, kv.ttl("session") > 599
@@ -372,7 +382,9 @@ class KeyOperations(_MethodHints):
 
     @operation
     def persist(self, key: Key, *, timeout_s: Duration | None = None, ack: str | None = None) -> One[PutResult | None]:
-        """Remove the expiry of `key`, and keep its value; None if there is no such key. This counts as a change.
+        """Remove the expiry of `key`. Return a `PutResult`, or None if the key does not exist.
+
+        The key keeps its value and gets a new version.
 
         >>> put = kv.put("session", "ada", ttl_s=60)
         >>> kv.persist("session").version > put.version, kv.ttl("session")
@@ -382,26 +394,26 @@ class KeyOperations(_MethodHints):
 
     @operation
     def ttl(self, key: Key, *, timeout_s: Duration | None = None) -> One[float | None]:
-        """Seconds until `key` expires; `math.inf` if it never does, None where there is no such key.
+        """Return the seconds until `key` expires, `math.inf` if it has no expiry, or None if it does not exist.
 
         >>> puts = kv.put("session", "ada", ttl_s=60), kv.put("color", "green")
         >>> 59 < kv.ttl("session") <= 60, kv.ttl("color"), kv.ttl("no such key")
         (True, inf, None)
         """
 
-        def finish(answer: OpResult, _: ShardMap) -> float | None:
-            left_ms = answer.value
+        def finish(reply: OpResult, _: ShardMap) -> float | None:
+            left_ms = reply.value
             return None if left_ms is None else inf if left_ms < 0 else left_ms / 1000
 
         return One(operations.TTL, checked_key(key), finish, timeout_s=timeout_s)
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- helpers ------------------------------------------------------------------------------------------------------
 
     _numbers: Encoding
 
     def _touch(self, key: Key, ttl_ms: int, timeout_s: Duration | None, ack: str | None) -> One[PutResult | None]:
-        def finish(answer: OpResult, shard_map: ShardMap) -> PutResult | None:
-            return _write_result(answer, key, shard_map)
+        def finish(reply: OpResult, shard_map: ShardMap) -> PutResult | None:
+            return _write_result(reply, key, shard_map)
 
         return One(
             operations.TOUCH, checked_key(key), finish, timeout_s=timeout_s, ack=self._ack_level(ack), ttl_ms=ttl_ms
@@ -412,7 +424,7 @@ class KeyOperations(_MethodHints):
 
 
 class Operations(KeyOperations):
-    """Operations on keys, one or many."""
+    """The operations on a single key, and the batch operations on many keys."""
 
     namespace: str | None
 
@@ -426,18 +438,20 @@ class Operations(KeyOperations):
         timeout_s: Duration | None = None,
         ack: str | None = None,
     ) -> Many[list[PutResult]]:
-        """Store many values, all nodes in parallel; results in the order of `items`. Each key is atomic by itself.
+        """Store all `items` and return a list of their `PutResult`s, in the order of `items`.
 
-        `ttl_s`: as with `put`, for all of them.
+        The nodes are contacted in parallel. Each write is atomic, but the batch is not. `ttl_s` applies to every key,
+        as for `put`.
 
-        If some operations fail, the first error is raised. With `return_exceptions` each error is returned in the place
-        of its result, as with asyncio.gather. A value that cannot be stored is raised in any case, and nothing is sent.
+        If some writes fail, the first error is raised. If `return_exceptions` is true, each error is returned in place
+        of its result instead, as with `asyncio.gather`. A value that cannot be encoded always raises UsageError, before
+        anything is sent.
 
         >>> kv.mput({"a": 1, "b": 2})
         [PutResult(version=..., server='server...'), PutResult(version=..., server='server...')]
         """
         if not isinstance(items, Mapping):
-            raise UsageError(f"items are a mapping from keys to values, not {type(items).__name__}")
+            raise UsageError(f"items must be a mapping from keys to values, not {type(items).__name__}")
         keys: list[Key] = list(items)
         ttl_ms = checked_ttl_ms(ttl_s)
 
@@ -470,9 +484,9 @@ class Operations(KeyOperations):
         read: str | None = None,
         timeout_s: Duration | None = None,
     ) -> Many[list[Any]]:
-        """The values under `keys`, in their order, `default` where there is none; all nodes in parallel.
+        """Return a list of the values of `keys`, in the same order, with `default` for each key that does not exist.
 
-        `return_exceptions`: as in `mput`.
+        The nodes are contacted in parallel. Errors and `return_exceptions` are as for `mput`.
 
         >>> puts = kv.mput({"a": 1, "b": 2})
         >>> kv.mget(["a", "b", "no such key"])
@@ -497,7 +511,9 @@ class Operations(KeyOperations):
         timeout_s: Duration | None = None,
         ack: str | None = None,
     ) -> Many[list[DeleteResult]]:
-        """Remove many keys, all nodes in parallel; results in their order. `return_exceptions`: as in `mput`.
+        """Delete all `keys` and return a list of their `DeleteResult`s, in the same order.
+
+        The nodes are contacted in parallel. Errors and `return_exceptions` are as for `mput`.
 
         >>> puts = kv.mput({"a": 1, "b": 2})
         >>> [result.existed for result in kv.mdelete(["a", "b", "no such key"])]
@@ -515,9 +531,10 @@ class Operations(KeyOperations):
 
     @operation
     def locate(self, key: Key, *, timeout_s: Duration | None = None) -> Generator[Step, Any, str]:
-        """Name of the key's primary, by the newest shard map that this client knows.
+        """Return the name of the primary of `key`, according to the newest shard map that this client has.
 
-        Right after a takeover this may still be the former one; `entry(key).server` is the node that answered.
+        Just after a takeover this may still be the previous primary. `entry(key).server` names the node that actually
+        replied.
 
         >>> kv.locate("color") == kv.put("color", "green").server
         True
@@ -531,15 +548,15 @@ class Operations(KeyOperations):
 
         return steps()
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- helpers ------------------------------------------------------------------------------------------------------
 
     def _raise_first_failure(self, call: Call, return_exceptions: bool) -> None:
-        """Raise the first error, unless errors are to be returned. Called before any answer is decoded."""
+        """Raise the call's first error unless `return_exceptions` is true. Call this before decoding any reply."""
         if call.failures and not return_exceptions:
             raise call_error(call, self.manager)
 
     def _insert_failures(self, call: Call, results: list[Any]) -> list[Any]:
-        """Put the errors into their places in `results`."""
+        """Replace the result of each failed operation by its exception, and return `results`."""
         for index, failure in call.failures.items():
             results[index] = error_of(failure, self.manager)
         return results
@@ -549,17 +566,17 @@ _put_result: Final = tuple.__new__
 
 
 def call_error(call: Call, manager: str) -> ZkvError:
-    """Return the error for a call of which some operations failed."""
+    """Return the exception for a call in which some operations failed."""
     failure = call.failure
     assert failure is not None
     error = error_of(failure, manager)
     if 1 < call.count != len(call.failures):
-        error.add_note(f"{len(call.failures)} of {call.count} operations failed; the others were done")
+        error.add_note(f"{len(call.failures)} of {call.count} operations failed; the others were executed")
     return error
 
 
 def _decode_each(values: Sequence[Any], default: Any, codec: Encoding) -> list[Any]:
-    """Decode the values. One that cannot be decoded is replaced by its error."""
+    """Decode `values`, with the exception in place of each value that cannot be decoded."""
     try:
         return list(codec.decode_column(values, default))
     except ZkvError:
@@ -573,18 +590,18 @@ def _decode_or_error(value: Any, default: Any, codec: Encoding) -> Any:
         return error
 
 
-def _write_result(answer: OpResult, key: Key, shard_map: ShardMap) -> PutResult | None:
-    """Return the result of a write; None if its condition did not hold."""
-    if answer.status:
-        check_status(answer, key, shard_map)
+def _write_result(reply: OpResult, key: Key, shard_map: ShardMap) -> PutResult | None:
+    """Return the result of a write, or None if its condition did not hold."""
+    if reply.status:
+        check_status(reply, key, shard_map)
         return None
-    return wire.new_tuple(PutResult, (answer.version, shard_map.name_of(answer.source)))
+    return wire.new_tuple(PutResult, (reply.version, shard_map.name_of(reply.source)))
 
 
 def _apply_rejections(
     results: list[Any], keys: Sequence[Key], call: Call, shard_map: ShardMap, return_exceptions: bool
 ) -> None:
-    """Replace the result of each refused write (too large, no memory) by its error, or raise the first."""
+    """Replace the result of each rejected write (too large, out of memory) by its exception, or raise the first one."""
     _, values, statuses, sources = call.columns()
     rejected = [index for index, status in enumerate(statuses) if status]
     for index in rejected:
@@ -592,15 +609,15 @@ def _apply_rejections(
         assert error is not None
         if not return_exceptions:
             if len(rejected) < len(results):
-                # The error is that of the whole call, of which other operations may have been done.
+                # The exception stands for the whole call, whose other writes may have taken effect.
                 error.outcome_unknown = True
-                error.add_note(f"{len(rejected)} of {len(results)} operations were refused")
+                error.add_note(f"{len(rejected)} of {len(results)} operations were rejected")
             raise error
         results[index] = error
 
 
 def _server_names(sources: Sequence[int], shard_map: ShardMap) -> Any:
-    """Return the name of the node that answered each operation; "" for failed ones."""
+    """Return the name of the node that replied to each operation, or "" for an operation that failed."""
     names = {boot: shard_map.name_of(boot) if boot else "" for boot in set(sources)}
     return repeat(names[sources[0]], len(sources)) if len(names) == 1 else map(names.__getitem__, sources)
 

@@ -1,4 +1,4 @@
-"""The options of a client, checked once for both faces."""
+"""The base class of `Client` and `AsyncClient`: constructor options, cluster discovery, call reports and pickling."""
 
 from __future__ import annotations
 
@@ -33,52 +33,56 @@ if TYPE_CHECKING:
     from zkv.codecs import Codec
 
 STAT_NAMES: Final = ("requests", "operations", "retries", "hedges", "hedged operations")
-"""The result of `stats`."""
+"""The keys of the dict that `stats` returns."""
 DEFAULT_TIMEOUT_S: Final = 5.0
-"""Compared by identity, to tell the default from a timeout that the caller gave."""
+"""Compared by identity, to distinguish the default from an equal timeout that the caller passed."""
 TIMEOUT_LIMIT_S: Final = 120.0
-"""Longest timeout of a call. Replicas remember a write for longer than that (`session_ttl_ms`)."""
+"""The longest timeout of a call. Replicas deduplicate retried writes for longer than this (`session_ttl_ms`)."""
 
 
 class ClientBase:
-    """The options of a client.
+    """The options and state that both clients share.
 
     Args:
-        manager: the cluster, as `zkv://HOST:PORT`, `tcp://HOST:PORT` or `HOST:PORT`, optionally followed by
-            `/NAMESPACE` and `?secret=FILE&timeout_s=SECONDS`. None: that of the environment variable ZKV_MANAGER; else
-            the cluster that `zkv-launch` runs in ZKV_RUN_DIR, or in ~/.zkv/default; else `tcp://127.0.0.1:5550`. Until
-            there is a cluster, each call looks again.
-        timeout_s: default deadline of a call, in seconds, including all retries; at most 120.
-        namespace: keeps this client's keys, locks and queues apart from those of other namespaces, and from keys
-            without one. A namespace is no security boundary. None: that of the URL, if it has one.
-        read: "primary": the key's primary answers; "any": any in-sync replica answers if it holds a read lease and
-            knows that the value is committed, and sends the client to the primary otherwise (both are linearizable);
-            "stale": any in-sync replica answers with a committed value, which need not be the newest.
-        hedge: for "any" and "stale": ask a second replica if a read takes longer than usual; at most 5 % more reads.
-        sticky: for "any" and "stale": always ask the same replica of a key, as long as it answers.
-        ack: "all": a write is acknowledged once every in-sync replica has it; "primary": once its primary has it. Then
-            a crash of the primary may lose the write, and nobody reads it before all have it. None: the cluster's
-            default.
-        raw: values are bytes-like objects, and come back as bytes, untouched: for programs with their own encoding.
-        codec: an object with `encode(value) -> bytes` and `decode(data) -> value`, for values that zkv has no type for;
-            see `zkv.codecs`.
-        subscribe: listen to changes of the shard map. Without it the client asks the manager if a node does not answer.
-        secret: the file with the cluster's secret (docs/SECURITY.md). None: that of the environment variable
-            ZKV_SECRET_FILE; else that of the cluster in the run directory, if this is the one. "": no secret.
-        on_call: is given a `CallReport` after each call, in the caller's thread: for metrics (docs/MONITORING.md). It
-            is not pickled with the client.
+        manager: the address of the cluster, as `zkv://HOST:PORT`, `tcp://HOST:PORT` or `HOST:PORT`, optionally followed
+            by `/NAMESPACE` and `?secret=FILE&timeout_s=SECONDS`. If None, the client uses the environment variable
+            ZKV_MANAGER, or else the cluster that `zkv-launch` runs in ZKV_RUN_DIR or ~/.zkv/default, or else
+            `tcp://127.0.0.1:5550`. Each call repeats this search until a cluster is found.
+        timeout_s: the default timeout of a call in seconds, including all retries. The maximum is 120.
+        namespace: separates this client's keys, locks and queues from those of other namespaces and from keys without
+            a namespace. A namespace is not a security boundary. If None, the namespace in the URL is used, if any.
+        read: the read mode. With "primary", the key's primary serves reads. With "any", any in-sync replica does so if
+            it holds a read lease and knows that the value is committed; otherwise it redirects the client to the
+            primary. Both modes are linearizable. With "stale", any in-sync replica returns a committed value, which
+            may be out of date.
+        hedge: in the modes "any" and "stale", send a read to a second replica if it takes longer than usual. Hedged
+            reads add at most 5 % to the number of reads.
+        sticky: in the modes "any" and "stale", always read a key from the same replica while that replica responds.
+        ack: when a write is acknowledged. With "all", every in-sync replica must have it. With "primary", only the
+            primary must have it: a crash of the primary may then lose the write, and it is not visible to reads until
+            all in-sync replicas have it. If None, the cluster's default applies.
+        raw: accept only bytes-like values and return them unchanged as bytes, for programs with their own encoding.
+        codec: an object with the methods `encode(value) -> bytes` and `decode(data) -> value`, which is used for types
+            that zkv cannot encode itself. See `zkv.codecs`.
+        subscribe: subscribe to updates of the shard map. If false, the client requests the map from the manager when a
+            node does not respond.
+        secret: the path of the file with the cluster's secret (see docs/SECURITY.md), or "" for no secret. If None, the
+            client uses the environment variable ZKV_SECRET_FILE, or else the secret in the run directory if it is
+            connecting to that directory's cluster.
+        on_call: a callback that receives a `CallReport` after each call, in the caller's thread. It is meant for
+            metrics (see docs/MONITORING.md), and is not pickled with the client.
 
-    `read`, `ack` and `timeout_s` can also be given with each call. Every argument in seconds may be a `timedelta`.
-    Nothing is sent before the first call, and the manager is needed only for the shard map.
+    `read`, `ack` and `timeout_s` can also be passed to individual calls. Every argument in seconds also accepts a
+    `timedelta`. The client connects on its first call, and needs the manager only for the shard map.
 
-    Raises (all calls):
-        UsageError: a key, value or argument that zkv does not take; nothing was sent.
-        AccessDenied: the secret is missing or wrong, or cannot write.
-        ManagerUnreachable, NotFormed: no shard map within the deadline.
-        ShardUnavailable: every copy of a key's shard is gone or silent.
+    Any call may raise:
+        UsageError: a key, value or argument is invalid. Nothing was sent.
+        AccessDenied: the secret is missing or wrong, or is read-only and the call is a write.
+        ManagerUnreachable, NotFormed: the client could not get a shard map before the deadline.
+        ShardUnavailable: every replica of the key's shard is down or not responding.
         TimedOut: the deadline passed.
-        ClosedError: after `close`.
-    After a failed write `error.outcome_unknown` says whether it may have been done nevertheless.
+        ClosedError: the client has been closed.
+    After a failed write, `error.outcome_unknown` is true if the write may have taken effect anyway.
     """
 
     def __init__(
@@ -98,7 +102,7 @@ class ClientBase:
         on_call: Callable[[CallReport], object] | None = None,
     ) -> None:
         if not (on_call is None or callable(on_call)):
-            raise UsageError(f"on_call is {on_call!r}, it must be a function that takes a CallReport")
+            raise UsageError(f"on_call must be a function that takes a CallReport, not {on_call!r}")
         self._on_call = on_call
         location = Location("") if manager is None else _location_of(manager)
         self.namespace = None if namespace is None else checked_namespace(namespace)
@@ -125,17 +129,17 @@ class ClientBase:
         self._numbers: Encoding = TYPED
         self._user = ConnectionUser()
         self._local_cluster: Any = None
-        """Kept alive as long as this client: the `LocalCluster` that made it."""
+        """The `LocalCluster` that created this client, if any. This reference keeps the cluster alive."""
         self._lock_releases: set[Any] = set()
-        """Futures of locks that are being given back: `AsyncClient.close` waits for them."""
+        """Futures of the lock releases in progress. `AsyncClient.close` waits for them."""
         self._stats_baseline: Counter[str] = Counter()
-        """What the connection had sent before this client used it."""
+        """The counters of the shared connection at the time when this client started to use it."""
 
     def _adopt_namespace(self, namespace: str | None, source: str) -> None:
-        """Use the namespace that `source` names, if any. Raises SettingError if the client has another one."""
+        """Use the namespace named by `source`, if any. Raise SettingError if the client already has a different one."""
         if namespace is not None and self.namespace not in (None, namespace):
             raise SettingError(
-                f"this client has the namespace {self.namespace!r}, but {source} names {namespace!r}: use only one"
+                f"this client has the namespace {self.namespace!r}, but {source} names {namespace!r}: specify only one"
             )
         self.namespace = self.namespace or namespace
 
@@ -150,25 +154,29 @@ class ClientBase:
         }
 
     def _is_usable(self, connection: BaseConnection) -> bool:
-        """Whether this client can keep its connection."""
+        """Return whether this client can keep using `connection`."""
         if connection.is_unusable:
             return False
         return bool(connection.map.version) or not self._discover_cluster()
 
     def _discover_cluster(self) -> bool:
-        """Look again for manager and secret if the program named none: a cluster may have been started since. Returns
-        whether it is another one. Raises UsageError, ManagerUnreachable."""
+        """Look up the manager and the secret again, unless the caller specified them.
+
+        Return whether either has changed.
+
+        A cluster may have been started since the last lookup. May raise UsageError or ManagerUnreachable.
+        """
         previous = self.manager, self._secret
         if not self._has_explicit_manager:
             default = _location_in_environment()
             self._adopt_namespace(default.namespace, "ZKV_MANAGER")
             self.manager = default.managers or find_manager()
         if self._given_secret is None:
-            self._secret = find_secret(self.manager) or self._secret  # it never goes on with an open cluster
+            self._secret = find_secret(self.manager) or self._secret  # never fall back to an unencrypted cluster
         return (self.manager, self._secret) != previous
 
     def _may_have_old_nodes(self) -> bool:
-        """Whether the cluster may have a node of zkv 0.1: it has not confirmed a feature that all later nodes have."""
+        """Return whether a node may run zkv 0.1: the cluster has not confirmed a feature that all later nodes have."""
         return any(INCR_WITH_TTL in host.core.state.gate.closed_ops for host in self._user.connections[-1:])
 
     def _disconnect(self) -> None:
@@ -176,18 +184,18 @@ class ClientBase:
         self._local_cluster = None
 
     def _collect_stats(self, core: ClientCore) -> dict[str, int]:
-        """The result of `stats`."""
+        """Return the result of `stats`."""
         return {name: core.counts[name] - self._stats_baseline[name] for name in STAT_NAMES}
 
     @contextmanager
     def _reporting(self, call: Call) -> Iterator[None]:
-        """Tell `on_call` of a finished call, whose outcome the block makes."""
+        """Report a finished call to `on_call`, including any error that the block raises while it builds the result."""
         retries = max([1, *(batch.attempts for batch in call.batches)]) - 1
         error = next((failure.kind.replace(" ", "_") for failure in call.failures.values()), "")
         try:
             yield
-        except ZkvError as refusal:
-            error = error or re.sub(r"\B(?=[A-Z])", "_", type(refusal).__name__).lower()
+        except ZkvError as rejection:
+            error = error or re.sub(r"\B(?=[A-Z])", "_", type(rejection).__name__).lower()
             raise
         finally:
             self._report(call, retries, error)
@@ -198,11 +206,11 @@ class ClientBase:
         op = call.op if isinstance(call.op, int) else call.op[0] * (len(set(call.op)) == 1)
         try:
             self._on_call(CallReport(label_of(op), call.count, (now_ms() - call.started_ms) / 1000, retries, error))
-        except Exception as callback_error:  # noqa: BLE001  # a write that was done must not look as if it had failed
-            warnings.warn(f"on_call has raised {callback_error!r}", RuntimeWarning, stacklevel=6)
+        except Exception as callback_error:  # noqa: BLE001  # a successful write must not appear to fail
+            warnings.warn(f"on_call raised {callback_error!r}", RuntimeWarning, stacklevel=6)
 
     def __reduce__(self) -> tuple[Callable[[], ClientBase], tuple[()]]:
-        """Pickle the client's options: another process gets a client like this one, with its own connection."""
+        """Pickle only the options. The unpickled client opens its own connection."""
         options: dict[str, Any] = {
             "namespace": self.namespace,
             "read": self._read_name,
@@ -217,8 +225,8 @@ class ClientBase:
         return partial(type(self), self.manager, self.timeout_s, **options), ()
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
-        """A client that was not closed leaves its connection here, with a ResourceWarning."""
-        user = vars(self).get("_user")  # missing if the options were refused
+        """Release the connection of a client that was not closed, and emit a ResourceWarning."""
+        user = vars(self).get("_user")  # not set if the constructor raised
         if user is not None and user.connections and not is_finalizing():
             name = repr(self)
             user.leave_soon()
@@ -228,7 +236,7 @@ class ClientBase:
         return 1000 * (self.timeout_s if timeout_s is None else checked_timeout(timeout_s))
 
     def _repr_html_(self) -> str:
-        """For notebooks: the cluster as of the last call. Nobody is asked."""
+        """Return the cluster's nodes as of the last call, as an HTML table for notebooks. No request is sent."""
         from zkv.client.notebook import table
 
         rows = [
@@ -237,7 +245,7 @@ class ClientBase:
             for member in host.map.members.values()
         ]
         link = getattr(self._local_cluster, "dashboard", None)
-        return table(repr(self), ("node", "at the last call", "endpoint", "primaries"), sorted(rows), link)
+        return table(repr(self), ("node", "state at last call", "endpoint", "primaries"), sorted(rows), link)
 
     def __repr__(self) -> str:
         namespace = "" if self.namespace is None else f", namespace={self.namespace!r}"
@@ -245,27 +253,27 @@ class ClientBase:
 
 
 def _encoding(raw: bool, codec: Codec | None) -> Encoding:
-    """Return the encoding for a client's values. Raises UsageError."""
+    """Return the value encoding for the options `raw` and `codec`. Raise UsageError if they are invalid."""
     if codec is None:
         return RAW if raw else TYPED
     if raw:
-        raise UsageError("a client is either raw or has a codec: raw=True takes bytes, and nothing to encode")
+        raise UsageError("cannot combine raw=True and codec: a raw client stores bytes without encoding them")
     if isinstance(codec, type) or not all(callable(getattr(codec, name, None)) for name in ("encode", "decode")):
         raise UsageError(
-            f"codec is {codec!r}: it must be an object with the methods encode(value) -> bytes and decode(data) -> "
-            "value, such as zkv.codecs.PickleCodec()"
+            "codec must be an object with the methods encode(value) -> bytes and decode(data) -> value, such as "
+            f"zkv.codecs.PickleCodec(), not {codec!r}"
         )
     return encoding_of(Typed(codec))
 
 
 def client_docstring(intro: str) -> str:
-    """Return the docstring of a face: `intro`, then what both faces share."""
+    """Return the docstring of a client class: `intro`, followed by the description of the shared options."""
     shared = (ClientBase.__doc__ or "").partition("\n")[2]
     return "\n\n".join(dedent(text).strip() for text in (intro, shared))
 
 
 def _location_of(manager: str, name: str = "manager") -> Location:
-    """Parse the name of a cluster. Plain `tcp://` endpoints keep their spelling. Raises SettingError."""
+    """Parse a cluster address, leaving plain `tcp://` endpoints as written. Raise SettingError if it is invalid."""
     with suppress(SettingError, AttributeError, TypeError):
         if not any(re.search("[/?]", split_endpoint(endpoint)[0]) for endpoint in managers_in(manager)):
             return Location(manager)
@@ -278,11 +286,11 @@ def _location_in_environment() -> Location:
 
 
 def checked_timeout(timeout_s: Duration) -> float:
-    """Return the timeout in seconds. Raises UsageError if it is invalid."""
+    """Return the timeout in seconds. Raise UsageError if it is invalid."""
     timeout_s = seconds(timeout_s)
     limit_s = min(TIMEOUT_LIMIT_S, ClusterSettings().timeout_limit_ms / 1000)
     if not isinstance(timeout_s, int | float) or not 0 < timeout_s <= limit_s:
-        raise UsageError(f"timeout_s is {timeout_s!r}, it must be above 0 and at most {limit_s:g} seconds")
+        raise UsageError(f"timeout_s must be greater than 0 and at most {limit_s:g} seconds, not {timeout_s!r}")
     return float(timeout_s)
 
 

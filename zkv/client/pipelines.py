@@ -1,7 +1,7 @@
-"""Pipelines: operations of any kind, queued and then sent together, one message a node, all nodes in parallel.
+"""Pipelines, which queue operations of any kind and send them together: one message per node, all nodes in parallel.
 
-Operations on one key take effect in the order in which they were queued; those on different keys are independent of
-each other, and nothing is rolled back: a pipeline saves round trips, it is no transaction.
+Operations on the same key take effect in the order in which they were queued. Operations on different keys are
+independent, and nothing is rolled back. A pipeline saves round trips; it is not a transaction.
 """
 
 from __future__ import annotations
@@ -23,8 +23,11 @@ from zkv.errors import UsageError, ZkvError
 
 
 class PipelineOperations(KeyOperations, Queueing):
-    """The queue of a pipeline. Its methods are those of a client on single keys, without `timeout_s` and `ack`; each
-    returns a `Handle`."""
+    """The base class of both pipelines.
+
+    It has a client's single-key methods, without `timeout_s` and `ack`. Each queues an operation and returns a
+    `Handle`.
+    """
 
     def __init__(self, client: Any, timeout_s: Duration | None, ack: str | None, return_exceptions: bool) -> None:
         self._client = client
@@ -35,10 +38,10 @@ class PipelineOperations(KeyOperations, Queueing):
         self._return_exceptions = return_exceptions
         self._queued: list[tuple[One[Any], Handle[Any]]] = []
         self.results: list[Any] = []
-        """Results of the operations that were sent last, in their order, with errors for those that failed."""
+        """The results of the last execution, in order, with an exception for each operation that failed."""
 
     def __len__(self) -> int:
-        """Number of queued operations."""
+        """Return the number of queued operations."""
         return len(self._queued)
 
     def __repr__(self) -> str:
@@ -46,15 +49,17 @@ class PipelineOperations(KeyOperations, Queueing):
 
     def _enqueue(self, one: One[Any]) -> Handle[Any]:
         if one.timeout_s is not None or one.ack:
-            raise UsageError("timeout_s and ack belong to the whole pipeline: pipeline(timeout_s=…, ack=…)")
+            raise UsageError("cannot set timeout_s or ack for one queued operation: use pipeline(timeout_s=…, ack=…)")
         if one.op in operations.REPLICA_READS:
-            raise UsageError("a pipeline reads at primaries: its operations on one key have an order")
+            raise UsageError(
+                "cannot set read for a queued operation: a pipeline reads from primaries to preserve order"
+            )
         handle: Handle[Any] = Handle()
         self._queued.append((one, handle))
         return handle
 
     def _take_plan(self) -> Many[list[Any]]:
-        """Make one call of all queued operations, and empty the queue."""
+        """Empty the queue and return one plan for all its operations."""
         queued, self._queued = self._queued, []
 
         def finish(call: Call, shard_map: ShardMap) -> list[Any]:
@@ -75,15 +80,15 @@ class PipelineOperations(KeyOperations, Queueing):
         )
 
     def _finish(self, call: Call, shard_map: ShardMap, queued: list[tuple[One[Any], Handle[Any]]]) -> list[Any]:
-        """Give each handle its result or error. Raises the first error, unless errors are to be returned."""
+        """Set the result or exception of each handle. Raise the first exception unless `return_exceptions` is true."""
         self.results = results = []
         first: ZkvError | None = None
-        for index, (answer, (one, handle)) in enumerate(zip(zip(*call.columns(), strict=True), queued, strict=True)):
+        for index, (reply, (one, handle)) in enumerate(zip(zip(*call.columns(), strict=True), queued, strict=True)):
             failure = call.failures.get(index)
             try:
                 if failure is not None:
                     raise error_of(failure, self._client.manager)
-                version, value, status, source = answer
+                version, value, status, source = reply
                 handle._result = one.finish(OpResult(status, version, value, source), shard_map)
                 results.append(handle._result)
             except ZkvError as error:
@@ -97,10 +102,10 @@ class PipelineOperations(KeyOperations, Queueing):
 
 
 class Pipeline(PipelineOperations):
-    """A pipeline of a blocking client: sent at the end of its `with` block, or by `execute`.
+    """A pipeline of a `Client`. It sends the queued operations at the end of its `with` block, or on `execute()`.
 
-    A block that is left by an exception sends nothing. `results`: the results of the operations sent last, in their
-    order, with errors for those that failed. `len()`: the number of queued operations.
+    If the block raises an exception, nothing is sent. The attribute `results` lists the results of the last execution,
+    in order, with an exception for each operation that failed. `len()` returns the number of queued operations.
 
     >>> with kv.pipeline() as p:
     ...     stored = p.put("x", 1)
@@ -111,7 +116,9 @@ class Pipeline(PipelineOperations):
     """
 
     def execute(self) -> list[Any]:
-        """Send what is queued; returns the results in order. Raises the first error, unless errors are returned.
+        """Send the queued operations and return a list of their results, in order.
+
+        Raises the first error, unless the pipeline was created with `return_exceptions=True`.
 
         >>> p = kv.pipeline()
         >>> for name in ("ada", "bob"):
@@ -132,7 +139,9 @@ class Pipeline(PipelineOperations):
 
 
 class AsyncPipeline(PipelineOperations):
-    """A pipeline of an asynchronous client: sent at the end of its `async with` block, or by `await execute()`.
+    """A pipeline of an `AsyncClient`.
+
+    It sends the queued operations at the end of its `async with` block, or on `await execute()`.
 
     >>> async def load():
     ...     async with AsyncClient(cluster.manager) as kv:
@@ -145,7 +154,9 @@ class AsyncPipeline(PipelineOperations):
     """
 
     def execute(self) -> Coroutine[Any, Any, list[Any]]:
-        """Send what is queued; returns the results in order. Raises the first error, unless errors are returned.
+        """Send the queued operations and return a list of their results, in order.
+
+        Raises the first error, unless the pipeline was created with `return_exceptions=True`.
 
         >>> async def load():
         ...     async with AsyncClient(cluster.manager) as kv:

@@ -1,9 +1,11 @@
-"""Plans: what an operation asks of the cluster, and how its result is made from the answer.
+"""Plans, which describe what an operation sends to the cluster and how the reply becomes its result.
 
-Each operation is written once, as a function that only returns a plan. A *face* runs plans: `Client` in the calling
-thread, `AsyncClient` in an asyncio loop, a pipeline by queueing them until it sends them all. So nothing has to be
-written twice and kept in step (the sans-I/O way, one layer up). Each face has every operation with the same arguments,
-documentation and errors, and type checkers know what it returns there.
+Each operation is written once, as a function that performs no I/O and returns a plan: `One`, `Many`, or a *procedure*,
+which is a generator that yields steps and is sent the result of each. A *front end* runs plans. `Client` runs them in
+the calling thread, `AsyncClient` runs them in an event loop, and a pipeline queues them. Every front end therefore has
+the same operations with the same arguments, documentation and errors, and type checkers know the return type for each.
+
+To add an operation, write a method that returns a plan in `zkv.client.operations`, and decorate it with `@operation`.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ T_co = TypeVar("T_co", covariant=True)
 
 
 class Handle(Generic[T]):
-    """The result of a queued operation, once the pipeline has been sent.
+    """A placeholder for the result of a queued operation. It is filled in when the pipeline is executed.
 
     >>> p = kv.pipeline()
     >>> visits = p.incr("visits")
@@ -47,7 +49,7 @@ class Handle(Generic[T]):
         self._error: ZkvError | None = None
 
     def result(self) -> T:
-        """Return the operation's result, or raise its error. Raises UsageError before the pipeline was sent.
+        """Return the operation's result, or raise its error. Raises UsageError if the pipeline has not been executed.
 
         >>> with kv.pipeline() as p:
         ...     visits = p.incr("visits")
@@ -55,7 +57,7 @@ class Handle(Generic[T]):
         1
         """
         if not self._sent:
-            raise UsageError("the pipeline has not been sent: results are there after its `with` block, or execute()")
+            raise UsageError("the pipeline has not been sent yet: call result() after its `with` block or execute()")
         if self._error is not None:
             raise self._error
         return cast(T, self._result)
@@ -67,7 +69,7 @@ class Handle(Generic[T]):
 
 
 class One(Generic[T_co]):
-    """One operation on one key."""
+    """A plan for one operation on one key."""
 
     __slots__ = ("ack", "finish", "key", "op", "operand", "timeout_s", "ttl_ms", "value")
 
@@ -86,18 +88,18 @@ class One(Generic[T_co]):
         self.op = op
         self.key = key
         self.finish = finish
-        """Makes the result from the answer."""
+        """Converts the reply to the operation's result."""
         self.value = value
-        """Encoded."""
+        """The encoded value."""
         self.operand = operand
         self.timeout_s = timeout_s
         self.ack = ack
         self.ttl_ms = ttl_ms
-        """0: for ever."""
+        """The time to live, or 0 for no expiry."""
 
 
 class Many(Generic[T_co]):
-    """Several operations in one call."""
+    """A plan for several operations that are sent in one call."""
 
     __slots__ = ("ack", "finish", "keys", "op", "operands", "shards", "stored", "timeout_s", "ttls", "values")
 
@@ -116,24 +118,27 @@ class Many(Generic[T_co]):
         stored: bool = False,
     ) -> None:
         self.op = op
-        """One operation for all keys, or one for each: then those on one key take effect in their order."""
+        """One operation code for all keys, or one per key.
+
+        In the latter case, operations on the same key keep their order.
+        """
         self.keys = keys
         self.finish = finish
-        """Makes the result from the finished call, or raises."""
+        """Converts the finished call to the result, or raises."""
         self.values = values
         self.operands = operands
         self.timeout_s = timeout_s
         self.ack = ack
         self.ttls = ttls
-        """Milliseconds to live, 0: for ever; None: no operation sets them."""
+        """The time to live of each key in milliseconds (0 for no expiry), or None if no operation sets one."""
         self.shards = shards
-        """For operations on whole shards, whose `keys` are prefixes; None: the shards of the keys."""
+        """The target shards of operations whose `keys` are prefixes. If None, each key is routed to its own shard."""
         self.stored = stored
-        """Whether `keys` are as the nodes store them, so that the client's namespace does not apply."""
+        """True if `keys` are already in stored form, so that the client must not add its namespace."""
 
 
 class FetchMap:
-    """A step of a procedure: fetch the shard map, unless it is known. Its outcome is the map."""
+    """A procedure step that returns the shard map, and fetches it first if necessary."""
 
     __slots__ = ("ack", "timeout_s")
 
@@ -143,7 +148,7 @@ class FetchMap:
 
 
 class Pause:
-    """A step of a procedure: wait for `seconds`."""
+    """A procedure step that sleeps for `seconds`."""
 
     __slots__ = ("seconds",)
 
@@ -152,8 +157,10 @@ class Pause:
 
 
 class Begin:
-    """A step of a procedure: start a call without waiting for it. Its outcome is a *standing call*, with the attributes
-    `call` and `done`."""
+    """A procedure step that starts a call without waiting.
+
+    It returns a *pending call*, with attributes `call` and `done`.
+    """
 
     __slots__ = ("plan",)
 
@@ -162,8 +169,10 @@ class Begin:
 
 
 class WaitAny:
-    """A step of a procedure: wait until one of these standing calls is done or given up, or `seconds` have passed. Its
-    outcome is the map. Raises Unavailable if their connection has ended: the calls are lost then."""
+    """A procedure step that waits until one of the pending calls is done or cancelled, or `seconds` have passed.
+
+    It returns the shard map. It raises Unavailable if the calls were lost because their connection was closed.
+    """
 
     __slots__ = ("pending", "seconds")
 
@@ -173,7 +182,7 @@ class WaitAny:
 
 
 class Cancel:
-    """A step of a procedure: abandon these standing calls, and end every wait for them."""
+    """A procedure step that cancels pending calls and ends every wait for them."""
 
     __slots__ = ("pending",)
 
@@ -182,38 +191,38 @@ class Cancel:
 
 
 Step = One[Any] | Many[Any] | FetchMap | Pause | Begin | WaitAny | Cancel | Generator[Any, Any, Any]
-"""A step of a procedure, or another procedure."""
+"""What a procedure may yield: a single step or a nested procedure."""
 Procedure = Generator[Step, Any, T]
-"""The third kind of plan: a generator of steps, which is sent the outcome of each."""
+"""The third kind of plan: a generator that yields steps and is sent the result of each."""
 Plan = One[T] | Many[T] | Generator[Step, Any, T]
 
 
 class Blocking:
-    """A face whose operations return when they are done."""
+    """Marks a front end whose operations block until they are done."""
 
     __slots__ = ()
 
 
 class Awaiting:
-    """A face whose operations are awaited."""
+    """Marks a front end whose operations return coroutines."""
 
     __slots__ = ()
 
 
 class Queueing:
-    """A face whose operations are queued."""
+    """Marks a front end whose operations are queued and return a `Handle`."""
 
     __slots__ = ()
 
 
 class Operation(Generic[P, T_co]):
-    """An operation as a class attribute: holds the function that returns the plan. In each face `bind_operations` replaces it
-    by a method."""
+    """A class attribute that holds the plan function of an operation. `bind_operations` replaces it with a method."""
 
     def __init__(self, plan: Callable[Concatenate[Any, P], Plan[T_co]]) -> None:
         self.plan = plan
         self.__doc__ = plan.__doc__
-        # `help()` shall show what callers get, not the plan. (It looks at the plan's function, which the methods wrap.)
+        # Make `help()` show the type that callers get instead of the plan's type. It inspects the plan function, which
+        # the methods wrap.
         plan.__annotations__["return"] = _result_annotation(plan.__annotations__.get("return", ""))
 
     @overload
@@ -227,16 +236,16 @@ class Operation(Generic[P, T_co]):
     def __get__(self, front_end: Any, owner: Any) -> Any:
         if front_end is None:
             return self
-        raise TypeError("this class of operations is not a face: Client, AsyncClient and Pipeline are")
+        raise TypeError("operations can only be called on a front end, such as Client, AsyncClient or Pipeline")
 
 
 def operation(plan: Callable[Concatenate[Any, P], Plan[T]]) -> Operation[P, T]:
-    """Decorator: a method that returns a plan becomes an operation of all faces."""
+    """Decorate a method that returns a plan, to make it an operation of every front end that inherits it."""
     return Operation(plan)
 
 
 def bind_operations(front_end: type, runner: Callable[[Any, Any], Any]) -> None:
-    """Replace the operations of the class `face` by methods, which pass their plans to `runner`."""
+    """Replace each operation of the class `front_end` with a method that passes its plan to `runner`."""
     for name in dir(front_end):
         found = next((vars(base)[name] for base in front_end.__mro__ if name in vars(base)), None)
         if isinstance(found, Operation):
@@ -254,7 +263,7 @@ def _make_method(one: Operation[..., Any], runner: Callable[[Any, Any], Any], na
             code = plan.__code__
             known = code.co_varnames[1 : code.co_argcount + code.co_kwonlyargcount]
             if options.keys() - known:
-                error.add_note(f"It takes {', '.join(known)}.")
+                error.add_note(f"Valid arguments: {', '.join(known)}.")
             raise
         return runner(self, made)
 
@@ -263,7 +272,7 @@ def _make_method(one: Operation[..., Any], runner: Callable[[Any, Any], Any], na
 
 
 def _copy_with_name(plan: Callable[..., Any], name: str) -> FunctionType:
-    """Return a copy of the function with this `name`, which Python shows if the arguments are wrong."""
+    """Return a copy of the function called `name`, which is the name that a TypeError for wrong arguments shows."""
     assert isinstance(plan, FunctionType)
     copy = FunctionType(plan.__code__, plan.__globals__, name, plan.__defaults__, plan.__closure__)
     copy.__kwdefaults__, copy.__annotations__, copy.__qualname__ = plan.__kwdefaults__, plan.__annotations__, name
@@ -271,7 +280,7 @@ def _copy_with_name(plan: Callable[..., Any], name: str) -> FunctionType:
 
 
 def _result_annotation(annotation: Any) -> Any:
-    """Return `"Entry"` for `"One[Entry]"` or `"Generator[Step, Any, Entry]"`: the type that documentation shows."""
+    """Return the result type of a plan annotation: `"Entry"` for `"One[Entry]"` or `"Generator[Step, Any, Entry]"`."""
     text = str(annotation)
     for kind in ("One[", "Many[", "Generator[Step, Any, "):
         if text.startswith(kind):

@@ -1,4 +1,4 @@
-"""What operations return."""
+"""The types that operations return. Stored named tuples record their module, so these classes must stay here."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ Key = str | bytes
 
 
 class PutResult(NamedTuple):
-    """An acknowledged write.
+    """The result of an acknowledged write.
 
     >>> version, server = kv.put("color", "green")
     >>> kv.put("color", "blue").version > version, server in cluster.names
@@ -16,13 +16,13 @@ class PutResult(NamedTuple):
     """
 
     version: int
-    """Grows with every change of the key."""
+    """The key's new version. It increases with every change of the key."""
     server: str
-    """Name of the node that acknowledged it, the key's primary."""
+    """The name of the node that acknowledged the write, which is the key's primary."""
 
 
 class DeleteResult(NamedTuple):
-    """An acknowledged delete. It is true if the key existed.
+    """The result of an acknowledged delete. It is true if the key existed.
 
     >>> put = kv.put("color", "green")
     >>> kv.delete("color")
@@ -33,7 +33,7 @@ class DeleteResult(NamedTuple):
 
     existed: bool
     version: int
-    """Version of the tombstone; 0 if the key never existed, or its tombstone was removed since."""
+    """The version of the tombstone, or 0 if the key never existed or its tombstone has been removed."""
     server: str
 
     def __bool__(self) -> bool:
@@ -41,7 +41,7 @@ class DeleteResult(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """A stored value with its key, its version, and the server that answered.
+    """A stored value with its key, its version and the server that returned it.
 
     >>> put = kv.put("color", "green")
     >>> entry = kv.entry("color")
@@ -53,7 +53,7 @@ class Entry(NamedTuple):
     value: Any
     version: int
     server: str
-    """Name of the node that answered."""
+    """The name of the node that replied."""
 
     def _repr_html_(self) -> str:
         from zkv.client.notebook import brief, table
@@ -63,7 +63,7 @@ class Entry(NamedTuple):
 
 
 class CallReport(NamedTuple):
-    """What a client's `on_call` is told of each exchange with the cluster. A scan or a lock has several.
+    """The report that `on_call` receives after each call to the cluster. A scan or a lock makes several calls.
 
     >>> reports = []
     >>> with Client(cluster.manager, on_call=reports.append) as client:
@@ -73,9 +73,9 @@ class CallReport(NamedTuple):
     """
 
     op: str
-    """As in the nodes' metrics: "get", "put_if_absent", …; "mixed" for a pipeline of several kinds."""
+    """The operation, named as in the nodes' metrics ("get", "put_if_absent", …), or "mixed" for several kinds."""
     keys: int
     duration_s: float
     retries: int
     error: str
-    """Why an operation has no answer, or what the call has raised: "timed_out", "out_of_memory", …; else ""."""
+    """Why an operation failed or what the call raised ("timed_out", "out_of_memory", …), or "" on success."""

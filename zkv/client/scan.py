@@ -1,9 +1,11 @@
-"""Goes through the keys with a prefix: few keys with one request for each node, many keys page by page, a few shards at
-a time, so that neither side needs much memory.
+"""Iterate over, count and delete the keys with a prefix.
 
-A key that exists during the whole scan is returned exactly once, whatever fails or moves meanwhile: a shard is returned
-as it is at one moment, or in pages that end at a hash, which means the same on every replica. Keys that are added or
-deleted meanwhile may or may not be returned.
+A scan starts with multi-shard requests, one per node, which suffice if few keys match. It reads the remaining shards
+page by page, a few shards at a time, so that neither side needs much memory.
+
+A key that exists throughout the scan is returned exactly once, even if nodes fail or shards move. A shard is either
+returned whole, as of one moment, or in pages whose cursor is a key hash and is therefore valid on every replica. Keys
+that are added or deleted during the scan may or may not be returned.
 """
 
 from __future__ import annotations
@@ -28,39 +30,43 @@ from zkv.errors import ProtocolError, Unavailable
 from zkv.values import Encoding
 
 SHARDS_AT_ONCE: Final = 16
-"""Shards whose pages are requested together. A node looks at a bounded number of keys for each request: with more
-shards most pages would be empty."""
+"""The number of shards whose pages are requested together.
+
+A node examines a bounded number of keys per request, so with more shards most pages would be empty.
+"""
 SCAN_ID_BITS: Final = 40
 ALL_PREFIXES: Final[tuple[Key, ...]] = ("", b"", MARKER, MARKER_BYTES)
-"""The stored prefixes that together select every key once."""
+"""The stored prefixes that together select every key exactly once."""
 
 Position = dict[int, int]
-"""Shard -> hash to go on from."""
+"""Shard -> cursor, which is the key hash at which the next page starts."""
 
 
 class ShardPage(NamedTuple):
-    """A page as it was received: of one shard from a cursor on, or of several small shards."""
+    """One page of a scan: part of one shard, or all of several small shards."""
 
     version: int
-    """For a frozen scan: the shard's position at the moment of the snapshot. If it differs from that of the pages
-    before, these are void: the node has made a new snapshot."""
+    """In a frozen scan, the shard's position when the snapshot was taken.
+
+    If it differs from that of earlier pages, the node has taken a new snapshot and the earlier pages must be discarded.
+    """
     keys: list[Key]
     versions: list[int]
-    """Empty, like `values` and `expiries`, if only keys were requested."""
+    """Empty if only keys were requested, as are `values` and `expiries`."""
     values: list[Any]
-    """Encoded; a codec decodes them."""
+    """The encoded values."""
     expiries: list[int]
-    """In cluster time, milliseconds; 0: never."""
+    """Expiry times in milliseconds of cluster time; 0 means no expiry."""
     next: int | None
-    """The cursor of the next page; None: this was the last."""
+    """The cursor of the next page, or None if this is the last page."""
     total: int
-    """The number of keys, if only that was requested."""
+    """The number of keys, if only a count was requested."""
     server: str
-    """Name of the node that answered."""
+    """The name of the node that replied."""
 
 
 class ScanOperations:
-    """Operations that go through the keys."""
+    """The client operations that are based on scans."""
 
     manager: str
     namespace: str | None
@@ -69,10 +75,10 @@ class ScanOperations:
 
     @operation
     def keys(self, prefix: Key = "", *, timeout_s: Duration | None = None) -> Generator[Step, Any, list[Key]]:
-        """All keys that begin with `prefix`, in no order: str keys for a str prefix, bytes keys for a bytes prefix.
+        """Return a list of all keys that begin with `prefix`, in arbitrary order.
 
-        `timeout_s`: for each single request. For many millions of keys use `scan`, or iterate over a `zkv.Map`: both
-        hold only a page at a time.
+        A str prefix selects str keys, and a bytes prefix selects bytes keys. `timeout_s` applies to each request. For
+        many millions of keys, use `scan` or iterate over a `zkv.Map`, which hold only one page in memory.
 
         >>> puts = kv.mput({"fruit:apple": 1, "fruit:pear": 2, "tool:saw": 3, b"fruit:lime": 4})
         >>> sorted(kv.keys("fruit:"))
@@ -84,9 +90,9 @@ class ScanOperations:
 
         def steps() -> Generator[Step, Any, list[Key]]:
             found: list[Key] = []
-            walk = Scan(wire.SCAN_KEYS, prefix, timeout_s)
-            while not walk.done:
-                for page in (yield from walk.steps(self.manager)):
+            scan = Scan(wire.SCAN_KEYS, prefix, timeout_s)
+            while not scan.done:
+                for page in (yield from scan.steps(self.manager)):
                     found += page.keys
             return found
 
@@ -94,9 +100,10 @@ class ScanOperations:
 
     @operation
     def count(self, prefix: Key = "", *, timeout_s: Duration | None = None) -> Generator[Step, Any, int]:
-        """How many keys begin with `prefix`: str keys for a str prefix, bytes keys for a bytes prefix.
+        """Return the number of keys that begin with `prefix`.
 
-        The nodes count them, shard after shard. `timeout_s`: for each single request.
+        A str prefix selects str keys, and a bytes prefix selects bytes keys. The nodes count shard by shard, so the
+        result is not a snapshot. `timeout_s` applies to each request.
 
         >>> puts = kv.mput({"fruit:apple": 1, "fruit:pear": 2, "tool:saw": 3, b"fruit:lime": 4})
         >>> kv.count("fruit:"), kv.count(), kv.count(b"")
@@ -108,15 +115,17 @@ class ScanOperations:
     def flush(
         self, prefix: Key = "", *, progress: Callable[[int], Any] | None = None, timeout_s: Duration | None = None
     ) -> Generator[Step, Any, int]:
-        """Delete the keys that begin with `prefix`, some thousand at a time; returns how many were deleted.
+        """Delete the keys that begin with `prefix`, and return how many were deleted.
 
-        A str prefix deletes str keys, a bytes prefix bytes keys: `flush()` and `flush(b"")` together delete all keys
-        of the client's namespace, or all keys without one. Keys that others put meanwhile may stay. `progress` is
-        called now and then with the number of keys deleted so far. `timeout_s`: for each single request. After an error
-        some keys are deleted and others are not; call `flush` again to go on.
+        A str prefix selects str keys, and a bytes prefix selects bytes keys. `flush()` and `flush(b"")` together delete
+        all keys in the client's namespace, or all keys without a namespace if the client has none.
 
-        Locks, queues and cached results are keys that begin with `zkv:`. An empty prefix deletes them too, so a lock
-        that is held becomes free.
+        Keys are deleted in batches of a few thousand, and `timeout_s` applies to each request. After each batch,
+        `progress` is called with the number of keys deleted so far. Keys that are written meanwhile may remain. After
+        an error, only some keys may have been deleted; call `flush` again to continue.
+
+        Locks, queues and cached results are stored in keys that begin with `zkv:`. An empty prefix deletes these too,
+        which frees any lock that is held.
 
         >>> puts = kv.mput({"fruit:apple": 1, "fruit:pear": 2, "tool:saw": 3})
         >>> kv.flush("fruit:", progress=print), kv.keys()
@@ -127,7 +136,7 @@ class ScanOperations:
 
     @operation
     def _count_all(self) -> Generator[Step, Any, int]:
-        """Count the str and bytes keys of the whole cluster, with all namespaces. For operators' tools."""
+        """Count the str and bytes keys in all namespaces of the cluster. For administrative tools."""
         total = 0
         for prefix in ALL_PREFIXES:
             total += yield from self._count_steps(prefix, None, stored=True)
@@ -135,7 +144,7 @@ class ScanOperations:
 
     @operation
     def _flush_all(self) -> Generator[Step, Any, int]:
-        """Delete the str and bytes keys of the whole cluster, with all namespaces. For operators' tools."""
+        """Delete the str and bytes keys in all namespaces of the cluster. For administrative tools."""
         deleted = 0
         for prefix in ALL_PREFIXES:
             deleted += yield from self._flush_steps(prefix, None, None, stored=True)
@@ -149,7 +158,7 @@ class ScanOperations:
         if hidden_from(prefix) and (stored or self.namespace is None):
             yield FetchMap(timeout_s)
             if self._may_have_old_nodes():
-                mode = wire.SCAN_KEYS  # they would count the keys of namespaces, which the client removes from pages
+                mode = wire.SCAN_KEYS  # old nodes would count namespaced keys; the client can filter pages
         scan = Scan(mode, prefix, timeout_s, stored=stored)
         while not scan.done:
             total += sum(page.total or len(page.keys) for page in (yield from scan.steps(self.manager)))
@@ -172,17 +181,17 @@ class ScanOperations:
     def _scan_page(
         self, mode: int, prefix: Key, position: Position, scan_id: int, *, timeout_s: Duration | None = None
     ) -> Many[dict[int, ShardPage]]:
-        """Fetch a page of each shard in `position` (at most 64), from its cursor on; 0 is the beginning.
+        """Fetch one page of each shard in `position` (at most 64 shards). Cursor 0 is the start of a shard.
 
-        `mode`: one of `wire.SCAN_…`. `walk`: a number below 2**40 that identifies this walk of the caller: all pages of
-        a frozen shard show the same snapshot. A shard for which there was no time or no room has no keys, version 0,
-        and its own cursor as `next`: ask again.
+        `mode` is one of `wire.SCAN_…`. `scan_id` is a number below 2**40 that identifies the scan, so that all pages of
+        a frozen shard come from the same snapshot. If the node ran out of time or space before it reached a shard, that
+        shard's page has no keys, version 0 and an unchanged cursor in `next`; request it again.
         """
         return page_plan(self.manager, mode, prefix, position, scan_id, timeout_s)
 
     @operation
     def _next_pages(self, scan: Scan) -> Generator[Step, Any, list[ShardPage]]:
-        """Fetch the next pages of a walk."""
+        """Fetch the next pages of a scan."""
         return scan.steps(self.manager)
 
     def _entries(self, page: ShardPage) -> list[Entry]:
@@ -197,33 +206,33 @@ class ScanOperations:
 
 
 class Scan:
-    """A scan of all shards, some at a time."""
+    """The progress of one scan over all shards."""
 
     def __init__(self, mode: int, prefix: Key, timeout_s: Duration | None = None, *, stored: bool = False) -> None:
         warn_if_pattern(prefix)
         self.stored = stored
-        """Whether the client's namespace does not apply to `prefix`."""
+        """True if `prefix` is already in stored form, so that the client must not add its namespace."""
         self.mode = mode
         self.prefix = prefix
         self.timeout_s = timeout_s
         self.unscanned: Iterable[int] | None = None
-        """Shards that are still to be surveyed; None: all."""
+        """The shards for the next multi-shard requests, or None for all shards."""
         self.position: Position | None = None
-        """The shards that are left to scan page by page, in their order; None: the surveys are not done."""
+        """The shards that remain to be scanned page by page, in order. None during the multi-shard phase."""
         self.scan_id = random.getrandbits(SCAN_ID_BITS)
         self._cluster = 0
-        """The cluster that is scanned; 0: not begun."""
+        """The id of the cluster being scanned, or 0 before the first request."""
 
     @property
     def done(self) -> bool:
-        """Whether all shards were scanned to their end."""
+        """Whether all shards have been scanned completely."""
         return self.position is not None and not self.position
 
     def steps(self, manager: str) -> Generator[Step, Any, list[ShardPage]]:
-        """Fetch the next pages. After a failure the walk stays where it is, and can be continued."""
+        """Fetch the next pages. A failure leaves the position unchanged, so the scan can be resumed."""
         shard_map: ShardMap = yield FetchMap(self.timeout_s)
         if self._cluster not in (0, shard_map.cluster):
-            raise Unavailable("the cluster is gone, and another is in its place: what was seen is not there any more")
+            raise Unavailable("the cluster was replaced by another one during the scan: discard the results and retry")
         self._cluster = shard_map.cluster
         if self.position is None:
             return (yield from self._multi_shard_steps(manager, shard_map))
@@ -239,8 +248,11 @@ class Scan:
         return list(pages.values())
 
     def _multi_shard_steps(self, manager: str, shard_map: ShardMap) -> Generator[Step, Any, list[ShardPage]]:
-        """Ask each node for the whole content of its shards, and again for those that the answer leaves out. The shards
-        that are left in the end are too large for this, or just moving: they are scanned page by page."""
+        """Request all matching keys of each node's shards, and leave the omitted shards for the next round.
+
+        If a round makes no progress, the remaining shards are too large or are being moved. They are then scanned page
+        by page.
+        """
         shard_groups = _by_primary(shard_map, self.unscanned)
         plan = multi_shard_plan(manager, self.mode, self.prefix, shard_groups, self.timeout_s)
         plan.stored = self.stored
@@ -255,7 +267,7 @@ class Scan:
 
 
 def _by_primary(shard_map: ShardMap, chosen: Iterable[int] | None) -> list[Sequence[int]]:
-    """Group these shards, or all, by their primaries."""
+    """Group the `chosen` shards, or all shards if it is None, by primary."""
     if chosen is None:
         return list(shard_map.by_primary.values())
     among = set(chosen)
@@ -264,14 +276,14 @@ def _by_primary(shard_map: ShardMap, chosen: Iterable[int] | None) -> list[Seque
 
 
 def _interleave(by_primary: Iterable[Iterable[int]]) -> list[int]:
-    """Order the shards so that those of one call belong to as many nodes as possible."""
+    """Order the shards so that each call is spread over as many nodes as possible."""
     return [number for several in zip_longest(*by_primary) for number in several if number is not None]
 
 
 def multi_shard_plan(
     manager: str, mode: int, prefix: Key, shard_groups: Sequence[Sequence[int]], timeout_s: Duration | None
 ) -> Many[tuple[list[ShardPage], list[int]]]:
-    """The plan of a call with a survey for each list of shards. Its result: (pages, shards that were left out)."""
+    """Return a plan with one multi-shard scan per group of shards. Its result is (pages, omitted shards)."""
 
     def finish(call: Call, shard_map: ShardMap) -> tuple[list[ShardPage], list[int]]:
         if call.failures:
@@ -281,7 +293,7 @@ def multi_shard_plan(
         left: list[int] = []
         for value, source in zip(values, sources, strict=True):
             page = _parse_page(0, value, shard_map.name_of(source), call.keys[0])
-            omitted = page.next  # the shards that were left out
+            omitted = page.next  # in a multi-shard reply, this field lists the omitted shards
             left += [] if omitted is None else wire.unpack_u16(omitted)
             pages.append(page._replace(next=None))
         return pages, left
@@ -300,7 +312,7 @@ def multi_shard_plan(
 def page_plan(
     manager: str, mode: int, prefix: Key, position: Position, scan_id: int, timeout_s: Duration | None
 ) -> Many[dict[int, ShardPage]]:
-    """The plan of a call for pages."""
+    """Return a plan that fetches the next page of each shard in `position`."""
     shards = list(position)
 
     def finish(call: Call, shard_map: ShardMap) -> dict[int, ShardPage]:
@@ -326,7 +338,10 @@ def page_plan(
 
 
 def _parse_page(version: int, value: Any, server: str, prefix: Key | None) -> ShardPage:
-    """Read the page that was received for a stored prefix; None stands for all stored keys. Raises ProtocolError."""
+    """Parse a page that was returned for the stored prefix `prefix`, or for all stored keys if it is None.
+
+    Raise ProtocolError if the page is malformed.
+    """
     try:
         raw = messages.Page(*value)
         keys, values = list(raw.keys or ()), list(raw.values or ())
@@ -335,7 +350,7 @@ def _parse_page(version: int, value: Any, server: str, prefix: Key | None) -> Sh
             keys, versions, values, expiries = strip_namespace(prefix, keys, versions, values, expiries)
         page = ShardPage(version, keys, versions, values, expiries, raw.next, raw.count or 0, server)
     except (TypeError, ValueError, AttributeError, IndexError) as error:
-        raise ProtocolError(f"{server} answered with a page that cannot be read: {error}") from error
+        raise ProtocolError(f"invalid scan page from {server}: {error}") from error
     return page
 
 

@@ -1,4 +1,4 @@
-"""The blocking client: runs plans in the calling thread.
+"""The blocking client, which runs plans in the calling thread.
 
 with Client("tcp://127.0.0.1:5550") as kv:
     kv.put("key1", "value1")      # -> PutResult(version=…, server="server1")
@@ -43,10 +43,10 @@ if TYPE_CHECKING:
 class Client(ClientBase, Operations, ScanOperations, UpdateOperations, WaitOperations, Blocking):
     __doc__ = client_docstring(
         """\
-        A client of one cluster whose calls block.
+        A blocking client of one cluster.
 
-        Safe to share between threads: operations that wait for one node at the same time travel together. Safe to use
-        after a fork: the child has a connection and an identity of its own.
+        Threads may share a client. Concurrent operations for the same node are batched into one request. A client may
+        also be used after a fork: the child opens its own connection, with its own client id.
 
         >>> with Client(cluster.manager, timeout_s=2.5) as client:
         ...     client.incr("visits")
@@ -55,10 +55,11 @@ class Client(ClientBase, Operations, ScanOperations, UpdateOperations, WaitOpera
     )
 
     _connection: Connection | None = None
-    """None before the first call."""
+    """None until the first call."""
 
     if TYPE_CHECKING:
-        # With a condition the result may be None: `Operation` cannot say that.
+        # These overloads tell type checkers that only a conditional call can return None. `Operation` cannot express
+        # that.
 
         @overload
         def put(
@@ -96,10 +97,12 @@ class Client(ClientBase, Operations, ScanOperations, UpdateOperations, WaitOpera
     def pipeline(
         self, *, timeout_s: Duration | None = None, ack: str | None = None, return_exceptions: bool = False
     ) -> Pipeline:
-        """Queue operations, and send them together: one message a node, all nodes in parallel, results in order.
+        """Return a pipeline, which queues operations and sends them together.
 
-        Operations on one key take effect in their order. `return_exceptions`: errors are returned in the places of
-        results, instead of raising the first. `timeout_s`, `ack`: for the whole pipeline.
+        It sends one message per node, to all nodes in parallel. Results are in the order of the operations, and
+        operations on the same key take effect in that order. A pipeline is not a transaction. By default the first
+        error is raised; if `return_exceptions` is true, each error is returned in place of its result. `timeout_s` and
+        `ack` apply to the whole pipeline.
 
         >>> with kv.pipeline() as p:
         ...     number = p.incr("pages")
@@ -114,11 +117,13 @@ class Client(ClientBase, Operations, ScanOperations, UpdateOperations, WaitOpera
         return Pipeline(self, timeout_s, ack, return_exceptions)
 
     def scan(self, prefix: Key = "", *, timeout_s: Duration | None = None) -> Iterator[Entry]:
-        """The entries whose keys begin with `prefix`, in no order, a page at a time.
+        """Return an iterator over the entries whose keys begin with `prefix`, in arbitrary order.
 
-        A key that exists during the whole scan is returned exactly once, whatever fails or moves meanwhile. Keys that
-        come, go or change meanwhile may be returned as they were or as they are. A str prefix finds str keys, a bytes
-        prefix bytes keys. `timeout_s`: for each single request.
+        Entries are fetched one page at a time, and `timeout_s` applies to each request. A str prefix selects str keys,
+        and a bytes prefix selects bytes keys.
+
+        A key that exists throughout the scan is returned exactly once, even if nodes fail or shards move. A scan is not
+        a snapshot: it may show either the old or the new state of a key that is added, deleted or changed meanwhile.
 
         >>> puts = kv.mput({"fruit:apple": 1, "fruit:pear": 2, "tool:saw": 3})
         >>> sorted((entry.key, entry.value) for entry in kv.scan("fruit:"))
@@ -132,10 +137,11 @@ class Client(ClientBase, Operations, ScanOperations, UpdateOperations, WaitOpera
                 yield from self._entries(page)
 
     def watch(self, prefix: Key = "", *, since: Mapping[str, Any] | None = None) -> Watch:
-        """Watch the keys that begin with `prefix`: puts, deletes, expiries, evictions, as they take effect.
+        """Return a watch for the puts, deletes, expirations and evictions of the keys that begin with `prefix`.
 
-        Use it with `with` and `for`, or `watch.poll(timeout_s)`. It has begun when this method returns. `since`: the
-        `position` of an earlier watch of the same cluster, to go on from there.
+        The watch has started when this method returns. Use it as a context manager, and read the events by iterating or
+        with `poll(timeout_s)`. To resume an earlier watch of the same cluster, pass its `position` as `since`. Raises
+        WatchLost if that position belongs to another cluster.
 
         >>> with kv.watch("color") as events:
         ...     put = kv.put("color", "green")
@@ -147,10 +153,10 @@ class Client(ClientBase, Operations, ScanOperations, UpdateOperations, WaitOpera
         return watch
 
     def lock(self, name: str, ttl_s: Duration = 10.0) -> Lock:
-        """A lock with a lifetime and a fencing token, to be taken in a `with` block, or by `acquire()`.
+        """Return a distributed lock with a time to live and a fencing token. Acquire it with `with` or `acquire()`.
 
-        To hold it for longer than `ttl_s`, call `renew()` in time. `zkv.client.recipes.locks` says what such a lock cannot
-        promise, and what the token is for.
+        To hold the lock for longer than `ttl_s` seconds, call `renew()` before they have passed.
+        `zkv.client.recipes.locks` explains the limits of such a lock and how to use the token.
 
         >>> with kv.lock("nightly", ttl_s=5) as lock:
         ...     token = lock.token
@@ -161,8 +167,11 @@ class Client(ClientBase, Operations, ScanOperations, UpdateOperations, WaitOpera
         return Lock(self, name, seconds(ttl_s))
 
     def queue(self, name: str, *, hide_s: Duration = 30.0, tries: int | None = 5) -> WorkQueue:
-        """A work queue (docs/RECIPES.md). A job that is taken from it is hidden from others for `hide_s`, and comes
-        back unless it is done by then, or extended. After so many `tries` it is a dead letter; None: never.
+        """Return the work queue called `name`. See docs/RECIPES.md for a guide.
+
+        A job that a worker takes is hidden from other workers for `hide_s` seconds. It is then delivered again, unless
+        the worker has completed or extended it. After `tries` attempts it becomes a dead letter; `tries=None` sets no
+        limit.
 
         >>> jobs = kv.queue("jobs")
         >>> name = jobs.put({"page": 1})
@@ -175,7 +184,10 @@ class Client(ClientBase, Operations, ScanOperations, UpdateOperations, WaitOpera
         return WorkQueue(self, name, seconds(hide_s), tries)
 
     def mirror(self, prefix: str) -> Mirror:
-        """The keys that begin with `prefix`, as a mapping in this process that a watch keeps current.
+        """Return a read-only local copy of the keys that begin with `prefix`.
+
+        The copy is loaded before this method returns, and a background thread keeps it up to date. Its keys do not
+        include the prefix.
 
         >>> put = kv.put("config:color", "green")
         >>> with kv.mirror("config:") as config:
@@ -194,11 +206,15 @@ class Client(ClientBase, Operations, ScanOperations, UpdateOperations, WaitOpera
         key: Callable[..., Any] | None = None,
         name: str | None = None,
     ) -> Callable[[Callable[P, T]], Cached[P, T]]:
-        """A decorator that keeps results for `ttl_s`: one caller computes, in whatever process, and the others wait.
+        """Return a decorator that caches the results of a function in the cluster for `ttl_s` seconds.
 
-        For `stale_s` longer they get the old result instead of waiting. `key(*arguments)`: what tells calls apart, if
-        not all arguments. `name`: instead of the function's. `function.forget(*arguments)` drops a result. Exceptions
-        are not kept. While the cluster does not answer every caller computes, with a warning.
+        On a cache miss, one caller computes the result while the others, in any process, wait for it. For `stale_s`
+        seconds after `ttl_s` has passed, they get the previous result instead of waiting. Exceptions are not cached.
+        While the cluster is unavailable, every caller computes the result itself and gets a RuntimeWarning.
+
+        The cache key is derived from the function's name and all its arguments. Pass `name` to replace the name. Pass
+        `key`, a function that takes the same arguments, to identify a call by its return value instead.
+        `function.forget(*arguments)` removes a cached result.
 
         >>> @kv.cached(ttl_s=60)
         ... def square(number):
@@ -213,9 +229,11 @@ class Client(ClientBase, Operations, ScanOperations, UpdateOperations, WaitOpera
         return cached(self, seconds(ttl_s), seconds(stale_s), key, name)
 
     def stats(self) -> dict[str, int]:
-        """What this client sent so far: "requests", "operations" in them, "retries", "hedges", "hedged operations".
+        """Return counters of what this client has sent.
 
-        Similar clients of one process share a connection: what others have sent since this one connected is included.
+        The keys are "requests", "operations" (in those requests), "retries", "hedges" and "hedged operations". Clients
+        with the same options in one process share a connection, so the counters include what the others have sent since
+        this client connected.
 
         >>> with Client(cluster.manager) as client:
         ...     values = client.mget(["a", "b", "c"])
@@ -224,10 +242,10 @@ class Client(ClientBase, Operations, ScanOperations, UpdateOperations, WaitOpera
         """
         return self._collect_stats(self._get_connection().core)
 
-    # --- life ------------------------------------------------------------------------------------------------------
+    # --- closing ------------------------------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Close the sockets. Further calls raise `ClosedError`, and so do those that are under way in other threads.
+        """Close the client. Later calls, and calls in flight in other threads, raise ClosedError.
 
         >>> kv = Client(cluster.manager)
         >>> kv.close()
@@ -245,18 +263,24 @@ class Client(ClientBase, Operations, ScanOperations, UpdateOperations, WaitOpera
     ) -> None:
         self.close()
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- running plans ------------------------------------------------------------------------------------------------
 
     def _connect(self, *, aside: int = 0) -> Connection:
-        """Return the connection that this client shares with similar ones; `aside`: a further one, by its number."""
+        """Return the connection shared by clients with the same options.
+
+        A nonzero `aside` selects an additional one.
+        """
         return acquire_connection(self._user, Connection, self.manager, **self._connection_options(), aside=aside)
 
     def _get_connection(self) -> Connection:
-        """Return the connection; a new one after a fork, an interrupt during a turn, or the end of its cluster."""
+        """Return a usable connection.
+
+        Reconnect after a fork, an interrupt during a step, or the loss of the cluster.
+        """
         if self._user.closed:
             raise ClosedError("this client is closed")
         if sys.is_finalizing():
-            raise ClosedError("the interpreter is ending: call at its exit from `atexit`, not from a finalizer")
+            raise ClosedError("cannot use a client during interpreter shutdown: call it from `atexit`, not a finalizer")
         connection = self._connection
         if connection is None or (
             (connection.is_unusable or not connection.map.version) and not self._is_usable(connection)
@@ -265,14 +289,15 @@ class Client(ClientBase, Operations, ScanOperations, UpdateOperations, WaitOpera
             connection = self._connection = self._connect()
             self._stats_baseline = connection.core.counts.copy()
         aside = 0
-        # A signal handler or a finalizer may have interrupted a turn of this thread.
+        # A signal handler or a finalizer may have interrupted this thread during a step. It then needs another
+        # connection.
         while connection.leader and connection.is_reentered():
             aside += 1
             connection = self._connect(aside=aside)
         return connection
 
     def _run(self, plan: Any) -> Any:
-        """Run a plan to its end, in this thread."""
+        """Run a plan in the calling thread and return its result."""
         kind = type(plan)
         if kind is FetchMap and (known := self._get_connection().fresh_map) is not None:
             return known
@@ -280,7 +305,7 @@ class Client(ClientBase, Operations, ScanOperations, UpdateOperations, WaitOpera
             timeout_ms = self._timeout_ms(plan.timeout_s)
             start_ms = now_ms()
             while True:
-                connection = self._get_connection()  # first, because it may find the namespace in ZKV_MANAGER
+                connection = self._get_connection()  # first, because it may take the namespace from ZKV_MANAGER
                 sent = plan if self.namespace is None else in_namespace(self.namespace, plan)
                 call = call_of(sent, start_ms, timeout_ms)
                 try:
@@ -310,25 +335,25 @@ class Client(ClientBase, Operations, ScanOperations, UpdateOperations, WaitOpera
     def _wait_any(self, plan: WaitAny) -> ShardMap:
         connection = self._get_connection()
         if any(one.connection is not connection for one in plan.pending):
-            raise Unavailable("the connection of these calls is no more")
+            raise Unavailable("connection closed with calls pending")
         connection.wait_any(plan.pending, 1000 * plan.seconds, self._user)
         return connection.core.map
 
     def _run_procedure(self, steps: Generator[Any, Any, Any]) -> Any:
-        """Run a procedure: after each step it is sent the outcome."""
+        """Run each step that a procedure yields, and send the result or throw the exception back into the procedure."""
         try:
             step = next(steps)
             while True:
                 try:
                     outcome = self._run(step)
-                except Exception as error:  # noqa: BLE001 - the procedure may have an answer to it
+                except Exception as error:  # noqa: BLE001 - the procedure may handle it
                     step = steps.throw(error)
                 else:
                     step = steps.send(outcome)
         except StopIteration as end:
             return end.value
         finally:
-            steps.close()  # at once, and not whenever it is garbage-collected
+            steps.close()  # run its cleanup now, not when it is garbage-collected
 
 
 bind_operations(Client, Client._run)

@@ -1,4 +1,4 @@
-"""Translates between plans and the client's core: plans into calls, calls into results, failures into exceptions."""
+"""Translate between plans and the client core: plans to calls, replies to results, and failures to exceptions."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ from zkv.values.codes import short
 
 
 def error_of(failure: Failure, manager: str) -> ZkvError:
-    """Return the exception for an operation that has no answer."""
+    """Return the exception for an operation that failed without a result."""
     unknown = failure.unknown
     where = {"endpoint": failure.endpoint or None, "shard": failure.shard, "tries": failure.tries}
     if failure.kind in (ABSENT, UNREACHABLE):
@@ -50,7 +50,7 @@ def error_of(failure: Failure, manager: str) -> ZkvError:
     if failure.kind == GONE:
         return ManagerUnreachable(failure.text, outcome_unknown=unknown, endpoint=manager)
     if failure.kind == NOT_FORMED:
-        return NotFormed(f"{failure.text}: the manager at {manager} still waits for nodes to join", endpoint=manager)
+        return NotFormed(f"{failure.text}: the manager at {manager} is waiting for nodes to join", endpoint=manager)
     kind: type[ZkvError] = TimedOut
     if failure.kind == OUT_OF_DESCRIPTORS:
         kind = Unavailable
@@ -66,7 +66,7 @@ def error_of(failure: Failure, manager: str) -> ZkvError:
 
 
 def call_of(plan: Any, now_ms: float, timeout_ms: float) -> Call:
-    """Make the call for a plan. Its time begins at `now_ms`."""
+    """Return the call for a plan. Its timeout starts at `now_ms`."""
     deadline_ms = now_ms + timeout_ms
     if type(plan) is One:
         value, operand, ttl_ms = plan.value, plan.operand, plan.ttl_ms
@@ -84,7 +84,7 @@ def call_of(plan: Any, now_ms: float, timeout_ms: float) -> Call:
         return Call(
             plan.op, plan.keys, plan.values, now_ms, deadline_ms, plan.ack, plan.operands, plan.ttls, plan.shards
         )
-    return Call(operations.GET, (), None, now_ms, deadline_ms, plan.ack)  # without operations it only fetches the map
+    return Call(operations.GET, (), None, now_ms, deadline_ms, plan.ack)  # an empty call only fetches the map
 
 
 def outcome_of(plan: Any, call: Call, shard_map: ShardMap, manager: str) -> Any:
@@ -93,7 +93,7 @@ def outcome_of(plan: Any, call: Call, shard_map: ShardMap, manager: str) -> Any:
         try:
             return plan.finish(call, shard_map)
         finally:
-            call.batches.clear()  # they refer to the call: without this cycle it is freed at once
+            call.batches.clear()  # break the reference cycle, so that the call is freed immediately
     if call.failures:
         raise error_of(call.failures[0], manager)
     if type(plan) is FetchMap:
@@ -101,19 +101,21 @@ def outcome_of(plan: Any, call: Call, shard_map: ShardMap, manager: str) -> Any:
     return plan.finish(call.results[0] if call.results else call.single_result(), shard_map)
 
 
-def check_status(answer: OpResult, key: str | bytes, shard_map: ShardMap) -> None:
-    """Raise WrongType, TooLarge or OutOfMemory if the node refused the write."""
-    if answer.status:
-        error = rejection_of(answer.status, answer.value, answer.source, key, shard_map)
+def check_status(reply: OpResult, key: str | bytes, shard_map: ShardMap) -> None:
+    """Raise WrongType, TooLarge or OutOfMemory if the node rejected the write."""
+    if reply.status:
+        error = rejection_of(reply.status, reply.value, reply.source, key, shard_map)
         if error is not None:
             raise error
 
 
 def rejection_of(status: int, details: Any, source: int, key: str | bytes, shard_map: ShardMap) -> ZkvError | None:
-    """Return the exception for a write that a node refused for its type, its size or lack of memory; None for other
-    statuses."""
+    """Return the exception for a write that was rejected for its type, its size or lack of memory.
+
+    Otherwise return None.
+    """
     if status == wire.WRONG_TYPE:
-        return WrongType(f"the value under {key!r} is of another type than this operation works on")
+        return WrongType(f"the value under {key!r} has the wrong type for this operation")
     if status == wire.TOO_LARGE:
         return _too_large(details, key)
     return out_of_memory(details, source, shard_map) if status == wire.NO_ROOM else None
@@ -124,25 +126,26 @@ def _too_large(details: Any, key: str | bytes) -> TooLarge:
     length = len(key.encode() if isinstance(key, str) else key)
     if length + prefix_bytes > key_limit:
         return TooLarge(
-            f"the key {short(key)} has {length:,} bytes, and this cluster takes keys of {key_limit:,} (its setting "
-            "--key-limit-bytes)" + (f", of which the namespace takes {prefix_bytes}" if prefix_bytes else "")
+            f"the key {short(key)} has {length:,} bytes, but the cluster's limit (--key-limit-bytes) is {key_limit:,}"
+            + (f", of which the namespace uses {prefix_bytes}" if prefix_bytes else "")
         )
     return TooLarge(
-        f"the value under {key!r} would become too large: this cluster takes {exact_size(value_limit)} (its setting "
-        "--value-limit-bytes), and numbers of 64 bits"
+        f"the value under {key!r} would be too large: the cluster's limit (--value-limit-bytes) is "
+        f"{exact_size(value_limit)}, and numbers are limited to 64 bits"
     )
 
 
 def out_of_memory(details: Any, source: int, shard_map: ShardMap) -> OutOfMemory:
-    """Return the exception for a write that was refused for lack of memory, with the figures of the node that refused
-    it."""
+    """Return the exception for a write that a node rejected for lack of memory or disk space."""
     if details == []:
-        text = f"the disk of {shard_map.name_of(source)} is nearly full or has failed, so it takes no writes"
+        text = f"{shard_map.name_of(source)} rejects writes because its disk is nearly full or has failed"
         return OutOfMemory(text, used_bytes=0, limit_bytes=0, endpoint=shard_map.endpoint_of(source))
     used, limit = details if isinstance(details, list) and len(details) == 2 else (0, 0)
     return OutOfMemory(
-        f"{shard_map.name_of(source)} has no room for this write: its entries take {used:,} bytes, {limit:,} is its "
-        "limit; delete something, add a node, or raise --memory-limit (see `zkv-admin status`)",
+        (
+            f"{shard_map.name_of(source)} has no room for this write: its entries use {used:,} of {limit:,} bytes; "
+            "delete keys, add a node, or raise --memory-limit (see `zkv-admin status`)"
+        ),
         used_bytes=used,
         limit_bytes=limit,
         endpoint=shard_map.endpoint_of(source),

@@ -1,14 +1,15 @@
-"""Watches the keys with a prefix: delivers their changes from one moment on, in order for each key.
+"""Watches, which deliver the changes of the keys with a prefix, in order for each key.
 
-A watch has a *token* for each shard: the version up to which it has fetched all events. It asks each node for the
-events after the tokens of the shards whose primary it is. The answer comes when there are events, or after a third of a
-second without any. Nodes keep no state of a watch: the present primary answers from the shard's history, which all
-replicas have. So neither a failover nor a move nor a disconnected client causes a gap or a duplicate. A history has a
-limited length: if it does not reach back to a token any more, the watch ends with `WatchLost`, and the program has to
-read anew. At most one answer of each node waits for a reader, so a slow reader costs the nodes nothing.
+A watch keeps a *token* for each shard: the version up to which it has fetched all events. It long-polls each primary
+for the events after the tokens of that node's shards. The node replies when it has events, or after a third of a second
+without any. Nodes keep no state per watch: the current primary replies from the shard's history, which every replica
+has. A failover, a shard move or a disconnection therefore causes neither gaps nor duplicates.
 
-A watch is a procedure (`zkv.client.plans`), the same for both faces. Its state changes in such an order that an
-interrupt causes neither a gap nor a duplicate: an event that is fetched twice is delivered once.
+The history is bounded. If it no longer reaches back to a token, the watch raises `WatchLost` and the application must
+read the keys again. At most one reply per node is buffered, so a slow reader costs the nodes nothing.
+
+A watch is implemented as procedures (see `zkv.client.plans`) that both front ends share. Its state is updated in an
+order that is safe against interrupts: an event may be fetched twice, but is delivered only once.
 """
 
 from __future__ import annotations
@@ -44,18 +45,18 @@ from zkv.errors import ClosedError, ManagerUnreachable, TimedOut, Unavailable, U
 from zkv.runtime.clock import now_ms
 
 POLL_TIMEOUT_S: Final = 2.0
-"""Timeout of one request."""
+"""The timeout of one long poll."""
 SHARDS_AT_ONCE: Final = 1024
-"""Shards in one request."""
+"""The maximum number of shards in one request."""
 BACKOFF_S: Final = 0.05
 MAX_BACKOFF_S: Final = 0.25
-"""Pause before a shard that gave no answer is asked again; doubled each time."""
+"""The delay before a shard that did not reply is polled again. It doubles from `BACKOFF_S` up to this limit."""
 CHECK_S: Final = 0.05
-"""Interval at which requests are checked that were answered in part."""
+"""The interval at which polls are checked for partial replies."""
 
 
 class _Poll(NamedTuple):
-    """A request under way."""
+    """A long poll in flight."""
 
     pending: Any
     shards: Sequence[int]
@@ -64,7 +65,7 @@ class _Poll(NamedTuple):
 
 
 class _ShardReply(NamedTuple):
-    """The answer for one shard."""
+    """The part of a reply that concerns one shard."""
 
     version: int
     value: Any
@@ -72,22 +73,22 @@ class _ShardReply(NamedTuple):
 
 
 class _Waiter:
-    """Exists as long as a caller waits."""
+    """An object that lives only while a caller is waiting for an event. The watch holds a weak reference to it."""
 
     __slots__ = ("__weakref__",)
 
 
 class _Fetched(NamedTuple):
-    """A fetched event, to be delivered."""
+    """An event that has been fetched but not yet delivered."""
 
     shard: int
     version: int
     event: tuple[int, Key, Any] | None
-    """(kind, key, encoded value); None: there are no more events up to this version."""
+    """(kind, key, encoded value), or None for a marker that says that there are no further events up to `version`."""
 
 
 class WatchOperations:
-    """The methods of a watch, for both faces."""
+    """The implementation that `Watch` and `AsyncWatch` share."""
 
     def __init__(self, client: Any, prefix: Key, since: Mapping[str, Any] | None) -> None:
         prefix = checked_key(prefix)
@@ -97,37 +98,43 @@ class WatchOperations:
         self._since = None if since is None else _checked_position(since)
         self._cluster = 0
         self._tokens: list[int] = []
-        """By shard, the version up to which events were fetched. Empty: not begun."""
+        """For each shard, the version up to which events have been fetched. Empty until the watch has started."""
         self._delivered_up_to: list[int] = []
-        """By shard, the version up to which events were delivered."""
+        """For each shard, the version up to which events have been delivered."""
         self._ready: deque[_Fetched] = deque()
         self._polls: dict[tuple[int, bool, int], _Poll] = {}
-        """(primary, whether its shards gave no answer before, group of shards) -> request under way."""
+        """(primary, whether the shards are in backoff, group of shards) -> the poll in flight."""
         self._unpolled: set[int] = set()
-        """Shards without a request under way."""
+        """The shards without a poll in flight."""
         self._backoff: dict[int, tuple[int, float]] = {}
-        """Shard -> (how often in a row it gave no answer, when it may be asked again)."""
+        """Shard -> (number of consecutive failed polls, earliest time of the next poll)."""
         self._map: ShardMap | None = None
         self._lost_shard: int | None = None
-        """A shard whose history is lost."""
+        """A shard whose history no longer reaches back to its token, if any."""
         self._waiter: Callable[[], _Waiter | None] = lambda: None
         self._allow_idle_polls = False
-        """Whether requests become patient when nothing happens. Tokens grow old then, so the watch is lost sooner."""
+        """Whether to send idle long polls to quiet nodes.
+
+        Tokens then advance less often, so the watch is lost sooner.
+        """
         self._quiet: set[int] = set()
-        """Primaries whose last answer had no events."""
+        """The primaries whose last reply had no events."""
         self._closed = False
 
     @property
     def _has_waiter(self) -> bool:
-        """Whether a caller waits for the next event. One whose procedure has ended, for any reason, does not count."""
+        """Whether a caller is waiting for the next event.
+
+        A caller whose procedure has ended for any reason does not count.
+        """
         return self._waiter() is not None
 
     @property
     def position(self) -> dict[str, Any]:
-        """The point up to which events were delivered, as a dict of plain values. Store it, and pass it as `since=` to
-        another watch, which gets the events after it.
+        """The point up to which events have been delivered, as a dict of plain values that can be stored.
 
-        Raises UsageError before the watch has begun.
+        Pass it as `since=` to a new watch to receive the events after this point. Raises UsageError if the watch has
+        not started.
 
         >>> with kv.watch("color") as events:
         ...     put = kv.put("color", "green")
@@ -141,14 +148,15 @@ class WatchOperations:
         if self._tokens:
             return _position(f"{self._cluster:016x}", self._delivered_up_to, self._client.namespace)
         if self._since is None:
-            raise UsageError("this watch has not begun: enter it with `async with`, or take a step")
+            raise UsageError("this watch has not started: enter it with `async with` or call poll() first")
         return self._since
 
     @operation
     def poll(self, timeout_s: Duration | None = None) -> Generator[Step, Any, Event | None]:
-        """The next event; waits for it up to `timeout_s` (None: without limit), and returns None if none came.
+        """Return the next event, or None if none arrives within `timeout_s` seconds. By default, wait indefinitely.
 
-        Raises WatchLost, ClosedError, and ManagerUnreachable if no process of the cluster is there any more.
+        Raises WatchLost if events have been missed, ClosedError if the watch or its client is closed, and
+        ManagerUnreachable if no process of the cluster is running.
 
         >>> with kv.watch("color") as events:
         ...     put = kv.put("color", "green")
@@ -157,12 +165,12 @@ class WatchOperations:
         """
         timeout_s = seconds(timeout_s)
         if timeout_s is not None and (not isinstance(timeout_s, int | float) or not timeout_s >= 0):
-            raise UsageError(f"timeout_s is {timeout_s!r}, it must be a number of seconds, 0 or more")
+            raise UsageError(f"timeout_s must be a non-negative number of seconds, not {timeout_s!r}")
         return self._poll_steps(timeout_s)
 
     @operation
     def close(self) -> Generator[Step, Any, None]:
-        """End the watch, and every wait for its events. `position` can still be read.
+        """Close the watch and wake up any caller that is waiting for an event. `position` remains readable.
 
         >>> events = kv.watch("color")
         >>> events.close()
@@ -177,7 +185,7 @@ class WatchOperations:
 
     @operation
     def _next_event(self) -> Generator[Step, Any, Event | None]:
-        """The next event; None: the watch was closed."""
+        """Return the next event, or None if the watch is closed."""
         return self._next_steps(float("inf"))
 
     def _poll_steps(self, timeout_s: float | None) -> Generator[Step, Any, Event | None]:
@@ -188,7 +196,9 @@ class WatchOperations:
 
     def _next_steps(self, until_s: float) -> Generator[Step, Any, Event | None]:
         if self._has_waiter:
-            raise UsageError("somebody else waits for this watch's events: make one for each")
+            raise UsageError(
+                "another thread or task is already waiting on this watch: create a separate watch for each"
+            )
         waiter: _Waiter | None = None
         try:
             waiter = _Waiter()
@@ -209,16 +219,19 @@ class WatchOperations:
         self._closed = True
         yield Cancel([poll.pending for poll in self._polls.values()])
 
-    # --- the beginning ---------------------------------------------------------------------------------------------
+    # --- starting -----------------------------------------------------------------------------------------------------
 
     def _begin_steps(self) -> Generator[Step, Any, None]:
-        """Find out where to begin: after `since`, or now. Raises WatchLost for a position of another cluster."""
+        """Set the initial tokens from `since`, or to the current versions.
+
+        Raise WatchLost if `since` is from another cluster.
+        """
         if self._tokens:
             return
         shard_map: ShardMap = yield FetchMap(None)
         count = len(shard_map.shards)
         if self._client.namespace is not None:
-            # A subclass selects shards by the hashes of keys, which the prefix of a namespace changes.
+            # A subclass may select shards by key hash, which a namespace prefix changes. So watch all shards.
             self._watched_shards = range  # type: ignore[method-assign,assignment]
         if self._since is None:
             shards = self._watched_shards(count)
@@ -230,11 +243,11 @@ class WatchOperations:
             tokens = list(self._since["versions"])
             if (other := self._since.get("namespace")) != self._client.namespace:
                 raise UsageError(
-                    f"since= is a position in the namespace {other!r}, but this client has {self._client.namespace!r}: "
-                    "keep a position for each namespace"
+                    f"since= is a position in the namespace {other!r}, but this client's is "
+                    f"{self._client.namespace!r}: keep a separate position for each namespace"
                 )
             if self._since["cluster"] != f"{shard_map.cluster:016x}" or len(tokens) != count:
-                raise WatchLost("this position is one of another cluster, or of one that is gone: watch without since=")
+                raise WatchLost("since= is a position in a different cluster: start a new watch without since=")
         self._cluster, self._map = shard_map.cluster, shard_map
         self._unpolled = set(self._watched_shards(count))
         self._delivered_up_to = list(tokens)
@@ -246,11 +259,13 @@ class WatchOperations:
     # --- fetching --------------------------------------------------------------------------------------------------
 
     def _fetch_steps(self, left_s: float, other_watches: Sequence[WatchOperations] = ()) -> Generator[Step, Any, None]:
-        """Ask the nodes that have no request, and wait for an answer; or for one to a watch `beside` this."""
+        """Poll the nodes that have no poll in flight, then wait for a reply to this watch or `other_watches`."""
         if self._lost_shard is not None:
             raise WatchLost(
-                f"the history of shard {self._lost_shard} does not reach back to where this watch is: it was away for too "
-                "long, or too slow; read what there is, and watch anew",
+                (
+                    f"the watch has missed events, because it fell behind the history of shard {self._lost_shard}: "
+                    "read the keys again and start a new watch"
+                ),
                 shard=self._lost_shard,
             )
         if not self._tokens:
@@ -259,31 +274,34 @@ class WatchOperations:
             if self._map is None or not self._map.version:
                 self._map = yield FetchMap(min(self._client.timeout_s, max(left_s, BACKOFF_S)))
             if self._map.cluster != self._cluster:
-                raise WatchLost("the cluster that was watched is gone, and another is in its place: watch anew")
+                raise WatchLost("the watched cluster was replaced by another one: start a new watch")
             yield from self._send_polls_steps(self._map)
             polls = [poll.pending for watch in (self, *other_watches) for poll in watch._polls.values()]
             self._map = yield WaitAny(polls, min(left_s, *(watch._max_wait_s() for watch in (self, *other_watches))))
         except (Unavailable, TimedOut) as error:
-            # No node is there, or the connection has ended (a fork, an interrupt elsewhere), and the requests with it.
+            # No node is reachable, or a fork or an interrupt closed the connection. The polls in flight are lost.
             self._polls.clear()
             self._unpolled = set(self._watched_shards(len(self._tokens)))
             self._map = None
             if isinstance(error, ManagerUnreachable) and error.certain:
-                raise  # the next call goes on from here, if the cluster is still there
+                raise  # a later call resumes from the same tokens if the cluster returns
             yield Pause(min(BACKOFF_S, left_s))
             return
         if not self._closed:
             yield from self._collect_steps()
 
     def _send_polls_steps(self, shard_map: ShardMap) -> Generator[Step, Any, None]:
-        """Send a request for idle shards to each primary that has none under way. The shards of other primaries wait
-        for its answer: else there would be ever more requests, each for fewer shards."""
+        """Poll the unpolled shards of each primary that has no poll in flight.
+
+        The shards of a primary with a poll in flight wait for its reply. Otherwise the watch would split into more and
+        more polls for fewer and fewer shards. An idle long poll is cancelled and replaced instead.
+        """
         now_s = now_ms() / 1000
         groups: dict[tuple[int, bool, int], list[int]] = {}
         for shard in sorted(self._unpolled):
             backoff = self._backoff.get(shard)
             if backoff is None or backoff[1] <= now_s:
-                # Shards that gave no answer get a request of their own: they must not delay the others.
+                # Shards in backoff get a separate poll, so that they do not delay the others.
                 group = shard_map.shards[shard].primary, backoff is not None, shard // SHARDS_AT_ONCE
                 groups.setdefault(group, []).append(shard)
         for group, shards in groups.items():
@@ -303,7 +321,7 @@ class WatchOperations:
                 self._unpolled.difference_update(shards)
 
     def _max_wait_s(self) -> float:
-        """How long there is nothing to do unless an answer comes."""
+        """Return how long the watch may sleep if no reply arrives."""
         if not self._backoff:
             return CHECK_S
         now_s = now_ms() / 1000
@@ -311,8 +329,10 @@ class WatchOperations:
         return max(0.001, min(delays, default=CHECK_S))
 
     def _collect_steps(self) -> Generator[Step, Any, None]:
-        """Take the answers that have arrived. If a part is missing, its shards have moved, or no node serves them: from
-        then on they get a request of their own."""
+        """Process the replies that have arrived.
+
+        A shard that is missing from a reply has moved or is unavailable. It goes into backoff and is polled separately.
+        """
         for group, poll in list(self._polls.items()):
             call: Call = poll.pending.call
             if call.done and self._handle_empty_reply(poll, call):
@@ -329,7 +349,7 @@ class WatchOperations:
                     yield Cancel([poll.pending])
 
     def _handle_empty_reply(self, poll: _Poll, call: Call) -> bool:
-        """Take an answer without events, as most are; False if it is not one."""
+        """Process a reply without events, which is the common case. Return False if the reply needs `_handle_reply`."""
         versions, values, statuses, _ = call.columns()
         if (
             call.failures
@@ -346,7 +366,7 @@ class WatchOperations:
 
     def _handle_reply(self, poll: _Poll, call: Call, replies: Mapping[int, _ShardReply]) -> None:
         now_s = now_ms() / 1000
-        # A node without events waits before it answers, unless it has too many watches, or is being replaced.
+        # A node without events delays its reply, unless it has too many watches or is being replaced.
         returned_early = now_s - poll.started_s < BACKOFF_S and not any(one.value for one in replies.values())
         for place, shard in enumerate(poll.shards):
             failure = call.failures.get(place)
@@ -355,7 +375,7 @@ class WatchOperations:
                 if failure is not None and failure.kind == REFUSED:
                     if not poll.is_idle_poll:
                         raise error_of(failure, self._client.manager)
-                    self._allow_idle_polls = False  # this cluster allows no such timeout
+                    self._allow_idle_polls = False  # the cluster's timeout limit is too low for them
                 times = self._backoff.get(shard, (0, 0.0))[0]
                 pause_s = min(BACKOFF_S * 2.0 ** min(times, 10), MAX_BACKOFF_S)
                 self._backoff[shard] = times + 1, now_s + pause_s
@@ -370,11 +390,14 @@ class WatchOperations:
                 self._enqueue_events(shard, reply.version, reply.value)
 
     def _enqueue_events(self, shard: int, version: int, value: Any) -> None:
-        """Take the events of one shard. Raises ProtocolError."""
+        """Queue the events of one shard for delivery and advance its token.
+
+        Raise ProtocolError if they are malformed.
+        """
         token = self._tokens[shard]
         if value is None:
             if version > token:
-                # No events up to this version: count it as delivered at once, unless earlier events wait for delivery.
+                # There are no events up to this version. Mark it as delivered, unless earlier events are still queued.
                 if self._ready:
                     self._ready.append(_Fetched(shard, version, None))
                 else:
@@ -390,7 +413,7 @@ class WatchOperations:
     # --- delivering ------------------------------------------------------------------------------------------------
 
     def _pop_event(self) -> Event | None:
-        """Return the next fetched event, if there is one."""
+        """Return the next fetched event, or None if there is none."""
         ready, reached = self._ready, self._delivered_up_to
         while ready and not self._closed:
             shard, version, event = ready.popleft()
@@ -407,7 +430,7 @@ class WatchOperations:
 
 
 def _shard_replies(call: Call) -> dict[int, _ShardReply]:
-    """Place -> answer, for those operations of a call that have one."""
+    """Return the replies that a call has received so far, by index of the operation."""
     return {
         place: _ShardReply(batch.versions[index], batch.values[index], batch.statuses[index])
         for batch in call.batches
@@ -422,7 +445,7 @@ def _return_call(call: Call, _: ShardMap) -> Call:
 
 
 def _checked_position(since: Any) -> dict[str, Any]:
-    """Return a stored position. Raises UsageError if it is invalid."""
+    """Return a validated copy of a stored position. Raise UsageError if it is invalid."""
     versions = since.get("versions") if isinstance(since, Mapping) else None
     if (
         not isinstance(versions, Sequence)
@@ -430,7 +453,7 @@ def _checked_position(since: Any) -> dict[str, Any]:
         or not all(type(version) is int and 0 <= version < wire.NOW for version in versions)
         or not isinstance(since.get("cluster"), str)
     ):
-        raise UsageError("since= takes what the `position` of a watch was")
+        raise UsageError("since= must be the `position` of an earlier watch")
     return _position(since["cluster"], versions, since.get("namespace"))
 
 
@@ -439,10 +462,11 @@ def _position(cluster: str, versions: Sequence[int], namespace: str | None) -> d
 
 
 class Watch(WatchOperations, Blocking):
-    """The changes of the keys with a prefix, from one moment on: an iterator that waits, and a context manager.
+    """A stream of the changes of the keys with a prefix. It is a blocking iterator and a context manager.
 
-    It runs in the thread that asks for events, in one at a time. If a node fails, a shard moves or the manager is away,
-    the watch goes on where it was. Raises WatchLost once the nodes do not remember all events that it has missed.
+    A watch has no background thread: it runs in the thread that asks for events, and only one thread may do so at a
+    time. It continues without gaps or duplicates if a node fails, a shard moves or the manager is down. It raises
+    WatchLost if it falls so far behind that the nodes no longer have the events that it missed.
 
     >>> with kv.watch("color:") as events:
     ...     puts = kv.mput({"color:a": "green", "size:a": 5, "color:b": "blue"})
@@ -470,9 +494,10 @@ class Watch(WatchOperations, Blocking):
 
 
 class AsyncWatch(WatchOperations, Awaiting):
-    """The changes of the keys with a prefix, from one moment on: for `async with` and `async for`.
+    """A stream of the changes of the keys with a prefix, for use with `async with` and `async for`.
 
-    It begins when its block is entered, or with its first step. Its methods are those of `Watch`, awaited.
+    The watch starts when its block is entered or the first event is requested. Its methods are those of `Watch`, as
+    coroutines.
 
     >>> async def first():
     ...     async with AsyncClient(cluster.manager) as kv, kv.watch("color") as events:

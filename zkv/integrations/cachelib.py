@@ -1,7 +1,7 @@
-"""A cache for cachelib, and so for Flask-Caching (docs/RECIPES.md).
+"""A cache backend for cachelib and Flask-Caching (see docs/RECIPES.md).
 
-Because the name of this module contains "cachelib", Flask-Caching calls the class with CACHE_OPTIONS alone. It does not
-pass CACHE_KEY_PREFIX, and there need be no application context, so the cache reads that from its caller's frame.
+Because the name of this module contains "cachelib", Flask-Caching passes only CACHE_OPTIONS to the class. It does not
+pass CACHE_KEY_PREFIX, and there may be no application context, so the cache reads that setting from its caller's frame.
 """
 
 from __future__ import annotations
@@ -21,11 +21,13 @@ from zkv.integrations.clients import client_at, is_counter
 Timeout = int | timedelta | None
 Prefix = str | Callable[[], str] | None
 FLASK_DEFAULT_PREFIX: Final = "flask_cache_"
-"""What Flask-Caching fills in for a site without CACHE_KEY_PREFIX. It is not part of the keys."""
+"""Flask-Caching's default for a site without CACHE_KEY_PREFIX. It is not included in the keys."""
 
 
 class ZkvCache(BaseCache):
-    """Further options are those of `Client`. Values are pickled, unless `serializer` is set to another.
+    """A cachelib cache in zkv.
+
+    Additional options are passed to `Client`. Values are pickled unless `serializer` is replaced.
 
     `key_prefix` and Flask's CACHE_KEY_PREFIX both apply. Each may be a function, which is called for every operation.
     """
@@ -50,17 +52,17 @@ class ZkvCache(BaseCache):
         return f"cachelib:{site}/{own}:" if site and own and site != own else f"cachelib:{site or own}:"
 
     def _key(self, key: object) -> str:
-        if isinstance(key, list | set):  # else delete_many(["a", "b"]) would delete nothing and report success
+        if isinstance(key, list | set):  # otherwise delete_many(["a", "b"]) would silently delete nothing
             raise TypeError(f"a cache key cannot be a {type(key).__name__}: pass several keys as separate arguments")
         return f"{self._prefix()}{key}"
 
     def _ttl_s(self, timeout: Timeout) -> float | None:
-        """Return None for cachelib's 0, which means for ever. A negative result means that the value has expired."""
+        """Return the TTL in seconds, or None for cachelib's 0 (no expiry). A negative result means already expired."""
         seconds: int = self._normalize_timeout(timeout)
         return min(seconds, TTL_LIMIT_S) if seconds else None
 
     def _serialize(self, value: Any) -> Any:
-        """None if the serializer refuses it."""
+        """Return the value to store, or None if the serializer rejects it."""
         return value if is_counter(value) else self.serializer.dumps(value)
 
     def get(self, key: str) -> Any:
@@ -110,7 +112,10 @@ class ZkvCache(BaseCache):
 
 
 def _flask_prefix(cache: ZkvCache) -> Prefix:
-    """Return CACHE_KEY_PREFIX if Flask-Caching is constructing `cache`, else "". Raises UsageError."""
+    """Return CACHE_KEY_PREFIX if Flask-Caching is constructing `cache`, or else "".
+
+    Raise UsageError if it is unreadable.
+    """
     frame = sys._getframe(1)
     while frame.f_back is not None and frame.f_code.co_name == "__init__" and frame.f_locals.get("self") is cache:
         frame = frame.f_back

@@ -1,7 +1,7 @@
-"""Celery's result backend `zkv://` (docs/RECIPES.md).
+"""The Celery result backend `zkv://` (see docs/RECIPES.md).
 
-Chords are joined by Celery's task that looks at their results, not by a counter: a task that runs again because its
-worker died would be counted twice.
+Chords are joined by Celery's task that polls their results, not by a counter. With a counter, a task that runs again
+after its worker crashed would be counted twice.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from zkv.integrations.clients import client_at
 
 
 class ZkvBackend(KeyValueStoreBackend):
-    """Results are keys that expire after `result_expires`."""
+    """Stores each task result in a key that expires after `result_expires`."""
 
     key_t = staticmethod(bytes_to_str)
     supports_autoexpire = True
@@ -31,7 +31,7 @@ class ZkvBackend(KeyValueStoreBackend):
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
 
     def as_uri(self, include_password: bool = False) -> str:
-        """Celery's own cannot parse a list of managers."""
+        """Return the backend's URL. Celery's implementation cannot parse a list of managers."""
         return self.url or "zkv://"
 
     def exception_safe_to_retry(self, exc: Exception) -> bool:

@@ -1,6 +1,7 @@
-"""Clients for frameworks that name a cluster in their settings.
+"""Per-process clients for frameworks that name a cluster in their settings.
 
-These make a backend for each thread or request, and close none. So the clients belong to the process.
+These frameworks create a backend for each thread or request and never close it, so all backends of a process share
+their clients.
 """
 
 from __future__ import annotations
@@ -19,10 +20,10 @@ _clients: dict[object, Client] = {}
 
 
 def client_at(location: str | list[str] | None, **options: Any) -> Client:
-    """Return this process's client for `location`, with these options of `Client`. Raises UsageError.
+    """Return this process's client for `location` and the given `Client` options. Raise UsageError if they are invalid.
 
-    `location` is what `Client` takes as its manager, such as `zkv://A:1,B:2/shop?secret=FILE`, or a list of such names.
-    If it names no manager, the cluster is found as by `Client()`.
+    `location` is an address that `Client` accepts, such as `zkv://A:1,B:2/shop?secret=FILE`, or a list of such
+    addresses. If it names no manager, the cluster is discovered as by `Client()`.
     """
     managers, options = client_arguments(location, **options)
     key = managers, frozenset(options.items())
@@ -30,9 +31,9 @@ def client_at(location: str | list[str] | None, **options: Any) -> Client:
 
 
 def client_arguments(location: str | list[str] | None, **options: Any) -> tuple[str | None, dict[str, Any]]:
-    """Return the managers, and `options` together with those that `location` contains. Raises UsageError."""
+    """Return the managers, and `options` merged with the options in `location`. Raise UsageError if they conflict."""
     if unknown := options.keys() - OPTIONS:
-        raise UsageError(f"zkv has no option {min(unknown)!r}: there are {', '.join(sorted(OPTIONS))}")
+        raise UsageError(f"unknown zkv option {min(unknown)!r}: valid options are {', '.join(sorted(OPTIONS))}")
     if "timeout_s" in options:
         options["timeout_s"] = seconds(options["timeout_s"])
     managers = []
@@ -50,11 +51,11 @@ def client_arguments(location: str | list[str] | None, **options: Any) -> tuple[
 
 
 def close_all() -> None:
-    """Close them, as a test does whose cluster ends. Backends that were made before are of no use any more."""
+    """Close all shared clients, for example when a test stops its cluster. Existing backends become unusable."""
     while _clients:
         _clients.popitem()[1].close()
 
 
 def is_counter(value: Any) -> bool:
-    """Whether nodes can add to this value, so that a cache must not pickle it."""
+    """Return whether nodes can increment this value, in which case a cache must store it without pickling."""
     return type(value) is int and -(2**63) <= value < 2**63

@@ -1,7 +1,7 @@
-"""Counters that keep their expiry, also on a cluster that still runs zkv 0.1.
+"""Counters that keep their expiry, even on a cluster that still runs zkv 0.1.
 
-Applications may be upgraded before their cluster, whose nodes then know neither `incr(if_present=True)` nor
-`incr(ttl_s=…)`. Each function tries the atomic operation first, so it uses that as soon as the cluster is upgraded.
+An application may be upgraded before its cluster, whose nodes then support neither `incr(if_present=True)` nor
+`incr(ttl_s=…)`. Each function tries the atomic operation first, so it takes effect as soon as the cluster is upgraded.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from zkv.integrations.clients import is_counter
 from zkv.runtime.clock import now_ms
 
 BACKOFF_S: Final = 0.01
-"""Longest pause after a compare-and-swap that lost against another writer."""
+"""The longest delay after a compare-and-swap that lost against another writer."""
 
 
 def incr_existing(kv: Client, key: str, by: float) -> Any:
-    """Add to a counter and return the sum, or None if the key is missing. Never creates the key."""
+    """Add to a counter and return the sum, or None if the key is missing. Never create the key."""
     try:
         return kv.incr(key, by, if_present=True)
     except Unsupported:
@@ -36,7 +36,7 @@ def _incr_by_cas(kv: Client, key: str, by: float) -> Any:
         if entry is None or (left_s := kv.ttl(key)) is None:
             return None
         if not (is_counter(entry.value) or type(entry.value) is float):
-            raise WrongType(f"cannot add to the value under {key!r}: store an int of 64 bits there")
+            raise WrongType(f"cannot increment {key!r}: its value is not a 64-bit int or a float")
         total = entry.value + by
         if not (is_counter(total) or type(total) is float):
             raise TooLarge(f"cannot add {by} to the value under {key!r}: the sum does not fit into 64 bits")

@@ -1,6 +1,7 @@
-"""Django's cache and sessions (docs/RECIPES.md).
+"""Cache and session backends for Django (see docs/RECIPES.md).
 
-Cached values are pickled, as by all of Django's backends. Sessions are signed JSON, and are no part of the cache.
+Cached values are pickled, as in Django's own backends. Sessions are signed JSON and are stored separately from the
+cache.
 """
 
 from __future__ import annotations
@@ -24,15 +25,18 @@ from zkv.integrations.counters import incr_existing
 
 SESSIONS: Final = "django:session:"
 SITE_SESSIONS: Final = "django:site-session:"
-"""For sites with KEY_PREFIX, VERSION or KEY_FUNCTION. Not below SESSIONS, where a cookie could spell out their keys."""
+"""The prefix for sites with KEY_PREFIX, VERSION or KEY_FUNCTION.
+
+It is outside SESSIONS, where a forged cookie could name another site's key.
+"""
 MAX_SESSION_KEY_LENGTH: Final = 40
-"""As in Django's table. A cookie may be longer than any key."""
+"""The same limit as in Django's session table. A cookie can be longer than the longest zkv key."""
 
 
 class ZkvCache(BaseCache):
-    """LOCATION names the managers and the namespace; OPTIONS are those of `Client`.
+    """A Django cache in zkv. LOCATION names the managers and the namespace, and OPTIONS are passed to `Client`.
 
-    As with Django's own backends, `clear` does not look at KEY_PREFIX: it empties all Django caches of the namespace.
+    As in Django's own backends, `clear` ignores KEY_PREFIX: it empties all Django caches in the namespace.
     """
 
     def __init__(self, location: str | list[str], params: dict[str, Any]) -> None:
@@ -43,7 +47,7 @@ class ZkvCache(BaseCache):
         return f"django:cache:{self.make_and_validate_key(key, version)}"
 
     def _ttl_s(self, timeout: Any) -> float | None:
-        """None: for ever; 0: not at all."""
+        """Return the TTL in seconds. None means no expiry, and 0 means that the value must not be stored."""
         duration = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
         return None if duration is None else _lifetime_s(duration)
 
@@ -88,7 +92,10 @@ class ZkvCache(BaseCache):
         return total
 
     async def aincr(self, key: str, delta: int = 1, version: int | None = None) -> Any:
-        """Django's own would get and set, which loses counts."""
+        """Increment atomically.
+
+        Django's default implementation uses a get and a set, which loses concurrent updates.
+        """
         return await sync_to_async(self.incr)(key, delta, version)
 
     def delete(self, key: str, version: int | None = None) -> bool:
@@ -102,10 +109,10 @@ class ZkvCache(BaseCache):
 
 
 class SessionStore(SessionBase):
-    """Sessions in the cluster of the cache that SESSION_CACHE_ALIAS names.
+    """A session backend that uses the cluster of the cache named by SESSION_CACHE_ALIAS.
 
-    Unlike with Django's sessions in a cache, neither `cache.clear()` nor a failed read logs anybody out, and a slow
-    request cannot undo a logout. The cache's namespace, KEY_PREFIX, VERSION and KEY_FUNCTION apply to sessions, too.
+    Unlike with Django's cache-based sessions, neither `cache.clear()` nor a failed read logs users out, and a slow
+    request cannot undo a logout. The cache's namespace, KEY_PREFIX, VERSION and KEY_FUNCTION also apply to sessions.
     """
 
     cache_key_prefix = KEY_PREFIX
@@ -139,7 +146,7 @@ class SessionStore(SessionBase):
         self.modified = True
 
     def save(self, must_create: bool = False) -> None:
-        data = self._get_session(no_load=must_create)  # first, because loading forgets a key that is unknown
+        data = self._get_session(no_load=must_create)  # first, because loading discards an unknown session key
         if self.session_key is None:
             self.create()
         elif not (ttl_s := _lifetime_s(self.get_expiry_age())):
@@ -159,25 +166,25 @@ class SessionStore(SessionBase):
 
     @classmethod
     def clear_expired(cls) -> None:
-        """The cluster does that."""
+        """Do nothing, because the cluster removes expired sessions itself."""
 
 
 def _checked(params: dict[str, Any]) -> dict[str, Any]:
-    """Return a cache's settings for `BaseCache`. Raises ImproperlyConfigured for those that would have no effect.
+    """Return a cache's settings for `BaseCache`. Raise ImproperlyConfigured for a setting that would have no effect.
 
     Names that neither Django nor zkv knows are allowed, because other packages keep their settings here.
     """
     checked = dict(params)
     for name, value in params.items():
         if name.lower() in ("max_entries", "cull_frequency"):
-            raise ImproperlyConfigured(f"zkv cannot limit one cache by {name}: remove it, and limit the nodes' memory")
+            raise ImproperlyConfigured(f"zkv does not support {name}: remove it, and limit the nodes' memory instead")
         if name.lower() in OPTIONS:
-            raise ImproperlyConfigured(f"{name} has no effect beside LOCATION: write {name.lower()!r} in OPTIONS")
+            raise ImproperlyConfigured(f"{name} has no effect next to LOCATION: set {name.lower()!r} in OPTIONS")
         if name in ("TIMEOUT", "timeout") and value is not None:
             try:
                 checked[name] = int(seconds(value))
             except (TypeError, ValueError, OverflowError):  # Django would silently use 300
-                raise ImproperlyConfigured(f"{name} is {value!r}: give a number of seconds, or None") from None
+                raise ImproperlyConfigured(f"{name} must be a number of seconds or None, not {value!r}") from None
     return checked
 
 

@@ -1,4 +1,7 @@
-"""The backend "zkv" of dogpile.cache, with a mutex by which one of all processes computes a value (docs/RECIPES.md)."""
+"""The dogpile.cache backend "zkv" (see docs/RECIPES.md).
+
+Its distributed mutex lets only one process compute a value.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +26,14 @@ POLL_S: Final = 0.05
 
 
 class ZkvBackend(BytesBackend):
-    """Arguments: `manager` and the options of `Client`; `ttl_s`, after which the cluster forgets a value (never);
-    `distributed_lock` (True); `lock_ttl_s`, after which the mutex is free again (30)."""
+    """A dogpile.cache backend in zkv.
+
+    It accepts `manager`, the options of `Client`, and these arguments:
+
+    - `ttl_s`: the time after which the cluster removes a value. By default, values do not expire.
+    - `distributed_lock`: whether to use the distributed mutex. The default is True.
+    - `lock_ttl_s`: the time after which the mutex is released automatically. The default is 30 seconds.
+    """
 
     def __init__(self, arguments: Mapping[str, Any]) -> None:
         options = dict(arguments)
@@ -58,7 +67,10 @@ class ZkvBackend(BytesBackend):
 
 
 def _key(prefix: str, key: object) -> Key:
-    """Return the name in zkv. A `key_mangler` may return the same types as with Redis. Raises UsageError."""
+    """Return the zkv key for a dogpile key, which may have the same types as with Redis.
+
+    Raise UsageError for others.
+    """
     if isinstance(key, bytes):
         return prefix.encode() + key
     if isinstance(key, str):
@@ -69,12 +81,18 @@ def _key(prefix: str, key: object) -> Key:
 
 
 class Mutex:
-    """A key that expires. Unlike `kv.lock`, it may be released by another thread, as dogpile's async runners do."""
+    """A mutex stored in an expiring key.
+
+    Unlike `kv.lock`, another thread may release it, as dogpile's async runners do.
+    """
 
     def __init__(self, kv: Client, key: Key, ttl_s: Duration | None) -> None:
         self._kv, self._key, self._ttl_s = kv, key, seconds(ttl_s)
         self._versions: deque[int] = deque()
-        """Of unreleased acquisitions, oldest first: a thread whose TTL has passed must not release for the next one."""
+        """The versions of unreleased acquisitions, oldest first.
+
+        A thread whose TTL has passed must not release the next holder's acquisition.
+        """
         self._pid = os.getpid()
 
     def acquire(self, wait: bool = True) -> bool:

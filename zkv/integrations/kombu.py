@@ -1,10 +1,11 @@
-"""The transport `zkv://` of kombu, and so a broker for Celery (docs/RECIPES.md). kombu has no entry points for
-transports: importing this module registers it.
+"""The kombu transport `zkv://`, which makes zkv a Celery broker (see docs/RECIPES.md).
 
-A message is a job of a work queue. Until it is acknowledged a thread keeps it hidden, so it comes back `hide_s` after
-the death of its process, and not before. Each queue has a key that says that it exists, each exchange one with its
-bindings. The key of an `auto_delete` queue expires unless that thread renews it: else broadcasts to dead workers would
-fill the cluster.
+kombu has no entry points for transports, so importing this module registers it.
+
+Each message is a job in a work queue. A background thread keeps the job hidden until the message is acknowledged, so it
+is redelivered only if its consumer exits, `hide_s` later. Each queue has a key that records its existence, and each
+exchange has a key with its bindings. The key of an `auto_delete` queue expires unless that thread renews it. Otherwise,
+broadcasts to crashed workers would fill the cluster.
 """
 
 from __future__ import annotations
@@ -34,22 +35,22 @@ from zkv.runtime.clock import now_ms
 QUEUES: Final = "kombu:queue:"
 EXCHANGES: Final = "kombu:exchange:"
 LINGER_FACTOR: Final = 10
-"""An `auto_delete` queue outlives its connection by so many times `hide_s`."""
+"""An `auto_delete` queue outlives its connection by this multiple of `hide_s`."""
 FULL_POLL_S: Final = 0.01
 POLL_S: Final = 1.0
-"""So soon a wait notices consumers that another thread has added."""
+"""The longest delay before a wait notices consumers that another thread has added."""
 
 Binding = tuple[str, str | None, str]
-"""Routing key, its pattern, queue."""
+"""(routing key, its pattern, queue)."""
 
 
 class _Keeper:
-    """What one connection holds in one process, and the thread that renews it."""
+    """The jobs and `auto_delete` queues that one connection holds in one process, and the thread that renews them."""
 
     def __init__(self, kv: Client, hide_s: float) -> None:
         self.kv, self.hide_s, self.pid = kv, hide_s, os.getpid()
         self.jobs: dict[str, tuple[WorkQueue, Job]] = {}
-        """By delivery tag."""
+        """Delivery tag -> the unacknowledged job and its queue."""
         self.transient: dict[str, set[tuple[str, Binding]]] = {}
         """`auto_delete` queue -> its exchanges and bindings."""
         self._until_s = inf
@@ -65,7 +66,7 @@ class _Keeper:
             for name, bindings in self.transient.copy().items():
                 with suppress(ZkvError):
                     self.declare(name)
-                    for exchange, binding in bindings.copy():  # they are gone if we were taken for dead
+                    for exchange, binding in bindings.copy():  # they are removed if the queue's key has expired
                         self.rebind(exchange, add=[binding])
 
     def declare(self, name: str) -> None:
@@ -80,7 +81,7 @@ class _Keeper:
                 return
 
     def end(self, tag: str, *, requeue: bool = False) -> None:
-        """After an error the message comes back by itself."""
+        """Complete or requeue the job of a delivery tag. If this fails, the message is redelivered after `hide_s`."""
         if held := self.jobs.get(tag):
             queue, job = held
             try:
@@ -89,8 +90,12 @@ class _Keeper:
                 self.jobs.pop(tag, None)
 
     def patiently(self, work: Callable[[], Any]) -> Any:
-        """Wait for a cluster that is started again: at an error Celery gives up the connection, and all that it
-        holds."""
+        """Call `work` and return its result.
+
+        While jobs are held, retry for up to `hide_s` / 2 if the cluster is unavailable.
+
+        This survives a restart of the cluster. On an error, Celery would drop the connection and all its messages.
+        """
         while True:
             try:
                 outcome = work()
@@ -133,7 +138,7 @@ class Channel(virtual.Channel):
         if (job := self._transport.keeper.patiently(lambda: jobs.take(timeout or 0))) is None:
             raise Empty
         message = json.loads(job.value)
-        tag = message["properties"]["delivery_tag"] = self._next_delivery_tag()  # copies in several queues had the same
+        tag = message["properties"]["delivery_tag"] = self._next_delivery_tag()  # fanout copies share one tag
         message["properties"]["delivery_info"]["redelivered"] = job.tries > 1
         self._transport.keeper.jobs[tag] = jobs, job
         return message
@@ -170,7 +175,7 @@ class Channel(virtual.Channel):
     def _new_queue(self, queue: str, auto_delete: bool = False, **_: Any) -> None:
         if auto_delete:
             self._transport.keeper.transient.setdefault(queue, set())
-        if auto_delete or not self._has_queue(queue):  # a passive declaration must not make it eternal
+        if auto_delete or not self._has_queue(queue):  # a passive declaration must not remove the expiry
             self._transport.keeper.declare(queue)
 
     def _has_queue(self, queue: str, **_: Any) -> bool:
@@ -180,7 +185,7 @@ class Channel(virtual.Channel):
         return self._queue(queue).counts()["ready"]
 
     def _purge(self, queue: str) -> int:
-        """What consumers hold stays theirs."""
+        """Delete the ready messages and return their number. Messages that consumers hold are not affected."""
         jobs, count = self._queue(queue), 0
         while taken := jobs.take_many(1000, 0):
             count += jobs.done(*taken)
@@ -215,7 +220,7 @@ class Channel(virtual.Channel):
         keeper.rebind(exchange, remove=[binding])
 
     def get_table(self, exchange: str) -> list[Binding]:
-        """Whoever finds that a queue has expired clears it away."""
+        """Return the bindings of an exchange, after removing the bindings and messages of queues that have expired."""
         table = list(self._kv.get(EXCHANGES + exchange, ()))
         found = self._kv.mget([QUEUES + queue for *_, queue in table])
         if gone := [binding for binding, exists in zip(table, found, strict=True) if not exists]:
@@ -226,7 +231,7 @@ class Channel(virtual.Channel):
 
 
 class Transport(virtual.Transport):
-    """Transport options: `hide_s` (30)."""
+    """The kombu transport. Its only transport option is `hide_s`, which defaults to 30 seconds."""
 
     Channel = Channel
     driver_type = driver_name = "zkv"
@@ -242,7 +247,10 @@ class Transport(virtual.Transport):
 
     @property
     def keeper(self) -> _Keeper:
-        """A forked child has its own, and so cannot give back what its parent holds."""
+        """The state of this connection in this process.
+
+        A forked child has its own, so it cannot release its parent's jobs.
+        """
         if self._keeper is None or self._keeper.pid != os.getpid():
             self._keeper = _Keeper(self.kv, self.hide_s)
         return self._keeper
@@ -254,7 +262,7 @@ class Transport(virtual.Transport):
         return uri or "zkv://"
 
     def establish_connection(self) -> Any:
-        self.kv.exists(QUEUES)  # kombu expects to hear now if nobody is there
+        self.kv.exists(QUEUES)  # kombu expects an error now if the cluster is unreachable
         return super().establish_connection()
 
     def close_connection(self, connection: Any) -> None:
@@ -267,7 +275,7 @@ class Transport(virtual.Transport):
 
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
         until_s = now_ms() / 1000 + (inf if timeout is None else timeout)
-        is_ready = timeout is not None and timeout < POLL_S  # news of what was just put may take longer
+        is_ready = timeout is not None and timeout < POLL_S  # a short wait may miss the event of a recent put
         keeper = self.keeper
         while not keeper.over.is_set():
             if is_ready:
@@ -283,10 +291,10 @@ class Transport(virtual.Transport):
             else:
                 is_ready = False
                 time.sleep(wait_s)
-            # If it is full then early, because Celery acknowledges only between two calls.
+            # Return early if a channel is at its prefetch limit, because Celery acknowledges only between two calls.
             if not is_ready and (now_ms() / 1000 >= until_s or (is_full and timeout is not None)):
                 raise TimeoutError
-        raise ClosedError("this connection was closed meanwhile")
+        raise ClosedError("the connection was closed while waiting for messages")
 
 
 TRANSPORT_ALIASES["zkv"] = f"{__name__}:Transport"

@@ -1,8 +1,8 @@
-"""Optuna's journal in zkv: `optuna.storages.JournalStorage(JournalBackend(kv))`.
+"""An Optuna journal in zkv: `optuna.storages.JournalStorage(JournalBackend(kv))`.
 
-Each record is a key with its number. A writer takes the first free number by putting the record there, if absent.
-That is one step: a counter would be a second one, and a worker that died between the two would leave a gap at which all
-readers wait.
+Each record is stored in a key that contains its number. A writer claims the first free number by writing the record
+there with `if_absent`, which is a single atomic step. A separate counter would need a second step, and a worker that
+crashed between the two would leave a gap that blocks all readers.
 """
 
 from __future__ import annotations
@@ -14,29 +14,32 @@ from itertools import takewhile
 from typing import Any, Final
 
 from optuna.storages.journal import BaseJournalBackend
-from optuna.storages.journal._base import BaseJournalSnapshot  # exported nowhere else
+from optuna.storages.journal._base import BaseJournalSnapshot  # not exported elsewhere
 
 from zkv import Client, TooLarge
 
 FIRST_PAGE: Final = 2
-"""Records asked for at first. Most reads find one, the worker's own."""
+"""The number of records in the first request of a read. Most reads find only one, the worker's own."""
 LARGEST_PAGE: Final = 1024
 
 
 class JournalBackend(BaseJournalBackend, BaseJournalSnapshot):
-    """A journal that any number of threads and processes share. May be pickled.
+    """A journal that any number of threads and processes can share. It can be pickled.
 
     Args:
-        kv: the client, which the caller closes. Its `read` and `ack` do not apply: the strictest do.
-        prefix: what the journal's keys begin with. Each worker reads all studies of its journal.
-        snapshots: save Optuna's state every 100 trials, and begin with that instead of the first record. It is a
-            pickle: whoever can write to the cluster can then run code in the workers.
+        kv: the client, which the caller must close. Its `read` and `ack` are ignored in favour of the strictest modes.
+        prefix: the prefix of the journal's keys. Each worker reads all studies in its journal.
+        snapshots: save Optuna's state every 100 trials, and start from that instead of the first record. A snapshot is
+            a pickle, so any client that can write to the cluster can then run code in the workers.
     """
 
     def __init__(self, kv: Client, prefix: str = "optuna:", *, snapshots: bool = False) -> None:
         self._kv, self._prefix, self._snapshots = kv, prefix, snapshots
         self._taken = 0
-        """All numbers below this one are known to be taken. Threads may set it back, which costs only a read."""
+        """All record numbers below this one are known to be in use.
+
+        A race between threads may lower it, which costs a read.
+        """
 
     def append_logs(self, logs: list[dict[str, Any]]) -> None:
         for record in [json.dumps(log).encode() for log in logs]:
@@ -56,15 +59,15 @@ class JournalBackend(BaseJournalBackend, BaseJournalSnapshot):
         if self._snapshots:
             try:
                 self._kv.put(f"{self._prefix}snapshot", zlib.compress(snapshot, 1))
-            except TooLarge as error:  # no reason to end a study: the records have everything
-                logging.getLogger(__name__).warning("no snapshot was saved: %s", error)
+            except TooLarge as error:  # do not fail the study: the records contain everything
+                logging.getLogger(__name__).warning("could not save a snapshot: %s", error)
 
     def load_snapshot(self) -> bytes | None:
         packed = self._kv.get(f"{self._prefix}snapshot") if self._snapshots else None
         return None if packed is None else zlib.decompress(packed)
 
     def _records(self, first: int) -> list[bytes]:
-        """The records from `first` to the first missing one. Any behind that were written during this read."""
+        """Return the records from `first` up to the first missing one. Any later ones were written during this read."""
         records: list[bytes] = []
         size = FIRST_PAGE
         while True:

@@ -1,4 +1,4 @@
-"""Sessions and rate limits for Starlette and FastAPI, shared by all processes of a site (docs/RECIPES.md)."""
+"""Sessions and rate limits for Starlette and FastAPI, shared by all processes of a site (see docs/RECIPES.md)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from zkv.integrations.counters import incr_expiring
 
 FORTNIGHT_S: Final = 14 * 86400
 BOUND_ID_PREFIX: Final = "s."
-"""Begins each session id that is bound to its cookie's path and domain. The ids of zkv 0.1 contain no dot."""
+"""The prefix of session ids that are bound to their cookie's path and domain. The ids of zkv 0.1 contain no dot."""
 
 
 class _Session(dict[str, Any]):
@@ -37,11 +37,11 @@ class _Session(dict[str, Any]):
     renews = False
 
     def mark_accessed(self) -> None:
-        """Called by `request.session`."""
+        """Record that the session was read. `request.session` calls this."""
         self.accessed = True
 
     def mark_modified(self) -> None:
-        """Have the session saved, and its lifetime restarted, even if its content is the same."""
+        """Save the session and restart its expiry after this request, even if its content has not changed."""
         self.accessed = self.modified = True
 
     def __setitem__(self, key: str, value: Any) -> None:
@@ -82,11 +82,12 @@ class _Session(dict[str, Any]):
 
 @dataclass(eq=False)
 class SessionMiddleware:
-    """Keeps `request.session` in the cluster; the cookie is a random id. The options are those of Starlette's own.
+    """Middleware that stores `request.session` in the cluster. The cookie holds only a random id.
 
-    A session ends `max_age` seconds after it was last assigned to or changed; None: with the browser, or after a
-    fortnight. Of requests that change it at the same time the last one wins. WebSockets can only read it. Sites share
-    sessions only if their namespace, `session_cookie`, `path`, `domain` and `secret_key` are the same.
+    The options are those of Starlette's own middleware. A session expires `max_age` seconds after it was last assigned
+    to or changed. With `max_age=None`, it ends when the browser closes, or after 14 days. If concurrent requests change
+    a session, the last write wins. WebSockets can only read it. Sites share sessions only if their namespace,
+    `session_cookie`, `path`, `domain` and `secret_key` are all the same.
     """
 
     app: ASGIApp
@@ -119,7 +120,7 @@ class SessionMiddleware:
                 if session.accessed:
                     headers.add_vary_header("Cookie")
                 is_changed = (session or before) and (session.modified or session.renews or session != before)
-                # An id that the cluster does not know is never adopted: an attacker may have chosen it.
+                # Never adopt an id that the cluster does not know, because an attacker may have chosen it.
                 if is_changed and (cookie := await self._save(token if before else None, session)):
                     headers.append("Set-Cookie", cookie)
             await send(message)
@@ -127,7 +128,10 @@ class SessionMiddleware:
         await self.app(scope, receive, send_with_cookie)
 
     async def _save(self, token: str | None, session: _Session) -> str | None:
-        """Returns the cookie; None if the session has ended meanwhile, for a slow request must not undo a logout."""
+        """Save or delete the session and return the cookie to set.
+
+        Return None if the session has ended in the meantime, so that a slow request cannot undo a logout.
+        """
         if (session.renews or not session) and token:
             if not (await self.kv.delete(self._key(token))).existed and session:
                 return None
@@ -142,7 +146,7 @@ class SessionMiddleware:
 
     def _key(self, token: str) -> str:
         """Return the session's key. The id is hashed, so that a list of keys does not reveal valid cookies."""
-        # An id of zkv 0.1 does not say which path and domain it was made for. It stays valid until its session ends.
+        # An id from zkv 0.1 does not record its path and domain. It stays valid until its session ends.
         is_bound = token.startswith(BOUND_ID_PREFIX) and (self.path, self.domain) != ("/", None)
         if is_bound or self.secret_key is not None:
             site = json.dumps([self.path, self.domain, str(self.secret_key), token])
@@ -162,7 +166,7 @@ class SessionMiddleware:
 
 
 def renew_session(request: HTTPConnection) -> None:
-    """Give the session a new id. Call it at a login: whoever knew the old id would be logged in, too."""
+    """Give the session a new id. Call this at login to prevent session fixation: the old id would be logged in too."""
     request.scope["session"].renews = True
 
 
@@ -173,24 +177,26 @@ def _address(request: HTTPConnection) -> str:
 def rate_limit(
     kv: AsyncClient, name: str, times: int, per_s: Duration, *, who: Callable[[HTTPConnection], object] = _address
 ) -> Callable[[HTTPConnection], Awaitable[None]]:
-    """Return a check that lets each caller pass `times` in the `per_s` seconds from the caller's first request, and
-    answers 429 to the rest. Give it to FastAPI's `Depends`, or await it with the request.
+    """Return a check that allows each caller `times` requests per window, and responds to further ones with status 429.
 
-    `who`, a function or a coroutine function, tells callers apart; by default their address does. Limits share their
-    counts only if `name`, `times` and `per_s` are all the same.
+    A window starts with the caller's first request and lasts `per_s` seconds. Pass the check to FastAPI's `Depends`, or
+    await it with the request.
+
+    `who` is a function or coroutine function that takes the request and identifies the caller; the default uses the
+    client's address. Limits share their counts only if `name`, `times` and `per_s` are all the same.
     """
     _check_async_client(kv)
     window_s = seconds(per_s)
     window_ms = checked_ttl_ms(window_s, required=True)
     if not isinstance(times, int | float) or not times >= 0:
-        raise UsageError(f"times is {times!r}: give the number of requests that may pass, 0 or more")
+        raise UsageError(f"times must be a non-negative number of requests, not {times!r}")
     if not callable(who):
-        raise UsageError(f"who is {who!r}: give a function that takes the request and returns the caller's name")
+        raise UsageError(f"who must be a function that takes the request and returns the caller's name, not {who!r}")
 
     async def check(request: HTTPConnection) -> None:
         caller = _hashed(await _caller(who, request))
         key = f"starlette:limit:{name}:{times}:{window_ms}:{caller}"
-        # If equal limits guard one request, say on a router and on its route, only the first of them counts it.
+        # If equal limits guard one request, for example on a router and on its route, only the first one counts it.
         if request.scope.setdefault("zkv.rate_limits", {}).setdefault(key, check) is not check:
             count = await kv.get(key, 0, read="primary")
         elif (count := await incr_expiring(kv, key, 1, window_s)) == 1:
@@ -211,7 +217,7 @@ async def _caller(who: Callable[[HTTPConnection], object], request: HTTPConnecti
 
 
 async def _continue_window(kv: AsyncClient, old_key: str, key: str, window_s: float) -> Any:
-    """Carry over the count and the end of a window that zkv 0.1 began. Return the sum, or None if there is none."""
+    """Carry over the count and the end of a window that zkv 0.1 started. Return the sum, or None if there is none."""
     left_s = await kv.ttl(old_key)
     if not left_s or left_s > window_s:
         return None

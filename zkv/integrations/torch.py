@@ -1,4 +1,4 @@
-"""What `torch.distributed` keeps on one host of a job, kept in zkv: the store, and the state of a rendezvous."""
+"""A store and a rendezvous backend for `torch.distributed`, which otherwise keeps this state on one host of the job."""
 
 from __future__ import annotations
 
@@ -14,12 +14,14 @@ from torch.distributed.elastic.rendezvous import RendezvousConnectionError, Rend
 from zkv import Client, TimedOut, WrongType, ZkvError
 
 _STORES: Final[list[Store]] = []
-"""torch holds only the C++ half of a store. If the Python half were collected, its next call would fail."""
+"""Keeps stores alive. torch references only the C++ half of a store, whose calls fail if the Python half is
+collected.
+"""
 
 
 @contextmanager
 def _raising(kind: type[Exception]) -> Iterator[None]:
-    """Turn zkv's errors into those that torch catches."""
+    """Convert zkv's exceptions to `kind`, which is the type that torch catches."""
     try:
         yield
     except ZkvError as error:
@@ -31,14 +33,16 @@ def _bytes(value: bytes | str | int) -> bytes:
 
 
 class Store(dist.Store):
-    """A store like `TCPStore`, without its queues. Errors of zkv are raised as `DistStoreError`.
+    """A store like `TCPStore`, but without its queues. zkv's errors are raised as `DistStoreError`.
 
-    Counters are stored as numbers, so that `add` is one step however many ranks call it, and read as their digits.
+    Counters are stored as numbers, so that `add` is one atomic operation however many ranks call it. They are read back
+    as decimal digits.
 
     Args:
-        kv: the client, not a raw one, which the caller closes. Its `read` and `ack` do not apply: the strictest do.
-        prefix: what the keys begin with. They outlive the job, so each run needs a prefix of its own.
-        timeout: how long `get` and `wait` wait for keys; zero: for ever.
+        kv: the client, which must not be raw and which the caller must close. Its `read` and `ack` are ignored in
+            favour of the strictest modes.
+        prefix: the prefix of the keys. The keys outlive the job, so each run needs its own prefix.
+        timeout: how long `get` and `wait` wait for keys. Zero means no limit.
     """
 
     def __init__(self, kv: Client, prefix: str, timeout: timedelta = timedelta(minutes=5)) -> None:
@@ -72,7 +76,7 @@ class Store(dist.Store):
     @_raising(dist.DistStoreError)
     def wait(self, keys: Sequence[str], timeout: timedelta | None = None) -> None:
         limit = self.timeout if timeout is None else timeout
-        if not self.check(keys):  # torch also waits for 1 ms, which may be less than a look takes
+        if not self.check(keys):  # torch also waits with a timeout of 1 ms, which may be less than a round trip
             self._kv.wait(self._names(keys), timeout_s=limit.total_seconds() or math.inf)
 
     @_raising(dist.DistStoreError)
@@ -85,7 +89,7 @@ class Store(dist.Store):
         while True:
             try:
                 return int(self._kv.incr(name, value, ack="all"))
-            except WrongType:  # digits that were `set`
+            except WrongType:  # the value is a string of digits that `set` stored
                 old = self._kv.entry(name, read="primary")
                 if old and self._kv.cas(name, int(old.value) + value, version=old.version, ack="all"):
                     return int(old.value) + value
@@ -97,7 +101,7 @@ class Store(dist.Store):
             try:
                 self._kv.append(name, piece, ack="all")
                 return
-            except WrongType:  # a counter
+            except WrongType:  # the value is a counter
                 old = self._kv.entry(name, read="primary")
                 if old and self._kv.cas(name, _bytes(old.value) + piece, version=old.version, ack="all"):
                     return
@@ -108,7 +112,7 @@ class Store(dist.Store):
         while True:
             old = self._kv.entry(name, read="primary")
             if old is None and expected:
-                return expected  # as TCPStore answers
+                return expected  # the same result as TCPStore
             if old and _bytes(old.value) != expected:
                 return _bytes(old.value)
             if self._kv.put(name, desired, if_absent=not old, if_version=old.version if old else None, ack="all"):
@@ -126,14 +130,14 @@ class Store(dist.Store):
     def list_keys(self) -> list[str]:
         return [str(name).removeprefix(self._prefix) for name in self._kv.keys(self._prefix)]
 
-    deleteKey, getNumKeys = delete_key, num_keys  # the names by which C++ calls them
+    deleteKey, getNumKeys = delete_key, num_keys  # the names that torch's C++ code calls
 
     def _names(self, keys: Sequence[str]) -> list[str]:
         return [self._prefix + key for key in keys]
 
 
 class RendezvousBackend(dynamic_rendezvous.RendezvousBackend):
-    """The state of a rendezvous under one key, whose version is torch's fencing token."""
+    """Stores the state of a rendezvous in one key, whose version serves as torch's fencing token."""
 
     name = "zkv"
 
@@ -144,7 +148,7 @@ class RendezvousBackend(dynamic_rendezvous.RendezvousBackend):
     def get_state(self) -> tuple[bytes, int] | None:
         entry = self._kv.entry(self._key, read="primary")
         if entry and not isinstance(entry.value, bytes):
-            raise RendezvousStateError(f"the value under {self._key!r} is no state of a rendezvous")
+            raise RendezvousStateError(f"the value under {self._key!r} is not a rendezvous state")
         return (entry.value, entry.version) if entry else None
 
     @_raising(RendezvousConnectionError)

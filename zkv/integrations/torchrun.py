@@ -1,7 +1,7 @@
-"""`torchrun --rdzv-backend=zkv`: agents meet in the cluster, so that a job needs none of its hosts in particular.
+"""`torchrun --rdzv-backend=zkv`: a rendezvous in the cluster, so that a job does not depend on any one of its hosts.
 
-torch loads this module in the middle of its own import, wherever zkv is installed. So it imports nothing until it is
-chosen.
+Wherever zkv is installed, torch loads this module during its own import. The module therefore defers its imports until
+the backend is selected.
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ SETTINGS: Final = frozenset(
     | {"join_timeout", "last_call_timeout", "close_timeout", "heartbeat_timeout"}
     | {"timeout"}  # torch's launcher adds this one for every backend
 )
-"""What `--rdzv-conf` may contain."""
+"""The settings that `--rdzv-conf` may contain."""
 
 
 def entry_point() -> Callable[[RendezvousParameters], RendezvousHandler]:
-    """What `torchrun.handlers` names."""
+    """Return the handler factory. This function is registered in the entry point group `torchrun.handlers`."""
     return create_handler
 
 
 def create_handler(parameters: RendezvousParameters) -> RendezvousHandler:
-    """torch's own rendezvous, on keys that begin with `torchrun:ID:`.
+    """Return torch's dynamic rendezvous handler, with its state in keys that begin with `torchrun:ID:`.
 
-    `--rdzv-endpoint` names the managers, if the cluster is not to be found as by `Client()`. `--rdzv-conf` takes
-    `secret`, a file, `namespace`, and `read_timeout`, the seconds that a call may take. Raises UsageError for a setting
-    that neither zkv nor torch's rendezvous reads.
+    `--rdzv-endpoint` names the managers; without it, the cluster is discovered as by `Client()`. `--rdzv-conf` accepts
+    `secret` (a file), `namespace`, and `read_timeout` (the timeout of a call in seconds). Raises UsageError for a
+    setting that neither zkv nor torch's rendezvous uses.
     """
     from torch.distributed.elastic.rendezvous import dynamic_rendezvous
 
@@ -41,8 +41,9 @@ def create_handler(parameters: RendezvousParameters) -> RendezvousHandler:
     from zkv.integrations.torch import RendezvousBackend, Store
 
     if unknown := parameters.config.keys() - SETTINGS:
-        raise UsageError(f"--rdzv-conf has {min(unknown)!r}, which zkv cannot apply: use {', '.join(sorted(SETTINGS))}")
-    # Else agents give their workers the TCPStore of the first round's rank 0 in all later rounds, dead or not.
+        raise UsageError(f"unsupported --rdzv-conf setting {min(unknown)!r}: use {', '.join(sorted(SETTINGS))}")
+    # Otherwise, in all later rounds, torch's agents give their workers the TCPStore of the first round's rank 0, even
+    # if that process has exited.
     os.environ["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
     named = (parameters.endpoint or "").replace(",", " ").split()
     given = {name: parameters.get(name) for name in ("secret", "namespace")}

@@ -1,18 +1,25 @@
-"""Keys and values: what may be stored, and how it looks on the wire.
+"""Keys and values: which types can be stored, and how they are encoded on the wire.
 
-A value comes back as the type it was put. MessagePack has types of its own for bytes, str, int (64 bits), float and
-bool, so they are sent as they are, after one check of the types in a column. Everything else is an extension type,
-opaque to the nodes: the types that people use (`forms`), numpy's arrays (`arrays`), objects of a program's own classes
-(`classes`), and None, lists, dicts and other containers, packed as one (`typed`). A nil in a column of values means
-"missing"; therefore a stored None is `ExtType(1, b"\\xc0")`.
+A value is returned as the type that was stored. bytes, str, int (64 bits), float and bool are native MessagePack types,
+and are sent unchanged after one type check per column. Everything else is an extension type, which is opaque to the
+nodes. A nil in a column of values means "missing", so a stored None is `ExtType(1, b"\\xc0")`.
 
-Nothing is ever pickled, imported or executed because a value says so. A value of any other type is refused with
-`UsageError` before anything is sent, unless the client was given a codec for it (`zkv.codecs`). A value of a
-subclass, such as an OrderedDict, is stored as its base type (`subclasses`), unless the codec takes it. Subclasses of
-str, bytes, int and float are never given to the codec.
+Stored data never causes anything to be unpickled, imported or executed. A value of an unsupported type raises
+`UsageError` before anything is sent, unless the client has a codec for it (`zkv.codecs`). An instance of a subclass,
+such as an OrderedDict, is stored as its base type unless the codec accepts it. Subclasses of str, bytes, int and float
+are never passed to the codec.
 
-That is the encoding `TYPED`. `RAW` (`raw`) is for callers with an encoding of their own: any bytes-like object is sent
-as bytes, and comes back as bytes. `TYPED` has the same form of bytes on the wire.
+This encoding is `TYPED`. `RAW` is for callers with their own encoding: it sends any bytes-like object as bytes and
+returns bytes. Both encodings represent bytes identically on the wire.
+
+    typed       the typed encoding, including None and containers
+    raw         the raw encoding
+    keys        validates keys
+    codes       the extension type codes
+    forms       how each supported type is packed: sets, dates, Decimal, UUID and so on
+    classes     enums, named tuples and dataclasses
+    subclasses  subclasses of containers and standard types
+    arrays      numpy arrays and scalars
 """
 
 from __future__ import annotations
@@ -30,7 +37,7 @@ __all__ = ["DEPTH_LIMIT", "RAW", "TYPED", "Encoding", "Typed", "Wire", "check_ke
 
 
 class Encoding(NamedTuple):
-    """How a client converts values to their wire form and back: chosen once, for all that it does."""
+    """The functions with which a client converts values to their wire form and back."""
 
     encode: Callable[..., Wire]
     """(value, limit_bytes=…) -> wire"""
@@ -41,11 +48,11 @@ class Encoding(NamedTuple):
 
 
 def encoding_of(typed: Typed) -> Encoding:
-    """The `Encoding` that uses `typed`."""
+    """Return the `Encoding` that uses `typed`."""
     return Encoding(typed.encode, typed.encode_column, typed.decode, typed.decode_column)
 
 
 TYPED: Final = encoding_of(Typed())
-"""Every value comes back as the type it was put."""
+"""The default encoding, which returns every value as the type that was stored."""
 RAW: Final = Encoding(encode_raw, encode_raw_column, decode_raw, decode_raw_column)
-"""Bytes in, bytes out."""
+"""The encoding of a raw client, which stores and returns only bytes."""

@@ -1,4 +1,4 @@
-"""numpy's arrays and scalars on the wire. numpy is imported only to read one: who puts one has imported it."""
+"""Encode numpy arrays and scalars. Only decoding imports numpy, because a program that stores an array already has."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _SCALAR_KINDS: Final = frozenset("biufcmM")
 
 
 def is_numpy(kind: type) -> bool:
-    """Whether a type is an array or a scalar of numpy. Its str and bytes do not count: they are also plain ones."""
+    """Return whether a type is a numpy array or scalar. numpy's str and bytes scalars are treated as plain values."""
     numpy = sys.modules.get("numpy")
     return numpy is not None and (
         kind is numpy.ndarray or (issubclass(kind, numpy.generic) and not issubclass(kind, str | bytes))
@@ -24,25 +24,25 @@ def is_numpy(kind: type) -> bool:
 
 
 def array_to_wire(value: Any) -> ExtType | None:
-    """What an array or scalar is on the wire; None for elements that cannot be stored."""
+    """Return the wire form of an array or scalar, or None if its dtype is not supported."""
     dtype = value.dtype
     scalar = type(value) is not sys.modules["numpy"].ndarray
-    # Objects would need pickling. The layout of structured types does not survive dtype.str, and long doubles are not
-    # the same bytes on every machine.
+    # Object arrays would need pickling, dtype.str loses the layout of structured types, and long doubles are not
+    # portable between machines.
     kinds = _SCALAR_KINDS if scalar else _ARRAY_KINDS
     if dtype.kind not in kinds or dtype.itemsize == 0 or dtype.char in "gG":
         return None
     head = msgpack.packb([dtype.str, None if scalar else value.shape])
-    # join() reads an array's memory, and ravel() copies only what does not lie there in C order.
+    # join() reads the array's memory directly, and ravel() copies only an array that is not in C order.
     return ExtType(CODE_ARRAY, b"".join((bytes((len(head),)), head, value.ravel())))
 
 
 def array_from_wire(packed: bytes) -> Any:
-    """The inverse of `array_to_wire`. Raises ProtocolError, or ZkvError where numpy is not installed."""
+    """Decode the result of `array_to_wire`. Raise ProtocolError if it is malformed, or ZkvError without numpy."""
     try:
         import numpy
     except ImportError:
-        raise ZkvError("the value is a numpy array, and numpy is not installed here: pip install numpy") from None
+        raise ZkvError("cannot decode a numpy array because numpy is not installed: pip install numpy") from None
     try:
         start = 1 + packed[0]
         name, shape = msgpack.unpackb(packed[1:start])
@@ -52,9 +52,9 @@ def array_from_wire(packed: bytes) -> Any:
             raise ValueError(f"dtype {name!r}")
         array = numpy.ndarray(() if shape is None else tuple(shape), dtype, packed, start)
         size = len(packed) - start
-        if array.nbytes != size or min(shape or (), default=0) < 0:  # numpy takes -1 for "as many as fit"
-            raise ValueError(f"{size} bytes for {array.nbytes}")
-    except Exception as error:  # noqa: BLE001 - numpy's own as well as the unpacker's
-        raise ProtocolError(f"a numpy array cannot be decoded: {type(error).__name__}: {error}") from None
-    # A copy, because an array over bytes is read-only.
+        if array.nbytes != size or min(shape or (), default=0) < 0:  # numpy would treat -1 as "as many as fit"
+            raise ValueError(f"got {size} bytes, expected {array.nbytes}")
+    except Exception as error:  # noqa: BLE001 - numpy and the unpacker raise many kinds
+        raise ProtocolError(f"cannot decode a numpy array: {type(error).__name__}: {error}") from None
+    # Copy, because an array backed by a bytes object is read-only.
     return array[()] if shape is None else array.copy()

@@ -1,10 +1,12 @@
-"""Values of a program's own classes: members of an Enum, named tuples, dataclasses.
+"""Encode instances of an application's own classes: Enum members, named tuples and dataclasses.
 
-A value is stored as the name of its class, with a member's name, or with the names of the fields and their values. The
-reader must have imported the class: a name never causes an import. It leads to nothing but an Enum, a named tuple or a
-dataclass, and no code of the class makes the object: neither `__new__`, `__init__` nor `__post_init__` is called.
+A value is stored as the name of its class, followed by the member's name or by the names and values of the fields. The
+reader must have imported the class, because a stored name never causes an import. A name can resolve only to an Enum, a
+named tuple or a dataclass. The object is created without running code of the class: `__new__`, `__init__` and
+`__post_init__` are not called.
 
-`__main__` is the script that runs, whichever that is: one script reads what another has put, if both define the class.
+`__main__` stands for whichever script is running, so one script can read what another has stored if both define the
+class.
 """
 
 from __future__ import annotations
@@ -19,20 +21,23 @@ from zkv.errors import UsageError, ZkvError
 
 SCRIPT: Final = "__main__"
 _SCRIPTS: Final = frozenset((SCRIPT, "__mp_main__"))
-"""multiprocessing uses the second name in its children."""
+"""multiprocessing uses the second name in its child processes."""
 
 
 class Record(NamedTuple):
-    """How objects of one class are taken apart."""
+    """Describes how to encode the instances of one named tuple or dataclass."""
 
     head: str
     """`MODULE:CLASS FIELD FIELD …`"""
     values: Callable[[Any], Sequence[Any]]
-    """Gets the values of the fields, in order."""
+    """Returns the values of an instance's fields, in order."""
 
 
 def record_of(kind: type) -> Record | None:
-    """The `Record` of a named tuple or a dataclass; None for any other class, and if a reader could not find it."""
+    """Return the `Record` of a named tuple or dataclass.
+
+    Return None for other classes and for those a reader cannot find.
+    """
     fields = _fields_of(kind)
     if fields is None or not is_findable(kind):
         return None
@@ -44,42 +49,43 @@ def record_of(kind: type) -> Record | None:
         try:
             return [getattr(value, name) for name in fields]
         except AttributeError as error:
-            raise UsageError(
-                f"a {_display_name(_name_of(kind))} without all its fields cannot be stored: {error}"
-            ) from None
+            raise UsageError(f"cannot store a {_display_name(_name_of(kind))} with a missing field: {error}") from None
 
     return Record(head, values)
 
 
 def record_from(head: str, values: Sequence[Any]) -> Any:
-    """The object whose class has this `head`. Raises ZkvError where no class here has that name and fields."""
+    """Return an instance of the class that `head` names.
+
+    Raise ZkvError if no class with that name and fields exists.
+    """
     name, *fields = head.split(" ")
     kind = _class_of(name)
     known = _fields_of(kind)
     if known is None:
-        raise ZkvError(f"the value was a named tuple or a dataclass, {_display_name(name)}, which is neither here")
+        raise ZkvError(f"cannot decode a {_display_name(name)}: in this program it is not a named tuple or a dataclass")
     if fields != list(known) or len(fields) != len(values):
         raise ZkvError(
-            f"the value is a {_display_name(name)} with the fields {', '.join(fields)}; here that class has "
-            f"{', '.join(known)}: read it with the class as it was, or put it again"
+            f"cannot decode a {_display_name(name)} with the fields {', '.join(fields)}: the class now has "
+            f"{', '.join(known)}; read it with the old class, or store it again"
         )
     if issubclass(kind, tuple):
         return tuple.__new__(kind, values)
     record = object.__new__(kind)
     for field, value in zip(fields, values, strict=True):
-        object.__setattr__(record, field, value)  # also where it is frozen
+        object.__setattr__(record, field, value)  # also works for a frozen dataclass
     return record
 
 
 def member_to_text(member: Enum) -> str:
-    """`MODULE:CLASS MEMBER`; a combination of flags has no name, and is written as its number."""
+    """Return `MODULE:CLASS MEMBER`. A combination of flags has no name and is written as its number."""
     kind = type(member)
     name = member.name if member.name in kind.__members__ else member.value
     return f"{_name_of(kind)} {name}"
 
 
 def member_from(text: str) -> Any:
-    """The inverse of `member_to_text`. Raises ZkvError if there is no such class here, or no such member."""
+    """Decode the result of `member_to_text`. Raise ZkvError if the class or the member does not exist."""
     name, _, member = text.partition(" ")
     kind = _class_of(name)
     if issubclass(kind, Enum):
@@ -87,22 +93,20 @@ def member_from(text: str) -> Any:
             return kind.__members__[member]
         if issubclass(kind, Flag) and member.isdecimal():
             return kind(int(member))
-    raise ZkvError(
-        f"the value was the member {member} of the Enum {_display_name(name)}, which has none of that name here"
-    )
+    raise ZkvError(f"cannot decode an Enum value: in this program, {_display_name(name)} has no member {member}")
 
 
 def is_findable(kind: type) -> bool:
-    """Whether a class can be found by its name: not if a function defines it, or if it has another name there."""
+    """Return whether a reader can find the class by name. It cannot if the class is local or bound to another name."""
     return isinstance(_look_up(_name_of(kind)), type)
 
 
 def _fields_of(kind: type) -> tuple[str, ...] | None:
-    """Names of the fields of a named tuple or a dataclass; None for any other class."""
+    """Return the field names of a named tuple or dataclass, or None for any other class."""
     if issubclass(kind, tuple):
         fields = getattr(kind, "_fields", None)
         return fields if type(fields) is tuple and set(map(type, fields)) <= {str} else None
-    # Objects of a class with a `__new__` of its own, such as a subclass of dict or Exception, cannot be made here.
+    # A class with its own `__new__`, such as a subclass of dict or Exception, cannot be created by `object.__new__`.
     if dataclasses.is_dataclass(kind) and kind.__new__ is object.__new__:
         return tuple(field.name for field in dataclasses.fields(kind))
     return None
@@ -119,18 +123,18 @@ def _class_of(name: str) -> type:
     module, _, path = name.partition(":")
     if module == SCRIPT:
         raise ZkvError(
-            f"the value is a {path}, a class of the script that stored it: define the same class in this script, or "
-            "have both import it from a module"
+            f"cannot decode a {path}, which is a class of the script that stored it: define the same class in this "
+            "script, or import it from a module in both"
         )
     if module in sys.modules:
-        raise ZkvError(f"the value is a {_display_name(name)}, and the module {module} has no such class here")
-    raise ZkvError(f"the value is a {_display_name(name)}, which this program has not imported: import {module} first")
+        raise ZkvError(f"cannot decode a {_display_name(name)}: the module {module} has no such class")
+    raise ZkvError(f"cannot decode a {_display_name(name)}: its module is not loaded; import {module} first")
 
 
 def _look_up(name: str) -> Any:
-    """Find a name in a module that has been imported.
+    """Return the object called `name` in a module that is already imported, or None.
 
-    It looks only into the dicts of modules and classes, because a `__getattr__` might import.
+    Search only the dicts of modules and classes, because a `__getattr__` might trigger an import.
     """
     module, _, path = name.partition(":")
     found: Any = sys.modules.get(module)

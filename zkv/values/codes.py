@@ -1,4 +1,4 @@
-"""The extension types of values on the wire, and how messages show values. docs/PROTOCOL.md has the table."""
+"""The extension type codes of values (listed in docs/PROTOCOL.md), and helpers that show values in error messages."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ Wire: TypeAlias = bytes | str | int | float | bool | ExtType
 """The wire form of a value."""
 
 CODE_PACKED: Final = 1
-"""Values that are None, an array or a map in MessagePack, with all that they contain."""
+"""A value that MessagePack encodes as nil, an array or a map, including everything that it contains."""
 CODE_ARRAY: Final = 2
-"""numpy's."""
+"""A numpy array or scalar."""
 
-# The first item of an array within CODE_PACKED: says what the array was.
+# These codes appear as the first item of an array within CODE_PACKED, and give the array's Python type.
 CODE_TUPLE: Final = 3
 CODE_SET: Final = 4
 CODE_FROZENSET: Final = 5
 CODE_RECORD: Final = 6
 """A dataclass or a named tuple."""
 
-# A value of its own, or within CODE_PACKED.
+# These codes appear as a whole value or within CODE_PACKED.
 CODE_MEMBER: Final = 7
-"""Of an Enum."""
+"""An Enum member."""
 CODE_INT: Final = 8
-"""Beyond 64 bits."""
+"""An integer beyond 64 bits."""
 CODE_DECIMAL: Final = 9
 CODE_COMPLEX: Final = 10
 CODE_UUID: Final = 11
@@ -34,16 +34,16 @@ CODE_DATE: Final = 13
 CODE_TIME: Final = 14
 CODE_TIMEDELTA: Final = 15
 CODE_CODEC: Final = 16
-"""What `Client(codec=…)` made."""
+"""Bytes produced by the codec of `Client(codec=…)`."""
 
 
 def name_of(kind: type) -> str:
-    """How messages name a type."""
+    """Return the name of a type for use in an error message."""
     return kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"
 
 
 def short(value: Any) -> str:
-    """How messages show a value."""
+    """Return an abbreviated ASCII representation of a value for use in an error message."""
     try:
         text = ascii(value)
     except Exception:  # noqa: BLE001 - str() of an int of 4301 digits is a ValueError, a __repr__ may raise anything

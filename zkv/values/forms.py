@@ -1,6 +1,6 @@
-"""Packs values for which MessagePack has no type: a table by type for packing, and one by code for unpacking.
+"""Pack and unpack the types that MessagePack lacks. Packing looks up a `Form` by type; unpacking looks up a code.
 
-Types that are written as text use ASCII and Python's own notation, which other languages read as well.
+Types that are encoded as text use ASCII and Python's own notation, which other languages can also parse.
 """
 
 from __future__ import annotations
@@ -35,22 +35,22 @@ _PLAIN: Final[dict[type, Callable[[Any], Any]]] = {
     int: _integer,
     float: float.__float__,
 }
-"""Functions that make the plain value from one of a subclass, whatever that redefines, and bytes from a bytearray."""
+"""Functions that convert an instance of a subclass to the base type, ignoring overrides, and a bytearray to bytes."""
 
 
 def plain(text: str | bytes) -> str | bytes:
-    """The text as plain str or bytes."""
+    """Return `text` as an exact str or bytes, not a subclass."""
     kind = str if isinstance(text, str) else bytes
     return text if type(text) is kind else _PLAIN[kind](text)
 
 
 class Form(NamedTuple):
-    """How values of one type are packed."""
+    """Describes how to pack the values of one type."""
 
     pack: Callable[[Any], Any]
-    """What to give MessagePack in place of a value; None: this one cannot be stored."""
+    """Returns what MessagePack should pack in place of a value, or None if this value cannot be stored."""
     columns: Callable[[Any], Iterable[Iterable[Any]]] | None = None
-    """What a container holds, which is packed, too; None if the type is no container."""
+    """Returns the groups of items in a container, which are packed too. None if the type is not a container."""
 
 
 def _marked(code: int) -> Form:
@@ -68,14 +68,14 @@ _CONTAINERS: Final[dict[type, Form]] = {
 
 
 class _Atom(NamedTuple):
-    """A standard type of Python whose values hold no others."""
+    """The encoding of a standard Python type that is not a container."""
 
     code: int
     module: str
     name: str
     encode: Callable[[Any], bytes]
     decode: Callable[[Any, bytes], Any]
-    """Makes a value from the type, which is imported only for this, and the bytes."""
+    """Takes the type, which is imported on demand, and the bytes, and returns the value."""
 
 
 def _text(value: Any) -> bytes:
@@ -91,9 +91,12 @@ def _microseconds(value: Any) -> bytes:
 
 
 def _encode_zoned(value: Any) -> bytes:
-    """As in RFC 9557: 2026-07-01T12:00:00+02:00[Europe/Berlin]. A zone without such a key is written as its offset. If
-    there is no offset, a tag marks the second 2:30 of a night in autumn."""
-    key = getattr(value.tzinfo, "key", None)  # a ZoneInfo's
+    """Encode a datetime or time as in RFC 9557: 2026-07-01T12:00:00+02:00[Europe/Berlin].
+
+    A zone without a key is written as its offset. A value without an offset gets a tag if `fold` is set, which marks
+    the repeated hour at the end of daylight saving time.
+    """
+    key = getattr(value.tzinfo, "key", None)  # only a ZoneInfo has a key
     second = value.fold and value.utcoffset() is None
     return "".join((value.isoformat(), f"[{key}]" if key else "", _FOLD_TAG if second else "")).encode()
 
@@ -116,11 +119,11 @@ def _decode_zoned(kind: Any, data: bytes) -> Any:
         local = value.replace(tzinfo=zone, fold=fold)
         if local.utcoffset() == value.utcoffset():
             return local
-    return value.astimezone(zone)  # the zone has other rules on this machine: keep the moment
+    return value.astimezone(zone)  # the zone's rules differ on this machine, so preserve the instant
 
 
 def _subsecond_offset(offset: str) -> Any:
-    """An offset below a second, such as "+00:00:00.000001": `fromisoformat` takes it for none (Python 3.11)."""
+    """Return the zone for an offset below one second, such as "+00:00:00.000001". Python 3.11 parses it as zero."""
     from datetime import timedelta, timezone
 
     return timezone(timedelta(microseconds=int(offset[0] + offset[-6:])))
@@ -132,7 +135,7 @@ def _zone(key: str) -> Any:
     try:
         return zoneinfo.ZoneInfo(key)
     except (zoneinfo.ZoneInfoNotFoundError, ValueError, OSError):
-        raise ZkvError(f"the value has the time zone {key}, which is not known here: pip install tzdata") from None
+        raise ZkvError(f"cannot decode a value with the unknown time zone {key}: pip install tzdata") from None
 
 
 _BIG: Final = _Atom(codes.CODE_INT, "builtins", "int", b"%x".__mod__, lambda kind, data: kind(data, 16))
@@ -153,11 +156,11 @@ _BY_CODE: Final = {atom.code: atom for atom in ATOMS}
 
 
 NATIVE: Final = frozenset({ExtType, Timestamp, memoryview})
-"""Types that MessagePack would pack inside a value by itself: they would come back as something else."""
+"""Types that MessagePack would pack natively inside a value, but that would be decoded as a different type."""
 
 
 class FormTable(dict[type, Form | None]):
-    """Type -> its `Form`, found when the type is first met; None if its values cannot be stored."""
+    """A cache that maps each type to its `Form`, or to None if its values cannot be stored."""
 
     def __init__(self, find: Callable[[type], Form | None]) -> None:
         super().__init__()
@@ -165,7 +168,7 @@ class FormTable(dict[type, Form | None]):
 
     def __missing__(self, kind: type) -> Form | None:
         if len(self) >= TYPES_LIMIT:
-            self.clear()  # the program makes classes without end
+            self.clear()  # bound the cache in a program that keeps creating classes
         form = self[kind] = self._find(kind)
         return form
 
@@ -202,7 +205,7 @@ FORMS: Final = FormTable(_form_of)
 
 
 def atom_from(code: int, data: bytes) -> Any:
-    """The value of an atom. Raises KeyError for an unknown code, and what the type raises for wrong bytes."""
+    """Decode an `_Atom` value. Raise KeyError for an unknown code; invalid data raises the type's own exception."""
     import importlib
 
     atom = _BY_CODE[code]

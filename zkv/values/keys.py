@@ -1,4 +1,4 @@
-"""Keys: str or bytes, no longer than any cluster may allow. Each node knows the limit of its own cluster."""
+"""Validate keys: str or bytes, within the largest limit that a cluster can have. Nodes enforce the configured limit."""
 
 from __future__ import annotations
 
@@ -12,15 +12,17 @@ from zkv.values.forms import plain
 
 
 def check_keys(keys: Sequence[Any], limit_bytes: int = MAX_KEY_BYTES) -> Sequence[Any]:
-    """Return the keys, if each is a str or bytes of at most `limit_bytes` as UTF-8. Raises UsageError or TooLarge.
+    """Return `keys` if each is a str or bytes of at most `limit_bytes` in UTF-8.
 
-    A str and a bytes key are distinct, as in a dict, even where their bytes are the same. Empty keys are allowed. Keys
-    of a subclass, such as members of an Enum that are str, become plain ones.
+    Otherwise raise UsageError or TooLarge.
+
+    As in a dict, a str key and a bytes key are distinct even if their bytes are the same. Empty keys are allowed.
+    Instances of subclasses, such as members of a str Enum, are converted to plain str or bytes.
     """
     if not keys:
         return keys
     kinds = set(map(type, keys))
-    # For the common columns each check is one loop in C.
+    # Fast path: for columns of one type, each check is a single loop in C.
     if kinds == {str}:
         if all(map(str.isascii, keys)) and max(map(len, keys)) <= limit_bytes:
             return keys
@@ -34,12 +36,12 @@ def check_keys(keys: Sequence[Any], limit_bytes: int = MAX_KEY_BYTES) -> Sequenc
         else:
             raise UsageError(f"a key must be str or bytes, not {name_of(type(key))}: {short(key)}")
         if length > limit_bytes:
-            raise TooLarge(f"the key {short(key)} has {length} bytes, the limit is {limit_bytes}")
+            raise TooLarge(f"the key {short(key)} has {length} bytes, but the limit is {limit_bytes}")
     return keys if kinds <= {str, bytes} else list(map(plain, keys))
 
 
 def utf8_length(text: str, what: str) -> int:
-    """Length of a text as UTF-8. Raises UsageError for a text that has no such form."""
+    """Return the length of `text` in UTF-8. Raise UsageError if it cannot be encoded."""
     try:
         return len(text.encode())
     except UnicodeEncodeError:

@@ -1,7 +1,7 @@
-"""Stores values of a subclass of a container or of a standard type as values of the base type.
+"""Store instances of subclasses of containers and standard types as their base type.
 
-These forms apply only to types that have none in `zkv.values.forms`, and only after a client's codec has declined the
-value. A value that is not equal to its base value, such as a pandas Timestamp with nanoseconds, is refused.
+These forms apply only to types that have no form in `zkv.values.forms`, and only after the client's codec has rejected
+the value. A value that does not equal its base value, such as a pandas Timestamp with nanoseconds, is rejected.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ _COPIES: Final[dict[str, Callable[[Any, Any], Any]]] = {
     ),
     "datetime.timedelta": lambda base, value: base(value.days, value.seconds, value.microseconds),
 }
-"""Name of a base type -> function that takes this type and a value of a subclass, and returns the base value."""
+"""Name of a base type -> function that takes this type and an instance of a subclass, and returns the base value."""
 _WITH_NAN: Final = frozenset(("builtins.complex", "decimal.Decimal"))
-"""Their copies are always exact, and a NaN would not be equal to its copy."""
+"""Types that skip the equality check: their copies are always exact, and a NaN would not equal its copy."""
 
 
 def _base_form(kind: type) -> Form | None:
-    """Return the form that stores values of `kind` as its base type; None if it has no such base."""
+    """Return the form that stores values of `kind` as its base type, or None if it has no supported base."""
     # These are stored with their class or not at all: the base value would lose the names of fields and members.
     if (
         issubclass(kind, Enum)

@@ -1,4 +1,4 @@
-"""Values that come back as the type they were put: conversion to their wire form, and back."""
+"""The typed encoding, which converts values to their wire form and back while preserving their Python types."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from zkv.codecs import Codec
 
 DEPTH_LIMIT: Final = 64
-"""Levels of nested containers in one value."""
+"""The maximum nesting depth of containers in one value."""
 
 NONE: Final = ExtType(CODE_PACKED, b"\xc0")
 
@@ -43,18 +43,21 @@ _PLAIN_OR_NIL: Final = _PLAIN | {type(None)}
 
 
 class _Marker(NamedTuple):
-    """The first item of an array that stands for another type."""
+    """The first item of a packed array that represents another type, such as a tuple or a set."""
 
     make: Callable[[list[Any]], Any]
-    """Takes the other items."""
+    """Builds the value from the remaining items."""
 
 
 _MARKERS: Final = {CODE_TUPLE: _Marker(tuple), CODE_SET: _Marker(set), CODE_FROZENSET: _Marker(frozenset)}
 
 
 class Typed:
-    """A way of encoding values. `codec`: for types without another one; `record_from`, `member_from`: for values of a
-    program's own classes."""
+    """An encoder and decoder of typed values.
+
+    `codec` handles types that have no built-in encoding. `record_from` and `member_from` build the instances of an
+    application's own classes.
+    """
 
     __slots__ = ("_codec", "_member_from", "_record_from")
 
@@ -68,15 +71,18 @@ class Typed:
         self._record_from = record_from
         self._member_from = member_from
 
-    # --- out -------------------------------------------------------------------------------------------------------
+    # --- encoding -----------------------------------------------------------------------------------------------------
 
     def encode(self, value: Any, limit_bytes: int = MAX_VALUE_BYTES) -> Wire:
-        """What `value` is on the wire. Raises UsageError for an unsupported type, TooLarge beyond `limit_bytes`."""
+        """Return the wire form of `value`.
+
+        Raise UsageError for an unsupported type, and TooLarge beyond `limit_bytes`.
+        """
         kind = type(value)
         if kind is bytes:
             return check_size(value, len(value), limit_bytes)
         if kind is str:
-            # A character takes at most 4 bytes: most strings need no encoding to know that they fit.
+            # An ASCII string has one byte per character, so most strings can be checked without encoding them.
             if not value.isascii() or len(value) > limit_bytes:
                 check_size(value, utf8_length(value, "value"), limit_bytes)
             return value
@@ -92,14 +98,14 @@ class Typed:
         else:
             extension = self._pack_default(value)
             if type(extension) is not ExtType:
-                # The base value of a subclass. That of a tuple or a set is a list that begins with a marker.
+                # This is the base value of a subclass. For a tuple or a set, it is a list that begins with a marker.
                 if type(extension) not in (list, dict):
                     return self.encode(extension, limit_bytes)
                 extension = ExtType(CODE_PACKED, self._packed(extension))
         return check_size(extension, len(extension.data), limit_bytes)
 
     def encode_column(self, values: Sequence[Any], limit_bytes: int = MAX_VALUE_BYTES) -> list[Wire]:
-        """`encode` for each of `values`; a plain column is returned as it is, after a few loops in C."""
+        """Apply `encode` to each value. A list of plain values is returned unchanged, after a few loops in C."""
         kinds = set(map(type, values))
         if kinds <= _PLAIN and _plain_column_fits(values, kinds, limit_bytes):
             return values if type(values) is list else list(values)
@@ -111,19 +117,21 @@ class Typed:
 
     def _packed(self, value: Any) -> bytes:
         try:
-            # `packb` does the same, and takes longer.
+            # `packb` is equivalent but slower.
             packer = msgpack.Packer(default=self._pack_default, strict_types=True, use_bin_type=True)
             return packer.pack(value)  # type: ignore[no-any-return]
-        except UsageError:  # from _pack_default; it is a ValueError, too
+        except UsageError:  # from _pack_default; it is also a ValueError
             raise
         except UnicodeEncodeError as error:
             raise UsageError(f"a string inside the value is not valid Unicode: {short(error.object)}") from None
-        except ValueError as error:  # more than 4 GiB in one piece
+        except ValueError as error:  # a single item exceeds 4 GiB
             raise UsageError(f"the value is too large: {error}") from None
 
     def _pack_default(self, value: Any) -> Any:
-        """What to pack in place of a value. With strict_types it is called for all that is not exactly a native
-        type."""
+        """Return what to pack in place of `value`.
+
+        With strict_types, the packer calls this for every non-native type.
+        """
         form = FORMS[type(value)]
         packed = None if form is None else form.pack(value)
         return self._pack_other(value) if packed is None else packed
@@ -146,10 +154,10 @@ class Typed:
         return packed
 
     def _check_nested(self, value: Any, *, as_base: bool) -> None:
-        """Raise UsageError if the packer would never end, and for what cannot be stored in a container. `as_base`:
-        subclasses of containers are checked as their base types.
+        """Raise UsageError if a container is nested too deeply, contains itself, or contains an unsupported value.
 
-        The check goes level by level, and looks at a container once per level: cycles end at the depth limit.
+        If `as_base` is true, subclasses of containers are checked as their base types. The check is breadth-first and
+        visits each container once per level, so a cycle ends at the depth limit.
         """
         level: Iterable[Any] = (value,)
         keys: list[Any] = []
@@ -179,12 +187,13 @@ class Typed:
             level = below.values()
         raise UsageError(f"the value is nested deeper than {DEPTH_LIMIT} levels, or contains itself")
 
-    # --- in --------------------------------------------------------------------------------------------------------
+    # --- decoding -----------------------------------------------------------------------------------------------------
 
     def decode(self, wire: Any, default: Any = None) -> Any:
-        """The value that `wire` stands for; `default` for nil, which means "missing".
+        """Return the value that `wire` encodes, or `default` for nil, which means "missing".
 
-        Raises ProtocolError for what `encode` never makes, ZkvError if something that is needed to read it is missing.
+        Raise ProtocolError for malformed data, and ZkvError if a class, module or codec that is needed is not
+        available.
         """
         kind = type(wire)
         if kind in _PLAIN:
@@ -195,10 +204,10 @@ class Typed:
             value = self._unpack(wire.data) if wire.code == CODE_PACKED else self._from_extension(*wire)
             if type(value) is not _Marker:
                 return value
-        raise ProtocolError(f"a value arrived as {short(wire)}, which no client sends")
+        raise ProtocolError(f"cannot decode a value: {short(wire)} is not a valid encoding")
 
     def decode_column(self, wires: Sequence[Any], default: Any = None) -> list[Any]:
-        """`decode` for each; a column of plain values is returned as it is."""
+        """Apply `decode` to each value. A list of plain values is returned unchanged."""
         kinds = set(map(type, wires))
         if kinds <= (_PLAIN_OR_NIL if default is None else _PLAIN):
             return wires if type(wires) is list else list(wires)
@@ -210,8 +219,8 @@ class Typed:
             return msgpack.unpackb(packed, ext_hook=self._from_extension, list_hook=_from_array, strict_map_key=False)
         except ZkvError:
             raise
-        except Exception as error:  # noqa: BLE001 - the unpacker has a dozen of them, of no one family
-            raise ProtocolError(f"a value cannot be decoded: {type(error).__name__}: {error}") from None
+        except Exception as error:  # noqa: BLE001 - the unpacker's exceptions have no common base class
+            raise ProtocolError(f"cannot decode a value: {type(error).__name__}: {error}") from None
 
     def _from_extension(self, code: int, data: bytes) -> Any:
         marker = _MARKERS.get(code)
@@ -228,15 +237,16 @@ class Typed:
         except ZkvError:
             raise
         except KeyError:
-            raise ProtocolError(f"a value has the unknown type tag {code}: was it written by a newer client?") from None
-        except Exception as error:  # noqa: BLE001 - each type has its own
-            raise ProtocolError(f"a value cannot be decoded: {type(error).__name__}: {error}") from None
+            raise ProtocolError(
+                f"cannot decode a value with the unknown type tag {code}: a newer client may have written it"
+            ) from None
+        except Exception as error:  # noqa: BLE001 - each type raises its own exceptions
+            raise ProtocolError(f"cannot decode a value: {type(error).__name__}: {error}") from None
 
     def _decode_by_codec(self, data: bytes) -> Any:
         if self._codec is None:
             raise WrongType(
-                "the value was encoded by a codec of the client that stored it: open this one with the same, "
-                "Client(codec=…)"
+                "cannot decode a value that was stored with a codec: open this client with the same Client(codec=…)"
             )
         try:
             return self._codec.decode(data)
@@ -274,7 +284,7 @@ def _from_array(items: list[Any]) -> Any:
 
 
 def _plain_column_fits(values: Sequence[Any], kinds: set[type], limit_bytes: int) -> bool:
-    """Whether a column of plain values is certainly valid. If not, each value has to be checked."""
+    """Return True if a column of plain values is certainly valid, or False if each value must be checked."""
     if kinds == {bytes}:
         return max(map(len, values)) <= limit_bytes
     if kinds == {str}:
@@ -285,9 +295,9 @@ def _plain_column_fits(values: Sequence[Any], kinds: set[type], limit_bytes: int
 
 
 def check_size(wire: Any, length: int, limit_bytes: int) -> Any:
-    """Return `wire`, if `length` is within the limit. Raises TooLarge."""
+    """Return `wire`. Raise TooLarge if `length` exceeds the limit."""
     if length > limit_bytes:
-        raise TooLarge(f"the value has {length} bytes, the limit is {limit_bytes}")
+        raise TooLarge(f"the value has {length} bytes, but the limit is {limit_bytes}")
     return wire
 
 
@@ -295,13 +305,13 @@ def _unsupported(value: Any) -> UsageError:
     kind = type(value)
     reason = ""
     if BASE_FORMS[kind] is not None:
-        reason = ", which is not equal to the value of its base type,"
+        reason = ", because converting it to its base type would change it"
     elif kind.__module__ not in ("builtins", "numpy") and not classes.is_findable(kind):
-        reason = ", whose class has no name at the top of a module by which a reader could find it,"
+        reason = ", because a reader could not find its class by name at the top level of a module"
     elif kind.__module__ == "numpy" and hasattr(value, "dtype"):
         reason = f" and dtype {value.dtype}"
     return UsageError(
-        f"a value of type {name_of(kind)}{reason} cannot be stored; str, bytes, numbers, bool, None, dates and times, "
-        "Decimal, UUID, Enum, lists, tuples, sets, dicts, dataclasses, named tuples and numpy arrays can. For others "
-        "open the client with a codec (see zkv.codecs), or put bytes that you make of it"
+        f"cannot store a value of type {name_of(kind)}{reason}. The supported types are str, bytes, numbers, bool, "
+        "None, dates and times, Decimal, UUID, Enum, lists, tuples, sets, dicts, dataclasses, named tuples and numpy "
+        "arrays. For other types, open the client with a codec (see zkv.codecs) or convert the value to bytes"
     )

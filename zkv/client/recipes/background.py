@@ -1,4 +1,4 @@
-"""Runs a procedure again and again beside a program: in a thread for a `Client`, in a task for an `AsyncClient`."""
+"""Repeat a procedure in the background: in a thread for a `Client`, or in a task for an `AsyncClient`."""
 
 from __future__ import annotations
 
@@ -11,15 +11,16 @@ from zkv.client.recipes.forks import this_process
 from zkv.errors import ClosedError, ZkvError
 
 RETRY_S: Final = 0.2
-"""After an error."""
+"""The delay before the next attempt after an error."""
 _TASKS: Final[set[Any]] = set()
-"""A loop does not keep them alive."""
+"""Strong references to the running tasks. The event loop keeps only weak ones."""
 
 
 def repeat(client: Any, every_s: float, plan: Callable[[], Any]) -> Callable[[], object]:
-    """Run `plan()` after each pause, until its outcome is false or the client is closed. Returns what stops it.
+    """Run `plan()` every `every_s` seconds until its result is false or the client is closed. Return a stop function.
 
-    It runs only in this process: unlike threads, greenlets and tasks live on in a forked child.
+    The plan runs only in the current process. This needs a check, because greenlets and tasks, unlike threads, survive
+    a fork.
     """
     process = this_process()
 
@@ -38,7 +39,7 @@ def repeat(client: Any, every_s: float, plan: Callable[[], Any]) -> Callable[[],
         _TASKS.add(task)
         task.add_done_callback(_TASKS.discard)
         stop = task.cancel
-    return lambda: this_process() == process and stop()  # in a child, the event's mutex may be locked for ever
+    return lambda: this_process() == process and stop()  # in a forked child, the event's mutex may stay locked
 
 
 def _run_in_thread(client: Any, every_s: float, plan: Callable[[], Any], stopped: threading.Event) -> None:

@@ -1,8 +1,8 @@
-"""Computes the key of a cached result from the function's name and the arguments of the call.
+"""Compute the key of a cached result from the function's name and the arguments of the call.
 
 Invariant: two calls share a key only if the function cannot tell their arguments apart, except by identity or by the
-order in which a set iterates. Keys are stored data: whatever a type's name and encoding leave open is appended to them
-as *details*, so that the key of a value without details never changes.
+iteration order of a set. Keys are stored data and must stay stable. Anything that a type's name and encoding do not
+capture is therefore appended as *details*, so that the key of a value without details never changes.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ _DEFINITIONS: Final[dict[str, bytes]] = {}
 
 
 def digest_of_arguments(arguments: Mapping[str, Any]) -> str:
-    """Return the digest of a call's arguments by parameter name. Raises UsageError for an unsupported type."""
+    """Return the digest of a call's arguments, given by parameter name. Raise UsageError for an unsupported type."""
     return _digest(wire.pack(["dict", sorted(map(_canonical, arguments.items()))]))
 
 
 def digest_of_value(value: Any) -> str:
-    """Return the digest of what a `key=` function returned. Raises UsageError for an unsupported type."""
+    """Return the digest of the result of a `key=` function. Raise UsageError for an unsupported type."""
     return _digest(_canonical(value))
 
 
@@ -57,12 +57,12 @@ def _canonical(value: Any) -> bytes:
         parts = [wire.pack(TYPED.encode(value))]
     details = _details(value)
     if isinstance(value, dict) and not isinstance(value, OrderedDict) and len(value) > 1:
-        details.append("ordered")  # a key without this mark may hold the result for any order of the items
+        details.append("ordered")  # an entry without this mark may hold the result for any order of the items
     return wire.pack([type(value).__qualname__, parts, *details])
 
 
 def _details(value: Any) -> list[Any]:
-    """Return what a function can see of the value beyond its type's name, its items and its encoding."""
+    """Return what a function can observe of the value beyond its type's name, its items and its encoding."""
     kind = type(value)
     details: list[Any] = []
     if isinstance(value, Enum):
@@ -71,7 +71,7 @@ def _details(value: Any) -> list[Any]:
         zone = value.tzinfo
         is_offset = isinstance(zone, timezone) and zone.tzname(None) == timezone(zone.utcoffset(None)).tzname(None)
         if zone is not None and not is_offset and not getattr(zone, "key", None):
-            details.append(_describe(zone))  # the encoding has only its current offset
+            details.append(_describe(zone))  # the encoding records only the zone's current offset
     if dataclasses.is_dataclass(kind):
         fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(kind)}
         details += [[name, _describe(one)] for name, one in _attributes(value).items() if name not in fields]
@@ -81,7 +81,7 @@ def _details(value: Any) -> list[Any]:
         details += [[name, _describe(one)] for name, one in _attributes(value).items()]
         if isinstance(value, tuple):
             details.append(_describe(getattr(kind, "_fields", None)))
-        if isinstance(value, dict):  # `items()` of a dict with several values per key shows only one of them
+        if isinstance(value, dict):  # `items()` of a multi-valued dict shows only one value per key
             details.append([_describe(one) for one in dict.values(value)])
         if isinstance(value, defaultdict):
             details.append(_fingerprint(value.default_factory, set()))
@@ -89,7 +89,7 @@ def _details(value: Any) -> list[Any]:
 
 
 def _lost_in_record(value: Any) -> list[Any]:
-    """Return the details of a dataclass field and its items. Its encoding turns subclasses into their plain types."""
+    """Return the details of a dataclass field and its items, whose encoding converts subclasses to their base types."""
     lost = _details(value)
     if lost or isinstance(value, bytearray):
         lost.append(type(value).__qualname__)
@@ -119,23 +119,23 @@ def _describe(value: Any) -> bytes:
 
 
 def cache_name(function: Any, key: Callable[..., Any] | None) -> str:
-    """Return the name under which the function's results are stored. Raises UsageError if it has no name of its own.
+    """Return the name under which the function's results are stored. Raise UsageError if it has no unique name.
 
-    If this process has already cached a different function under the name (a second `def`, or the same function in
-    another wrapper or with another `key`), the name of this one is extended by its fingerprint.
+    If this process has already cached a different function under the name (a second `def`, or the same function with
+    another wrapper or another `key`), append this function's fingerprint to the name.
     """
     if "<" in getattr(function, "__qualname__", "<") or not inspect.ismodule(getattr(function, "__self__", sys)):
-        raise UsageError("other functions may be called as this one is: give it a name of its own, with name=")
+        raise UsageError("cannot derive a unique cache name for a lambda, nested function or bound method: pass name=")
     module = function.__module__
     if module in _SCRIPTS:
-        module = os.path.realpath(getattr(sys.modules[module], "__file__", "main"))[-500:]  # scripts share names
+        module = os.path.realpath(getattr(sys.modules[module], "__file__", "main"))[-500:]  # all scripts are __main__
     name = f"{module}.{function.__qualname__}"
     fingerprint = _fingerprint((function, key), set())
     return name if _DEFINITIONS.setdefault(name, fingerprint) == fingerprint else f"{name}#{fingerprint.hex()}"
 
 
 def _fingerprint(value: Any, seen: set[int]) -> bytes:
-    """Return a digest of a function's code and of the values that it closes over. Line numbers do not count."""
+    """Return a digest of a function's code and of the values in its closure. Line numbers are ignored."""
     parts: list[Any]
     if isinstance(value, CodeType):
         parts = [value.co_code, value.co_names, value.co_consts]

@@ -1,7 +1,8 @@
-"""Keeps the results of a function in the cluster. Of all callers that miss one, one computes, and the others wait.
+"""Cache the results of a function in the cluster. On a miss, one caller computes the result and the others wait.
 
-Who computes has a *claim*: a key that expires unless it is renewed, so nobody waits long for the dead. The result is
-stored only if the claim is still there, so what was begun before a `forget` does not come back after it.
+The computing caller holds a *claim*: a key that expires unless it is renewed, so that waiters are not blocked for long
+if the caller crashes. The result is stored only if the claim still exists, so a computation that started before a
+`forget` cannot restore the old result afterwards.
 """
 
 from __future__ import annotations
@@ -31,27 +32,30 @@ T_co = TypeVar("T_co", covariant=True)
 PREFIX: Final = "zkv:cached:"
 CLAIM_MS: Final = 5000
 CLAIM_POLL_S: Final = 1.0
-"""How often those who wait look whether the claim has expired."""
+"""The interval at which waiters check whether the claim has expired."""
 _MISSING: Final = object()
 _COMPUTING: Final[ContextVar[tuple[str, ...]]] = ContextVar("computing", default=())
-"""The claims of our callers, for which we would wait for ever."""
+"""The claim tokens held further up the call stack. Waiting for one of them would deadlock."""
 
 
 class Cached(Protocol[P, T_co]):
-    """A function with a cache."""
+    """A function decorated with `Client.cached`. `forget` takes the same arguments and removes the cached result."""
 
     def __call__(self, *arguments: P.args, **named: P.kwargs) -> T_co: ...
     def forget(self, *arguments: P.args, **named: P.kwargs) -> Any: ...
 
 
 class _CachedCall:
-    """One call of the function. `finding` gives the result, or else `ending` must follow."""
+    """One call of a cached function.
+
+    If `lookup_steps` finds no result, the caller must compute it and run `finish_steps`.
+    """
 
     def __init__(self, client: Any, key: str, ttl_ms: int, stale_ms: int) -> None:
         self._client, self._key, self._ttl_ms, self._stale_ms = client, key, ttl_ms, stale_ms
         self._claim = f"{key}:claim"
         self._token = ""
-        """Of our claim; "": we have none."""
+        """The token of this call's claim, or "" if it has none."""
         self._stop_renewing: Callable[[], object] = bool
         self._process = this_process()
         """If the function forks and returns twice, only this process stores the result and releases the claim."""
@@ -59,7 +63,7 @@ class _CachedCall:
     def _request_steps(
         self, ops: tuple[int, ...], key: str, value: Any = None, ttl_ms: int = 0, version: int = 0
     ) -> Generator[Step, Any, Any]:
-        """These operations on one key, in their order."""
+        """Run the operations on one key, in order, and return their replies."""
         columns = {
             "values": [value if op in operations.TAKES_VALUE else None for op in ops],
             "ttls": [ttl_ms * (op in operations.TAKES_TTL) for op in ops] if ttl_ms else None,
@@ -81,7 +85,7 @@ class _CachedCall:
                 )
                 if claim.value == token:
                     self._token = token
-                    result, is_fresh = yield from self._read_steps()  # another may just have finished
+                    result, is_fresh = yield from self._read_steps()  # another caller may just have stored it
                     if is_fresh:
                         yield from self.finish_steps(_MISSING)
                         return result
@@ -92,7 +96,11 @@ class _CachedCall:
                 with suppress(TimedOut):
                     yield from self._client._wait_steps([f"{self._claim}:{claim.value}"], CLAIM_POLL_S)
         except (Unavailable, TimedOut, OutOfMemory) as error:
-            warnings.warn(f"computed without the cache: {type(error).__name__}", RuntimeWarning, stacklevel=5)
+            warnings.warn(
+                f"cache unavailable ({type(error).__name__}): calling the function directly",
+                RuntimeWarning,
+                stacklevel=5,
+            )
             return _MISSING
 
     @contextmanager
@@ -108,7 +116,7 @@ class _CachedCall:
         found, *ttls = yield from self._request_steps(
             (operations.GET, operations.TTL)[: 1 + bool(self._stale_ms)], self._key
         )
-        with suppress(ZkvError):  # what another version of the program has left is computed anew
+        with suppress(ZkvError):  # recompute a value that this version of the program cannot decode
             if found.value is not None:
                 return self._client._codec.decode(found.value), all((one.value or 0) > self._stale_ms for one in ttls)
         return _MISSING, False
@@ -123,7 +131,7 @@ class _CachedCall:
         return bool(is_ours)
 
     def finish_steps(self, result: Any) -> Generator[Step, Any, None]:
-        """Store the result, if there is one, and wake those who wait."""
+        """Store the result, if there is one, then release the claim and wake up the waiters."""
         self._stop_renewing()
         if not self._token or self._process != this_process():
             return
@@ -133,18 +141,20 @@ class _CachedCall:
                 if result is not _MISSING and (yield from self._renew_steps()):
                     stored, stored_ttl_ms = self._client._codec.encode(result), self._ttl_ms + self._stale_ms
                     if type(result) is not str and isinstance(stored, str):
-                        raise UsageError(f"a {type(result).__name__} would come back as a plain str: return one")
+                        raise UsageError(
+                            f"cannot cache a {type(result).__name__}, which would be read back as a str: return a str"
+                        )
                     written = (yield from self._request_steps((operations.PUT,), self._key, stored, stored_ttl_ms))[
                         0
                     ].version
             except (OutOfMemory, TooLarge) as error:
-                warnings.warn(f"a result was not kept: {type(error).__name__}", RuntimeWarning, stacklevel=5)
+                warnings.warn(f"could not cache the result: {type(error).__name__}", RuntimeWarning, stacklevel=5)
             except UsageError as error:
                 encode_error = error
             (claim,) = yield from self._request_steps((operations.GET,), self._claim)
             if claim.value == self._token:
                 yield from self._request_steps((operations.DELETE_IF_VERSION,), self._claim, version=claim.version)
-            elif written:  # it was forgotten at the last moment
+            elif written:  # `forget` ran between the renewal of the claim and the write
                 yield from self._request_steps((operations.DELETE_IF_VERSION,), self._key, version=written)
             yield from self._request_steps((operations.PUT,), f"{self._claim}:{self._token}", True, CLAIM_MS)
         if encode_error is not None:
@@ -158,14 +168,14 @@ class _CachedCall:
 def cached(
     client: Any, ttl_s: Duration, stale_s: Duration, key: Callable[..., Any] | None, name: str | None
 ) -> Callable[[Callable[P, T]], Cached[P, T]]:
-    """See `Client.cached`."""
+    """Return the decorator that `Client.cached` describes."""
     if callable(ttl_s):
-        raise UsageError("say for how long: @kv.cached(ttl_s=60)")
+        raise UsageError("cached() needs a time to live: write @kv.cached(ttl_s=60)")
     times_ms = checked_ms("ttl_s", ttl_s, 0.001), checked_ms("stale_s", stale_s)
 
     def decorate(function: Any) -> Cached[P, T]:
         if inspect.iscoroutinefunction(function) != isinstance(client, Awaiting):
-            raise UsageError("a Client caches functions, and an AsyncClient coroutines: take the other one")
+            raise UsageError("use a Client to cache a plain function, and an AsyncClient to cache a coroutine function")
         signature, prefix = inspect.signature(function), f"{PREFIX}{name or cache_name(function, key)}:"
 
         def call_of(*arguments: Any, **named: Any) -> _CachedCall:
@@ -175,13 +185,15 @@ def cached(
             try:
                 digest = digest_of_value(key_value) if key else digest_of_arguments(bound.arguments)
             except RecursionError:
-                raise UsageError("an argument is nested too deeply or contains itself: pass key=") from None
+                raise UsageError(
+                    "cannot build a cache key from a recursive or too deeply nested argument: pass key="
+                ) from None
             except TooLarge:
                 raise
             except UsageError as error:
                 kinds = ", ".join(type(one).__name__ for one in bound.arguments.values())
                 raise UsageError(
-                    f"zkv has no type for one of these arguments ({kinds}): say what counts, as key=lambda x: x.id"
+                    f"cannot build a cache key from arguments of type ({kinds}): use a function like key=lambda x: x.id"
                 ) from error
             return _CachedCall(client, prefix + digest, *times_ms)
 
@@ -207,7 +219,9 @@ def cached(
 
         def forget(*arguments: Any, **named: Any) -> Any:
             if "self" in signature.parameters and not (arguments and hasattr(arguments[0], function.__name__)):
-                raise UsageError(f"name the object, too: it.{function.__name__}.forget(it, …)")
+                raise UsageError(
+                    f"forget() of a method needs the instance too: write obj.{function.__name__}.forget(obj, …)"
+                )
             return client._run(call_of(*arguments, **named).forget_steps())
 
         wrapper: Any = wraps(function)(awaiting if isinstance(client, Awaiting) else blocking)

@@ -1,7 +1,8 @@
-"""All keys with a prefix, and then each change of them: what queues and mirrors keep their tables by.
+"""A feed of all keys with a prefix, followed by their changes. Queues and mirrors use it to maintain local copies.
 
-It begins a watch, scans, and hands out the scan and then the events. Applied in this order they give the present state.
-If the watch is lost it begins anew. Where the nodes' history is shorter than a scan takes, scans are all that it has.
+The feed starts a watch, scans the keys, and delivers the scan followed by the events. Applying them in this order gives
+the current state. If the watch is lost, the feed starts again. If the nodes' history covers less time than a scan
+takes, the feed falls back to repeated scans.
 """
 
 from __future__ import annotations
@@ -23,26 +24,29 @@ from zkv.errors import WatchLost
 from zkv.runtime.clock import now_s
 
 COMPLETE_REPLY_BYTES: Final = 60_000
-"""A shorter answer for a shard has left nothing out."""
+"""A watch reply for a shard that is shorter than this was not truncated."""
 MAX_CATCH_UP_ROUNDS: Final = 64
 RESCAN_S: Final = 0.5
 CHECK_S: Final = 0.5
 IDLE_CHECK_S: Final = 2.0
-"""Intervals at which it looks for requests that were answered in part: the second while all are patient."""
+"""The interval at which to check for partial replies while all polls are idle long polls.
+
+Otherwise `CHECK_S` applies.
+"""
 
 
 class Changes(NamedTuple):
     is_snapshot: bool
-    """Whether they replace all that was known."""
+    """True if the rows replace the whole previous state."""
     rows: list[tuple[Any, int, Any]]
-    """(key, version, encoded value; None: it is gone)"""
+    """(key, version, encoded value) for each change. The value is None if the key was removed."""
 
 
 class _FeedWatch(WatchOperations):
     def __init__(self, client: Any, prefix: str, shards: Callable[[int], range]) -> None:
         super().__init__(client, prefix, None)
         self._shards = shards
-        self._allow_idle_polls = client._subscribe  # else only a timeout would tell of a node that has fallen silent
+        self._allow_idle_polls = client._subscribe  # without map updates, only a timeout reveals a failed node
 
     def _watched_shards(self, shards: int) -> range:
         return self._shards(shards)
@@ -63,7 +67,7 @@ class _FeedWatch(WatchOperations):
         return rows
 
     def catch_up_steps(self) -> Generator[Step, Any, None]:
-        """Fetch all that was committed before now."""
+        """Fetch all events that were committed before this call. Raise WatchLost if that is not possible."""
         shards = list(self._watched_shards(len(self._tokens)))
         for _ in range(MAX_CATCH_UP_ROUNDS):
             if (yield FetchMap(None)).cluster != self._cluster:
@@ -74,8 +78,8 @@ class _FeedWatch(WatchOperations):
             cluster, (versions, values, statuses, _) = yield plan
             if wire.GONE in statuses or cluster != self._cluster:
                 break
-            for answer in zip(shards, versions, values, strict=True):
-                self._enqueue_events(*answer)
+            for reply in zip(shards, versions, values, strict=True):
+                self._enqueue_events(*reply)
             shards = [
                 one
                 for one, events in zip(shards, values, strict=True)
@@ -83,7 +87,7 @@ class _FeedWatch(WatchOperations):
             ]
             if not shards:
                 return
-        raise WatchLost("these keys change faster than they can be followed: raise --watch-history")
+        raise WatchLost("the keys change faster than the watch can follow: raise --watch-history")
 
     def _columns(self, call: Call, shard_map: ShardMap) -> tuple[int, Any]:
         if call.failures:
@@ -106,23 +110,26 @@ class _FeedWatch(WatchOperations):
 
 
 class ChangeFeed:
-    """For one caller at a time. `shards(count)`: those in which the keys are."""
+    """A change feed for one caller at a time. `shards(count)` returns the shards that can contain its keys."""
 
     def __init__(self, client: Any, prefix: str, shards: Callable[[int], range] = range) -> None:
         self._new_watch = partial(_FeedWatch, client, prefix, shards)
         self._watch: _FeedWatch | None = None
         self._next_scan_s = 0.0
-        """Who only waits does not scan again before."""
+        """The earliest time at which a call with `wait_s` > 0 may scan again."""
 
     def update_steps(
         self, apply: Callable[[Changes], None], wait_s: float = 0.0, other_feeds: Sequence[ChangeFeed] = ()
     ) -> Generator[Step, Any, None]:
-        """Apply all that was committed before now; or wait a while, `wait_s` at most, and apply what has come.
-        News for a feed `beside` this one ends the wait, too."""
+        """Pass new changes to `apply`.
+
+        If `wait_s` is 0, fetch everything that was committed before this call. Otherwise wait up to `wait_s` seconds
+        and apply what has arrived. A reply for one of `other_feeds` also ends the wait.
+        """
         if self._watch is not None:
             with suppress(WatchLost):
                 yield from (self._watch.wait_steps(wait_s, other_feeds) if wait_s > 0 else self._watch.catch_up_steps())
-                watch, self._watch = self._watch, None  # after an interrupt in between it begins anew
+                watch, self._watch = self._watch, None  # if `apply` is interrupted, the next call scans again
                 apply(Changes(False, watch.take_rows()))
                 self._watch = watch
                 return

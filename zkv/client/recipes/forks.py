@@ -1,4 +1,4 @@
-"""Tells a forked child from its parent, so that it does not use the parent's locks, jobs and threads.
+"""Detect a fork, so that a child does not use its parent's locks, jobs and threads.
 
 The process id is compared at each use, because a fork made in C, as by uWSGI, runs no `os.register_at_fork` hook.
 """
@@ -13,7 +13,7 @@ T = TypeVar("T")
 Process = tuple[int, int]
 
 _forks = 0
-"""Number of forks by Python that led to this process. A child can reuse the id of an ancestor that has ended."""
+"""The number of Python forks that led to this process. The pid is not enough: a child can reuse an ancestor's."""
 
 
 def _count_fork() -> None:
@@ -40,5 +40,5 @@ class PerProcess(Generic[T]):
         """Return the object of this process."""
         process = this_process()
         found = self._objects.get(process)
-        # `setdefault` is atomic. A mutex would not do: a thread of the parent may have held it at the fork.
+        # `setdefault` is atomic. A mutex is not an option, because a thread of the parent may have held it at the fork.
         return self._objects.setdefault(process, self._create()) if found is None else found

@@ -1,9 +1,9 @@
-"""The jobs of a queue as keys, and the table in which a worker finds the next one (pure).
+"""The stored format of a queue's jobs, and the local table in which a worker finds the next job. No I/O happens here.
 
-A job is one key from its put to its end, so no death of anybody leaves it half moved. Its name sorts by priority and
-age. Its value says from when on it may be taken; taking it is a compare-and-swap that moves this time on.
+A job is one key for its whole life, so a crash cannot leave it half moved. The key sorts by priority and then by age.
+The value records when the job becomes due, and a worker takes the job by advancing that time with a compare-and-swap.
 
-All names of a queue are chosen to hash into a 64th of the shards, so a worker scans and watches only those.
+All job keys of a queue are chosen to hash into 1/64 of the shards, so a worker scans and watches only those shards.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from zkv.core.protocol import wire
 SHARD_GROUPS: Final = 64
 MAX_PRIORITY: Final = 100
 INLINE_BYTES: Final = 256
-"""A longer value has a key of its own, since every worker gets all of these."""
+"""A longer payload is stored in a separate key, because every worker receives every job key."""
 _HEADER: Final = struct.Struct("<QI?Q")
-"""Always as long, so that jobs can be taken from a cluster that is full."""
+"""The header has a fixed size, so that taking a job needs no additional memory and works when the cluster is full."""
 
 
 class JobState(NamedTuple):
@@ -34,11 +34,11 @@ class JobState(NamedTuple):
     due_ms: int
     tries: int
     is_last_attempt: bool
-    """Whether it is a dead letter once it is due."""
+    """True if the job becomes a dead letter when it is next due."""
     holder: int
-    """A random number of whoever has taken it; 0: nobody has."""
+    """A random id of the claim on the job, or 0 if the job is not claimed."""
     value: Any
-    """Encoded; None: it has a key of its own."""
+    """The encoded payload, or None if it is stored in a separate key."""
 
     def packed(self) -> bytes:
         return _HEADER.pack(*self[:4]) + wire.pack(self.value)
@@ -50,7 +50,7 @@ class JobState(NamedTuple):
 
 
 def parse_state(stored: Any) -> JobState | None:
-    """None for what is no job."""
+    """Parse the value of a job's key. Return None if it is not a valid job."""
     try:
         return JobState._make((*_HEADER.unpack_from(stored), wire.unpack(stored[_HEADER.size :])))
     except (struct.error, TypeError, ValueError):
@@ -58,7 +58,7 @@ def parse_state(stored: Any) -> JobState | None:
 
 
 class QueueKeys:
-    """Those of one queue."""
+    """Generates the keys of one queue."""
 
     def __init__(self, queue: str) -> None:
         self.all = f"zkv:queue:{queue.replace('%', '%25').replace(':', '%3A')}:"
@@ -71,7 +71,10 @@ class QueueKeys:
         return range(self._group % step, shards, step)
 
     def new_job_id(self, priority: int, now_us: int, producer: int) -> str:
-        """The id of a job. `maker`: a random number."""
+        """Return a new job id whose key hashes into the queue's shards.
+
+        `producer` is a random number that makes it unique.
+        """
         self._last_us = stamp = max(self._last_us + 1, now_us)
         start = f"{self.jobs}{MAX_PRIORITY - priority:02x}{stamp:014x}{producer:012x}".encode()
         for suffix in count():
@@ -81,11 +84,14 @@ class QueueKeys:
 
 
 class JobTable:
-    """All jobs of a queue, as far as one worker knows. The heaps may name jobs that have changed since."""
+    """One worker's view of all jobs of a queue.
+
+    The heaps may contain outdated entries, which are skipped by version.
+    """
 
     def __init__(self) -> None:
         self.jobs: dict[str, tuple[int, JobState]] = {}
-        """Key -> its version and state."""
+        """Key -> (version, state)."""
         self._ready: list[tuple[str, int]] = []
         self._scheduled: list[tuple[int, str, int]] = []
         self._random = random.Random()
@@ -109,16 +115,20 @@ class JobTable:
 
     @property
     def due_ms(self) -> float:
-        """No further job is ready before."""
+        """The earliest time at which another job can become ready."""
         return self._scheduled[0][0] if self._scheduled else math.inf
 
     @property
     def has_candidates(self) -> bool:
-        """Whether a job may be ready, now or later."""
+        """Whether any job may be ready now or later."""
         return bool(self._ready or self._scheduled)
 
     def pick_ready(self, most: int, now_ms: float, contenders: int) -> list[str]:
-        """Keys that are ready. With `rivals`, who go for the same, any of as many times more of the same priority."""
+        """Return the keys of up to `most` ready jobs.
+
+        To reduce conflicts between workers, pick a random batch from the first `1 + contenders` batches of the same
+        priority.
+        """
         ready, later = self._ready, self._scheduled
         while later and later[0][0] <= now_ms:
             heappush(ready, later[0][1:])

@@ -1,7 +1,7 @@
-"""The key behind a lock: what one owner reads and writes to take it, keep it and give it back.
+"""The key that stores a lock, and the plans with which an owner acquires, renews and releases it.
 
-The value names the owner and its lifetime; the version changes with each renewal. Locks are read at the primary, are
-acknowledged by all copies, and have the typed encoding, whatever options their client has.
+The value is the owner's id and time to live. The version changes with each renewal. Regardless of the client's options,
+locks are read from the primary, acknowledged by all in-sync replicas, and stored with the typed encoding.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from zkv.core.shardmap import ShardMap
 from zkv.values import TYPED
 
 LOCK_PREFIX: Final = "zkv:lock:"
-"""What the keys of all locks begin with."""
+"""The prefix of all lock keys."""
 
 
 class LockRecord:
-    """The key of the lock `name`, for a new owner of its own."""
+    """The key of the lock `name`. Each instance is a distinct owner with a random id."""
 
     def __init__(self, name: str, ttl_s: float) -> None:
         self._key = LOCK_PREFIX + name
@@ -31,16 +31,19 @@ class LockRecord:
         self._owner = secrets.token_hex(8)
 
     def read(self, timeout_s: float | None = None) -> One[Entry | None]:
-        """Read the key."""
+        """Return a plan that reads the key."""
 
-        def finish(answer: OpResult, shard_map: ShardMap) -> Entry | None:
-            value = TYPED.decode(answer.value)
-            return None if value is None else Entry(self._key, value, answer.version, shard_map.name_of(answer.source))
+        def finish(reply: OpResult, shard_map: ShardMap) -> Entry | None:
+            value = TYPED.decode(reply.value)
+            return None if value is None else Entry(self._key, value, reply.version, shard_map.name_of(reply.source))
 
         return One(operations.GET, self._key, finish, timeout_s=timeout_s)
 
     def write(self, version: int, timeout_s: float | None = None) -> One[int | None]:
-        """Take or renew the lock, if it still has `version`. The result is its new version; None: it had another."""
+        """Return a plan that acquires or renews the lock if it still has `version`.
+
+        Its result is the new version or None.
+        """
         return One(
             operations.PUT_IF_VERSION,
             self._key,
@@ -52,7 +55,7 @@ class LockRecord:
         )
 
     def delete(self, version: int, timeout_s: float | None = None) -> One[int | None]:
-        """Delete the lock, if it still has `version`. The result is None if it had another."""
+        """Return a plan that deletes the lock if it still has `version`. Its result is None if the version differs."""
         return One(
             operations.DELETE_IF_VERSION,
             self._key,
@@ -63,27 +66,27 @@ class LockRecord:
         )
 
     def state(self, version: int, value: Any = None) -> str:
-        """Return a text that identifies one write of the lock. Without a `value`, the write is this owner's."""
+        """Return a string that identifies one write of the lock. Without a `value`, the write is this owner's."""
         owner = self._owner if value is None else value[0] if isinstance(value, list) and value else ""
         return f"{version} {owner!s:.32}"
 
     def is_ours(self, entry: Entry | None) -> bool:
-        """Whether this owner has the lock."""
+        """Return whether `entry` names this owner."""
         return entry is not None and isinstance(entry.value, list) and entry.value[:1] == [self._owner]
 
     def lifetime_s(self, value: Any) -> float:
-        """How long the present holder may keep the lock without renewing it."""
+        """Return how long the holder that wrote `value` may keep the lock without renewing it."""
         if isinstance(value, list) and len(value) == 2 and isinstance(value[1], int | float):
             return float(value[1])
         return self._ttl_s  # this key was not written by a lock
 
 
-def _new_version(answer: OpResult, shard_map: ShardMap) -> int | None:
-    """The new version; None where the condition did not hold."""
-    if answer.status:
-        check_status(answer, "", shard_map)
+def _new_version(reply: OpResult, shard_map: ShardMap) -> int | None:
+    """Return the new version, or None if the condition did not hold."""
+    if reply.status:
+        check_status(reply, "", shard_map)
         return None
-    return answer.version
+    return reply.version
 
 
 __all__ = ["LOCK_PREFIX", "LockRecord"]

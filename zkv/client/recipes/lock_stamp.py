@@ -1,10 +1,10 @@
-"""The stamp of a lock: a second key that tells any client for how long the lock has not changed.
+"""The stamp of a lock: a second key that tells any client how long the lock has been unchanged.
 
 Invariant: a stamp names one version of the lock's key, and its age is at most the time since that version was written.
-The age is the part of the stamp's time to live that is used up, so the cluster measures it (SAFETY 28).
+The age is the elapsed part of the stamp's time to live, so the cluster measures it (SAFETY 28).
 
-A stamp that is missing, evicted or about another version proves nothing, and only delays a takeover. For that reason
-no operation of a lock fails because of its stamp.
+A stamp that is missing, was evicted or names another version proves nothing, and only delays a takeover. Therefore no
+lock operation fails because of its stamp.
 """
 
 from __future__ import annotations
@@ -20,33 +20,33 @@ from zkv.core.protocol import wire
 from zkv.errors import ZkvError
 
 STAMP_PREFIX: Final = "zkv:held:"
-"""As long as the prefix of locks, so that every valid name of a lock is valid here."""
+"""This has the same length as the lock prefix, so that every valid lock name gives a valid stamp key."""
 STAMP_TTL_MS: Final = 400 * 86_400_000
-"""Time to live of a stamp, long enough for a yearly job. Clients of all versions must agree on it."""
+"""The time to live of a stamp, long enough for a yearly job. Clients of all versions must agree on it."""
 DRIFT: Final = 0.01
 """The fraction by which cluster time may run faster than a holder's clock."""
 SKEW_S: Final = 0.1
-"""By how much cluster time may jump ahead when another node becomes the stamp's primary."""
+"""How far cluster time may jump ahead when another node becomes the stamp's primary."""
 
 
 class StampReading(NamedTuple):
     """The result of reading a stamp."""
 
     version: int
-    """Version of the stamp's own key."""
+    """The version of the stamp's own key."""
     age_s: float | None
     """The lock has been unchanged for at least this long. None if there is no stamp for its current version."""
 
 
 class LockStamp:
-    """The stamp of the lock `name`. Each method takes the `state` of the lock from `LockRecord.state`."""
+    """The stamp of the lock `name`. The argument `state` of its methods comes from `LockRecord.state`."""
 
     def __init__(self, client: Any, name: str) -> None:
         self._client = client
         self._key = STAMP_PREFIX + name
 
     def read(self, state: str, timeout_s: float) -> Generator[Step, Any, StampReading | None]:
-        """Read the stamp. Return None if the cluster did not answer."""
+        """Read the stamp. Return None if the request failed."""
         found = yield from self._request_steps(bytes((operations.GET, operations.TTL)), 2, timeout_s)
         if not found:
             return None
@@ -72,7 +72,7 @@ class LockStamp:
     def _request_steps(
         self, op: int | bytes, count: int, timeout_s: float, **columns: Any
     ) -> Generator[Step, Any, list[OpResult]]:
-        """Return the answers to `count` operations on the stamp, or an empty list if one of them failed."""
+        """Return the replies to `count` operations on the stamp, or an empty list if one of them failed."""
         try:
             found = yield raw_plan(self._client, op, [self._key] * count, timeout_s=timeout_s, **columns)
         except ZkvError:

@@ -1,31 +1,32 @@
-"""Locks with a lifetime.
+"""Distributed locks with a time to live and fencing tokens.
 
-A lock is a key without an expiry, which its holder rewrites with each renewal. The holder counts `ttl_s` from the
-moment before it sends that write.
+A lock is a key without an expiry, which its holder rewrites at each renewal. The holder counts `ttl_s` from just before
+it sends that write.
 
-Invariant: a client replaces another holder only by a compare-and-set on a version that was written at least the
-holder's `ttl_s` ago. By then the holder's own count has ended, so `held` is never true for two holders at once (the
-leases of Gray & Cheriton, SOSP 1989). A client knows the age of a version in one of two ways:
+Invariant: a client replaces another holder only by a compare-and-swap on a version that was written at least the
+holder's `ttl_s` ago. By then the holder's own count has run out, so `held` is never true for two holders at once (the
+leases of Gray & Cheriton, SOSP 1989). A client learns the age of a version in one of two ways:
 
-- It has seen the version for that long, by its own clock. This assumes that the clocks of clients run at the same
-  speed. If the client's clock is faster by some fraction, the takeover is early by that fraction of `ttl_s`.
-- The lock's stamp says so (`zkv.client.recipes.lock_stamp`). This assumes that cluster time runs at most 1% faster than the
-  holder's clock, and jumps ahead by at most 0.1 s. A takeover by the stamp is late by these margins.
+- It has observed the version for that long by its own clock. This assumes that the clients' clocks run at the same
+  rate. If the client's clock is faster by some fraction, the takeover is early by that fraction of `ttl_s`.
+- It reads the age from the lock's stamp (`zkv.client.recipes.lock_stamp`). This assumes that cluster time runs at most
+  1% faster than the holder's clock, and jumps ahead by at most 0.1 s. Such a takeover is delayed by these margins.
 
-The holder writes the stamp after each write of the lock. If it does not, because it died in between or runs an older
-release, the first client that gives up waiting writes it. Waiting clients never change the lock's own key, so they do
-not disturb renewals. Fencing tokens are versions of that key, and do not depend on the clocks of clients. They come
-from the shard's epoch and its primary's counter, so they also grow after the key and its tombstone are gone.
+The holder writes the stamp after each write of the lock. If it does not, because it crashed in between or runs an older
+release, the first client that times out waiting writes it. Waiting clients never change the lock's own key, so they do
+not interfere with renewals. Fencing tokens are versions of that key and do not depend on the clients' clocks. They are
+derived from the shard's epoch and its primary's counter, so they keep increasing even after the key and its tombstone
+have been removed.
 
-Threads that share a `Lock`, and tasks that share an `AsyncLock`, exclude each other like those that share a
-`threading.Lock` or an `asyncio.Lock`: the second waits until the first has released it. A copy in a forked child, or
-one that was pickled, is another lock of the same name, and not held.
+Threads that share a `Lock` object, and tasks that share an `AsyncLock` object, exclude each other as with
+`threading.Lock` or `asyncio.Lock`: the second waits until the first has released it. A copy in a forked child, or an
+unpickled copy, is a separate lock object with the same name, and is not held.
 
-A lock with a lifetime cannot guarantee that only its holder acts: a holder that was paused for longer than `ttl_s` may
-still believe that it holds the lock while another client does. Therefore each holder gets a *fencing token*, a number
-greater than that of every holder before. Send it along with each request to what the lock protects, and have that
-refuse tokens smaller than the greatest that it has seen (Kleppmann, "How to do distributed locking", 2016). If what is
-protected is in zkv itself, `cas` alone is simpler, and enough.
+A lock with a time to live cannot guarantee that only its holder acts. A holder that was paused for longer than `ttl_s`
+may still believe that it holds the lock after another client has acquired it. Each holder therefore gets a *fencing
+token*, a number greater than that of every previous holder. Send the token with each request to the protected resource,
+and have the resource reject tokens smaller than the largest that it has seen (Kleppmann, "How to do distributed
+locking", 2016). If the protected data is stored in zkv itself, `cas` is simpler and sufficient.
 """
 
 from __future__ import annotations
@@ -53,15 +54,15 @@ if TYPE_CHECKING:
     from asyncio import Task
 
 MAX_POLL_S: Final = 0.1
-"""Longest pause between two tries to take a lock. The first pause is `LOOK_S`; each is twice as long as the last."""
+"""The longest delay between two attempts to acquire a lock. The delay starts at `POLL_S` and doubles."""
 MIN_STEP_S: Final = 0.2
-"""Shortest deadline of a step of `acquire`: however little time is left, it tries at least once."""
+"""The shortest timeout of a request in `acquire`, so that it makes one attempt however little time is left."""
 CLEANUP_S: Final = 1.0
-"""Deadline of each step that gives a lock back after an interrupt: long enough for a takeover."""
+"""The timeout of each request that releases a lock after an interrupt. It is long enough for a shard takeover."""
 
 
 class _LockState:
-    """What one process knows about a lock. A forked child starts with a new one, as another owner."""
+    """One process's state of a lock object. A forked child starts with a new state, as a different owner."""
 
     def __init__(self, name: str, ttl_s: float) -> None:
         self.key = LockRecord(name, ttl_s)
@@ -70,28 +71,33 @@ class _LockState:
         self.until_s = 0.0
         self.seen = ""
         self.seen_s = 0.0
-        """Another holder's lock has been in the state `seen` since this time, or longer. Kept between attempts."""
+        """Another holder's lock has been in the state `seen` since at least this time. Kept between attempts."""
         self.stamp_reading: StampReading | None = None
-        """The stamp as it was read for `seen`. None if it has not been read."""
+        """The stamp that was read for `seen`, or None if it has not been read."""
         self.in_doubt = False
-        """Whether the lock may have been taken by a write that had no answer."""
+        """Whether the lock may have been acquired by a write that received no reply."""
         self.local_owner: Any = None
-        """The thread or task whose turn it is: it has taken the lock, or tries to. Others with this object wait."""
+        """The thread or task that holds or is acquiring the lock through this object.
+
+        Others that share the object wait.
+        """
         self.in_block = False
-        """Whether the turn lasts until the end of a `with` block, even if the lock is released or lost before."""
+        """Whether `local_owner` stays set until the end of a `with` block, even if the lock is released or lost
+        earlier.
+        """
         self.guard = threading.Lock()
-        """Makes `_take_turn` atomic. Never held while waiting."""
+        """Makes `_claim_locally` atomic. It is never held while waiting."""
 
 
 class LockOperations:
-    """What `Lock` and `AsyncLock` have in common."""
+    """The implementation that `Lock` and `AsyncLock` share."""
 
     def __init__(self, client: Any, name: str, ttl_s: Duration) -> None:
         ttl_s = seconds(ttl_s)
         if not isinstance(name, str):
-            raise UsageError(f"the name of a lock is text, not {name!r}")
+            raise UsageError(f"the name of a lock must be a str, not {name!r}")
         if not isinstance(ttl_s, int | float) or not ttl_s > 0:
-            raise UsageError(f"the ttl_s of a lock is a number of seconds above 0, not {ttl_s!r}")
+            raise UsageError(f"ttl_s of a lock must be a positive number of seconds, not {ttl_s!r}")
         self._client = client
         self.name = name
         self.ttl_s = ttl_s
@@ -104,7 +110,9 @@ class LockOperations:
 
     @property
     def token(self) -> int | None:
-        """Fencing token while the lock is held: greater than that of every holder before.
+        """The fencing token while the lock is held, and otherwise None.
+
+        It is greater than that of every previous holder.
 
         >>> with kv.lock("report") as lock:
         ...     lock.token > 0
@@ -120,16 +128,18 @@ class LockOperations:
         return type(self), (self._client, self.name, self.ttl_s)
 
     def _caller(self) -> Any:
-        """The thread or task that calls."""
+        """Return the calling thread or task."""
         raise NotImplementedError
 
     def _has_exited(self, holder: Any) -> bool:
-        """Whether that thread or task is over."""
+        """Return whether the given thread or task has finished."""
         raise NotImplementedError
 
     @property
     def held(self) -> bool:
-        """Whether the lock is held, as far as this process knows: taken, and its time has not run out by our clock.
+        """True if the lock has been acquired and its time to live has not run out by this process's clock.
+
+        Reading this property sends no request.
 
         >>> lock = kv.lock("report")
         >>> lock.held, lock.token
@@ -143,33 +153,39 @@ class LockOperations:
 
     @operation
     def acquire(self, timeout_s: Duration | None = None) -> Generator[Step, Any, int]:
-        """Take the lock, waiting up to `timeout_s` (by default the client's; 0: try once); returns the fencing token.
+        """Acquire the lock and return the fencing token.
 
-        If the holder has died, the lock is free once the holder's `ttl_s` has passed since its last renewal. Other
-        threads or tasks that share this object are waited for, too. Raises TimedOut; UsageError if the caller holds the
-        lock already.
+        Wait up to `timeout_s` seconds, by default the client's timeout. With `timeout_s=0`, make a single attempt. The
+        call also waits for other threads or tasks that share this object. If the holder has crashed, the lock becomes
+        free once the holder's `ttl_s` has passed since its last renewal.
+
+        Raises TimedOut if the lock does not become free in time, and UsageError if the caller already holds it.
 
         >>> lock = kv.lock("report", ttl_s=5)
         >>> lock.acquire() == lock.token
         True
         >>> kv.lock("report").acquire(timeout_s=0)
         Traceback (most recent call last):
-        zkv.errors.TimedOut: the lock 'report' was not free within 0 s
+        zkv.errors.TimedOut: could not acquire the lock 'report' within 0 s
         """
         return self._acquire_steps(checked_wait_s(seconds(timeout_s), self._client.timeout_s))
 
     @operation
     def renew(self) -> Generator[Step, Any, None]:
-        """Start the lock's lifetime anew. Raises LockLost if somebody else has taken it.
+        """Extend the lock to `ttl_s` seconds from now.
+
+        Raises LockLost if the lock has been taken over or deleted, and UsageError if it was not acquired.
 
         >>> with kv.lock("report", ttl_s=5) as lock:
-        ...     lock.renew()  # now and then, in the middle of long work
+        ...     lock.renew()  # call this periodically during long work
         """
         return self._renew_steps()
 
     @operation
     def release(self) -> Generator[Step, Any, None]:
-        """Release the lock. Raises LockLost if somebody else has taken it.
+        """Release the lock.
+
+        Raises LockLost if the lock has been taken over or deleted, and UsageError if it was not acquired.
 
         >>> lock = kv.lock("report", ttl_s=5)
         >>> token = lock.acquire()
@@ -183,26 +199,29 @@ class LockOperations:
         deadline, pause_s = now_s() + limit_s, POLL_S
         caller = self._caller()
         if self.held and (self._state.local_owner in (None, caller) or self._has_exited(self._state.local_owner)):
-            raise UsageError(f"the lock {self.name!r} is held by this very object: release() it first")
+            raise UsageError(f"the lock {self.name!r} is already held through this object: release() it first")
         while not self._claim_locally(caller):
             left_s = deadline - now_s()
             if left_s <= 0:
                 reason = "another thread or task that shares this object has not released it"
                 raise TimedOut(
-                    f"the lock {self.name!r} was not free within {limit_s:g} s: {reason}", outcome_unknown=False
+                    f"could not acquire the lock {self.name!r} within {limit_s:g} s: {reason}", outcome_unknown=False
                 )
             yield Pause(min(pause_s * random.uniform(0.5, 1.0), left_s))
             pause_s = min(2 * pause_s, MAX_POLL_S)
         try:
             return (yield from self._take_steps(deadline, limit_s))
-        except BaseException as error:  # GeneratorExit, too: the caller was interrupted
+        except BaseException as error:  # includes GeneratorExit, which means that the caller was interrupted
             if not isinstance(error, ZkvError):
                 self._abandon()
             self._release_locally()
             raise
 
     def _claim_locally(self, caller: Any) -> bool:
-        """Give the caller the turn, unless another has it. Returns whether the caller has it now."""
+        """Make `caller` the local owner unless another thread or task is.
+
+        Return whether `caller` is now the local owner.
+        """
         with self._state.guard:
             holder = self._state.local_owner
             free = holder in (None, caller) or (self._has_exited(holder) and not self.held)
@@ -211,23 +230,26 @@ class LockOperations:
             return free
 
     def _release_locally(self) -> None:
-        """Let others that share this object try, unless the holder is still in its `with` block."""
+        """Let other threads or tasks use this object, unless the local owner is still inside its `with` block."""
         if not self._state.in_block:
             self._state.local_owner = None
 
     def _end_block(self) -> None:
-        """End a `with` block. If the lock could not be released, the next `acquire` must check whether it is ours."""
+        """Leave a `with` block.
+
+        If the release failed, the next `acquire` must check whether this owner still has the lock.
+        """
         self._state.in_doubt |= self.token is not None
         self.token = None
         self._state.in_block = False
         self._state.local_owner = None
 
     def _take_steps(self, deadline: float, limit_s: float) -> Generator[Step, Any, int]:
-        """Take the lock once no other holder has it, in this process or elsewhere."""
+        """Acquire the lock in the cluster, polling until it is free or has expired."""
         pause_s = POLL_S
         timeout_error: TimedOut | None = None
         has_read = False
-        read_first = self._state.in_doubt or not limit_s  # else first write without looking: most locks are free
+        read_first = self._state.in_doubt or not limit_s  # otherwise write first, because most locks are free
         while True:
             began_s = now_s()
             step_s = min(max(deadline - began_s, MIN_STEP_S), self._client.timeout_s)
@@ -252,24 +274,24 @@ class LockOperations:
                         return taken
                 timeout_error = None
             except TimedOut as error:
-                timeout_error = error  # if the write was done all the same, the next look finds the lock to be ours
+                timeout_error = error  # if the write took effect anyway, the next read finds this owner
             left_s = deadline - now_s()
             if left_s <= 0 and timeout_error is not None:
-                raise timeout_error  # it is not known whether another client has the lock
+                raise timeout_error  # it is unknown whether another client holds the lock
             if left_s <= 0 and has_read:
                 yield from self._stamp_for_holder()
-                raise TimedOut(f"the lock {self.name!r} was not free within {limit_s:g} s", outcome_unknown=False)
+                raise TimedOut(f"could not acquire the lock {self.name!r} within {limit_s:g} s", outcome_unknown=False)
             if read_first and left_s > 0:
                 yield Pause(min(pause_s * random.uniform(0.5, 1.0), left_s))
                 pause_s = min(2 * pause_s, MAX_POLL_S)
-            # Alternate: a client that always looks first loses to clients that do not.
+            # Alternate, because a client that always reads first loses the race against clients that write at once.
             read_first = not read_first or self._state.in_doubt
 
     def _has_expired(self, entry: Entry, step_s: float) -> Generator[Step, Any, bool]:
         """Return whether another holder wrote this version of the lock at least its `ttl_s` ago."""
         state, seen = self._state, self._state.key.state(entry.version, entry.value)
         if seen != state.seen:
-            # The time of the answer, not of the request: the holder may have renewed it in between.
+            # Use the time of the reply, not of the request: the holder may have renewed the lock in between.
             state.seen, state.seen_s, state.stamp_reading = seen, now_s(), None
         lifetime_s = self._state.key.lifetime_s(entry.value)
         if state.stamp_reading is None and now_s() - state.seen_s < lifetime_s:
@@ -280,7 +302,7 @@ class LockOperations:
 
     @property
     def _stamp_timeout_s(self) -> float:
-        """Deadline of an operation on the stamp. Its shard may be unavailable, which must not use up the lifetime."""
+        """The timeout of a stamp operation. It is short, so that an unavailable stamp shard does not use up `ttl_s`."""
         return float(min(max(self.ttl_s / 10, MIN_STEP_S), CLEANUP_S, self._client.timeout_s))
 
     def _write_stamp(self) -> Generator[Step, Any, None]:
@@ -289,7 +311,7 @@ class LockOperations:
         self._state.stamp_version = written or self._state.stamp_version
 
     def _stamp_for_holder(self) -> Generator[Step, Any, None]:
-        """Before giving up, stamp a lock that has no stamp, so that later attempts count the time watched so far."""
+        """Before timing out, stamp a lock that has no stamp, so that later attempts count the time observed."""
         state = self._state
         if state.stamp_reading is None or state.stamp_reading.age_s is not None:
             return
@@ -320,7 +342,7 @@ class LockOperations:
                     if (yield self._state.key.delete(self._state.version)) is not None:
                         break
                 except Unavailable as error:
-                    # An interrupt of another thread may have broken the connection that they share.
+                    # An interrupt in another thread may have closed the shared connection.
                     if in_doubt or type(error) is not Unavailable:
                         raise
                     in_doubt = True
@@ -341,35 +363,40 @@ class LockOperations:
             raise
         self._release_locally()
 
-    # --- after an interrupt ----------------------------------------------------------------------------------------
+    # --- recovery from interrupts and lost replies --------------------------------------------------------------------
 
     def _abandon(self) -> None:
-        """After an interrupt: give the lock back if it is taken, or may be."""
+        """Release the lock after an interrupt, if it is held or may be held."""
         if self._state.in_doubt or self.token is not None:
-            # A lock taken from now on is another owner's.
+            # Switch to a new owner id, so that the cleanup cannot delete a lock that is acquired later.
             left, self._state.key = self._state.key, LockRecord(self.name, self.ttl_s)
             self.token, self._state.in_doubt = None, False
             self._run_cleanup(_cleanup_steps(left, self._stamp))
 
     def _run_cleanup(self, steps: Generator[Step, Any, None]) -> None:
-        """Run these steps, now or in a task of its own."""
+        """Run the cleanup steps, either immediately or in a separate task."""
         raise NotImplementedError
 
     def _refresh_version(self) -> Generator[Step, Any, None]:
-        """Look at the lock, because it has another version than we know. It is still ours if that comes from an earlier
-        write of ours that was done without an answer. Raises LockLost if it is not ours."""
+        """Read the lock after a version mismatch, and adopt its version. Raise LockLost if this owner no longer has it.
+
+        The lock is still held if the mismatch comes from an earlier write of this owner whose reply was lost.
+        """
         entry = yield self._state.key.read()
         if not self._state.key.is_ours(entry):
             self._mark_lost()
-            reason = "nobody holds it: it was released, or its cluster was started anew"
+            reason = "it was released, or the cluster was restarted without its data"
             if entry is not None:
-                reason = f"another client took it after its {self.ttl_s:g} s, or its key was deleted"
-            raise LockLost(f"the lock {self.name!r} is not ours any more: {reason}")
+                reason = f"another client acquired it after its ttl_s of {self.ttl_s:g} s, or its key was deleted"
+            raise LockLost(f"the lock {self.name!r} is no longer held: {reason}")
         self._state.version = entry.version
 
     def _mark_lost(self) -> None:
-        """Note that the lock is not held any more. The thread or task that took it keeps the turn until it finds that
-        out itself: otherwise another could take the lock with this object, and the first would think that it has it."""
+        """Record that the lock is no longer held.
+
+        The thread or task that acquired it remains the local owner until it notices the loss itself. Otherwise another
+        one could acquire the lock through this object, and the first would believe that it still held it.
+        """
         self.token = None
         if self._state.local_owner is self._caller():
             self._release_locally()
@@ -381,8 +408,11 @@ class LockOperations:
 
 
 def _cleanup_steps(key: LockRecord, stamp: LockStamp) -> Generator[Step, Any, None]:
-    """Delete a lock if this owner has it. If a write of this owner is still under way, it is done before the look or
-    never, because the client has given it up (SAFETY 24)."""
+    """Delete the lock and its stamp if this owner holds it.
+
+    A write of this owner that is still in flight takes effect before the read or never, because the client has
+    cancelled it (SAFETY 24).
+    """
     try:
         entry = yield key.read(CLEANUP_S)
         if key.is_ours(entry):
@@ -391,11 +421,11 @@ def _cleanup_steps(key: LockRecord, stamp: LockStamp) -> Generator[Step, Any, No
             if reading is not None and reading.age_s is not None:
                 yield from stamp.delete(reading.version, MIN_STEP_S)
     except ZkvError:
-        pass  # then others get the lock when its time has run out
+        pass  # the lock becomes free when its time to live has passed
 
 
 class Lock(LockOperations, Blocking):
-    """A lock with a lifetime and a fencing token; see `zkv.client.recipes.locks` for what it cannot promise.
+    """A distributed lock with a time to live and a fencing token. `zkv.client.recipes.locks` explains its limits.
 
     >>> with kv.lock("report", ttl_s=5) as lock:
     ...     lock.token > 0, lock.held
@@ -427,19 +457,19 @@ class Lock(LockOperations, Blocking):
             if self.token is not None:
                 self.release()
         except ZkvError:
-            if kind is None:  # else the error from the block is the one to raise
+            if kind is None:  # otherwise let the block's own exception propagate
                 raise
         except BaseException:
-            self._abandon()  # if the interrupt came before `release` began
+            self._abandon()  # the interrupt may have come before `release` started
             raise
         finally:
             self._end_block()
 
 
 class AsyncLock(LockOperations, Awaiting):
-    """A lock with a lifetime and a fencing token; see `zkv.client.recipes.locks` for what it cannot promise.
+    """A distributed lock with a time to live and a fencing token. `zkv.client.recipes.locks` explains its limits.
 
-    Its methods are those of `Lock`, awaited.
+    Its methods are those of `Lock`, as coroutines.
 
     >>> async def report():
     ...     async with AsyncClient(cluster.manager) as kv, kv.lock("report", ttl_s=5) as lock:
@@ -450,10 +480,10 @@ class AsyncLock(LockOperations, Awaiting):
     """
 
     _cleanup_task: Task[None] | None = None
-    """The task that gives back what a cancelled task may have taken."""
+    """The task that releases the lock on behalf of a cancelled task."""
 
     def _caller(self) -> Task[Any] | None:
-        from asyncio import current_task  # not at the top: programs without a loop do not need it
+        from asyncio import current_task  # imported late, because blocking programs do not need asyncio
 
         return current_task()
 
@@ -461,7 +491,7 @@ class AsyncLock(LockOperations, Awaiting):
         return holder.done()
 
     async def _run(self, plan: Any) -> Any:
-        """Run a plan to its end. If it is cancelled, first wait until the lock has been given back."""
+        """Run a plan and return its result. On cancellation, wait for the lock to be released before raising."""
         import asyncio
 
         try:
@@ -469,7 +499,7 @@ class AsyncLock(LockOperations, Awaiting):
         except asyncio.CancelledError:
             cleanup, self._cleanup_task = self._cleanup_task, None
             if cleanup is not None:
-                await asyncio.wait((cleanup,))  # a task of its own, which a second cancellation does not end
+                await asyncio.wait((cleanup,))  # a second cancellation ends this wait, but not the cleanup task
             raise
 
     def _run_cleanup(self, steps: Generator[Step, Any, None]) -> None:
@@ -478,7 +508,7 @@ class AsyncLock(LockOperations, Awaiting):
         try:
             self._cleanup_task = get_running_loop().create_task(self._client._run(steps))
         except RuntimeError:
-            return  # the event loop ended before the task did
+            return  # the event loop stopped before the task finished
         releasing: set[Any] = self._client._lock_releases
         releasing.add(self._cleanup_task)
         self._cleanup_task.add_done_callback(releasing.discard)

@@ -1,4 +1,4 @@
-"""A part of the cluster's keys as a dict."""
+"""`Map`, which presents the keys with a prefix as a mutable mapping."""
 
 from __future__ import annotations
 
@@ -17,10 +17,11 @@ _ABSENT: Final = object()
 
 
 class Map(MutableMapping[str, Any]):
-    """The str keys that begin with `prefix`, as a `MutableMapping` that leaves the prefix out.
+    """A `MutableMapping` of the str keys that begin with `prefix`. Its keys do not include the prefix.
 
-    Operations on one key are atomic, `setdefault`, `pop` and `del` too. Those on all keys (`len`, iteration, `items`,
-    `values`, `clear`, `popitem`) are not: they fetch a page at a time, and see each key once that exists throughout.
+    Operations on one key are atomic, including `setdefault`, `pop` and `del`. Operations on all keys (`len`, iteration,
+    `items`, `values`, `clear`, `popitem`) are not. They fetch one page at a time, and see each key that exists
+    throughout exactly once.
 
     >>> users = Map(kv, "user:")
     >>> users["ada"] = {"born": 1815}
@@ -32,9 +33,9 @@ class Map(MutableMapping[str, Any]):
 
     def __init__(self, client: Client, prefix: str) -> None:
         if not isinstance(client, Blocking):
-            raise UsageError(f"a Map needs a Client, whose calls block, not {client!r}")
+            raise UsageError(f"a Map requires a blocking Client, not {client!r}")
         if not isinstance(prefix, str) or not prefix:
-            raise UsageError(f'the prefix of a Map is a str that is not empty, like "user:", not {prefix!r}')
+            raise UsageError(f'the prefix of a Map must be a non-empty str such as "user:", not {prefix!r}')
         self.client = client
         self.prefix = prefix
 
@@ -66,7 +67,7 @@ class Map(MutableMapping[str, Any]):
         return self.client.count(self.prefix)
 
     def items(self) -> ItemsView[str, Any]:
-        """Keys and values. Iteration fetches a page of both at a time.
+        """Return a view of the (key, value) pairs. Iterating over it fetches one page at a time.
 
         >>> users = Map(kv, "user:")
         >>> users["ada"] = 1815
@@ -76,7 +77,7 @@ class Map(MutableMapping[str, Any]):
         return _Items(self)
 
     def values(self) -> ValuesView[Any]:
-        """The values. Iteration fetches a page at a time.
+        """Return a view of the values. Iterating over it fetches one page at a time.
 
         >>> users = Map(kv, "user:")
         >>> users["ada"] = 1815
@@ -89,7 +90,7 @@ class Map(MutableMapping[str, Any]):
         return f"Map({self.client!r}, {self.prefix!r})"
 
     def setdefault(self, key: str, default: Any = None) -> Any:
-        """Return the value under `key`; if there is none, store and return `default`. Atomic.
+        """Return the value of `key`. If the key does not exist, atomically store and return `default`.
 
         >>> users = Map(kv, "user:")
         >>> users.setdefault("ada", 1815), users.setdefault("ada", 1912)
@@ -103,7 +104,9 @@ class Map(MutableMapping[str, Any]):
                 return default
 
     def pop(self, key: str, default: Any = _ABSENT) -> Any:
-        """Remove `key` and return its value. Atomic: if several clients do this at once, one gets it.
+        """Atomically remove `key` and return its value. If several clients pop the same key, only one gets the value.
+
+        If the key does not exist, return `default`, or raise KeyError if no default is given.
 
         >>> users = Map(kv, "user:")
         >>> users["ada"] = 1815
@@ -122,7 +125,7 @@ class Map(MutableMapping[str, Any]):
     def update(  # type: ignore[override]  # positional, as in dict
         self, other: Mapping[str, Any] | Iterable[tuple[str, Any]] = (), /, **more: Any
     ) -> None:
-        """Store many values in one go, all nodes in parallel; each key is atomic by itself.
+        """Store the given items in one batch, as `Client.mput` does. Each write is atomic, but the batch is not.
 
         >>> users = Map(kv, "user:")
         >>> users.update({"ada": 1815}, alan=1912)
@@ -133,7 +136,7 @@ class Map(MutableMapping[str, Any]):
         self.client.mput({self._full_key(key): value for key, value in items.items()})
 
     def clear(self) -> None:
-        """Remove all keys. Those that others put meanwhile may stay.
+        """Remove all keys. Keys that are written meanwhile may remain.
 
         >>> users = Map(kv, "user:")
         >>> users["ada"] = 1815
@@ -145,12 +148,12 @@ class Map(MutableMapping[str, Any]):
 
     def _full_key(self, key: str) -> str:
         if not isinstance(key, str):
-            raise UsageError(f"the keys of a Map are str, not {key!r}")
+            raise UsageError(f"the keys of a Map must be str, not {key!r}")
         return self.prefix + key
 
 
 class _Items(ItemsView[str, Any]):
-    """What `Map.items` returns."""
+    """The view that `Map.items` returns."""
 
     _mapping: Map
 
@@ -161,7 +164,7 @@ class _Items(ItemsView[str, Any]):
 
 
 class _Values(ValuesView[Any]):
-    """What `Map.values` returns."""
+    """The view that `Map.values` returns."""
 
     _mapping: Map
 

@@ -1,4 +1,4 @@
-"""A dict in this process that follows the keys with a prefix."""
+"""Mirrors: read-only local copies of the keys with a prefix, which a change feed keeps up to date."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ from zkv.errors import ClosedError, TimedOut, UsageError, ZkvError
 from zkv.runtime.clock import now_s
 
 POLL_S: Final = 0.05
-"""How soon it notices that somebody waits."""
+"""The longest wait for changes, and so the longest delay before the background loop notices a `wait_for`."""
 CONFIRM_S: Final = 2.0
-"""So often it asks all nodes whether there is more: a watch does not tell silence from peace."""
+"""The interval at which a mirror catches up explicitly, because a watch cannot tell a quiet node from a failed one."""
 
 
 class MirrorOperations(Mapping[str, Any]):
-    """For both faces."""
+    """The implementation that `Mirror` and `AsyncMirror` share."""
 
     def __init__(self, client: Any, prefix: str) -> None:
         if not isinstance(prefix, str):
-            raise UsageError(f"the prefix of a mirror is a text, not {type(prefix).__name__}")
+            raise UsageError(f"the prefix of a mirror must be a str, not {type(prefix).__name__}")
         self.prefix = prefix
         self._client, self._feed = client, ChangeFeed(client, prefix)
         self._values: dict[str, Any] = {}
@@ -39,7 +39,7 @@ class MirrorOperations(Mapping[str, Any]):
         self._confirmed_s = self._wanted_s = -inf
         self._is_closed = False
         self._running_in: Process | None = None
-        """The process whose thread or task follows the keys. A forked child starts its own at its first read."""
+        """The process whose thread or task updates the mirror. A forked child starts its own on its first read."""
         self._starting = PerProcess(threading.Lock)
 
     def __getitem__(self, key: str) -> Any:
@@ -52,7 +52,7 @@ class MirrorOperations(Mapping[str, Any]):
         return len(self._current_values())
 
     def items(self) -> ItemsView[str, Any]:
-        """As they are now: later changes do not show in it.
+        """Return a view of a snapshot of the mirror. Later changes do not affect it.
 
         >>> with kv.mirror("config:") as config:
         ...     dict(config.items())
@@ -78,7 +78,9 @@ class MirrorOperations(Mapping[str, Any]):
 
     @property
     def age_s(self) -> float:
-        """It has all that was written up to so many seconds ago. Mostly it is newer; while all is well this is below 3.
+        """An upper bound on the mirror's staleness: it contains every write that is at least this many seconds old.
+
+        The mirror is usually much more recent than the bound. In a healthy cluster the value stays below 3.
 
         >>> with kv.mirror("config:") as config:
         ...     config.age_s >= 0
@@ -90,10 +92,11 @@ class MirrorOperations(Mapping[str, Any]):
     def wait_for(
         self, version: int, key: str | None = None, *, timeout_s: Duration | None = None
     ) -> Generator[Step, Any, None]:
-        """Return once it shows the write that was given this version, or something newer. Raises TimedOut.
+        """Wait until the mirror reflects the write that returned `version`, or a later one.
 
-        Versions of different keys cannot be compared, so it catches up with all that was acknowledged before this call.
-        With the `key` that is spared if the version is here already.
+        Versions of different keys are not comparable, so the mirror catches up with every write that was acknowledged
+        before this call. If `key` (without the prefix) is given, the call returns as soon as that key has at least this
+        version. Raises TimedOut after `timeout_s` seconds, by default the client's timeout.
 
         >>> with kv.mirror("config:") as config:
         ...     config.wait_for(kv.put("config:color", "green").version)
@@ -101,17 +104,19 @@ class MirrorOperations(Mapping[str, Any]):
         'green'
         """
         if type(version) is not int:
-            raise UsageError(f"version is {version!r}, it must be the `version` of what a write has returned")
+            raise UsageError(f"version must be the `version` of a write's result, not {version!r}")
         limit_s, began_s = checked_wait_s(seconds(timeout_s), self._client.timeout_s), now_s()
         self._current_values()
         while self._confirmed_s < began_s and (key is None or self._versions.get(key, -1) < version):
             self._wanted_s = max(self._wanted_s, began_s)
             if now_s() - began_s > limit_s:
-                raise TimedOut(f"the mirror has not caught up after {limit_s:g} s", outcome_unknown=False)
+                raise TimedOut(f"the mirror did not catch up within {limit_s:g} s", outcome_unknown=False)
             yield Pause(0.001)
 
     def close(self) -> None:
-        """Stop following. So does a mirror that is forgotten, or whose client is closed.
+        """Stop updating the mirror. Later reads raise ClosedError.
+
+        A mirror also stops when it is garbage-collected or its client is closed.
 
         >>> kv.mirror("config:").close()
         """
@@ -119,10 +124,10 @@ class MirrorOperations(Mapping[str, Any]):
 
     def _current_values(self) -> dict[str, Any]:
         if self._is_closed:
-            raise ClosedError("this mirror is closed, or its client")
+            raise ClosedError("this mirror or its client is closed")
         if self._running_in != this_process():
             if not isinstance(self, Blocking):
-                raise UsageError("this mirror has not begun in this process: enter it with `async with`")
+                raise UsageError("this mirror has not been started in this process: enter it with `async with`")
             self._client._run(self._start_steps())
         return self._values
 
@@ -136,7 +141,7 @@ class MirrorOperations(Mapping[str, Any]):
             raise
         with self._starting.get():
             if self._running_in == this_process() and isinstance(self, Blocking):
-                return  # another thread was faster
+                return  # another thread has already started it
             self._feed = feed
             for changes in scanned:
                 self._apply(feed, changes)
@@ -155,7 +160,7 @@ class MirrorOperations(Mapping[str, Any]):
 
     def _apply(self, feed: ChangeFeed, changes: Changes) -> None:
         if feed is not self._feed:
-            return  # the mirror was started again meanwhile
+            return  # the mirror has been restarted with another feed
         values, versions = ({}, {}) if changes.is_snapshot else (self._values, self._versions)
         for key, version, stored in changes.rows:
             name = key[len(self.prefix) :]
@@ -164,7 +169,7 @@ class MirrorOperations(Mapping[str, Any]):
                     values[name], versions[name] = self._client._codec.decode(stored), version
                     continue
                 except ZkvError as error:
-                    logging.getLogger("zkv").warning("%r is left out of its mirror: %s", key, error)
+                    logging.getLogger("zkv").warning("omitting %r from the mirror: %s", key, error)
             values.pop(name, None)
             versions.pop(name, None)
         self._values, self._versions = values, versions
@@ -179,9 +184,11 @@ def _follow(mirror_ref: weakref.ref[MirrorOperations], feed: ChangeFeed) -> Gene
 
 
 class Mirror(MirrorOperations, Blocking):
-    """A read-only mapping, by keys without the prefix, that a thread keeps current. A read asks nobody.
+    """A read-only mapping that a background thread keeps up to date. Its keys do not include the prefix.
 
-    It is a moment behind, each key by itself; while the cluster is away it keeps what it has. Don't change its values.
+    Reads are local and send no request. The mirror lags slightly behind the cluster, and different keys may lag by
+    different amounts. While the cluster is unavailable, it keeps its last contents. Do not modify the values that it
+    returns.
 
     >>> put = kv.put("config:color", "green")
     >>> with kv.mirror("config:") as config:
@@ -198,7 +205,7 @@ class Mirror(MirrorOperations, Blocking):
 
 
 class AsyncMirror(MirrorOperations, Awaiting):
-    """The same with a task, within `async with`. Only `wait_for` is awaited."""
+    """A `Mirror` that a background task keeps up to date. Use it with `async with`. Only `wait_for` is a coroutine."""
 
     async def __aenter__(self) -> Self:
         await self._client._run(self._start_steps())
@@ -208,7 +215,7 @@ class AsyncMirror(MirrorOperations, Awaiting):
         self.close()
 
     def __enter__(self) -> Self:
-        raise UsageError("the mirror of an AsyncClient is entered with `async with`")
+        raise UsageError("use `async with`, not `with`, for the mirror of an AsyncClient")
 
     def __exit__(self, *_: object) -> None: ...
 

@@ -1,8 +1,10 @@
-"""A work queue: each job is with one worker at a time, and comes back unless that says in time that it is done.
+"""Work queues with at-least-once delivery. One worker holds a job at a time, and must complete it before a timeout.
 
-Every step is one conditional write of one key (`zkv.client.recipes.job_table`). Workers learn of jobs by a watch, and tell the time
-by the cluster's clock. No queue can promise that work is done exactly once: a worker may die between the work and its
-`done`, or sleep past its time. So a job may come again; what is certain is that `done` counts for one worker only.
+Every state change is one conditional write of one key (see `zkv.client.recipes.job_table`). Workers learn of jobs
+through a watch, and measure time by the cluster's clock.
+
+No queue can guarantee that work is done exactly once: a worker may crash between the work and its call of `done`, or
+may be paused past its timeout. A job can therefore be delivered again, but `done` succeeds for only one worker.
 """
 
 from __future__ import annotations
@@ -34,21 +36,23 @@ from zkv.values import check_keys
 
 CLOCK_KEY: Final = "zkv:clock"
 CLOCK_TTL_MS: Final = 2**41
-"""It expires in seventy years, and its value says when: so what is left of its life tells the time."""
+"""About 70 years. The value of the clock key is its expiry time, so subtracting its remaining TTL gives the time."""
 CLOCK_SYNC_MS: Final = 60_000.0
 MAX_CONTENDERS: Final = 15
 NO_WAIT_S: Final = 1e-6
-"""A wait that only takes what has come."""
+"""A wait so short that it only collects the events that have already arrived."""
 
 
 class Job:
-    """A job that was taken: its `value`, its `id`, and the number of its `tries`, this one included.
+    """A job that was taken from a queue.
 
-    During a `with` block (`async with`) it stays hidden from others. Then it is done; after an exception it is given
-    back. The block begins or ends with LockLost if another worker has taken it meanwhile, because this one stood still
-    for too long.
+    It has a `value`, an `id`, and `tries`, the number of attempts including this one.
 
-    A child that is forked inside the block does not complete the job by leaving it; the parent does.
+    Inside a `with` or `async with` block, the job is extended automatically and stays hidden from other workers. At the
+    end of the block it is completed, or released if the block raised an exception. Entering or leaving the block raises
+    LockLost if this worker was paused for so long that another worker has taken the job.
+
+    If the process forks inside the block, only the parent completes the job.
 
     >>> jobs = kv.queue("jobs")
     >>> name = jobs.put({"page": 1})
@@ -63,11 +67,14 @@ class Job:
         self.id, self.tries = key.rpartition(":")[2], state.tries
         self._queue, self._stored = queue, state.value
         self._held: tuple[int, JobState] | None = version, state
-        """None once this worker has ended it, or given it back."""
+        """The version and state of this worker's claim, or None once it has completed or released the job."""
 
     @property
     def value(self) -> Any:
-        """What was put. It is decoded here, so one that cannot be fails in the `with` block, as any bad job does.
+        """The value that was put into the queue.
+
+        It is decoded on first access, so a value that cannot be decoded raises inside the `with` block and counts as a
+        failed attempt. Raises ZkvError if the value has been evicted or deleted.
 
         >>> name = kv.queue("jobs").put(7)
         >>> kv.queue("jobs").take().value
@@ -75,21 +82,21 @@ class Job:
         """
         if not hasattr(self, "_value"):
             if self._stored is None:
-                raise ZkvError(f"the value of job {self.id} is gone: it was evicted or deleted")
+                raise ZkvError(f"the value of job {self.id} is missing: it was evicted or deleted")
             self._value = self._queue._client._codec.decode(self._stored)
         return self._value
 
     def __repr__(self) -> str:
-        return f"<Job {self.id} of {self._queue.name!r}, try {self.tries}>"
+        return f"<Job {self.id} of {self._queue.name!r}, attempt {self.tries}>"
 
     def _is_overdue(self, front_end: type, how: str) -> bool:
         queue = self._queue
         if not isinstance(self._queue, front_end):
-            raise UsageError(f"a job of this queue is used with `{how}`")
+            raise UsageError(f"a job of this queue must be used with `{how}`")
         return bool(self._held and self._held[1].due_ms <= queue._now_ms())
 
     def _lost_error(self) -> LockLost:
-        return LockLost(f"{self} was not hidden any more, and somebody else has taken it")
+        return LockLost(f"{self} timed out and was taken by another worker")
 
     def _start_extending(self) -> Self:
         queue = self._queue
@@ -106,7 +113,7 @@ class Job:
             return
         self._stop_extending()
         if failed:
-            with suppress(ZkvError):  # then it comes back by itself
+            with suppress(ZkvError):  # the job is delivered again when it times out
                 yield from self._queue._release_steps([self], 0)
             return
         may_be_done = False
@@ -139,26 +146,29 @@ class Job:
 
 
 class _Worker:
-    """What those know who take from one queue in one process. They do so in turn, by `lock`."""
+    """The state shared by all threads or tasks of a process that take from one queue object. `lock` serializes them."""
 
     def __init__(self, client: Any, names: QueueKeys, lock: Any) -> None:
         self.feed, self.table, self.lock = ChangeFeed(client, names.jobs, names.shards), JobTable(), lock
         self.contenders = 0
         self.undelivered: list[Job] = []
-        """Those that may have been claimed, and that no caller has got."""
+        """Jobs that may have been claimed but have not been returned to a caller."""
         self.has_connected = False
         self.is_idle = False
-        """Whether the one whose turn it is has found nothing. Only then the others may say so, too."""
+        """Whether the caller that holds `lock` has found no job.
+
+        Only then may callers that wait for `lock` time out.
+        """
 
 
 class QueueOperations:
-    """The methods of a queue, for both faces."""
+    """The implementation that `WorkQueue` and `AsyncWorkQueue` share."""
 
     def __init__(self, client: Any, name: str, hide_s: Duration, tries: int | None) -> None:
         if not isinstance(name, str) or not 0 < len(name) <= 256:
-            raise UsageError(f"the name of a queue is a text of 1 to 256 characters, not {name!r}")
+            raise UsageError(f"the name of a queue must be a str of 1 to 256 characters, not {name!r}")
         if tries is not None and (type(tries) is not int or tries < 1):
-            raise UsageError(f"tries is {tries!r}, it must be 1 or more, or None for no limit")
+            raise UsageError(f"tries must be a positive integer, or None for no limit, not {tries!r}")
         check_keys((name,))
         self.name = name
         self._client, self._names, self._tries = client, QueueKeys(name), tries
@@ -174,7 +184,9 @@ class QueueOperations:
 
     @operation
     def put(self, value: Any, *, delay_s: Duration = 0.0, priority: int = 0) -> Generator[Step, Any, str]:
-        """Add a job, and return its id. It is ready after `delay_s`. A higher `priority` (-100 to 100) is taken first.
+        """Add a job and return its id.
+
+        The job becomes ready after `delay_s` seconds. Jobs with a higher `priority` (-100 to 100) are taken first.
 
         >>> jobs = kv.queue("jobs")
         >>> names = jobs.put("usual"), jobs.put("later", delay_s=60), jobs.put("urgent", priority=1)
@@ -187,18 +199,22 @@ class QueueOperations:
     def put_many(
         self, values: Iterable[Any], *, delay_s: Duration = 0.0, priority: int = 0
     ) -> Generator[Step, Any, list[str]]:
-        """Add a job for each value, in one call. After an error some of them may be there.
+        """Add one job for each value in a single batch, and return a list of their ids.
+
+        `delay_s` and `priority` are as for `put`. If an error is raised, some of the jobs may have been added.
 
         >>> len(kv.queue("jobs").put_many(range(100)))
         100
         """
         if isinstance(values, str | bytes | dict) or not isinstance(values, Iterable):
-            raise UsageError(f"put_many takes a list of values, not {type(values).__name__}")
+            raise UsageError(f"values must be an iterable of job values, such as a list, not {type(values).__name__}")
         return self._put_steps(list(values), delay_s, priority)
 
     @operation
     def done(self, *jobs: Job) -> Generator[Step, Any, int]:
-        """Remove these jobs, or dead letters. Returns how many it did: not those that others have taken since.
+        """Remove the given jobs or dead letters from the queue, and return how many were removed.
+
+        Jobs that another worker has taken in the meantime are skipped.
 
         >>> jobs = kv.queue("jobs")
         >>> names = jobs.put_many([1, 2])
@@ -209,7 +225,9 @@ class QueueOperations:
 
     @operation
     def extend(self, *jobs: Job, hide_s: Duration | None = None) -> Generator[Step, Any, int]:
-        """Hide these jobs for `hide_s` from now, by default the queue's. Returns how many are still this worker's.
+        """Hide the given jobs for `hide_s` seconds from now, and return how many of them this worker still holds.
+
+        The default is the queue's `hide_s`.
 
         >>> jobs = kv.queue("jobs")
         >>> name = jobs.put(1)
@@ -220,7 +238,9 @@ class QueueOperations:
 
     @operation
     def release(self, *jobs: Job, delay_s: Duration = 0.0) -> Generator[Step, Any, int]:
-        """Give these jobs back, for another try after `delay_s`, if they have one left. Returns how many it did.
+        """Put the given jobs back for another attempt after `delay_s` seconds, and return how many were released.
+
+        A job that has no attempts left becomes a dead letter.
 
         >>> jobs = kv.queue("jobs")
         >>> name = jobs.put(1)
@@ -231,7 +251,9 @@ class QueueOperations:
 
     @operation
     def dead(self, most: int = 100) -> Generator[Step, Any, list[Job]]:
-        """The first dead letters: jobs that have had all their tries. They stay until `done` or `revive`.
+        """Return a list of up to `most` dead letters, which are jobs that have used all their attempts.
+
+        A dead letter stays in the queue until it is passed to `done` or `revive`.
 
         >>> jobs = kv.queue("jobs", tries=1)
         >>> failed = jobs.put("poison"), jobs.release(jobs.take())
@@ -245,7 +267,7 @@ class QueueOperations:
 
     @operation
     def revive(self, *jobs: Job) -> Generator[Step, Any, int]:
-        """Make these dead letters ready, with all their tries. Returns how many it did.
+        """Make the given dead letters ready again with a fresh set of attempts, and return how many were revived.
 
         >>> jobs = kv.queue("jobs")
         >>> jobs.revive(*jobs.dead())
@@ -255,7 +277,7 @@ class QueueOperations:
 
     @operation
     def counts(self) -> Generator[Step, Any, dict[str, int]]:
-        """How many jobs there are in each state. It reads them all.
+        """Return a dict with the number of jobs in each state. This reads all jobs of the queue.
 
         >>> kv.queue("jobs").counts()
         {'ready': 0, 'delayed': 0, 'taken': 0, 'dead': 0}
@@ -266,21 +288,19 @@ class QueueOperations:
 
     @operation
     def clear(self) -> Generator[Step, Any, int]:
-        """Delete all jobs, in whatever state, and return how many there were.
+        """Delete all jobs, whatever their state, and return how many were deleted.
 
         >>> kv.queue("jobs").clear()
         0
         """
         client, front_end = self._client, type(self._client)
-        values = yield from front_end.keys.__wrapped__(
-            client, self._names.values
-        )  # not those of jobs that come meanwhile
+        values = yield from front_end.keys.__wrapped__(client, self._names.values)  # first, to spare newer jobs' values
         count: int = yield from front_end.flush.__wrapped__(client, self._names.jobs)
         if values:
             raise_errors((yield raw_plan(client, operations.DELETE, values)))
         return count
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    # --- procedures ---------------------------------------------------------------------------------------------------
 
     def _now_ms(self) -> int:
         return int(now_ms() + self._offset_ms)
@@ -293,7 +313,7 @@ class QueueOperations:
             (yield raw_plan(self._client, bytes((operations.GET, operations.TTL)), [CLOCK_KEY] * 2))
         )
         if type(ends.value) is int and (left.value or 0) > 0:
-            if now_ms() - requested_ms < 100 or self._synced_ms == -math.inf:  # a slow answer says little
+            if now_ms() - requested_ms < 100 or self._synced_ms == -math.inf:  # a slow reply gives an imprecise time
                 self._offset_ms = ends.value - left.value - now_ms()
             self._synced_ms = now_ms() - (0 if now_ms() - requested_ms < 100 else CLOCK_SYNC_MS - 1000)
             return
@@ -304,7 +324,7 @@ class QueueOperations:
 
     def _put_steps(self, values: list[Any], delay_s: Duration, priority: int) -> Generator[Step, Any, list[str]]:
         if type(priority) is not int or abs(priority) > MAX_PRIORITY:
-            raise UsageError(f"priority is {priority!r}, it must be a whole number from -100 to 100")
+            raise UsageError(f"priority must be an integer from -100 to 100, not {priority!r}")
         client, names, due_ms = self._client, self._names, checked_ms("delay_s", delay_s)
         if not values:
             return []
@@ -334,7 +354,7 @@ class QueueOperations:
         return list(stored)
 
     def _get_worker(self, owner: object, new_lock: Callable[[], Any]) -> _Worker:
-        """Another one after a fork, or in another loop."""
+        """Return the worker state for `owner`. A forked child or another event loop gets a new one."""
         worker = self._workers.get(owner)
         if worker is None:
             worker = _Worker(self._client, self._names, new_lock())
@@ -342,7 +362,7 @@ class QueueOperations:
         return worker
 
     def _take_steps(self, worker: _Worker, most: int, until_s: float) -> Generator[Step, Any, list[Job]]:
-        """Who has met the cluster waits for it as he would for a job."""
+        """Take up to `most` jobs. Once the worker has reached the cluster, retry through outages until `until_s`."""
         while True:
             try:
                 yield from self._unclaim_steps(worker.undelivered)
@@ -351,7 +371,7 @@ class QueueOperations:
             except (Unavailable, TimedOut):
                 if not worker.has_connected or now_s() + RETRY_S > until_s:
                     raise
-                warnings.warn(f"the queue {self.name!r} waits for its cluster", RuntimeWarning, stacklevel=1)
+                warnings.warn(f"queue {self.name!r}: cluster unavailable, retrying", RuntimeWarning, stacklevel=1)
                 worker.is_idle = True
                 yield Pause(RETRY_S)
             else:
@@ -375,7 +395,7 @@ class QueueOperations:
                 )
                 if jobs:
                     return (yield from self._load_values_steps(jobs))
-                wait_s = 0.0  # others were quicker: they get on, and so the queue does
+                wait_s = 0.0  # other workers won the race, so the queue is making progress
             elif (left_s := until_s - now_s()) <= 0:
                 return []
             else:
@@ -390,9 +410,9 @@ class QueueOperations:
         worker.undelivered = [Job(self, key, known[key][0], state) for key, state in zip(known, states, strict=True)]
         outcome = yield raw_plan(self._client, operations.PUT_IF_VERSION, [*known], **swaps)
         jobs = []
-        for job, state, answer in zip(worker.undelivered, states, outcome, strict=True):
-            if not isinstance(answer, ZkvError) and answer.status == wire.OK:
-                job._held = answer.version, state
+        for job, state, reply in zip(worker.undelivered, states, outcome, strict=True):
+            if not isinstance(reply, ZkvError) and reply.status == wire.OK:
+                job._held = reply.version, state
                 jobs.append(job)
         if not jobs:
             raise_errors(outcome)
@@ -402,8 +422,8 @@ class QueueOperations:
     def _load_values_steps(self, jobs: list[Job]) -> Generator[Step, Any, list[Job]]:
         if external := [job for job in jobs if job._stored is None]:
             outcome = yield raw_plan(self._client, operations.GET, [self._names.values + job.id for job in external])
-            for job, answer in zip(external, raise_errors(outcome), strict=True):
-                job._stored = answer.value
+            for job, reply in zip(external, raise_errors(outcome), strict=True):
+                job._stored = reply.value
         return jobs
 
     def _read_table_steps(self) -> Generator[Step, Any, tuple[JobTable, int]]:
@@ -421,7 +441,7 @@ class QueueOperations:
         return (yield from self._change_steps(jobs, hidden))
 
     def _unclaim_steps(self, jobs: Sequence[Job]) -> Generator[Step, Any, int]:
-        """As if they had not been taken. A claim that is still on its way finds another version."""
+        """Undo the claims without counting an attempt. A claim that is still in flight then fails its version check."""
         return self._change_steps(jobs, lambda state: JobState(0, state.tries - 1, False, 0, state.value))
 
     def _release_steps(self, jobs: Sequence[Job], delay_ms: int) -> Generator[Step, Any, int]:
@@ -436,10 +456,17 @@ class QueueOperations:
     def _change_steps(
         self, jobs: Sequence[Job], change: Callable[[JobState], JobState] | None
     ) -> Generator[Step, Any, int]:
-        """Change jobs that are still ours, or delete them. Another version alone does not say that one is lost: an
-        extension may have come between, or have had no answer."""
+        """Apply `change` to the jobs that this worker still holds, or delete them if it is None.
+
+        Return how many succeeded.
+
+        A version mismatch alone does not mean that a job is lost: an extension may have run concurrently or lost its
+        reply. The job is read again, and the change is retried if the claim is still this worker's.
+        """
         if not all(isinstance(job, Job) and job._queue.name == self.name for job in jobs):
-            raise UsageError(f"name jobs that were taken from {self.name!r}, one by one: done(job), done(*jobs)")
+            raise UsageError(
+                f"pass jobs taken from the queue {self.name!r} as separate arguments: done(job), done(*jobs)"
+            )
         for job in jobs:
             if (namespace := job._queue._client.namespace) != self._client.namespace:
                 raise UsageError(f"{job} is in the namespace {namespace!r}: pass it to the queue that it came from")
@@ -455,10 +482,10 @@ class QueueOperations:
                 operands=[version for version, _ in held.values()],
             )
             orphans = []
-            for job, state, answer in zip([*held], states, outcome, strict=True):
-                if not isinstance(answer, ZkvError) and answer.status == wire.OK:
+            for job, state, reply in zip([*held], states, outcome, strict=True):
+                if not isinstance(reply, ZkvError) and reply.status == wire.OK:
                     changed += 1
-                    job._held = (answer.version, state) if state and state.holder else None
+                    job._held = (reply.version, state) if state and state.holder else None
                     if held.pop(job)[1].value is None and not change:
                         orphans.append(names.values + job.id)
             if orphans:
@@ -470,16 +497,16 @@ class QueueOperations:
                 else []
             )
             held = {
-                job: (answer.version, state)
-                for (job, (_, ours)), answer in zip(held.items(), found, strict=True)
-                if (state := parse_state(answer.value)) and state.holder == ours.holder != 0
+                job: (reply.version, state)
+                for (job, (_, ours)), reply in zip(held.items(), found, strict=True)
+                if (state := parse_state(reply.value)) and state.holder == ours.holder != 0
             }
         return changed
 
 
 def _deadline_s(most: int, timeout_s: Duration | None) -> float:
     if type(most) is not int or most < 1:
-        raise UsageError(f"most is {most!r}, it must be 1 or more")
+        raise UsageError(f"most must be a positive integer, not {most!r}")
     return now_s() + checked_wait_s(seconds(timeout_s), math.inf)
 
 
@@ -488,8 +515,9 @@ def _lock_timeout_s(until_s: float) -> float:
 
 
 class WorkQueue(QueueOperations, Blocking):
-    """The jobs under one name. Threads may share it; keep it, as its first `take` reads all jobs. `for job in queue`
-    takes one after the other, for ever.
+    """A named work queue. Iterating over it takes one job after another, indefinitely.
+
+    Threads may share the object. Reuse it where possible, because its first `take` reads all jobs of the queue.
 
     >>> jobs = kv.queue("jobs")
     >>> name = jobs.put("hello")
@@ -498,14 +526,18 @@ class WorkQueue(QueueOperations, Blocking):
     """
 
     def take(self, timeout_s: Duration | None = None) -> Job | None:
-        """The next job, which is hidden from others for `hide_s`. None if none is ready within `timeout_s`.
+        """Take the next job and hide it from other workers for the queue's `hide_s`.
+
+        Return the `Job`, or None if none becomes ready within `timeout_s` seconds. By default, wait indefinitely.
 
         >>> kv.queue("jobs").take(timeout_s=0.01)
         """
         return next(iter(self.take_many(1, timeout_s)), None)
 
     def take_many(self, most: int, timeout_s: Duration | None = None) -> list[Job]:
-        """Up to `most` jobs, as soon as one is ready; none after `timeout_s`.
+        """Take up to `most` jobs and return them as a list, as soon as at least one is ready.
+
+        Return an empty list if none becomes ready within `timeout_s` seconds. By default, wait indefinitely.
 
         >>> kv.queue("jobs").take_many(100, timeout_s=0)
         []
@@ -527,8 +559,11 @@ class WorkQueue(QueueOperations, Blocking):
 
 
 def wait_for_any(queues: Sequence[WorkQueue], timeout_s: Duration) -> bool:
-    """Wait until one of these queues of one client has a job ready; return whether one has. Unlike a `take` that finds
-    nothing, it lets the cluster rest. No other thread may use them meanwhile."""
+    """Wait up to `timeout_s` until one of the queues has a ready job, and return whether one has.
+
+    Unlike polling with `take`, this lets the cluster enter idle mode. The queues must belong to the same client, and no
+    other thread may use them during the call.
+    """
     until_s, workers = now_s() + seconds(timeout_s), [one._get_worker(this_process(), threading.Lock) for one in queues]
 
     def steps() -> Generator[Step, Any, bool]:
@@ -566,7 +601,7 @@ async def _timeout(limit_s: float) -> AsyncIterator[None]:
 
 
 class AsyncWorkQueue(QueueOperations, Awaiting):
-    """The same for `await` and `async for`. A `take` that is cancelled gives back what it has claimed."""
+    """A `WorkQueue` for use with `await` and `async for`. A cancelled `take` releases the jobs that it has claimed."""
 
     async def take(self, timeout_s: Duration | None = None) -> Job | None:
         return next(iter(await self.take_many(1, timeout_s)), None)
@@ -586,7 +621,7 @@ class AsyncWorkQueue(QueueOperations, Awaiting):
         try:
             return list(await self._client._run(self._take_steps(worker, most, until_s)))
         except asyncio.CancelledError:
-            with suppress(ZkvError, TimeoutError):  # then the next take does it
+            with suppress(ZkvError, TimeoutError):  # if this fails, the next take releases them
                 async with _timeout(CLEANUP_S):
                     await self._client._run(self._unclaim_steps(worker.undelivered))
             raise

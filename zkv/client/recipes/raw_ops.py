@@ -1,5 +1,8 @@
-"""Plans for what is built on keys: values as they are stored, at the primary, and acknowledged by all copies, whatever
-options the client has."""
+"""Plans for recipes that must not depend on the client's options.
+
+Values are passed in their stored encoding, reads go to the primary, and writes are acknowledged by all in-sync
+replicas.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +19,13 @@ from zkv.errors import UsageError, ZkvError
 
 
 def raw_plan(client: Any, op: int | bytes, keys: Sequence[str], **columns: Any) -> Many[list[OpResult | ZkvError]]:
-    """Its outcome has an answer or an error for each key."""
+    """Return a plan whose result is a list with a reply or an exception for each key."""
 
     def finish(call: Call, shard_map: ShardMap) -> list[OpResult | ZkvError]:
         found: list[OpResult | ZkvError] = []
         for key, version, value, status, source in zip(keys, *call.columns(), strict=True):
-            refusal = rejection_of(status, value, source, key, shard_map) if status > wire.UNMET else None
-            found.append(refusal or OpResult(status, version, value, source))
+            rejection = rejection_of(status, value, source, key, shard_map) if status > wire.UNMET else None
+            found.append(rejection or OpResult(status, version, value, source))
         for index, failure in call.failures.items():
             found[index] = error_of(failure, client.manager)
         return found
@@ -31,7 +34,7 @@ def raw_plan(client: Any, op: int | bytes, keys: Sequence[str], **columns: Any) 
 
 
 def raise_errors(outcome: Iterable[Any]) -> list[OpResult]:
-    """Raises the first error."""
+    """Raise the first exception in the result of a `raw_plan`. If there is none, return the replies."""
     found = list(outcome)
     for one in found:
         if isinstance(one, ZkvError):
@@ -40,8 +43,8 @@ def raise_errors(outcome: Iterable[Any]) -> list[OpResult]:
 
 
 def checked_ms(name: str, duration: Duration, min_s: float = 0.0) -> int:
-    """Return the argument `name` in milliseconds. Raises UsageError."""
+    """Return the duration argument `name` in milliseconds. Raise UsageError if it is invalid."""
     given_s = seconds(duration)
     if isinstance(given_s, bool) or not isinstance(given_s, int | float) or not min_s <= given_s <= 1e9:
-        raise UsageError(f"{name} is {duration!r}, it must be a number of seconds, {min_s:g} or more")
+        raise UsageError(f"{name} must be a number of seconds from {min_s:g} to 1e9, not {duration!r}")
     return round(1000 * given_s)

@@ -1,4 +1,4 @@
-"""`update`: read a value, compute the next one, and store it with compare-and-swap until no other write interferes."""
+"""`Client.update`: read a value, compute the next one, and store it by compare-and-swap, retrying on conflicts."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from zkv.values.codes import short
 
 FIRST_BACKOFF_MS: Final = 1.0
 MAX_BACKOFF_MS: Final = 64.0
-"""After a conflict the client pauses for a random time up to the backoff, which doubles between these bounds."""
+"""After a conflict, the client sleeps for a random time up to the backoff, which doubles between these bounds."""
 _GET_AND_TTL: Final = bytes((operations.GET, operations.TTL))
 
 
@@ -32,13 +32,13 @@ class _Current(NamedTuple):
 
     version: int
     value: Any
-    """Encoded; None if the key is missing."""
+    """The encoded value, or None if the key does not exist."""
     expires_ms: float | None
-    """By this process's clock; None if it does not expire."""
+    """The expiry time by this process's clock, or None if the key does not expire."""
 
 
 class UpdateOperations:
-    """Read-modify-write of one key."""
+    """The client operation for an atomic read-modify-write of one key."""
 
     manager: str
     _codec: Encoding
@@ -56,15 +56,15 @@ class UpdateOperations:
         timeout_s: Duration | None = None,
         ack: str | None = None,
     ) -> Generator[Step, Any, Any]:
-        """Replace the value under `key` by `function(value)` atomically, and return the new value.
+        """Atomically replace the value of `key` with `function(value)`, and return the new value.
 
-        For a missing key `function` gets `default`, or a copy if that is a list, dict or set. If another client writes
-        the key in between, `function` is called again with the newer value, so it should have no side effects. It is a
-        plain function, not a coroutine. If it raises, nothing is written. The key keeps its expiry unless `ttl_s` is
-        given.
+        If the key does not exist, `function` receives `default`, or a copy of it if it is a list, dict or set. If
+        another client writes the key concurrently, `function` is called again with the newer value, so it should have
+        no side effects. It must be a plain function, not a coroutine function. If it raises, nothing is written. The
+        key keeps its expiry unless `ttl_s` is given.
 
-        `timeout_s` covers all attempts. At most one result is stored. After an error, such as TimedOut under heavy
-        contention, `outcome_unknown` says whether that may have happened.
+        `timeout_s` covers all attempts, and at most one result is stored. After an error, such as TimedOut under heavy
+        contention, `outcome_unknown` tells whether a result may have been stored.
 
         >>> kv.update("cart", lambda items: [*items, "tea"], default=[])
         ['tea']
@@ -72,7 +72,9 @@ class UpdateOperations:
         ['tea', 'milk']
         """
         if not callable(function):
-            raise UsageError(f"function is {short(function)}: give a function from the old value to the new one")
+            raise UsageError(
+                f"function must be a callable that maps the old value to the new one, not {short(function)}"
+            )
         key, ttl_ms, limit_ms = checked_key(key), checked_ttl_ms(ttl_s), self._timeout_ms(timeout_s)
         level = self._ack if ack is None else ack_level(ack)
 
@@ -91,14 +93,14 @@ class UpdateOperations:
 
 
 def _copy_default(default: Any) -> Any:
-    """Copy a container, so that a function which changes its argument affects no later attempt or call."""
+    """Copy a container, so that a function that modifies its argument affects no later attempt or call."""
     return deepcopy(default) if isinstance(default, list | dict | set) else default
 
 
 class _Attempts:
     """The requests of one `update`, which share a deadline.
 
-    Invariant: another attempt begins only after a node has answered that the condition of the last write did not hold.
+    Invariant: another attempt starts only after a node has replied that the condition of the last write did not hold.
     Every other failure of a write is raised, so at most one write takes effect.
     """
 
@@ -109,7 +111,10 @@ class _Attempts:
         self._conflicts = 0
 
     def read(self) -> Many[_Current | None]:
-        """Read value and expiry at the primary. The result is None if a write came between the two."""
+        """Return a plan that reads the value and expiry from the primary.
+
+        Its result is None if a write came in between.
+        """
 
         def finish(call: Call, _: ShardMap) -> _Current | None:
             if call.failures:
@@ -126,7 +131,7 @@ class _Attempts:
         if not ttl_ms and current.expires_ms is not None:
             try:
                 return bool((yield self._write(operations.PUT_KEEPING_TTL, version, value, 0)))
-            except Unsupported:  # nothing was sent, and a cluster of zkv 0.1 can only be given the time that is left
+            except Unsupported:  # nothing was sent; zkv 0.1 cannot keep a TTL, so pass the time that is left
                 ttl_ms = max(1, round(current.expires_ms - now_ms()))
         return bool((yield self._write(operations.PUT_IF_VERSION, version, value, ttl_ms)))
 
@@ -138,21 +143,23 @@ class _Attempts:
         return Pause(min(pause_ms / 1000, self._left_s()))
 
     def _write(self, op: int, version: int, value: Any, ttl_ms: int) -> One[bool]:
-        def finish(answer: OpResult, shard_map: ShardMap) -> bool:
-            check_status(answer, self._key, shard_map)
-            return not answer.status
+        def finish(reply: OpResult, shard_map: ShardMap) -> bool:
+            check_status(reply, self._key, shard_map)
+            return not reply.status
 
         return One(
             op, self._key, finish, value=value, operand=version, timeout_s=self._left_s(), ack=self._ack, ttl_ms=ttl_ms
         )
 
     def _left_s(self) -> float:
-        """Return the time until the deadline. Raises TimedOut if it has passed."""
+        """Return the time until the deadline. Raise TimedOut if it has passed."""
         left_ms = min(self._deadline_ms - now_ms(), self._limit_ms)
         if left_ms <= 0:
             raise TimedOut(
-                f"{short(self._key)} was not updated within {self._limit_ms / 1000:g} s, in which other writes came "
-                f"first {self._conflicts} times: raise timeout_s, or spread the updates over more keys",
+                (
+                    f"could not update {short(self._key)} within {self._limit_ms / 1000:g} s ({self._conflicts} "
+                    "conflicts with other writes): raise timeout_s, or spread the updates over more keys"
+                ),
                 outcome_unknown=False,
             )
         return left_ms / 1000

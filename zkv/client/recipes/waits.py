@@ -1,4 +1,4 @@
-"""Waits until keys exist. Missing keys are watched, so that they need not be polled."""
+"""`Client.wait`: wait until keys exist. Missing keys are watched instead of polled."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from zkv.errors import TimedOut, UsageError
 from zkv.runtime.clock import now_ms
 
 POLL_S: Final = 0.005
-"""Pause between two checks, where polling is needed."""
+"""The delay between two checks where polling is unavoidable."""
 MIN_LONG_POLL_S: Final = 0.1
-"""With less time than this left, keys are checked every `LOOK_S`."""
+"""With less time than this left, nodes do not hold a long poll, so the keys are checked every `POLL_S`."""
 
 
 class WaitOperations:
-    """Waiting for keys."""
+    """The client operation that waits for keys."""
 
     manager: str
     namespace: str | None
@@ -34,10 +34,11 @@ class WaitOperations:
 
     @operation
     def wait(self, keys: Key | Sequence[Key], *, timeout_s: Duration | None = None) -> Generator[Step, Any, None]:
-        """Return once all `keys` exist; waits for at most `timeout_s` (by default the client's).
+        """Wait until all `keys` exist. `keys` is a single key or a sequence of keys.
 
-        It returns as soon as the last missing key is put. A key that was put and deleted again counts. Raises TimedOut,
-        which names some of the missing keys.
+        The call returns as soon as the last missing key is written. A key counts even if it is deleted again during the
+        wait. Raises TimedOut, naming some of the missing keys, after `timeout_s` seconds, by default the client's
+        timeout.
 
         >>> put = kv.put("ready:1", True)
         >>> kv.wait(["ready:1"], timeout_s=5)
@@ -61,20 +62,20 @@ class WaitOperations:
             try:
                 found = yield from self._find_steps(list(missing), watched, min(left_s, self.timeout_s))
             except TimedOut:
-                continue  # no answer in time: the deadline may have passed, too
+                continue  # the loop checks whether the overall deadline has passed too
             for key in found:
                 del missing[key]
 
     def _find_steps(self, missing: list[Key], watched: _KeyWatch, timeout_s: float) -> Generator[Step, Any, list[Key]]:
-        """Return those keys that exist, or that are put during a short wait."""
+        """Return those of the `missing` keys that exist or are written during one long poll."""
         if watched.tokens is not None:
             found = yield watched.plan(missing, self.manager, timeout_s)
             if not found and timeout_s < MIN_LONG_POLL_S:
-                yield Pause(min(timeout_s, POLL_S))  # with so little time left nodes answer at once
+                yield Pause(min(timeout_s, POLL_S))  # nodes reply at once to such a short poll
             return list(found)
         tokens: dict[Key, int] = {}
         if watched.has_checked:
-            # First get the tokens, then look which keys exist: so no put in between is missed.
+            # Fetch the tokens before checking which keys exist, so that no put in between is missed.
             shard_map: ShardMap = yield FetchMap(timeout_s)
             stored = [stored_key(self.namespace, key) for key in missing]
             watched.shards = dict(zip(missing, shards_of(stored, len(shard_map.shards)), strict=True))
@@ -85,7 +86,7 @@ class WaitOperations:
         exist = yield Many(operations.EXISTS, missing, self._exists_flags, timeout_s=timeout_s)
         if watched.has_checked:
             watched.tokens = tokens
-        watched.has_checked = True  # keys are only watched if some are missing at the first look
+        watched.has_checked = True  # start a watch only if the first check finds keys missing
         return [key for key, exists in zip(missing, exist, strict=True) if exists]
 
     def _exists_flags(self, call: Call, _: ShardMap) -> list[Any]:
@@ -95,18 +96,24 @@ class WaitOperations:
 
 
 class _KeyWatch:
-    """The keys to wait for, and how far they were watched."""
+    """The watch state of one `wait` call."""
 
     def __init__(self) -> None:
         self.has_checked = False
-        """Whether the keys were looked up once."""
+        """Whether the keys have been checked once."""
         self.shards: dict[Key, int] = {}
         self.tokens: dict[Key, int] | None = None
-        """Key -> token; None: not watched yet, or the nodes do not remember what came since."""
+        """Key -> watch token.
+
+        None if the watch has not started, or if the nodes' history no longer reaches back to it.
+        """
 
     def plan(self, missing: list[Key], manager: str, timeout_s: float) -> Many[list[Key]]:
-        """Ask each shard once which keys were put: for all of its keys that have a common prefix, or else for one of
-        them. (The others follow when that one exists. All are needed.)"""
+        """Return a plan that polls each shard once for puts of the missing keys.
+
+        A request covers all keys of the shard if they have a common prefix, and otherwise only the first. That is
+        sufficient, because the caller needs all keys: the others are polled once the first exists.
+        """
         assert self.tokens is not None
         tokens = self.tokens
         groups: dict[int, list[Key]] = {}
@@ -147,7 +154,7 @@ class _KeyWatch:
 
 
 def _common_prefix(keys: Sequence[Any]) -> Key:
-    """The common prefix of the keys, all of one type."""
+    """Return the longest common prefix of `keys`, which must all have the same type."""
     first, last = min(keys), max(keys)
     pairs = enumerate(zip(first, last, strict=False))
     prefix: Key = first[: next((index for index, (one, other) in pairs if one != other), len(first))]
@@ -155,10 +162,10 @@ def _common_prefix(keys: Sequence[Any]) -> Key:
 
 
 def checked_wait_s(timeout_s: Duration | None, default_s: float) -> float:
-    """Return how long to wait. Raises UsageError."""
+    """Return the time to wait in seconds, or `default_s` if `timeout_s` is None. Raise UsageError if it is invalid."""
     if timeout_s is None:
         return default_s
     timeout_s = seconds(timeout_s)
     if not isinstance(timeout_s, int | float) or not timeout_s >= 0:
-        raise UsageError(f"timeout_s is {timeout_s!r}, it must be a number of seconds, 0 or more")
+        raise UsageError(f"timeout_s must be a non-negative number of seconds, not {timeout_s!r}")
     return timeout_s
