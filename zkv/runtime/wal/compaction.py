@@ -28,7 +28,7 @@ STEP_S: Final = 0.002
 BATCH_BYTES: Final = 32 * 1024
 """Short records are compacted in batches of up to this size."""
 SEGMENTS_SPARE: Final = 8
-"""More short segments than this also start compaction. Each restart leaves one, and must read all their summaries."""
+"""More short segments than this also start compaction. Each restart leaves one, and must read all their headers."""
 CHECK_MS: Final = 1000.0
 CHECK_BYTES: Final = 1024 * 1024
 """The WAL's size is checked again after this time or this many written bytes."""
@@ -121,7 +121,7 @@ class Compactor:
             yield
 
     def _read_batches(self, number: int, size: int) -> Iterator[list[bytes]]:
-        """Yield the records of a segment in batches, skipping its summary. Raises WalDamaged."""
+        """Yield the records of a segment in batches, skipping its header. Raises WalDamaged."""
         bodies: list[bytes] = []
         began = end = 0
         records = self._wal.read(number)

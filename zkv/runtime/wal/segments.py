@@ -10,7 +10,7 @@
 
 A segment starts with the number and size of its predecessor. Records follow, each consisting of a length, a checksum
 and a body. A body holds the core's encoded WAL records of one step, or in format 3 a `Checkpoint`. The first body from
-the core in each segment is a *summary*: the node's state apart from its entries.
+the core in each segment is the *segment header*: the node's state apart from its entries.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ SUFFIXES: Final = {2: ".log", 3: ".wal"}
 INCOMPLETE: Final = "incomplete"
 RECORD_HEADER: Final = Struct("<II")
 """The length and CRC-32 of a record's body."""
-SEGMENT_HEADER: Final = Struct("<QQ")
+PREDECESSOR: Final = Struct("<QQ")
 """The number and size of the preceding segment."""
 _EXTENT: Final = Struct("<QQQ")
 _CLOSED: Final = b"\x01"
@@ -164,7 +164,7 @@ def read_extent(directory: Path) -> Extent:
 def _bodies(file: Path) -> Generator[tuple[int, bytes], None, int]:
     """Yield (offset, body) up to the first invalid record. Return the offset of that record, or the file's size."""
     with file.open("rb") as stream:
-        size, end = os.fstat(stream.fileno()).st_size, len(stream.read(SEGMENT_HEADER.size))
+        size, end = os.fstat(stream.fileno()).st_size, len(stream.read(PREDECESSOR.size))
         while (begin := end + RECORD_HEADER.size) < size and len(
             head := stream.read(RECORD_HEADER.size)
         ) == RECORD_HEADER.size:
@@ -195,7 +195,7 @@ def read_segment(number: int, file: Path) -> Generator[Record, None, int]:
 
 def _readable_records(number: int, file: Path) -> Iterator[Record]:
     """Yield all valid records of a segment, except checkpoints, skipping over invalid ones."""
-    content, at = file.read_bytes(), SEGMENT_HEADER.size
+    content, at = file.read_bytes(), PREDECESSOR.size
     while (begin := at + RECORD_HEADER.size) < len(content):
         length, checksum = RECORD_HEADER.unpack_from(content, at)
         if 0 < length <= len(content) - begin and zlib.crc32(body := content[begin : begin + length]) == checksum:
@@ -211,20 +211,20 @@ def _readable_records(number: int, file: Path) -> Iterator[Record]:
 class _Scan(NamedTuple):
     end: int
     """Number of valid bytes."""
-    has_summary: bool
+    has_header: bool
     checkpoint: Checkpoint | None
     """The last checkpoint in the segment."""
 
 
 def _scan(file: Path) -> _Scan:
-    end, has_summary, checkpoint = 0, False, None
+    end, has_header, checkpoint = 0, False, None
     for begin, body in _bodies(file):
         end = begin + len(body)
         if _is_checkpoint(body):
             checkpoint = Checkpoint(*_CHECKPOINT.unpack(body)[1:])
         else:
-            has_summary = True
-    return _Scan(end, has_summary, checkpoint)
+            has_header = True
+    return _Scan(end, has_header, checkpoint)
 
 
 def _created_ns(file: Path) -> int:
@@ -303,7 +303,7 @@ class WalReader:
             # Format 2. An extent that is newer than the copy may omit segments whose entries moved beyond its end.
             first = extent.first if extent.last and (extent.last, extent.size) <= (last, tail.end) else 1
         self.sizes = {number: size for number, size in sizes.items() if first <= number < last}
-        if tail.has_summary:
+        if tail.has_header:
             self.sizes[last] = tail.end
         elif extent.last and not self.gap:
             self.gap = self._describe(extent.last, 0)
@@ -316,7 +316,7 @@ class WalReader:
         tail = _scan(self.files[last]) if last in sizes else _Scan(0, False, None)
         while last + 1 in sizes and tail.end == sizes.get(last) and self._continues(last + 1, tail.end):
             following = _scan(self.files[last + 1])
-            if not following.has_summary:
+            if not following.has_header:
                 break
             last, tail = last + 1, following
         return last, tail
@@ -329,7 +329,7 @@ class WalReader:
             tail = _scan(self.files[last])
             if not self._is_torn(last, tail.end, sizes[last]):
                 self.gap = self._describe(last, tail.end)
-            if tail.has_summary:
+            if tail.has_header:
                 return last, tail
         if len(sizes) > 1 or any(number > 1 for number in sizes):
             self.gap = self._describe(max(sizes), 0)
@@ -340,7 +340,7 @@ class WalReader:
         if (number, end) < self.extent.end <= (number, size):
             return False
         with self.files[number].open("rb") as stream:
-            stream.seek(max(end, SEGMENT_HEADER.size))
+            stream.seek(max(end, PREDECESSOR.size))
             rest = stream.read()
         return (
             len(rest) < RECORD_HEADER.size
@@ -353,7 +353,7 @@ class WalReader:
         boundary.
         """
         with self.files[number].open("rb") as stream:
-            return stream.read(SEGMENT_HEADER.size) == SEGMENT_HEADER.pack(number - 1, size_before)
+            return stream.read(PREDECESSOR.size) == PREDECESSOR.pack(number - 1, size_before)
 
     def _describe(self, number: int, end: int) -> str:
         if number not in self.files:
@@ -373,10 +373,10 @@ class WalReader:
                 raise WalDamaged(self._describe(number, end))
 
     def newest_summary(self) -> tuple[int, bytes] | None:
-        """Return the last segment whose summary is valid, and that summary."""
+        """Return the last segment whose header is valid, and that header."""
         for number in reversed(self.sizes):
-            for _, _, summary in read_segment(number, self.files[number]):
-                return number, summary
+            for _, _, header in read_segment(number, self.files[number]):
+                return number, header
         return None
 
 

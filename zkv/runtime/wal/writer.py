@@ -6,7 +6,7 @@ returns. In addition, a background thread syncs every second, records the synced
 point), and checks that the files still exist.
 
 The WAL is append-only and its index is in memory, as in Bitcask (Sheehy and Smith, 2010). `zkv.runtime.wal.segments`
-defines the files. Each segment starts with a summary, so older segments are needed only for their entries, and
+defines the files. Each segment starts with a header, so older segments are needed only for their entries, and
 `zkv.runtime.wal.compaction` can retire them. A retired segment is kept for a while, because a file backup in progress
 may still need it.
 
@@ -36,8 +36,8 @@ from zkv.runtime.wal import segments as layout
 from zkv.runtime.wal.segments import (
     FORMAT,
     INCOMPLETE,
+    PREDECESSOR,
     RECORD_HEADER,
-    SEGMENT_HEADER,
     Checkpoint,
     Extent,
     Record,
@@ -108,7 +108,7 @@ class WalWriter:
         self._size = 0
         """`number` is the active segment, and this is its size in bytes."""
         self._roll_at = 0
-        """The size at which the active segment is finished. It allows for the summary, which may be long."""
+        """The size at which the active segment is finished. It allows for the header, which may be long."""
         self._created_ns = self._existing.created_ns or time.time_ns()
         self._extent = Extent()
         self._synced = 0, 0
@@ -225,7 +225,7 @@ class WalWriter:
         return self._existing.records()
 
     def newest_summary(self) -> tuple[int, bytes] | None:
-        """Return the last existing segment whose summary is valid, and that summary."""
+        """Return the last existing segment whose header is valid, and that header."""
         return self._existing.newest_summary()
 
     def read(self, number: int) -> Generator[Record, None, int]:
@@ -280,14 +280,14 @@ class WalWriter:
 
     # --- writing -----------------------------------------------------------------------------------------------------
 
-    def begin(self, summary: bytes) -> None:
-        """Open a new segment that starts with `summary`, and start the background sync. Raises ZkvError."""
+    def begin(self, header: bytes) -> None:
+        """Open a new segment that starts with `header`, and start the background sync. Raises ZkvError."""
         with self._catch_io_errors():
             self._clean_up()
             self._record_options()
-            self._roll(summary)
+            self._roll(header)
             self._sync_and_record()  # otherwise the next run would not know about this one
-            self._sign_lock()  # last, because the summary records the consequences of a WAL that was not intact
+            self._sign_lock()  # last, because the header records the consequences of a WAL that was not intact
         if self.failure is not None:
             raise ZkvError(f"the node cannot write to its data directory {self.path}: {self.failure}")
         self._syncer.start()
@@ -328,13 +328,11 @@ class WalWriter:
                 if number >= found.extent.last or not self.is_intact:
                     sync_path(file)  # a killed process or a copy may have left it in the page cache
 
-    def append(
-        self, records: bytes, summary: Callable[[], bytes], *, is_awaited: bool = True
-    ) -> tuple[int, int] | None:
+    def append(self, records: bytes, header: Callable[[], bytes], *, is_awaited: bool = True) -> tuple[int, int] | None:
         """Write the records of one step, and return their location as (segment, offset), or None if the WAL has failed.
 
         `is_awaited` says that frames which depend on the records are sent next. With durability "disk", the records are
-        then synced before this returns. `summary` is called if a new segment must be started.
+        then synced before this returns. `header` is called if a new segment must be started.
         """
         location = self.number, self._size + RECORD_HEADER.size
         if self.failure is None:
@@ -347,21 +345,21 @@ class WalWriter:
             with self._catch_io_errors():
                 self._sync()
         if self._size >= self._roll_at and self.failure is None:
-            self.roll(summary())
+            self.roll(header())
         return location if self.failure is None else None
 
     def request_sync(self) -> None:
         """Make the background thread sync immediately."""
         self._wake.set()
 
-    def roll(self, summary: bytes) -> None:
-        """Start a new segment with this summary. An I/O error sets `failure`."""
+    def roll(self, header: bytes) -> None:
+        """Start a new segment with this header. An I/O error sets `failure`."""
         with self._catch_io_errors():
-            self._roll(summary)
+            self._roll(header)
 
-    def _roll(self, summary: bytes) -> None:
+    def _roll(self, header: bytes) -> None:
         file = self._file(self.number + 1)
-        start = SEGMENT_HEADER.pack(self.number, self._size) + self._checkpoint() + framed(summary)
+        start = PREDECESSOR.pack(self.number, self._size) + self._checkpoint() + framed(header)
         fd = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC, 0o600)
         try:
             _write_all(fd, start)
@@ -536,7 +534,7 @@ class WalWriter:
             (self.path / INCOMPLETE).unlink(missing_ok=True)
             sync_path(self.path)
 
-    def start_rewrite(self, summary: bytes, needed_bytes: int) -> None:
+    def start_rewrite(self, header: bytes, needed_bytes: int) -> None:
         """Start the segment from which all entries will be written again, and clear `failure`.
 
         The older segments are kept until `finish_rewrite`. Raises OSError or UsageError if the directory is still not
@@ -567,7 +565,7 @@ class WalWriter:
                 # Record the predecessor's size as 0, which no segment has. A copy that lacks the marker is then not
                 # mistaken for a complete WAL either.
                 self._fd, self._unsynced, self._size = -1, [], 0
-            self._roll(summary)
+            self._roll(header)
             self._rewritten_from, self._lacks_entries = self.number, True
             self._extent, self.failure = Extent(), None
         with self._files_lock, self._catch_io_errors():
