@@ -1,8 +1,8 @@
-"""Networks of namespaces with long delays or low bandwidth.
+"""Networks of namespaces with high latency or low bandwidth.
 
-`namespaces.Network` joins its members by a bridge, which adds no delay. Here each has a TUN device instead, and a
-thread of this process carries packets from one to the other. So tests can run real TCP, slow start included, over any
-distance. (Linux has netem for that, but many kernels are built without it.)
+`namespaces.Network` connects its members with a bridge, which adds no delay. Here each member has a TUN device instead,
+and a thread of this process forwards the packets. Tests can thus run real TCP, including slow start, at any latency.
+Linux has netem for this purpose, but many kernels are built without it.
 """
 
 from __future__ import annotations
@@ -29,9 +29,11 @@ QUEUE_S: Final = 1.0
 
 
 class Distance(Network):
-    """A `Network` whose `far` members (None: all) are `round_trip_ms` away from each other and from the rest, and send
-    and receive at most `bytes_per_s`. Members cannot be cut off. `zoned`: the far ones are near each other. `loss`:
-    part of the packets that a far way drops."""
+    """A `Network` in which the `far` members (by default all) have a slow link. It does not support partitions.
+
+    Far members are `round_trip_ms` away from all others, and send and receive at most `bytes_per_s`. With `zoned`, they
+    are close to each other. `loss` is the fraction of packets that a slow link drops.
+    """
 
     def __init__(
         self,
@@ -43,15 +45,15 @@ class Distance(Network):
         loss: float = 0.0,
     ) -> None:
         self._zoned, self._loss = zoned, loss
-        self._way_s = round_trip_ms / 2000
+        self._one_way_s = round_trip_ms / 2000
         self._bytes_per_s = bytes_per_s
         self._far = far
         self._near: set[int] = set()
         """Descriptors of members that are not far."""
         self._tuns: dict[int, int] = {}
-        """Last byte of the address -> descriptor."""
+        """The TUN descriptors, by the last byte of their address."""
         self._free_s: dict[int, float] = {}
-        """Descriptor -> when the member's link has carried everything that was given to it so far."""
+        """For each descriptor, when its link will have transmitted all packets that are queued so far."""
         self._closing = False
         self._carrier = threading.Thread(target=self._carry, daemon=True)
         super().__init__(*names)
@@ -74,7 +76,7 @@ class Distance(Network):
         self._tuns[number] = tun
 
     def close(self) -> None:
-        """Remove all members. May be called again."""
+        """Remove all members. Idempotent."""
         self._closing = True
         if self._carrier.is_alive():
             self._carrier.join()
@@ -83,14 +85,14 @@ class Distance(Network):
         super().close()
 
     def _carry(self) -> None:
-        under_way: list[tuple[float, int, int, bytes]] = []
+        in_flight: list[tuple[float, int, int, bytes]] = []
         count = 0
         while not self._closing:
-            wait_s = max(0.0, under_way[0][0] - time.monotonic()) if under_way else 1.0
+            wait_s = max(0.0, in_flight[0][0] - time.monotonic()) if in_flight else 1.0
             ready, _, _ = select.select(list(self._tuns.values()), [], [], min(wait_s, 0.05))
             for tun in ready:
                 for packet in _packets(tun):
-                    to = self._tuns.get(packet[19]) if packet[0] >> 4 == 4 else None  # IPv4: end of the destination
+                    to = self._tuns.get(packet[19]) if packet[0] >> 4 == 4 else None  # last byte of the destination
                     if to is None:
                         continue
                     due_s = time.monotonic()
@@ -99,16 +101,16 @@ class Distance(Network):
                         self._free_s[narrow] = max(due_s, self._free_s[narrow]) + len(packet) / self._bytes_per_s
                         if self._free_s[narrow] > due_s + QUEUE_S or random.random() < self._loss:
                             continue
-                        due_s = self._free_s[narrow] + self._way_s
+                        due_s = self._free_s[narrow] + self._one_way_s
                     count += 1
-                    heapq.heappush(under_way, (due_s, count, to, packet))
-            while under_way and under_way[0][0] <= time.monotonic():
-                _, _, to, packet = heapq.heappop(under_way)
+                    heapq.heappush(in_flight, (due_s, count, to, packet))
+            while in_flight and in_flight[0][0] <= time.monotonic():
+                _, _, to, packet = heapq.heappop(in_flight)
                 os.write(to, packet)
 
 
 def _packets(tun: int, most: int = 64) -> Iterator[bytes]:
-    """Packets that a member has sent, up to `most`."""
+    """Yield up to `most` packets that a member has sent."""
     for _ in range(most):
         try:
             yield os.read(tun, PACKET)

@@ -1,4 +1,4 @@
-"""Releasing the allocators' free memory. Each test has an interpreter of its own."""
+"""Releasing the allocators' free memory. Each test runs in its own interpreter."""
 
 import json
 import os
@@ -49,7 +49,7 @@ def run(size, rounds=1, allocator="pymalloc"):
 
 
 @pytest.mark.parametrize("size", [200, 470, 4000])
-def test_release_with_scattered_survivors_returns_the_rest(size):
+def test_release_with_scattered_survivors_frees_remaining_memory(size):
     result = run(size)
     assert result["pinned"] > 35
     assert result["resident"] < 10
@@ -62,5 +62,5 @@ def test_release_repeated_keeps_address_space_bounded():
 
 
 @pytest.mark.parametrize("allocator", ["malloc", "pymalloc_debug"])
-def test_pools_with_other_allocator_are_left_alone(allocator):
+def test_pools_with_other_allocator_are_unsupported(allocator):
     assert run(400, allocator=allocator)["supported"] is False

@@ -23,7 +23,7 @@ COUNTED_AS = {
 
 
 @pytest.mark.parametrize("name", ATTACKERS)
-def test_an_attack_harms_nobody(name: str) -> None:
+def test_cluster_keeps_serving_under_attack(name: str) -> None:
     assert f"`{name}`" in (Path(__file__).parents[3] / "docs" / "SECURITY.md").read_text()
     with LocalCluster(2, 2, shards=16, secure=True) as cluster:
         figures = withstand(cluster, name, 0.7, calm_s=0.01, until=COUNTED_AS.get(name, ""))

@@ -10,6 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from tests.process.support import eventually, succeed
+from tests.support.wording import check_wording
 from zkv import LocalCluster
 from zkv.cli.commands.datadir import recover, verify
 from zkv.runtime.wal import node_directory
@@ -25,7 +26,7 @@ def command(which, path):
 
 @pytest.fixture(scope="module")
 def backup(tmp_path_factory):
-    """A dump, and a copy of a running cluster whose nodes were taken 1,000 writes apart and before their extents."""
+    """Create a dump, and a hot copy whose two nodes were copied 1,000 writes apart and before their extent files."""
     top = tmp_path_factory.mktemp("backup")
     with LocalCluster(2, 2, shards=8, data_dir=top / "live") as cluster, cluster.client() as kv:
         kv.mput(DATA)
@@ -89,7 +90,7 @@ def test_verify_accepts_a_dump_and_rejects_a_truncated_one(backup, tmp_path) -> 
     assert (status, result["ok"]) == (1, False)
 
 
-def test_deleted_directory_is_rewritten_with_values_that_were_on_disk_only(tmp_path) -> None:
+def test_deleted_directory_is_rewritten_including_spilled_values(tmp_path) -> None:
     values = {f"key{number}": b"%d " % number + bytes(100_000) for number in range(40)}
     node = tmp_path / "server1"
     with LocalCluster(1, shards=4, data_dir=tmp_path, overflow="disk", memory_limit="1MiB") as cluster:
@@ -106,7 +107,8 @@ def test_deleted_directory_is_rewritten_with_values_that_were_on_disk_only(tmp_p
 
 def test_verify_on_a_tar_archive_says_to_unpack_it(backup, tmp_path) -> None:
     status, result = command(verify, shutil.make_archive(tmp_path / "backup", "tar", backup / "data"))
-    assert (status, "unpack" in result["faults"][0]) == (1, True)
+    assert status == 1
+    check_wording(result["faults"][0])
 
 
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")

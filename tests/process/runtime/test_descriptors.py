@@ -20,8 +20,8 @@ pytestmark = pytest.mark.process
 LIMIT = 160
 
 
-@pytest.mark.skipif(not hasattr(resource, "prlimit"), reason="limits of another process are Linux' own")
-def test_idle_connections_end_nobody(local_cluster: Callable[..., LocalCluster]) -> None:
+@pytest.mark.skipif(not hasattr(resource, "prlimit"), reason="needs prlimit")
+def test_more_connections_than_descriptors_crash_no_process(local_cluster: Callable[..., LocalCluster]) -> None:
     """libzmq aborts a process that has no descriptor for a new socket, and nodes need new sockets for a new manager."""
     cluster = local_cluster(1, shards=4)
     status = cluster.status()
@@ -33,15 +33,15 @@ def test_idle_connections_end_nobody(local_cluster: Callable[..., LocalCluster])
             address = split_endpoint(process["endpoint"])
             idle = [stack.enter_context(socket.create_connection(address)) for _ in range(LIMIT)]
             idle[-1].settimeout(0.0)
-            eventually(partial(is_over, idle[-1]), "the newest connection ends")
+            eventually(partial(is_closed, idle[-1]), "the newest connection is closed")
         cluster.restart_manager()
         cluster.wait_healthy()
         assert client.get("key") == "value"
         assert is_up(node["pid"])
 
 
-def is_over(connection: socket.socket) -> bool:
-    """Whether the other side has ended the connection."""
+def is_closed(connection: socket.socket) -> bool:
+    """Return whether the peer has closed the connection."""
     try:
         while connection.recv(4096):
             pass

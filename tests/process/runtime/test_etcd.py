@@ -1,4 +1,4 @@
-"""The etcd register against a real etcd: credentials, addresses, NAMEs and sizes."""
+"""The etcd state store against a real etcd: credentials, addresses, NAMEs and size limits."""
 
 import json
 import logging
@@ -67,7 +67,7 @@ def url(children):
 
 @pytest.fixture
 def clock(monkeypatch):
-    """The seconds on the clock by which a register watches the owner of its cluster."""
+    """Replace the clock, in seconds, with which a store observes the owner of its cluster."""
     seconds = [100.0]
     monkeypatch.setattr(etcd_owner, "now_s", lambda: seconds[0])
     return seconds
@@ -103,37 +103,39 @@ def start_without_gateway(children, host="127.0.0.1"):
     (children.directory / "etcd.yaml").write_text(json.dumps(settings))
     children.start("etcd", ["env", "ETCD_UNSUPPORTED_ARCH=arm64", "etcd", "--config-file=etcd.yaml"])
     url = f"etcd://{host}:{port}/test"
-    with closing(Etcd(url)) as register:
-        until(lambda: answers(register), "etcd answers")
+    with closing(Etcd(url)) as store:
+        until(lambda: try_read(store), "etcd replies")
     return url
 
 
-def answers(register):
+def try_read(store):
     with suppress(StoreUnavailable):
-        return register.read()
+        return store.read()
     return None
 
 
-def check_register(register):
-    version, _ = register.read()
+def check_store(store):
+    version, _ = store.read()
     pages = {HEAD: b"1", "shards/0": bytes(range(256)) * 2, "empty": b""}
-    newer = register.swap(version, pages)
+    newer = store.swap(version, pages)
     assert newer > version
-    assert register.swap(version, {HEAD: b"2"}) is None
-    assert register.read() == (newer, pages)
-    assert register.read(whole=False) == (newer, {HEAD: b"1"})
+    assert store.swap(version, {HEAD: b"2"}) is None
+    assert store.read() == (newer, pages)
+    assert store.read(whole=False) == (newer, {HEAD: b"1"})
 
 
 def state(cluster=7, nodes=3, shards=4, replicas=3, moving=False):
-    """Return the pages of a cluster whose shards have random holders, which compresses worst."""
+    """Return the pages of a cluster whose shards have random replicas, which is the worst case for compression."""
     rng = random.Random(1)
     boots = [rng.getrandbits(63) for _ in range(nodes)]
     members = {
         boot: Member(boot, f"server{n}", f"tcp://10.0.{n // 256}.{n % 256}:5551", "", 1.0, UP, stack=boot // 3)
         for n, boot in enumerate(boots)
     }
-    holders = (tuple(rng.sample(boots, replicas + moving)) for _ in range(shards))
-    entries = tuple(Shard(rng.randint(1, 99), rng.randint(1, 999), one[:replicas], one[replicas:]) for one in holders)
+    replica_sets = (tuple(rng.sample(boots, replicas + moving)) for _ in range(shards))
+    entries = tuple(
+        Shard(rng.randint(1, 99), rng.randint(1, 999), one[:replicas], one[replicas:]) for one in replica_sets
+    )
     settings = ClusterSettings(nodes=nodes, shards=shards, replicas=replicas)
     stored = StoredState(cluster, settings, ShardMap(cluster, 999, members, entries))
     return {HEAD: b"head", **StatePages({}).write([Persist(None, stored)])}
@@ -145,12 +147,12 @@ def state(cluster=7, nodes=3, shards=4, replicas=3, moving=False):
 @pytest.mark.parametrize("server", ["both", "server"])
 def test_certificate_with_cn_is_the_user_before_and_after_auth_is_enabled(children, monkeypatch, connect, server):
     url = start_tls(children, monkeypatch, server)
-    register = connect(url)
-    check_register(register)
+    store = connect(url)
+    check_store(store)
     enable_auth(url)
-    check_register(register)
+    check_store(store)
     monkeypatch.setenv("ETCDCTL_USER", "root:sesame")
-    check_register(connect(url))
+    check_store(connect(url))
     monkeypatch.setenv("ETCDCTL_USER", "root:wrong")
     with pytest.raises(StoreUnavailable, match="ETCDCTL_USER"):
         connect(url).read()
@@ -160,19 +162,19 @@ def test_certificate_with_cn_is_the_user_before_and_after_auth_is_enabled(childr
 def test_user_works_before_and_after_auth_is_enabled(children, monkeypatch, connect, gateway):
     url = start_etcd(children, 1, flags=FAST)[0] if gateway else start_without_gateway(children)
     monkeypatch.setenv("ETCDCTL_USER", "root:sesame")
-    register = connect(url)
-    check_register(register)
+    store = connect(url)
+    check_store(store)
     enable_auth(url)
-    assert register.read(whole=False)[1] == {HEAD: b"1"}
+    assert store.read(whole=False)[1] == {HEAD: b"1"}
     etcdctl(url, "auth disable", "auth enable")  # revokes all tokens
-    assert register.read(whole=False)[1] == {HEAD: b"1"}
+    assert store.read(whole=False)[1] == {HEAD: b"1"}
 
 
-def test_register_without_grpcio_uses_the_gateway_or_names_the_extra(children, url, monkeypatch, connect):
+def test_store_without_grpcio_uses_the_gateway_or_names_the_extra(children, url, monkeypatch, connect):
     with Children() as others:
         closed = start_without_gateway(others)
         monkeypatch.setitem(sys.modules, "grpc", None)
-        check_register(connect(url))
+        check_store(connect(url))
         with pytest.raises(NeedsGrpc, match=r"enable-grpc-gateway.*zkv\[etcd\]"):
             connect(closed).read()
 
@@ -192,9 +194,9 @@ def test_ipv6_literal_and_name_work_with_gateway_and_grpc(children, monkeypatch,
     except OSError:
         pytest.skip("this machine has no IPv6 loopback address")
     url = start_tls(children, monkeypatch, host=listens).replace(listens, host)
-    check_register(connect(url))
+    check_store(connect(url))
     enable_auth(url)  # from now on the gateway refuses the certificate
-    check_register(connect(url))
+    check_store(connect(url))
 
 
 # --- NAMEs ------------------------------------------------------------------------------------------------------------
@@ -213,7 +215,7 @@ def test_second_name_is_refused_while_the_owner_writes(url, connect, clock):
     assert other.swap(0, state(cluster=8))
 
 
-def test_silent_owner_is_replaced_and_cannot_write_when_it_wakes(url, connect, clock):
+def test_unresponsive_owner_is_replaced_and_then_fenced(url, connect, clock):
     former, new = connect(url), connect(url + "2")
     stale = former.swap(former.swap(0, state()), {HEAD: b"pulse"})
     for seconds in (0, 4.9):
@@ -230,7 +232,7 @@ def test_silent_owner_is_replaced_and_cannot_write_when_it_wakes(url, connect, c
         former.swap(stale, {HEAD: b"late"})
 
 
-def test_name_that_was_reused_for_another_cluster_does_not_keep_the_first(url, connect):
+def test_name_reused_for_another_cluster_releases_the_first(url, connect):
     first = connect(url)
     assert first.swap(first.swap(0, state()), state(cluster=8))
     assert connect(url + "2").swap(0, state())
@@ -242,8 +244,8 @@ def test_user_limited_to_its_name_works_with_a_warning(url, connect, monkeypatch
     etcdctl(url, "role grant-permission app --prefix readwrite /zkv/test")
     enable_auth(url)
     monkeypatch.setenv("ETCDCTL_USER", "app:pw")
-    register = connect(url)
-    assert register.swap(register.swap(0, state()), {HEAD: b"pulse"})
+    store = connect(url)
+    assert store.swap(store.swap(0, state()), {HEAD: b"pulse"})
     assert [record.levelno for record in caplog.records] == [logging.WARNING]
 
 
@@ -291,22 +293,22 @@ def test_manager_with_another_name_exits_and_renaming_all_managers_keeps_the_clu
 
 @pytest.mark.parametrize("gateway", [True, False])
 def test_swap_up_to_the_request_limit_fits_and_a_larger_one_changes_nothing(children, connect, gateway):
-    register = connect(start_etcd(children, 1, flags=FAST)[0] if gateway else start_without_gateway(children))
+    store = connect(start_etcd(children, 1, flags=FAST)[0] if gateway else start_without_gateway(children))
     fits = {HEAD: b"1", "members": bytes(REQUEST_BYTES - 1024)}
-    version = register.swap(0, fits)
+    version = store.swap(0, fits)
     for count, size in ((1, REQUEST_BYTES), (4, REQUEST_BYTES // 2), (128, 0)):
         with pytest.raises(RequestTooLarge):
-            register.swap(version, {HEAD: b"2"} | {f"shards/{n}": bytes(size) for n in range(count)})
-    assert register.read() == (version, fits)
+            store.swap(version, {HEAD: b"2"} | {f"shards/{n}": bytes(size) for n in range(count)})
+    assert store.read() == (version, fits)
 
 
 @pytest.mark.parametrize(("nodes", "shards"), [(256, 65536), (4096, 32768)])
 def test_largest_documented_map_fits_into_one_transaction_with_a_warning(url, connect, caplog, nodes, shards):
     pages = state(nodes=nodes, shards=shards, moving=True)
     pages |= {f"events/{page}": b"" for page in range(RING_PAGES)}
-    register = connect(url)
-    assert register.swap(0, pages)
-    assert register.read()[1] == pages
+    store = connect(url)
+    assert store.swap(0, pages)
+    assert store.read()[1] == pages
     assert [record.levelno for record in caplog.records] == [logging.WARNING]
 
 

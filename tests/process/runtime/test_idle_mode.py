@@ -1,4 +1,4 @@
-"""A cluster that nobody uses rests (see docs/PROTOCOL.md), and wakes up when a client comes or a node dies."""
+"""An unused cluster enters idle mode (see docs/PROTOCOL.md), and leaves it when a client connects or a node dies."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ pytestmark = pytest.mark.process
 
 
 @contextmanager
-def beacons(manager: str) -> Iterator[zmq.Socket[bytes]]:
-    """A subscription to what the manager publishes."""
+def subscribed(manager: str) -> Iterator[zmq.Socket[bytes]]:
+    """Yield a subscription to the manager's broadcasts."""
     with AdminLink(manager) as link:
         endpoint = link._request(Hello(None), Welcome).map_endpoint
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
@@ -32,23 +32,23 @@ def beacons(manager: str) -> Iterator[zmq.Socket[bytes]]:
         context.destroy(linger=0)
 
 
-def hear(subscriber: zmq.Socket[bytes], kind: int) -> None:
-    """Wait until something of this kind is published."""
+def wait_for_broadcast(subscriber: zmq.Socket[bytes], kind: int) -> None:
+    """Wait until a frame of this kind is published."""
     while subscriber.poll(int(WAIT_S * 1000)):
         if wire.decode_header(subscriber.recv()).kind == kind:
             return
     raise AssertionError(f"never published: {wire.KIND_NAMES[kind]}")
 
 
-def test_a_cluster_rests_and_wakes_up_for_a_death_and_for_a_client() -> None:
-    with LocalCluster(nodes=3, replicas=2, shards=16) as cluster, beacons(cluster.manager) as subscriber:
-        hear(subscriber, wire.REST)
+def test_cluster_leaves_idle_mode_for_node_death_and_for_client() -> None:
+    with LocalCluster(nodes=3, replicas=2, shards=16) as cluster, subscribed(cluster.manager) as subscriber:
+        wait_for_broadcast(subscriber, wire.REST)
         cluster.kill("server1")
-        hear(subscriber, wire.BEACON)
+        wait_for_broadcast(subscriber, wire.BEACON)
         cluster.wait_healthy()
-        hear(subscriber, wire.REST)
+        wait_for_broadcast(subscriber, wire.REST)
         with cluster.client(timeout_s=WAIT_S) as kv:
             kv.mput({f"key{number}": number for number in range(32)})
-            hear(subscriber, wire.BEACON)
+            wait_for_broadcast(subscriber, wire.BEACON)
             assert kv.mget([f"key{number}" for number in range(32)]) == list(range(32))
         assert {event["kind"] for event in cluster.events()}.isdisjoint({"down", "isolated"})

@@ -1,4 +1,4 @@
-"""`experiments/failures/namespaces.py`: networks of namespaces, partitions of them, and that none is left."""
+"""The test networks of `experiments/failures/namespaces.py`: isolation, partitions and cleanup."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from tests.process.support import WAIT_S, eventually
 pytestmark = pytest.mark.process
 
 OWN = "/proc/thread-self/ns/net"
-LOOK = ["readlink", "/proc/self/ns/net"]
+SHOW_NAMESPACE = ["readlink", "/proc/self/ns/net"]
 PORT = 5000
 
 
 def bound(network: Any, name: str) -> socket.socket:
-    """A socket for datagrams in the namespace `name`."""
+    """Return a bound UDP socket in the namespace `name`."""
     with network.entered(name):
         made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     made.bind((network.address_of(name), PORT))
@@ -32,7 +32,7 @@ def bound(network: Any, name: str) -> socket.socket:
 
 
 def arrives(sender: socket.socket, receiver: socket.socket, wait_s: float) -> bool:
-    """Whether a datagram sent now, or one before, is received."""
+    """Send a datagram, and return whether it or an earlier one is received."""
     sender.sendto(b"?", receiver.getsockname())
     there = bool(select.select([receiver], [], [], wait_s)[0])
     while select.select([receiver], [], [], 0)[0]:
@@ -40,7 +40,7 @@ def arrives(sender: socket.socket, receiver: socket.socket, wait_s: float) -> bo
     return there
 
 
-def test_a_cut_is_silent_and_can_be_mended(namespaces: Any) -> None:
+def test_partition_drops_packets_until_healed(namespaces: Any) -> None:
     with namespaces.Network("one", "two") as network, bound(network, "one") as one, bound(network, "two") as two:
         assert arrives(one, two, WAIT_S)
         assert arrives(two, one, WAIT_S)
@@ -51,10 +51,10 @@ def test_a_cut_is_silent_and_can_be_mended(namespaces: Any) -> None:
         with bound(network, "three") as three:
             assert arrives(one, three, WAIT_S)
         network.mend("two")
-        eventually(lambda: arrives(one, two, 0.05), "a datagram after the end of the cut")
+        eventually(lambda: arrives(one, two, 0.05), "a datagram arrives after the partition is healed")
 
 
-def test_what_is_started_inside_is_inside_and_the_rest_is_not(namespaces: Any) -> None:
+def test_only_threads_and_processes_started_inside_use_namespace(namespaces: Any) -> None:
     with namespaces.Network("one") as network:
         inside = f"net:[{network.path_of('one').stat().st_ino}]"
         seen: list[str] = []
@@ -62,31 +62,31 @@ def test_what_is_started_inside_is_inside_and_the_rest_is_not(namespaces: Any) -
             thread = threading.Thread(target=lambda: seen.append(os.readlink(OWN)))
             thread.start()
             thread.join()
-            seen.append(subprocess.check_output(LOOK, text=True).strip())
-        seen.append(subprocess.check_output(network.command("one", LOOK), text=True).strip())
+            seen.append(subprocess.check_output(SHOW_NAMESPACE, text=True).strip())
+        seen.append(subprocess.check_output(network.command("one", SHOW_NAMESPACE), text=True).strip())
         assert seen == [inside] * 3
         assert os.readlink(OWN) != inside
 
 
-def test_none_is_left_after_a_failure(namespaces: Any) -> None:
+def test_namespaces_are_removed_after_error(namespaces: Any) -> None:
     with pytest.raises(OSError, match="File exists"):
         namespaces.Network("one", "one")
     with pytest.raises(ZeroDivisionError), namespaces.Network("one") as network, network.entered("one"):
         raise ZeroDivisionError
 
 
-def test_those_of_the_dead_are_removed_and_no_others(namespaces: Any) -> None:
+def test_only_namespaces_of_exited_processes_are_removed(namespaces: Any) -> None:
     with subprocess.Popen([sys.executable, "-c", ""]) as process:
         process.wait()
     path = Path(f"/run/netns/zkv-{process.pid}-one")
     subprocess.run(["ip", "netns", "add", path.name], check=True)
-    with namespaces.Network("one") as network:  # removes those of dead processes
+    with namespaces.Network("one") as network:  # removes the abandoned namespace
         assert not path.exists()
         namespaces.remove_abandoned()
         assert network.path_of("one").exists()
 
 
-def test_a_cluster_goes_on_without_a_node_that_is_cut_off(namespaces: Any) -> None:
+def test_cluster_fails_over_from_partitioned_node(namespaces: Any) -> None:
     with (
         namespaces.Network("clients", "manager", "server1", "server2", "server3") as network,
         network.entered("clients"),
@@ -97,5 +97,5 @@ def test_a_cluster_goes_on_without_a_node_that_is_cut_off(namespaces: Any) -> No
         cluster.partition(first.server)
         second = kv.put("key", 2)
         assert second.server != first.server
-        cluster.pause(first.server)  # the cluster must end although this node is stopped and cut off
+        cluster.pause(first.server)  # shutdown must work with a paused, partitioned node
         assert kv.get("key") == 2

@@ -1,4 +1,4 @@
-"""SIGTERM ends a node at each stage of its start, also as PID 1, and the commands that probes and hooks run."""
+"""SIGTERM at each stage of a node's startup, also as PID 1, and the commands for readiness probes and stop hooks."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ sys.addaudithook(lambda event, args: event == "import" and args[0] == "click" an
 """,
     "network": """
 import threading, zkv.runtime.node.bind_address
-zkv.runtime.node.bind_address.place_of = lambda config: (terminate(), threading.Event().wait())
+zkv.runtime.node.bind_address.choose_address = lambda config: (terminate(), threading.Event().wait())
 """,
     "replay": """
-from zkv.runtime.wal.writer import Log
-def records(log, original=Log.records):
-    for record in original(log):
+from zkv.runtime.wal.writer import WalWriter
+def records(wal, original=WalWriter.records):
+    for record in original(wal):
         yield record
         terminate()
     os._exit(99)
-Log.records = records
+WalWriter.records = records
 """,
 }
 
@@ -72,7 +72,7 @@ def test_ready_with_ignore_disks_accepts_only_disk_trouble(monkeypatch, health, 
     assert run("admin", "ready", "--manager=tcp://127.0.0.1:1").returncode == (0 if health == "healthy" else 3)
 
 
-def test_prepare_stop_exit_status_tells_timeout_success_and_refusal(local_cluster):
+def test_prepare_stop_exit_status_shows_timeout_success_or_refusal(local_cluster):
     with local_cluster(nodes=2, replicas=1, shards=64) as cluster:
         common = "--json", f"--manager={cluster.manager}"
         assert run("admin", "prepare-stop", "server1", "--max-wait=0", *common).returncode == 3

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import signal
 import subprocess
 import time
@@ -24,7 +25,7 @@ from zkv.runtime.manager.stores.interface import StoreUnavailable
 pytestmark = [pytest.mark.process, pytest.mark.skipif(bool(missing("etcd")), reason=str(missing("etcd")))]
 
 
-def test_another_manager_leads_whatever_becomes_of_the_leader(namespaces: Any) -> None:
+def test_standby_takes_over_after_each_kind_of_leader_failure(namespaces: Any) -> None:
     with Cluster(shards=16) as cluster:
         standby = next(endpoint for name, endpoint in cluster.endpoints.items() if name != cluster.leader())
         status = json.loads(run("admin", "status", "--json", f"--manager={standby}").stdout)
@@ -37,9 +38,12 @@ def test_another_manager_leads_whatever_becomes_of_the_leader(namespaces: Any) -
                 depose(cluster, fault, "server1" * (fault == "stopped"))
         assert (load.lost, load.errors) == (0, [])
 
-        cluster.etcd[1].send_signal(signal.SIGSTOP)  # now nobody can lead
+        cluster.etcd[1].send_signal(signal.SIGSTOP)  # etcd has lost its quorum
         eventually(
-            lambda: "etcd at" in run("admin", "status", "--timeout=1", f"--manager={standby}").stderr, "it says why"
+            lambda: re.search(
+                r"etcd\D+\d[\d.]+:\d+", run("admin", "status", "--timeout=1", f"--manager={standby}").stderr
+            ),
+            "the error names an etcd member",
         )
         cluster.strike("manager1", "killed")
         with Client(cluster.managers, timeout_s=WAIT_S) as new:
@@ -49,20 +53,23 @@ def test_another_manager_leads_whatever_becomes_of_the_leader(namespaces: Any) -
 
 
 @pytest.mark.slow
-def test_an_etcd_that_is_wiped_and_most_nodes_lost_with_the_leader(namespaces: Any) -> None:
+def test_cluster_survives_wiped_etcd_and_loss_of_leader_and_most_nodes(namespaces: Any) -> None:
     with Cluster(shards=16) as cluster, Client(cluster.managers, timeout_s=WAIT_S) as kv:
         kv.put("key", 1)
-        with closing(Etcd(cluster._state)) as register:
-            register._client.call("kv/deleterange", {"key": "AA==", "range_end": "AA=="})
-        eventually(lambda: any("taken over from" in one["text"] for one in cluster.link.events()[0]), "it is learned")
+        with closing(Etcd(cluster._state)) as store:
+            store._client.call("kv/deleterange", {"key": "AA==", "range_end": "AA=="})
+        eventually(
+            lambda: any(one["kind"] == "manager" and "version" in one for one in cluster.link.events()[0]),
+            "the map is recovered from the nodes",
+        )
         cluster.settle()
-        time.sleep(1)  # standbys have to see the leader write
+        time.sleep(1)  # the standbys must first observe a write of the leader
         for name in {cluster.leader(), *(f"server{number}" for number in (1, 2, 3, 4))} - {kv.locate("key")}:
             cluster.strike(name, "killed")
         assert kv.incr("key") == 2
 
 
-def test_a_register_behind_tls_and_a_password(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_etcd_store_works_with_tls_and_password(monkeypatch: pytest.MonkeyPatch) -> None:
     with Children() as children:
         make = "openssl req -x509 -newkey rsa:2048 -nodes -keyout key -out cert -subj /O=test "
         make += "-addext subjectAltName=IP:127.0.0.1"
@@ -80,10 +87,10 @@ def test_a_register_behind_tls_and_a_password(monkeypatch: pytest.MonkeyPatch) -
             one._client.call("auth/user/add", {"name": "root", "password": "sesame"})
             one._client.call("auth/user/grant", {"user": "root", "role": "root"})
             one._client.call("auth/enable", {})
-            with pytest.raises(StoreUnavailable, match="see ETCDCTL_USER"):
+            with pytest.raises(StoreUnavailable, match="ETCDCTL_USER"):
                 one.read()
             monkeypatch.setenv("ETCDCTL_USER", "root:sesame")
             assert one.read(whole=False) == (version, {HEAD: b"1"})
         monkeypatch.delenv("ETCDCTL_CACERT")
-        with closing(Etcd(url)) as wary, pytest.raises(StoreUnavailable, match="certificate verify failed"):
-            wary.read()
+        with closing(Etcd(url)) as untrusting, pytest.raises(StoreUnavailable, match="CERTIFICATE_VERIFY_FAILED"):
+            untrusting.read()

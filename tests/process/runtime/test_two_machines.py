@@ -1,7 +1,8 @@
-"""A cluster on two machines, here two network namespaces. Nodes and clients are told only the manager's address."""
+"""A cluster on two machines, simulated by network namespaces. Nodes and clients know only the manager's address."""
 
 from __future__ import annotations
 
+import json
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -19,7 +20,7 @@ from zkv.runtime.client.admin_link import AdminLink
 pytestmark = pytest.mark.process
 
 
-def test_nodes_are_where_all_others_reach_them(
+def test_nodes_advertise_addresses_reachable_from_both_machines(
     namespaces: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     secret = str(tmp_path / "secret")
@@ -39,12 +40,12 @@ def test_nodes_are_where_all_others_reach_them(
 
         size = ("--nodes=3", "--replicas=1", "--shards=6", "--scatter-width=0")
         start("one", "manager", "zkv.cli.manager", "--in-memory", "--founding", "--bind=tcp://0.0.0.0:5550", *size)
-        told = [node("one", "server1")[1], node("one", "server2", "--bind=tcp://0.0.0.0:5560")[1]]
+        advertised = [node("one", "server1")[1], node("one", "server2", "--bind=tcp://0.0.0.0:5560")[1]]
         lost, last = node("two", "server3")
-        assert [endpoint.rpartition(":")[0] for endpoint in (*told, last)] == [
+        assert [endpoint.rpartition(":")[0] for endpoint in (*advertised, last)] == [
             f"tcp://{hosts[where]}" for where in ("one", "one", "two")
         ]
-        with pytest.raises(RuntimeError, match=rf"leave it out, or write tcp://{hosts['two']}:4000"):
+        with pytest.raises(RuntimeError, match=f"tcp://{hosts['two']}:4000"):
             node("two", "server4", "--bind=tcp://127.0.0.1:4000")
         for where in ("one", "two"):
             with network.entered(where), Client(manager, timeout_s=WAIT_S) as kv:
@@ -54,7 +55,7 @@ def test_nodes_are_where_all_others_reach_them(
         lost.kill()
         lost.wait()
         with network.entered("one"), AdminLink(manager, timeout_s=WAIT_S) as link:
-            eventually(lambda: link.status()["awaited"], "it is missed, and nobody here can say that it died")
-            done = CliRunner().invoke(admin, ["declare-dead", "server3", "--yes", "--manager", manager])
-            assert "declared dead: server3" in done.output
+            eventually(lambda: link.status()["awaited"], "the node is missing, but its death is not proven")
+            done = CliRunner().invoke(admin, ["declare-dead", "server3", "--yes", "--json", "--manager", manager])
+            assert [one["name"] for one in json.loads(done.stdout)["dead"]] == ["server3"]
             assert len(link.reset(None)) == 2

@@ -16,48 +16,50 @@ def no_pause(monkeypatch):
     monkeypatch.setattr(admin_waits, "MAP_POLL_S", 0)
 
 
-def preparing(world, name):
+def prepare_stop(cluster, name):
     def drain(name):
-        assert isinstance(world.admin("drain", name=name), dict)
+        assert isinstance(cluster.admin("drain", name=name), dict)
 
-    link = SimpleNamespace(settings=lambda: world.settings, map=lambda: world.manager.map, drain=drain)
+    link = SimpleNamespace(settings=lambda: cluster.settings, map=lambda: cluster.manager.map, drain=drain)
     return admin_waits.poll_until_stoppable(link, name)
 
 
-def test_preparing_stop_of_one_node_returns_at_once():
-    world = ManagerHarness("ABCD", shards=12, working=True)
-    assert next(preparing(world, "A"), None) is None
-    assert world.manager.status()["draining"] == ["A"]
+def test_stop_of_one_node_needs_no_wait():
+    cluster = ManagerHarness("ABCD", shards=12, working=True)
+    assert next(prepare_stop(cluster, "A"), None) is None
+    assert cluster.manager.status()["draining"] == ["A"]
 
 
 @pytest.mark.parametrize("settings", [{"replicas": 1}, {"min_in_sync": 3}, {"ack": "primary"}])
-def test_preparing_stop_waits_if_other_copies_do_not_suffice(settings):
-    world = ManagerHarness("ABCD", shards=12, working=True, **settings)
-    steps = preparing(world, "A")
+def test_stop_waits_if_other_replicas_do_not_suffice(settings):
+    cluster = ManagerHarness("ABCD", shards=12, working=True, **settings)
+    steps = prepare_stop(cluster, "A")
     assert next(steps) > 0
-    world.run_until_stable()
+    cluster.run_until_stable()
     assert next(steps, None) is None
 
 
 @pytest.fixture
 def second_stop():
-    world = ManagerHarness("ABCDE", shards=20, working=True)
-    assert next(preparing(world, "A"), None) is None
-    steps = preparing(world, "B")
+    cluster = ManagerHarness("ABCDE", shards=20, working=True)
+    assert next(prepare_stop(cluster, "A"), None) is None
+    steps = prepare_stop(cluster, "B")
     assert next(steps) > 0
-    return world, steps
+    return cluster, steps
 
 
-def test_preparing_stop_of_second_node_returns_when_copies_have_moved(second_stop):
-    world, steps = second_stop
-    world.report_dead("A")
-    world.run_until_stable()
+def test_stop_of_second_node_waits_until_replicas_have_moved(second_stop):
+    cluster, steps = second_stop
+    cluster.report_dead("A")
+    cluster.run_until_stable()
     assert next(steps, None) is None
 
 
-@pytest.mark.parametrize("event", [lambda world: world.report_dead("C"), lambda world: world.admin("join", name="B")])
-def test_preparing_stop_raises_if_drain_cannot_go_on(second_stop, event):
-    world, steps = second_stop
-    event(world)
+@pytest.mark.parametrize(
+    "event", [lambda cluster: cluster.report_dead("C"), lambda cluster: cluster.admin("join", name="B")]
+)
+def test_stop_raises_if_drain_cannot_continue(second_stop, event):
+    cluster, steps = second_stop
+    event(cluster)
     with pytest.raises(Unavailable):
         next(steps)

@@ -1,4 +1,4 @@
-"""How the name of a cluster is completed from the environment."""
+"""Completing the location of a cluster from the environment."""
 
 import pytest
 

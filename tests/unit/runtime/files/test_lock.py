@@ -1,4 +1,4 @@
-"""Every place that locks a file, on a file system without locks. The system calls are replaced by ones that fail."""
+"""Every user of file locks, on a file system without locks. The locking system calls are patched to fail."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_open_locked_refuses_a_held_lock_until_it_is_closed(tmp_path):
     os.close(open_locked(tmp_path / "lock"))
 
 
-def test_log_reports_an_io_error_of_flock_as_such(tmp_path, monkeypatch):
+def test_wal_writer_reports_io_error_of_flock_unchanged(tmp_path, monkeypatch):
     fail_with(monkeypatch, "flock", errno.EIO)
     with pytest.raises(UsageError) as caught:
         WalWriter(tmp_path)

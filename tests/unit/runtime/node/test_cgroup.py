@@ -86,11 +86,11 @@ def test_free_bytes_in_cgroup_is_lower_of_machine_and_cgroup(tmp_path, monkeypat
 def test_warning_when_node_can_outgrow_cgroup_is_logged_once(tmp_path, caplog, limit_mib, allowed, warnings):
     warning = CgroupWarning(cgroup_of(tmp_path, "0::/", V2, {"memory.max": allowed}))
     settings = SimpleNamespace(history_bytes=16 * MIB)
-    local = SimpleNamespace(limit_bytes=limit_mib * MIB, settings=settings, map=SimpleNamespace(cluster=1))
+    state = SimpleNamespace(limit_bytes=limit_mib * MIB, settings=settings, map=SimpleNamespace(cluster=1))
     for check in range(3):
-        warning.check(local, check * WARN_MS)
+        warning.check(state, check * WARN_MS)
     assert [record.levelno for record in caplog.records] == [logging.WARNING] * warnings
-    assert local.limit_bytes == limit_mib * MIB
+    assert state.limit_bytes == limit_mib * MIB
 
 
 def test_largest_limit_with_its_overhead_fits_exactly():

@@ -1,4 +1,4 @@
-"""The garbage collector of a node only looks at new objects, and never again at those that stay."""
+"""A node's garbage collector traverses only new objects, and never revisits the survivors."""
 
 from __future__ import annotations
 
@@ -13,46 +13,46 @@ from zkv.runtime.node import gc_tuning
 
 
 @pytest.fixture
-def visited() -> Iterator[list[int]]:
-    """The generations that were collected since `collecting.begin`."""
+def collected() -> Iterator[list[int]]:
+    """Configure the collector, and yield the list of the generations that it collects from then on."""
     generations: list[int] = []
 
-    def note(phase: str, info: dict[str, Any]) -> None:
+    def on_collection(phase: str, info: dict[str, Any]) -> None:
         if phase == "stop":
             generations.append(info["generation"])
 
     thresholds = gc.get_threshold()
     gc_tuning.configure()
-    gc.callbacks.append(note)
+    gc.callbacks.append(on_collection)
     yield generations
-    gc.callbacks.remove(note)
+    gc.callbacks.remove(on_collection)
     gc.set_threshold(*thresholds)
     gc.unfreeze()
 
 
-def test_what_is_kept_becomes_permanent_and_no_older_generation_is_ever_collected(visited: list[int]) -> None:
+def test_survivors_are_frozen_and_only_young_generation_is_collected(collected: list[int]) -> None:
     kept: list[list[int]] = []
     before = gc.get_freeze_count()
     for _ in range(50):
-        kept += [[n] for n in range(gc_tuning.YOUNG_THRESHOLD // 2)]  # lists: the collector keeps track of them
+        kept += [[n] for n in range(gc_tuning.YOUNG_THRESHOLD // 2)]  # lists, because the collector tracks them
         gc_tuning.collect_and_freeze()
-    assert set(visited) == {0}
-    assert len(visited) >= 25
+    assert set(collected) == {0}
+    assert len(collected) >= 25
     assert gc.get_freeze_count() - before >= len(kept) - 2 * gc_tuning.YOUNG_THRESHOLD
     assert gc.get_count()[1:] == (0, 0)
 
 
-class Loop:
-    """Refers to itself."""
+class Cycle:
+    """An object that forms a reference cycle."""
 
     def __init__(self) -> None:
         self.itself = self
 
 
-def test_cycles_of_a_turn_are_found_and_what_is_permanent_is_freed_by_its_count(visited: list[int]) -> None:
-    stays = Loop()
+def test_new_cycles_are_collected_and_frozen_objects_freed_by_refcount(collected: list[int]) -> None:
+    stays = Cycle()
     stays_on = weakref.ref(stays)
-    dropped = weakref.ref(Loop())
+    dropped = weakref.ref(Cycle())
     kept = [[n] for n in range(2 * gc_tuning.YOUNG_THRESHOLD)]
     gc_tuning.collect_and_freeze()
     assert dropped() is None
@@ -64,14 +64,13 @@ def test_cycles_of_a_turn_are_found_and_what_is_permanent_is_freed_by_its_count(
     assert stays_on() is None
 
 
-def test_what_is_freed_of_the_frozen_puts_nothing_off(visited: list[int]) -> None:
-    """The collector's own threshold counts objects made less objects freed, frozen ones included. So it would be
-    reached late or never while entries are overwritten."""
+def test_freeing_frozen_objects_does_not_delay_collection(collected: list[int]) -> None:
+    """CPython's own threshold counts allocations minus deallocations, so overwriting entries never reaches it."""
     table = {number: (number, 0, 0) for number in range(20_000)}
     gc_tuning.collect_and_freeze()
     for number in range(20_000):
         table[number] = (number, 1, 0)
-    visited.clear()
+    collected.clear()
     gc_tuning.collect_and_freeze()
     assert gc.get_count()[0] < gc_tuning.YOUNG_THRESHOLD
-    assert visited
+    assert collected

@@ -1,4 +1,4 @@
-"""Which addresses are this machine's, what a probe of a port proves, and where a node can be reached (SAFETY 32).
+"""Local addresses, what a port probe proves, and the address that a node advertises (SAFETY 32).
 
 The tests use the real network stack of the machine that they run on.
 """
@@ -29,7 +29,7 @@ def listener() -> socket.socket:
 
 
 def outcome(endpoint: str, stack: int) -> list[tuple[int, bool]]:
-    """Probe an endpoint, and return (boot, whether it is proven gone); nothing if it was not probed."""
+    """Probe an endpoint, and return [(boot id, whether its exit is proven)], or [] if it was not probed."""
     running = Probes()
     running.start(7, endpoint, stack, 0.0)
     writable = select.select([], running.sockets(), [], 5.0)[1] if running.sockets() else []
@@ -38,7 +38,7 @@ def outcome(endpoint: str, stack: int) -> list[tuple[int, bool]]:
     return found
 
 
-def test_a_port_that_nobody_has_any_more_refuses() -> None:
+def test_probe_proves_exit_only_after_listener_closes() -> None:
     with listener() as server:
         port = server.getsockname()[1]
         assert is_listened_on(port)
@@ -47,19 +47,19 @@ def test_a_port_that_nobody_has_any_more_refuses() -> None:
     assert outcome(f"tcp://127.0.0.1:{port}", stack_id()) == [(7, True)]
 
 
-def test_nobody_is_looked_for_in_another_stack() -> None:
+def test_probe_skips_node_in_another_network_stack() -> None:
     with listener() as server:
         port = server.getsockname()[1]
     for stack in (0, stack_id() ^ 1):
         assert outcome(f"tcp://127.0.0.1:{port}", stack) == []
 
 
-def test_rule_32_a_firewall_that_refuses_is_no_proof() -> None:
+def test_rule_32_refusal_by_firewall_is_no_proof() -> None:
     with listener() as server:
         assert not probes._proves_exit(errno.ECONNREFUSED, server.getsockname()[1])
 
 
-def test_one_stack_has_one_identity_and_a_namespace_another() -> None:
+def test_stack_id_is_stable_and_differs_between_namespaces() -> None:
     code = "from zkv.runtime.transport.addresses import stack_id; print(stack_id())"
     assert stack_id() == stack_id() > 0
     done = subprocess.run(["unshare", "-rn", sys.executable, "-c", code], capture_output=True, text=True, check=False)
@@ -68,9 +68,8 @@ def test_one_stack_has_one_identity_and_a_namespace_another() -> None:
     assert int(done.stdout) not in (0, stack_id())
 
 
-def test_another_machine_is_not_taken_for_this_one() -> None:
-    """With `net.ipv4.ip_nonlocal_bind` (usual where keepalived or HAProxy runs) every address can be bound. So that an
-    address can be bound must not make it count as local."""
+def test_remote_address_is_not_local_despite_nonlocal_bind() -> None:
+    """With `net.ipv4.ip_nonlocal_bind`, which is common with keepalived or HAProxy, any address can be bound."""
     code = 'from zkv.runtime.transport.addresses import is_local; print(is_local("203.0.113.7"), is_local("127.0.0.1"))'
     shell = f"echo 1 > /proc/sys/net/ipv4/ip_nonlocal_bind && exec {sys.executable} -c '{code}'"
     done = subprocess.run(["unshare", "-rn", "sh", "-c", shell], capture_output=True, text=True, check=False)
@@ -79,13 +78,13 @@ def test_another_machine_is_not_taken_for_this_one() -> None:
     assert done.stdout.split() == ["False", "True"]
 
 
-def test_the_way_to_a_host_has_an_address_at_this_end() -> None:
+def test_route_to_resolves_names_but_is_local_does_not() -> None:
     assert route_to("localhost") == ("127.0.0.1", "127.0.0.1")
     assert not is_local("localhost"), "names are not looked up"
 
 
 @pytest.mark.parametrize(
-    ("where", "place"),
+    ("where", "address"),
     [
         ({}, NodeAddress("tcp://127.0.0.1:0", "127.0.0.1", 0)),
         ({"manager": "tcp://localhost:5550"}, NodeAddress("tcp://127.0.0.1:0", "127.0.0.1", 0)),
@@ -98,14 +97,12 @@ def test_the_way_to_a_host_has_an_address_at_this_end() -> None:
         ({"advertise": "tcp://203.0.113.7:7000"}, NodeAddress("tcp://127.0.0.1:7000", "203.0.113.7", 7000)),
     ],
 )
-def test_where_a_node_is_follows_from_its_manager_and_from_what_it_is_told(
-    where: dict[str, str], place: NodeAddress
-) -> None:
-    assert choose_address(NodeConfig(name="server1", **where)) == place  # type: ignore[arg-type]
+def test_node_address_follows_from_manager_bind_and_advertise(where: dict[str, str], address: NodeAddress) -> None:
+    assert choose_address(NodeConfig(name="server1", **where)) == address  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
-    ("place", "bound", "endpoint", "own"),
+    ("address", "bound", "endpoint", "is_direct"),
     [
         (NodeAddress("", "127.0.0.1", 0), "tcp://127.0.0.1:4711", "tcp://127.0.0.1:4711", True),
         (NodeAddress("", "127.0.0.1", 0), "tcp://0.0.0.0:4711", "tcp://127.0.0.1:4711", True),
@@ -115,5 +112,7 @@ def test_where_a_node_is_follows_from_its_manager_and_from_what_it_is_told(
         (NodeAddress("", "host", 4711), "tcp://127.0.0.1:4711", "tcp://host:4711", False),
     ],
 )
-def test_what_is_only_advertised_may_be_a_forwarders(place: NodeAddress, bound: str, endpoint: str, own: bool) -> None:
-    assert (place.endpoint(bound), place.is_direct(bound)) == (endpoint, own)
+def test_address_is_direct_only_if_advertised_matches_bound(
+    address: NodeAddress, bound: str, endpoint: str, is_direct: bool
+) -> None:
+    assert (address.endpoint(bound), address.is_direct(bound)) == (endpoint, is_direct)

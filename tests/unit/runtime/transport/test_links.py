@@ -1,4 +1,4 @@
-"""Frames that wait until a connection is established."""
+"""The outbox of a link that is still connecting, and the fast path's wait for a reply."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from zkv.runtime.transport import links
 from zkv.runtime.transport.links import Links
 
 
-def test_only_the_newest_of_questions_that_repeat_waits() -> None:
+def test_outbox_keeps_only_newest_of_repeated_requests() -> None:
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    with socket.socket() as nobody:
-        nobody.bind(("127.0.0.1", 0))  # and does not listen
-        ours = Links(context, f"tcp://127.0.0.1:{nobody.getsockname()[1]}")
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))  # bound but not listening
+        ours = Links(context, f"tcp://127.0.0.1:{closed.getsockname()[1]}")
         for number in range(1000):
             for kind in (wire.HELLO, wire.LEASE) if number else (wire.HELLO, wire.REQUEST, wire.LEASE):
                 ours.send(MANAGER, wire.encode(kind, 1, 2, 0, 0, number))
@@ -31,9 +31,8 @@ def test_only_the_newest_of_questions_that_repeat_waits() -> None:
     context.destroy(linger=0)
 
 
-def test_every_answer_is_noticed_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A socket that still counts as read does not announce the next frame: every second answer was missed, and cost the
-    caller the whole wait."""
+def test_send_and_wait_notices_every_reply_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A socket signals the next frame only after it was found empty. Otherwise every second reply would be missed."""
     monkeypatch.setattr(links, "FAST_PATH_WAIT_MS", 1000 * WAIT_S)
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     router = context.socket(zmq.ROUTER)
@@ -43,14 +42,14 @@ def test_every_answer_is_noticed_at_once(monkeypatch: pytest.MonkeyPatch) -> Non
         ours.drain(ours.poller.poll(1000.0), [])
     router.recv_multipart()
 
-    def answer() -> None:
+    def reply() -> None:
         for _ in range(10):
-            router.send_multipart([part.replace(b"question", b"answer") for part in router.recv_multipart()])
+            router.send_multipart([part.replace(b"request", b"reply") for part in router.recv_multipart()])
 
-    answers = threading.Thread(target=answer)
-    answers.start()
+    server = threading.Thread(target=reply)
+    server.start()
     for number in range(10):
-        assert ours.send_and_wait(MANAGER, b"zk  question %d" % number) == b"zk  answer %d" % number
-    answers.join()
+        assert ours.send_and_wait(MANAGER, b"zk  request %d" % number) == b"zk  reply %d" % number
+    server.join()
     ours.close()
     context.destroy(linger=0)

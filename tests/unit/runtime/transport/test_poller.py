@@ -1,6 +1,6 @@
-"""The poller never overlooks a message that waits, whatever is sent, taken and answered.
+"""The poller never misses a waiting message, whatever the order of sends and receives.
 
-(It cannot be compared with libzmq's own poll on the same sockets: that would consume the news that it waits for.)
+It cannot be compared with libzmq's own poll on the same sockets, because that would consume the notifications.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from zkv.runtime.transport.poller import READABLE, WRITABLE, Poller
 
 Socket = zmq.Socket[bytes]
 LONG_MS = 20_000.0
-"""Longer than anything here takes: a poll that lasts so long has overlooked something."""
+"""A poll that lasts this long has missed a message."""
 
 
 class Pairs:
-    """ROUTERs that are polled, each with a DEALER that talks to it."""
+    """Polled ROUTER sockets, each with a DEALER connected to it."""
 
     def __init__(self, context: zmq.Context[Socket], number: int) -> None:
         self.poller = Poller()
@@ -32,7 +32,7 @@ class Pairs:
             port = router.bind_to_random_port("tcp://127.0.0.1")
             dealer.connect(f"tcp://127.0.0.1:{port}")
             dealer.send(b"")
-            router.recv_multipart()  # a new connection is news, too, and would wake the poller at any moment
+            router.recv_multipart()  # consume the new connection's notification, which could wake the poller later
             self.routers.append(router)
             self.dealers.append(dealer)
             self.poller.register(router)
@@ -46,16 +46,15 @@ def pairs() -> Iterator[Pairs]:
 
 
 def take(socket: Socket) -> bytes:
-    """Take one message, and answer it."""
+    """Receive one message, and reply to it."""
     route, body = socket.recv_multipart(zmq.NOBLOCK)
     socket.send_multipart((route, body), zmq.NOBLOCK)
     return body
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_nothing_is_overlooked(pairs: Pairs, seed: int) -> None:
-    """Messages are taken one, some or all at a time, and answers are sent in between, which may consume a socket's
-    news."""
+def test_poll_misses_no_message_under_random_traffic(pairs: Pairs, seed: int) -> None:
+    """Messages are read one, some or all at a time. The replies in between may consume a socket's notification."""
     rng = random.Random(seed)
     sent: dict[int, int] = dict.fromkeys(range(4), 0)
     taken: dict[int, int] = dict.fromkeys(range(4), 0)
@@ -66,7 +65,7 @@ def test_nothing_is_overlooked(pairs: Pairs, seed: int) -> None:
             sent[number] += 1
         while sum(sent.values()) - sum(taken.values()) > rng.choice((0, 0, 3)):
             events = pairs.poller.poll(LONG_MS)
-            assert events, "what waits was overlooked"
+            assert events, "a waiting message was missed"
             for socket, event in events:
                 assert event == READABLE
                 number = pairs.routers.index(socket)
@@ -79,12 +78,12 @@ def test_nothing_is_overlooked(pairs: Pairs, seed: int) -> None:
                     taken[number] += 1
 
 
-def test_it_waits_in_vain(pairs: Pairs) -> None:
+def test_poll_without_events_returns_nothing(pairs: Pairs) -> None:
     assert pairs.poller.poll(1) == []
     assert pairs.poller.poll(0) == []
 
 
-def test_what_was_sent_while_it_slept_wakes_it(pairs: Pairs) -> None:
+def test_poll_wakes_for_message_sent_while_it_waits(pairs: Pairs) -> None:
     endpoint = pairs.routers[2].getsockopt(zmq.LAST_ENDPOINT)
     assert isinstance(endpoint, bytes)
 
@@ -101,7 +100,7 @@ def test_what_was_sent_while_it_slept_wakes_it(pairs: Pairs) -> None:
     thread.join()
 
 
-def test_whether_it_can_be_written_to(pairs: Pairs) -> None:
+def test_poll_reports_writable_only_while_requested(pairs: Pairs) -> None:
     dealer = pairs.dealers[0]
     pairs.poller.register(dealer, READABLE | WRITABLE)
     assert (dealer, WRITABLE) in pairs.poller.poll(LONG_MS)
@@ -111,7 +110,7 @@ def test_whether_it_can_be_written_to(pairs: Pairs) -> None:
     assert dealer not in pairs.poller.zmq_sockets
 
 
-def test_files_are_waited_for_beside_sockets(pairs: Pairs) -> None:
+def test_poll_reports_descriptors_together_with_sockets(pairs: Pairs) -> None:
     read, write = os.pipe()
     pairs.poller.register(read)
     os.write(write, b"x")

@@ -1,4 +1,4 @@
-"""What a host takes from sockets that anybody may connect to."""
+"""Reading from listening sockets, whose peers may send anything."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ Make = Callable[..., Socket]
 
 @pytest.fixture
 def make() -> Iterator[Make]:
-    """Makes sockets, by a function of `sockets`, that are closed with the test."""
+    """Yield a function that creates a socket with a factory from `sockets`. The sockets are closed after the test."""
     context, made = zmq.Context[Socket](), list[Socket]()
 
     def make(kind: Callable[..., Socket], *arguments: Any) -> Socket:
@@ -38,14 +38,14 @@ def make() -> Iterator[Make]:
 
 @pytest.fixture
 def ends(make: Make) -> tuple[Socket, Socket]:
-    """The ROUTER of a node, and somebody who is connected to it."""
+    """Return the ROUTER of a node, and a DEALER that is connected to it."""
     router, dealer = make(sockets.node_router), make(sockets.dealer)
     sockets.connect(dealer, sockets.bind(router, "tcp://127.0.0.1:0"))
     assert dealer.poll(WAIT_MS, zmq.POLLOUT)
     return router, dealer
 
 
-def taker() -> Receiver:
+def new_receiver() -> Receiver:
     return Receiver(ConnectionLimits(encrypted=False), has_roles=False)
 
 
@@ -53,7 +53,7 @@ def frame_of(size: int, kind: int = wire.REQUEST) -> bytes:
     return wire.encode_header(kind, 1, 2, 0, 0).ljust(size, b"x")
 
 
-def test_what_a_turn_leaves_stays_in_the_socket(ends: tuple[Socket, Socket], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_frames_beyond_step_limit_stay_in_socket(ends: tuple[Socket, Socket], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(receive, "STEP_BYTES", 250_000)
     router, dealer = ends
     sent = [frame_of(100_000 + number) for number in range(10)]
@@ -63,7 +63,7 @@ def test_what_a_turn_leaves_stays_in_the_socket(ends: tuple[Socket, Socket], mon
     while len(arrived) < len(sent):
         assert router.poll(WAIT_MS)
         before = len(arrived)
-        taker().read_router(router, arrived)
+        new_receiver().read_router(router, arrived)
         assert len(arrived) - before <= 3
     assert [frame for _, frame in arrived] == sent
 
@@ -71,33 +71,33 @@ def test_what_a_turn_leaves_stays_in_the_socket(ends: tuple[Socket, Socket], mon
 @pytest.mark.parametrize(
     "parts",
     [[frame_of(SHORT_BYTES + 1, wire.HELLO)], [frame_of(SHORT_BYTES + 1, 99)], [b"x" * 20_000], [b"one", b"two"]],
-    ids=["too long a HELLO", "long and unknown", "long and no frame", "several frames"],
+    ids=["long-hello", "unknown-kind", "not-a-frame", "multipart"],
 )
-def test_who_sends_what_cannot_be_ours_is_ended(ends: tuple[Socket, Socket], parts: list[bytes]) -> None:
+def test_peer_that_sends_invalid_frame_is_disconnected(ends: tuple[Socket, Socket], parts: list[bytes]) -> None:
     router, dealer = ends
     monitor = dealer.get_monitor_socket(zmq.EVENT_DISCONNECTED)
     dealer.send_multipart(parts)
     assert router.poll(WAIT_MS)
     taken: list[tuple[bytes, bytes]] = []
-    taker().read_router(router, taken)
+    new_receiver().read_router(router, taken)
     assert taken == []
     assert monitor.poll(WAIT_MS)
     monitor.close()
 
 
-def test_who_subscribes_to_something_is_ended(make: Make) -> None:
-    """Subscriptions of strangers would take memory, and time whenever a map is published."""
-    publisher, ours, stranger = make(sockets.publisher, zmq.XPUB), make(sockets.subscriber), make(sockets.subscriber)
+def test_peer_that_subscribes_to_topic_is_disconnected(make: Make) -> None:
+    """Topic subscriptions would cost memory, and time whenever a map is published."""
+    publisher, ours, foreign = make(sockets.publisher, zmq.XPUB), make(sockets.subscriber), make(sockets.subscriber)
     endpoint = sockets.bind(publisher, "tcp://127.0.0.1:0")
-    monitor = stranger.get_monitor_socket(zmq.EVENT_DISCONNECTED)
-    for socket in (stranger, ours):
+    monitor = foreign.get_monitor_socket(zmq.EVENT_DISCONNECTED)
+    for socket in (foreign, ours):
         sockets.connect(socket, endpoint)
-    stranger.subscribe(b"weather")
+    foreign.subscribe(b"weather")
     while not monitor.poll(1):
-        taker().read_subscriptions(publisher)
+        new_receiver().read_subscriptions(publisher)
     monitor.close()
     arrived: list[tuple[bytes, bytes]] = []
     while not arrived:
         publisher.send(b"map")
-        taker().read_subscriber(ours, arrived, 1)
+        new_receiver().read_subscriber(ours, arrived, 1)
     assert arrived == [(b"", b"map")]

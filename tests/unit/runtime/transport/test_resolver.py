@@ -70,7 +70,7 @@ def listen(context, host, port=0):
     return router, split_endpoint(sockets.bind(router, f"tcp://{host}:{port}"))[1]
 
 
-def turn_until(links, condition):
+def poll_until(links, condition):
     deadline, frames = now_s() + WAIT_S, []
     while not condition():
         assert now_s() < deadline
@@ -80,7 +80,7 @@ def turn_until(links, condition):
 
 def deliver(links, router, address=MANAGER):
     links.send(address, FRAME)
-    turn_until(links, lambda: router.poll(0))
+    poll_until(links, lambda: router.poll(0))
     assert router.recv_multipart()[1] == FRAME
 
 
@@ -94,7 +94,7 @@ def test_failed_lookup_keeps_last_good_addresses(dns):
         resolver.wait_for_addresses("b.test", WAIT_S)
 
 
-def test_probe_with_unfinished_lookup_reports_no_certain_absence(dns):
+def test_probe_with_unfinished_lookup_is_inconclusive(dns):
     dns.answering.clear()
     assert diagnose("tcp://a.test:1,b.test:1", None).why is None
     assert address_selection.unresolved_reason(["tcp://a.test:1"]) is not None
@@ -132,7 +132,7 @@ def test_link_to_literal_address_needs_no_thread_or_pipe(dns, context, monkeypat
     assert links.wakeup is None
 
 
-def test_silent_lookup_delays_only_its_own_link(dns, context):
+def test_stalled_lookup_delays_only_its_own_link(dns, context):
     router, port = listen(context, "127.0.0.1")
     dns.records["a.test"] = ["127.0.0.1"]
     dns.answering.clear()
@@ -141,7 +141,7 @@ def test_silent_lookup_delays_only_its_own_link(dns, context):
     links.open(7, f"tcp://127.0.0.1:{port}")
     deliver(links, router, 7)
     dns.answering.set()
-    turn_until(links, lambda: router.poll(0))
+    poll_until(links, lambda: router.poll(0))
     assert router.recv_multipart()[1] == b"zk  waited"
 
 
@@ -181,10 +181,10 @@ def test_link_and_side_port_follow_changed_address(dns, context, old_stays):
         resolver.refresh("a.test")
     else:
         old.close()
-    turn_until(links, lambda: links.manager_changed)
+    poll_until(links, lambda: links.manager_changed)
     deliver(links, new)
     links.subscribe(side)
-    turn_until(links, lambda: maps.poll(0))
+    poll_until(links, lambda: maps.poll(0))
     assert PUBLISH in links._addresses.values()
 
 
@@ -196,7 +196,7 @@ def test_node_refuses_ipv4_wildcard_if_it_would_announce_ipv6(monkeypatch):
         bind_address.choose_address(NodeConfig(bind="tcp://0.0.0.0:5560", **where))
 
 
-def test_etcd_gateway_reconnects_to_the_last_address_while_dns_is_silent(dns):
+def test_etcd_gateway_reconnects_to_cached_address_while_dns_stalls(dns):
     dns.records["etcd"] = ["127.0.0.1"]
     with socket.create_server(("127.0.0.1", 0)) as server:
         connection = Gateway("etcd", server.getsockname()[1], None)._connection

@@ -1,15 +1,17 @@
-"""The files of a node's log: what is read back, what is cut off, and what is refused."""
+"""The files of a node's WAL: what is replayed, what is truncated, and what is rejected."""
 
 from __future__ import annotations
 
 import errno
 import os
+import re
 import shutil
 from pathlib import Path
 
 import pytest
 
 from tests.scenario.harness import Bench
+from tests.support.wording import raises
 from zkv.core.node.node import Node
 from zkv.core.protocol.addresses import MANAGER
 from zkv.core.protocol.wire import Malformed
@@ -20,13 +22,13 @@ from zkv.runtime.wal.segments import WalDamaged
 from zkv.runtime.wal.writer import WalWriter
 
 
-def written(path: Path, *notes: bytes, killed: bool = False) -> WalWriter:
-    """A log with these notes, closed; or as SIGKILL leaves it, just after them."""
+def written(path: Path, *records: bytes, killed: bool = False) -> WalWriter:
+    """Write a WAL with these records and close it. With `killed`, leave it as SIGKILL would just after the last one."""
     one = WalWriter(path)
-    one.begin(b"summary")
+    one.begin(b"header")
     extent = (path / "extent").read_bytes()
-    for note in notes:
-        one.append(note, lambda: b"summary")
+    for record in records:
+        one.append(record, lambda: b"header")
     one.close()
     if killed:
         (path / "extent").write_bytes(extent)
@@ -35,76 +37,76 @@ def written(path: Path, *notes: bytes, killed: bool = False) -> WalWriter:
 
 def read(path: Path) -> list[bytes]:
     one = WalWriter(path)
-    found = [notes for _, _, notes in one.records()]
+    found = [body for _, _, body in one.records()]
     one.close()
     return found
 
 
-def finish(cleaner: Compactor) -> None:
-    cleaner.step(0, float("inf"))
-    while cleaner.is_busy:
-        cleaner.step(0, 0.0)
+def finish(compactor: Compactor) -> None:
+    compactor.step(0, float("inf"))
+    while compactor.is_busy:
+        compactor.step(0, 0.0)
 
 
 def last_segment(path: Path) -> Path:
     return max(path.glob("*.wal"))
 
 
-def test_what_was_written_is_read_again(tmp_path: Path) -> None:
+def test_records_of_all_runs_are_read_in_order(tmp_path: Path) -> None:
     written(tmp_path, b"one", b"two")
     written(tmp_path, b"three")
-    assert read(tmp_path) == [b"summary", b"one", b"two", b"summary", b"three"]
+    assert read(tmp_path) == [b"header", b"one", b"two", b"header", b"three"]
 
 
-def test_a_torn_end_is_cut_off(tmp_path: Path) -> None:
+def test_torn_last_record_is_ignored(tmp_path: Path) -> None:
     written(tmp_path, b"one", b"two" * 100, killed=True)
     file = last_segment(tmp_path)
     whole = file.read_bytes()
     for length in (1, 7, 9, 200):
         file.write_bytes(whole[:-length])
-        assert read(tmp_path) == [b"summary", b"one"]
-        assert read(tmp_path) == [b"summary", b"one"], "it was not cut off"
+        assert read(tmp_path) == [b"header", b"one"]
+        assert read(tmp_path) == [b"header", b"one"], "reading does not change the file"
 
 
-def test_what_follows_on_a_torn_record_is_gone_if_nothing_was_synced(tmp_path: Path) -> None:
-    """After a power cut some blocks of the last second may be there, and others not."""
+def test_unsynced_records_after_torn_record_are_dropped(tmp_path: Path) -> None:
+    """After a power failure, some blocks of the last second may be on disk and others not."""
     written(tmp_path, b"one", b"two" * 100, b"three", killed=True)
     file = last_segment(tmp_path)
     content = bytearray(file.read_bytes())
     content[content.index(b"two")] ^= 1
     file.write_bytes(content)
-    assert read(tmp_path) == [b"summary", b"one"]
+    assert read(tmp_path) == [b"header", b"one"]
 
 
-def test_segments_behind_a_torn_record_are_gone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The last summary is gone with them, so the one before counts."""
+def test_unsynced_segments_after_torn_record_are_dropped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The last header is dropped with them, so the previous one applies."""
     monkeypatch.setattr(writer, "SEGMENT_BYTES", 300)
     written(tmp_path, b"one", b"two" * 100, b"three", killed=True)
     first, *_, last = sorted(tmp_path.glob("*.wal"))
     one = WalWriter(tmp_path)
-    assert one.newest_summary() == (int(last.stem), b"summary")
+    assert one.newest_summary() == (int(last.stem), b"header")
     one.close()
     content = bytearray(first.read_bytes())
     content[content.index(b"two")] ^= 1
     first.write_bytes(content)
     one = WalWriter(tmp_path)
-    assert one.newest_summary() == (1, b"summary")
-    assert [notes for _, _, notes in one.records()] == [b"summary", b"one"]
+    assert one.newest_summary() == (1, b"header")
+    assert [body for _, _, body in one.records()] == [b"header", b"one"]
     one.close()
 
 
-def test_damage_of_what_was_synced_is_found(tmp_path: Path) -> None:
+def test_corrupt_synced_record_raises_until_set_aside(tmp_path: Path) -> None:
     one = WalWriter(tmp_path, durability="disk")
-    one.begin(b"summary")
-    for note in (b"one", b"two" * 100, b"three"):
-        one.append(note, lambda: b"summary")
+    one.begin(b"header")
+    for record in (b"one", b"two" * 100, b"three"):
+        one.append(record, lambda: b"header")
     one.close()
     file = last_segment(tmp_path)
     content = bytearray(file.read_bytes())
     content[content.index(b"two")] ^= 1
     file.write_bytes(content)
     again = WalWriter(tmp_path)
-    with pytest.raises(WalDamaged, match=r"damaged at byte \d+"):
+    with raises(WalDamaged):
         list(again.records())
     aside = again.set_aside()
     assert [one.name for one in aside.iterdir()] == [file.name]
@@ -112,69 +114,69 @@ def test_damage_of_what_was_synced_is_found(tmp_path: Path) -> None:
     again.close()
 
 
-def test_damage_of_what_was_written_last_is_found_after_a_stop(tmp_path: Path) -> None:
-    """Nothing was written after it, but it was on the disk."""
+def test_corrupt_last_record_raises_after_clean_stop(tmp_path: Path) -> None:
+    """The record looks like a torn write, but the extent shows that it was synced."""
     written(tmp_path, b"one", b"two" * 100)
     file = last_segment(tmp_path)
     content = bytearray(file.read_bytes())
     content[content.index(b"two")] ^= 1
     file.write_bytes(content)
-    with pytest.raises(WalDamaged, match="damaged at byte"):
+    with raises(WalDamaged):
         read(tmp_path)
 
 
-def test_zeros_at_the_end_are_cut_off(tmp_path: Path) -> None:
-    """After a power cut a file may have its new length, and not its new content."""
+def test_trailing_zeros_are_ignored(tmp_path: Path) -> None:
+    """After a power failure, a file may have its new length without its new content."""
     written(tmp_path, b"one", killed=True)
     with last_segment(tmp_path).open("ab") as file:
         file.write(bytes(4096))
-    assert read(tmp_path) == [b"summary", b"one"]
+    assert read(tmp_path) == [b"header", b"one"]
 
 
 @pytest.mark.parametrize("number", [1, 2, 3])
-@pytest.mark.parametrize("loss", ["the file", "its content", "its last record"])
-def test_what_is_missing_of_a_segment_is_noticed(tmp_path: Path, number: int, loss: str) -> None:
+@pytest.mark.parametrize("loss", ["file", "content", "last-record"])
+def test_missing_or_truncated_segment_raises(tmp_path: Path, number: int, loss: str) -> None:
     for _ in range(3):
         written(tmp_path, b"one", b"two")
     file = tmp_path / f"{number:08}.wal"
-    if loss == "the file":
+    if loss == "file":
         file.unlink()
     else:
-        file.write_bytes(file.read_bytes()[: -len(b"two") - 8 if loss == "its last record" else 0])
-    with pytest.raises(WalDamaged, match=r"is missing|is damaged"):
+        file.write_bytes(file.read_bytes()[: -len(b"two") - 8 if loss == "last-record" else 0])
+    with raises(WalDamaged):
         read(tmp_path)
 
 
-def test_a_segment_that_was_hardly_begun_does_no_harm(tmp_path: Path) -> None:
+def test_empty_last_segment_is_ignored(tmp_path: Path) -> None:
     written(tmp_path, b"one")
     (tmp_path / "00000002.wal").touch()
-    assert read(tmp_path) == [b"summary", b"one"]
+    assert read(tmp_path) == [b"header", b"one"]
     written(tmp_path, b"two")
-    assert read(tmp_path) == [b"summary", b"one", b"summary", b"two"]
+    assert read(tmp_path) == [b"header", b"one", b"header", b"two"]
 
 
-def test_a_new_segment_is_synced_with_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_segment_syncs_its_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(writer, "SEGMENT_BYTES", 1)
     one = WalWriter(tmp_path, durability="disk")
-    one.begin(b"summary")
+    one.begin(b"header")
     synced = []
     monkeypatch.setattr(os, "fsync", lambda fd: synced.append(os.fstat(fd).st_ino))
-    for note in (b"one", b"two"):
-        one.append(note, lambda: b"summary")
+    for record in (b"one", b"two"):
+        one.append(record, lambda: b"header")
     assert tmp_path.stat().st_ino in synced
     one.close()
 
 
-def test_a_directory_has_one_user(tmp_path: Path) -> None:
+def test_directory_in_use_is_rejected(tmp_path: Path) -> None:
     one = WalWriter(tmp_path)
-    with pytest.raises(UsageError, match="another node uses"):
+    with raises(UsageError):
         WalWriter(tmp_path)
     one.close()
     WalWriter(tmp_path).close()
 
 
-def test_a_copied_directory_is_not_used(tmp_path: Path) -> None:
-    written(tmp_path / "one", b"note")
+def test_copied_directory_is_detected(tmp_path: Path) -> None:
+    written(tmp_path / "one", b"record")
     shutil.copytree(tmp_path / "one", tmp_path / "two")
     copy, original = WalWriter(tmp_path / "two"), WalWriter(tmp_path / "one")
     assert (copy.is_copy, copy.is_intact) == (True, False)
@@ -187,40 +189,39 @@ def test_a_copied_directory_is_not_used(tmp_path: Path) -> None:
     mine.close()
 
 
-def test_after_a_start_of_the_machine_the_last_moments_may_be_missing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_wal_is_intact_after_reboot_only_with_disk_durability(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for durability, whole in (("process", False), ("disk", True)):
         path = tmp_path / durability
         one = WalWriter(path, durability=durability)
-        one.begin(b"summary")
+        one.begin(b"header")
         one.close()
         with monkeypatch.context() as patch:
             patch.setattr(writer, "_machine_boot_id", lambda: "later")
-            WalWriter(path).close()  # a start that ends while it reads
+            WalWriter(path).close()  # a run that exits during replay
             one = WalWriter(path)
             assert one.is_intact == whole
             one.close()
 
 
-def test_directories_that_are_not_ours_are_refused(tmp_path: Path) -> None:
+def test_foreign_or_newer_directory_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "letters").mkdir()
-    (tmp_path / "letters" / "dear.txt").write_text("Ada")
-    with pytest.raises(UsageError, match=r"holds dear\.txt, and is no data directory"):
+    (tmp_path / "letters" / "letter.txt").write_text("Ada")
+    with pytest.raises(UsageError, match=r"letter\.txt"):
         WalWriter(tmp_path / "letters")
-    written(tmp_path / "newer", b"note")
+    written(tmp_path / "newer", b"record")
     (tmp_path / "newer" / "format").write_text("zkv node log 7\n")
-    with pytest.raises(UsageError, match="written by another version"):
+    with pytest.raises(UsageError, match="zkv node log 7"):
         WalWriter(tmp_path / "newer")
     (tmp_path / "file").write_text("")
-    with pytest.raises(UsageError, match="cannot be used"):
+    with pytest.raises(UsageError, match="--data-dir") as caught:
         WalWriter(tmp_path / "file")
+    assert isinstance(caught.value.__cause__, FileExistsError)
 
 
 def test_append_on_full_disk_sets_failure_and_keeps_earlier_records(tmp_path, monkeypatch) -> None:
     one = WalWriter(tmp_path)
-    one.begin(b"summary")
-    one.append(b"one", lambda: b"summary")
+    one.begin(b"header")
+    one.append(b"one", lambda: b"header")
     write = os.write
 
     def write_five_bytes(fd, record):
@@ -229,35 +230,35 @@ def test_append_on_full_disk_sets_failure_and_keeps_earlier_records(tmp_path, mo
         return write(fd, record[:5])
 
     monkeypatch.setattr(os, "write", write_five_bytes)
-    assert one.append(b"two", lambda: b"summary") is None
+    assert one.append(b"two", lambda: b"header") is None
     monkeypatch.undo()
     assert one.failure is not None
-    assert one.append(b"three", lambda: b"summary") is None
+    assert one.append(b"three", lambda: b"header") is None
     one.close()
-    assert read(tmp_path) == [b"summary", b"one"]
+    assert read(tmp_path) == [b"header", b"one"]
 
 
-def test_a_log_stays_short_and_keeps_everything(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keys are overwritten again and again, deleted, and read back at the end."""
+def test_compaction_bounds_wal_size_and_keeps_all_entries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keys are overwritten and deleted repeatedly, and then recovered."""
     monkeypatch.setattr(writer, "SEGMENT_BYTES", 20_000)
     monkeypatch.setattr(writer, "SYNC_S", 0.01)
     monkeypatch.setattr(writer, "RETIRED_S", 0.0)
     bench = Bench(s="P", t="P")
     node = bench.node("P")
     node.state.wal_records = []
-    kept = WalWriter(tmp_path)
-    kept.begin(node.segment_header())
-    cleaner = Compactor(kept, node)
-    for turn in range(1500):
-        bench.put("P", [f"key{turn % 40}"], [f"{turn} " * 20], watermark=turn)
-        if turn % 7 == 0:
-            bench.delete("P", [f"key{(turn + 3) % 40}"])
-        notes = node.take_wal_records()
-        assert notes is not None
-        kept.append(notes, node.segment_header)
-        cleaner.step(len(notes), 100.0 * turn)
-    finish(cleaner)
-    kept.close()
+    wal = WalWriter(tmp_path)
+    wal.begin(node.segment_header())
+    compactor = Compactor(wal, node)
+    for step in range(1500):
+        bench.put("P", [f"key{step % 40}"], [f"{step} " * 20], watermark=step)
+        if step % 7 == 0:
+            bench.delete("P", [f"key{(step + 3) % 40}"])
+        body = node.take_wal_records()
+        assert body is not None
+        wal.append(body, node.segment_header)
+        compactor.step(len(body), 100.0 * step)
+    finish(compactor)
+    wal.close()
     assert (
         sum(file.stat().st_size for file in tmp_path.glob("*.wal")) < 2 * node.state.store.estimate_wal_bytes() + 20_000
     )
@@ -270,48 +271,49 @@ def test_a_log_stays_short_and_keeps_everything(tmp_path: Path, monkeypatch: pyt
     assert other.state.store.positions == node.state.store.positions
 
 
-def test_a_damaged_segment_is_not_cleaned_away(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compaction_keeps_damaged_segment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(writer, "SEGMENT_BYTES", 1000)
     bench = Bench(s="P", t="P")
     node = bench.node("P")
     node.state.wal_records = []
-    kept = WalWriter(tmp_path)
-    kept.begin(node.segment_header())
+    wal = WalWriter(tmp_path)
+    wal.begin(node.segment_header())
     for _ in range(20):
         bench.put("P", "key1", "value" * 40)
-        kept.append(node.take_wal_records() or b"", node.segment_header)
+        wal.append(node.take_wal_records() or b"", node.segment_header)
     first = tmp_path / "00000001.wal"
-    with first.open("r+b") as file:  # in place: a truncation would be noticed as such
+    with first.open("r+b") as file:  # in place, because a truncation would be detected first
         file.write(first.read_bytes().replace(b"valuevalue", b"valueVALUE", 1))
-    cleaner = Compactor(kept, node)
-    with pytest.raises(WalDamaged, match="segment 1"):
-        finish(cleaner)
-    kept.close()
+    compactor = Compactor(wal, node)
+    with raises(WalDamaged) as caught:
+        finish(compactor)
+    assert re.search(r"\d+", str(caught.value))[0] == "1"  # the segment's number
+    wal.close()
     assert first.exists()
 
 
-def test_a_node_that_starts_again_and_again_remembers_each_thing_once() -> None:
+def test_segment_header_stays_small_across_restarts() -> None:
     bench = Bench(s="P", t="P")
     node = bench.node("P")
     node.state.wal_records = []
-    for turn in range(20):
-        bench.put("P", [f"key{turn}"], ["value"])
+    for step in range(20):
+        bench.put("P", [f"key{step}"], ["value"])
     bodies = [node.take_wal_records() or b"", node.segment_header()]
     for start in range(1, 8):
         again = Node("P", node.boot + start, f"tcp://P:{start}", disk=True)
-        again.recover([(place, 0, body) for place, body in enumerate(bodies)], 0.0)
+        again.recover([(number, 0, body) for number, body in enumerate(bodies)], 0.0)
         bodies.append(again.segment_header())
     assert len(bodies[-1]) < len(bodies[1]) + 8 * 20, "it grows with each start"
 
 
-def test_a_segment_of_another_node_is_noticed_whatever_its_length() -> None:
+def test_recovery_rejects_segment_of_another_node() -> None:
     bench = Bench(s="PB", t="PB")
     segments = [(1, 0, bench.node("B").segment_header()), (2, 0, bench.node("P").segment_header())]
-    with pytest.raises(Malformed, match="not all of one node"):
+    with raises(Malformed):
         Node("P", bench.node("P").boot + 9, "tcp://P:2", disk=True).recover(segments, 0.0)
 
 
-def test_a_node_whose_disk_is_nearly_full_refuses_writes_and_nothing_else() -> None:
+def test_node_with_nearly_full_disk_refuses_only_puts() -> None:
     bench = Bench(s="PB", t="BP")
     assert bench.put("P", "key1", "old").status == "OK"
     bench.node("P").state.disk_full = True
@@ -322,8 +324,8 @@ def test_a_node_whose_disk_is_nearly_full_refuses_writes_and_nothing_else() -> N
     assert bench.put("P", "key1", "new").status == "OK"
 
 
-def test_a_start_that_never_knew_its_cluster_is_remembered() -> None:
-    """It may have been given shards all the same, which wait for its successor. (Found by the simulator.)"""
+def test_recovery_remembers_boot_that_never_joined() -> None:
+    """The manager may have assigned shards to that boot anyway, and they wait for its successor."""
     first, second, third = (Node("P", 2**32 + start, "tcp://P:1", disk=True) for start in range(3))
     second.recover([(1, 0, first.segment_header())], 0.0)
     records = [(2, 0, second.segment_header())]

@@ -1,11 +1,11 @@
-"""Real processes and real TCP where a round trip takes half a second, or a megabyte many seconds.
+"""Real processes and real TCP on links with high latency or low bandwidth.
 
-Adds to tests/scenario/test_far_apart.py what the simulator does not have: connections that take three round trips to be
-made, and start slowly.
+These tests cover what the simulator does not model: connection setup that takes three round trips, and TCP slow start.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 from typing import Any
@@ -30,18 +30,18 @@ def namespaces(namespaces: Any) -> Any:
 
 
 def run(network: Any, manager: str, module: str, *arguments: str) -> str:
-    """Run a command in the clients' namespace; returns what it prints."""
+    """Run a command in the clients' namespace, and return its output."""
     command = network.command("clients", python_command(module, *arguments, f"--manager={manager}"))
     done = subprocess.run(command, env=child_environment(), text=True, capture_output=True, timeout=WAIT_S, check=False)
     assert done.returncode == 0, done.stderr
     return done.stdout
 
 
-def test_all_members_are_half_a_second_apart(namespaces: Any) -> None:
+def test_cluster_works_with_500_ms_between_all_members(namespaces: Any) -> None:
     large = os.urandom(2**21)
     network = Distance("manager", "clients", round_trip_ms=500)
     with network, network.entered("clients"), namespaces.NamespacedCluster(network, 3, 2, **FAR) as cluster:
-        assert "healthy" in run(network, cluster.manager, "zkv.cli.admin", "status")
+        assert json.loads(run(network, cluster.manager, "zkv.cli.admin", "status", "--json"))["health"] == "healthy"
         run(network, cluster.manager, "zkv.cli.client", "put", "greeting", "hello", "--timeout=10")
         with cluster.client(timeout_s=10) as kv:
             assert kv.get("greeting") == "hello"
@@ -50,18 +50,18 @@ def test_all_members_are_half_a_second_apart(namespaces: Any) -> None:
         assert cluster.wait_healthy()["health"] == "healthy"
 
 
-def test_a_client_half_a_second_away_needs_no_options(namespaces: Any) -> None:
-    """Its first call takes nine round trips, which must fit into the default timeout of five seconds."""
+def test_client_500_ms_away_works_with_default_options(namespaces: Any) -> None:
+    """The first call takes nine round trips, which must fit into the default timeout of five seconds."""
     network = Distance("manager", "clients", round_trip_ms=500, far=["clients"])
     with network, network.entered("manager"), namespaces.NamespacedCluster(network, nodes=2, replicas=2) as cluster:
-        assert "healthy" in run(network, cluster.manager, "zkv.cli.admin", "status")
+        assert json.loads(run(network, cluster.manager, "zkv.cli.admin", "status", "--json"))["health"] == "healthy"
         run(network, cluster.manager, "zkv.cli.client", "put", "greeting", "hello")
         with network.entered("clients"), cluster.client() as kv:
             assert kv.get("greeting") == "hello"
 
 
-def test_a_call_may_take_as_long_as_its_deadline_says(namespaces: Any) -> None:
-    """With 2 Mbit/s each value takes two seconds, which must not be taken for a failure of node or connection."""
+def test_slow_transfer_succeeds_within_its_deadline(namespaces: Any) -> None:
+    """At 2 Mbit/s each value takes two seconds, which must not be mistaken for a node or connection failure."""
     values = {f"key{number}": os.urandom(2**19) for number in range(4)}
     network = Distance("manager", "clients", round_trip_ms=30, bytes_per_s=250_000, far=["clients"])
     with (
@@ -75,8 +75,8 @@ def test_a_call_may_take_as_long_as_its_deadline_says(namespaces: Any) -> None:
         assert kv.mget(list(values)) == list(values.values())
 
 
-def test_two_zones_with_a_slow_and_lossy_link_between_them(namespaces: Any) -> None:
-    """Every write crosses it, nobody is given up for it, and one zone alone has everything."""
+def test_slow_lossy_link_between_zones_causes_no_failover(namespaces: Any) -> None:
+    """Every write crosses the link, no node is excluded, and one zone alone holds all data."""
     west = ["server2", "server4"]
     network = Distance("manager", "clients", round_trip_ms=40, bytes_per_s=1e6, far=west, zoned=True, loss=0.02)
     with (
