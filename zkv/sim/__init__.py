@@ -4,9 +4,9 @@ A seed determines the whole run, so every failure can be replayed with `python -
 
 - `__main__`: the command line, which runs many seeds and summarises them.
 - `run`: one simulation run, with its workload, fault phase and final checks.
+- `workload`: the keys and the mix of calls of a run.
 - `cluster`: the simulated cluster, which connects the processes, the network and the checks.
 - `processes`: nodes, managers and clients, each with an inbox and a drifting clock.
-- `environment`: the interfaces through which processes and faults use the cluster.
 - `network`: virtual time, and a network that loses, delays and duplicates frames.
 - `bandwidth`, `cpu_model`: optional models of limited bandwidth and processor time.
 - `scan_watch_clients`: clients that scan and watch all keys.

@@ -95,7 +95,7 @@ class SimCluster:
         self.lease_checker = LeaseChecker(self.by_boot, settings.lease_ms, self.clock_rates[0])
         self.commit_checker = CommitChecker(self.by_boot, settings.shards)
         self.reply_checker = ReplyChecker(self.commit_checker)
-        self.step_checker = StepChecker(self)
+        self.step_checker = StepChecker(self, self.lease_checker, self.commit_checker, self.reply_checker)
         self.counters: Counter[str] = Counter()
         self.supervised = True
         """Whether a supervisor reports crashed nodes. Otherwise the manager relies on probes and missed heartbeats."""
@@ -183,6 +183,14 @@ class SimCluster:
         process = NodeProcess(self, name, start)
         self.processes[process.pid] = self.nodes[name] = self.by_boot[process.boot] = process
         return process
+
+    def create_node_core(self, name: str, boot: int, endpoint: str) -> Node:
+        """Return the core for a new node process, connected to the checks."""
+        core = self.node_class(name, boot, endpoint, bound=not self.forwarded, stack=1, disk=self.drives is not None)
+        if isinstance(core, CheckedNode):
+            core.on_request_seen = self.reply_checker.record_request
+            core.record_commits = lambda: self.commit_checker.record_commits(core, self.map.shards)
+        return core
 
     def crash_node(self, name: str) -> None:
         """Crash a node. The supervisor, if there is one, reports that to the manager."""

@@ -2,35 +2,38 @@
 
 A frame waits in the inbox until the next step of its receiver, as it would in a socket. A paused process takes no
 steps, so its inbox fills. When it resumes it sees those frames together with the current time, as the real runtimes do.
+
+Each kind of process declares what it needs from its surroundings as a protocol. `SimCluster` implements all of them.
 """
 
 from __future__ import annotations
 
 import random
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 from zkv.core import operations
 from zkv.core.client.calls import Call
 from zkv.core.client.client import ClientCore
 from zkv.core.client.links import Link
 from zkv.core.epochs import MINUTE_MS, ORIGIN_MS
-from zkv.core.manager.effects import Effect, Persist, Probe, Publish, Send
+from zkv.core.manager.effects import Effect, Persist, Probe, Publish, Send, StoredState
 from zkv.core.node.node import Node
+from zkv.core.node.replication.takeover import Takeover
 from zkv.core.node.storage.disk_health import FAILED, REWRITING
 from zkv.core.node.storage.entries import StoredEntry, WalLocation, expires_ms_of, location_of, pack_entry, version_of
 from zkv.core.node.storage.wal_records import entries_in
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER, PUBLISH
-from zkv.sim.checks.in_step import CheckedNode
+from zkv.core.settings import ClusterSettings
+from zkv.core.shardmap import ShardMap
 from zkv.sim.faults import forged_frames
+from zkv.sim.faults.random_reconfig import RandomManager
+from zkv.sim.network import Network, VirtualClock
 from zkv.violations import Violation
-
-if TYPE_CHECKING:
-    from zkv.core.node.replication.takeover import Takeover
-    from zkv.sim.cluster import SimCluster
 
 MANAGER_PID: Final = "manager"
 WALL_MS: Final = 1_797_500_000_000
@@ -53,10 +56,23 @@ def op_counter(op: int) -> str:
     return f"clients asked for {operations.TABLE[op].name}"
 
 
+class Environment(Protocol):
+    """What every process needs from the simulated cluster."""
+
+    settings: ClusterSettings
+    rng: random.Random
+    clock: VirtualClock
+    clock_rates: tuple[float, float]
+    network: Network
+    counters: Counter[str]
+
+    def step_process(self, process: Process) -> None: ...
+
+
 class Process:
     """Base class of all simulated processes."""
 
-    def __init__(self, sim: SimCluster, pid: str) -> None:
+    def __init__(self, sim: Environment, pid: str) -> None:
         self.sim = sim
         self.pid = pid
         slowest, fastest = sim.clock_rates
@@ -139,7 +155,7 @@ class SimDisk(list[bytes]):
     def __init__(self) -> None:
         super().__init__()
         self.segments: list[int] = []
-        """The index at which each segment starts. The first item of a segment is a summary."""
+        """The index at which each segment starts. The first item of a segment is its header."""
         self.is_failing = False
         """Whether appends fail. Scenario tests set this."""
         self.takes_mark = True
@@ -152,10 +168,27 @@ class SimDisk(list[bytes]):
         self.segments = [begin for begin in self.segments if begin < first]
 
 
+class NodeEnvironment(Environment, Protocol):
+    """What a node needs from the simulated cluster."""
+
+    work_ms: float
+    drives: dict[str, SimDisk] | None
+    torn: set[str]
+    disk_rng: random.Random
+    spill_bytes: int
+
+    def create_node_core(self, name: str, boot: int, endpoint: str) -> Node: ...
+    def from_node(self, process: NodeProcess, address: int | bytes, frame: bytes) -> None: ...
+    def crash_node(self, name: str) -> None: ...
+    def node_exited(self, process: NodeProcess) -> None: ...
+
+
 class NodeProcess(Process):
     """A storage node."""
 
-    def __init__(self, sim: SimCluster, name: str, start: int) -> None:
+    sim: NodeEnvironment
+
+    def __init__(self, sim: NodeEnvironment, name: str, start: int) -> None:
         super().__init__(sim, f"{name}#{start}")
         self.name = name
         self.boot = sim.rng.randrange(2**32, 2**63)
@@ -187,12 +220,7 @@ class NodeProcess(Process):
         self._rewritten_from = 0
         self.synced = 0
         """Number of WAL appends that have been synced."""
-        self.core: Node = sim.node_class(
-            name, self.boot, self.endpoint, bound=not sim.forwarded, stack=1, disk=self.drive is not None
-        )
-        if isinstance(self.core, CheckedNode):
-            self.core.reply_checker = sim.reply_checker
-            self.core.record_commits = lambda: sim.commit_checker.record_commits(self.core, sim.map.shards)
+        self.core = sim.create_node_core(name, self.boot, self.endpoint)
         if self.drive is not None:
             whole = name not in sim.torn
             sim.torn.discard(name)
@@ -219,9 +247,8 @@ class NodeProcess(Process):
         if self.core.state.overflow.max_bytes:
             self.core.state.overflow.max_bytes = self.sim.spill_bytes
         frames = self.drain()
-        if (
-            self._wakeups % forged_frames.STEP_INTERVAL == 0 and not self.sim.work_ms
-        ):  # forged frames would be charged time
+        # With `work_ms`, forged frames would be charged time and so change the run.
+        if self._wakeups % forged_frames.STEP_INTERVAL == 0 and not self.sim.work_ms:
             frames += forged_frames.for_node(self.core)
         if self.drive is not None:
             self._report_disk(self.drive)
@@ -331,10 +358,30 @@ class NodeProcess(Process):
             self.wake_in(0.0)
 
 
+class ManagerEnvironment(Environment, Protocol):
+    """What a manager needs from the simulated cluster."""
+
+    manager_class: type[RandomManager]
+    reconfig_rates: tuple[float, float, float]
+    cluster: int
+    map: ShardMap
+    manager_state: StoredState | None
+    manager: ManagerProcess
+    nodes: dict[str, NodeProcess]
+    misled: str
+
+    def persist(self, effect: Persist) -> None: ...
+    def broadcast(self, frame: bytes) -> None: ...
+    def probe(self, manager: ManagerProcess, boot: int) -> None: ...
+    def crash_manager(self) -> None: ...
+
+
 class ManagerProcess(Process):
     """A manager, which keeps its state in the cluster's `manager_state`."""
 
-    def __init__(self, sim: SimCluster, pid: str = MANAGER_PID) -> None:
+    sim: ManagerEnvironment
+
+    def __init__(self, sim: ManagerEnvironment, pid: str = MANAGER_PID) -> None:
         super().__init__(sim, pid)
         boot = sim.rng.randrange(2**32, 2**63)
         stored = sim.manager_state
@@ -403,10 +450,23 @@ class ManagerProcess(Process):
         self.wake_at(self.core.next_wake_ms)
 
 
+class ClientEnvironment(Environment, Protocol):
+    """What a client needs from the simulated cluster."""
+
+    seed: int
+    client_class: type[ClientCore]
+
+    def from_client(self, process: ClientProcess, address: int | bytes, frame: bytes) -> None: ...
+    def probe_for_client(self, client: ClientProcess, peer: int) -> None: ...
+    def call_finished(self, process: ClientProcess, call: Call, context: Any) -> None: ...
+
+
 class ClientProcess(Process):
     """A client, to which the workload submits calls."""
 
-    def __init__(self, sim: SimCluster, pid: str, *, subscribed: bool) -> None:
+    sim: ClientEnvironment
+
+    def __init__(self, sim: ClientEnvironment, pid: str, *, subscribed: bool) -> None:
         super().__init__(sim, pid)
         self.subscribed = subscribed
         self.fast_path_rng = random.Random(f"{sim.seed} {pid}")
@@ -464,12 +524,9 @@ class ClientProcess(Process):
         return call
 
     def step(self) -> None:
-        core, (broken, self.broken), (probe_results, self.probe_results) = (
-            self.core,
-            (self.broken, []),
-            (self.probe_results, []),
-        )
-        self.stepped_core = core
+        core = self.stepped_core = self.core
+        broken, self.broken = self.broken, []
+        probe_results, self.probe_results = self.probe_results, []
         frames = self.drain()
         for peer in broken:
             core.disconnected(peer)

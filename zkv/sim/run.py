@@ -7,13 +7,12 @@ the liveness phase, all faults are healed and every key must become readable wit
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
 from zkv.core import operations
 from zkv.core.manager.state.map_recovery import NO_MEMBERS_WAIT_MS
-from zkv.core.protocol import wire
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, shard_of
 from zkv.linearizability import COUNTER, EXPIRING, LOG, OK
@@ -21,7 +20,7 @@ from zkv.sim.bandwidth import ThrottledNetwork
 from zkv.sim.cluster import SimCluster
 from zkv.sim.faults import rare_schedules
 from zkv.sim.faults.injector import FaultInjector
-from zkv.sim.faults.random_reconfig import (
+from zkv.sim.faults.overrides import (
     end_overload,
     is_overloaded,
     large_cluster_mode,
@@ -31,29 +30,9 @@ from zkv.sim.faults.random_reconfig import (
 )
 from zkv.sim.processes import ClientProcess, NodeProcess
 from zkv.sim.scan_watch_clients import POLL_MS, Scanner, Watcher
+from zkv.sim.workload import READS, WRITES, Workload
 from zkv.violations import Violation
 
-READS: Final = (*(operations.GET,) * 2, *(operations.GET_ANY,) * 3, operations.GET_STALE)
-WRITES: Final = (
-    *(operations.PUT,) * 5,
-    *(operations.DELETE,) * 3,
-    operations.PUT_IF_ABSENT,
-    operations.PUT_IF_PRESENT,
-    *(operations.PUT_IF_VERSION,) * 2,
-    operations.DELETE_IF_VERSION,
-    operations.GETSET,
-)
-EXPIRING_WRITES: Final = (
-    *(operations.PUT,) * 6,
-    *(operations.TOUCH,) * 2,
-    operations.GETSET,
-    operations.PUT_IF_PRESENT,
-    operations.PUT_IF_ABSENT,
-    operations.DELETE,
-)
-TTLS_MS: Final = (0, 50, 300, 300, 1000, 2500)
-MIXED: Final = (operations.GET, operations.GET, *WRITES)
-MODES: Final = (wire.SCAN_KEYS, wire.SCAN_ENTRIES, wire.SCAN_FROZEN, wire.SCAN_FROZEN, wire.SCAN_COUNT)
 FORM_MS: Final = 3000.0
 MAX_SETTLING_CHANGES: Final = 20
 """How many map changes for rebalancing are accepted once every shard has all its replicas."""
@@ -106,8 +85,6 @@ class SimRun:
         if quick:
             settings = replace(settings, heartbeat_ms=35, suspect_ms=140, dead_ms=270, lease_ms=200)
         self.fault_phase_ms = 2500.0 if quick else 4500.0
-        self.timeout_scale = settings.lease_ms / ClusterSettings().lease_ms
-        """Factor for the timeouts of calls, which must be short if leases are."""
         self.sim = cluster_class(seed, self._adjust_settings(settings), forwarded=seed % 6 == 0)
         if rng.random() < 0.5:
             rates = rng.choice((0.005, 0.02, 0.1)), rng.choice((0.0, 0.05, 0.2)), rng.choice((0.0, 0.1))
@@ -117,34 +94,24 @@ class SimRun:
         self.sim.supervised = rng.random() < 0.7
         self.sim.broadcast_lag_ms = rng.choice((0.0, 3.0, 20.0, 60.0))
         self._configure_network()
-        self.keys = [f"key{number}" for number in range(keys)]
-        self.counters = [f"{COUNTER}{number}" for number in range(2)]
-        self.logs = [f"{LOG}{number}" for number in range(2)]
-        self.expiring = [f"{EXPIRING}{number}" for number in range(rng.choice((1, 3)))]
-        if settings.memory_limit_bytes:
-            self.counters = self.logs = []  # an eviction would restart them
+        expiring = rng.choice((1, 3))
+        counters = 0 if settings.memory_limit_bytes else 2  # an eviction would restart counters and logs
         self.clients: list[ClientProcess] = []
         self.faults = FaultInjector(self.sim, rng, self.clients, rng.choice((0.25, 0.5, 1.2)) * settings.lease_ms)
         self.watchers: list[Watcher] = []
         self.values = self.reads = self.scans = 0
         self.in_fault_phase = True
         """Whether faults may be injected and new calls may start."""
-        self.pause_ms = rng.choice((10.0, 30.0, 80.0))
-        """Mean pause between two calls of one client."""
-        self.callers: Sequence[int] = (1, 1, 2, 4)
-        """The possible numbers of concurrent callers of a client."""
-        self.kinds = rng.sample(range(len(self._kinds())), rng.choice((2, 4, 8)))
-        """The kinds of calls in this run, as indexes into `_kinds()`."""
-        self.mixed: Sequence[int] = MIXED
-        """The operations from which pipelines are composed."""
-        self.read_share = 0.5
-        """The fraction of calls on expiring keys that are reads."""
-        self.expiring_writes: Sequence[int] = EXPIRING_WRITES
-        self.ttls_ms: Sequence[int] = TTLS_MS
-        self.modes: Sequence[int] = MODES
-        """The scan modes to choose from."""
-        self.early_ack_share = rng.choice((0.0, 0.0, 0.3))
-        """The fraction of writes that request an early acknowledgement (SAFETY 27)."""
+        self.workload = Workload(
+            keys=[f"key{number}" for number in range(keys)],
+            counter_keys=[f"{COUNTER}{number}" for number in range(counters)],
+            log_keys=[f"{LOG}{number}" for number in range(counters)],
+            expiring_keys=[f"{EXPIRING}{number}" for number in range(expiring)],
+            timeout_scale=settings.lease_ms / ClusterSettings().lease_ms,
+            pause_ms=rng.choice((10.0, 30.0, 80.0)),
+            kinds=rng.sample(range(len(self._kinds())), rng.choice((2, 4, 8))),
+            early_ack_share=rng.choice((0.0, 0.0, 0.3)),
+        )
         if is_overloaded(seed):
             self._overload()
 
@@ -158,7 +125,7 @@ class SimRun:
         sim.network.duplicate = 0.2
         sim.broadcast_lag_ms = 60.0
         sim.set_reconfig_rates(0.05, 0.05, 0.0)
-        self.pause_ms = 5.0
+        self.workload.pause_ms = 5.0
 
     def _configure_network(self) -> None:
         """Choose the network's loss rate, duplication rate, latency and bandwidth."""
@@ -198,7 +165,7 @@ class SimRun:
             client = ClientProcess(sim, f"client{number + 1}", subscribed=self.rng.random() < 0.8)
             sim.processes[client.pid] = client
             self.clients.append(client)
-            for _ in range(self.rng.choice(self.callers)):
+            for _ in range(self.rng.choice(self.workload.callers)):
                 self._next_call(client)
         for number in range(self.rng.choice((0, 0, 1, 2))):
             client = ClientProcess(sim, f"client-w{number + 1}", subscribed=self.rng.random() < 0.8)
@@ -237,15 +204,10 @@ class SimRun:
                 else:
                     self._call(client)
 
-        self.sim.clock.after(self.rng.expovariate(1 / self.pause_ms), start)
-
-    WRITE: Final = 2
-    PIPELINE: Final = 5
-    EXPIRE: Final = 6
-    SCAN: Final = 10
-    """Indexes of `_write`, `_pipeline`, `_expire` and `_scan` in `_kinds()`."""
+        self.sim.clock.after(self.rng.expovariate(1 / self.workload.pause_ms), start)
 
     def _kinds(self) -> list[Callable[[ClientProcess, list[str]], None]]:
+        """Return a function for each kind of call. `zkv.sim.workload` has names for some of the indexes."""
         return [
             self._read,
             self._read,
@@ -261,12 +223,12 @@ class SimRun:
         ]
 
     def _call(self, client: ClientProcess) -> None:
-        rng = self.rng
-        keys = rng.sample(self.keys, min(len(self.keys), rng.choice((1, 1, 1, 2, len(self.keys)))))
+        rng, all_keys = self.rng, self.workload.keys
+        keys = rng.sample(all_keys, min(len(all_keys), rng.choice((1, 1, 1, 2, len(all_keys)))))
         if rng.random() < 0.3:
             (self._read if rng.random() < 0.5 else self._write)(client, keys)  # every run has reads and writes
         else:
-            self._kinds()[rng.choice(self.kinds)](client, keys)
+            self._kinds()[rng.choice(self.workload.kinds)](client, keys)
 
     def _read(self, client: ClientProcess, keys: list[str]) -> None:
         op = self.rng.choice(READS)
@@ -277,28 +239,28 @@ class SimRun:
         self._submit(client, self.rng.choice(WRITES), keys)
 
     def _pipeline(self, client: ClientProcess, keys: list[str]) -> None:
-        ops = [self.rng.choice(self.mixed) for _ in range(self.rng.choice((2, 5)))]
+        ops = [self.rng.choice(self.workload.pipeline_ops) for _ in range(self.rng.choice((2, 5)))]
         self._submit(client, ops, [self.rng.choice(keys) for _ in ops])
 
     def _expire(self, client: ClientProcess, keys: list[str]) -> None:
-        few = self.rng.sample(self.expiring, self.rng.choice((1, len(self.expiring))))
-        op = self.rng.choice(READS if self.rng.random() < self.read_share else self.expiring_writes)
+        few = self.rng.sample(self.workload.expiring_keys, self.rng.choice((1, len(self.workload.expiring_keys))))
+        op = self.rng.choice(READS if self.rng.random() < self.workload.read_share else self.workload.expiring_writes)
         self._submit(client, operations.TTL if op == operations.GET and self.reads % 2 else op, few)
 
     def _count(self, client: ClientProcess, keys: list[str]) -> None:
-        if self.counters:
-            self._submit(client, operations.INCR, self.rng.sample(self.counters, self.rng.choice((1, 2))))
+        if self.workload.counter_keys:
+            self._submit(client, operations.INCR, self.rng.sample(self.workload.counter_keys, self.rng.choice((1, 2))))
         else:
             self._read(client, keys)
 
     def _append(self, client: ClientProcess, keys: list[str]) -> None:
-        if self.logs:
-            self._submit(client, operations.APPEND, self.rng.sample(self.logs, 1))
+        if self.workload.log_keys:
+            self._submit(client, operations.APPEND, self.rng.sample(self.workload.log_keys, 1))
         else:
             self._read(client, keys)
 
     def _read_special(self, client: ClientProcess, keys: list[str]) -> None:
-        special = [*self.counters, *self.logs] or keys
+        special = [*self.workload.counter_keys, *self.workload.log_keys] or keys
         self._submit(client, self.rng.choice(READS), self.rng.sample(special, self.rng.choice((1, len(special)))))
 
     def _scan(self, client: ClientProcess, keys: list[str]) -> None:
@@ -310,7 +272,7 @@ class SimRun:
         Scanner(
             self.sim,
             client,
-            self.rng.choice(self.modes),
+            self.rng.choice(self.workload.scan_modes),
             self.scans,
             lambda: self.in_fault_phase,
             lambda: self._next_call(client),
@@ -329,7 +291,7 @@ class SimRun:
             operands = [self._known_version(key) if one in operations.COMPARING else 0 for one, key in pairs]
         ttls: list[int] | None = None
         if keys[0].startswith(EXPIRING) and not operations.TAKES_TTL.isdisjoint(ops):
-            ttls = [rng.choice(self.ttls_ms) if one in operations.TAKES_TTL else 0 for one in ops]
+            ttls = [rng.choice(self.workload.ttls_ms) if one in operations.TAKES_TTL else 0 for one in ops]
         now_ms = sim.clock.now_ms
         recorded = []
         for place, (one, key) in enumerate(zip(ops, keys, strict=True)):
@@ -343,9 +305,9 @@ class SimRun:
             bytes(ops) if isinstance(op, list) else op,
             keys,
             values,
-            self.timeout_scale * rng.choice((400.0, 1500.0, 3000.0)) * rng.uniform(0.9, 1.6),
+            self.workload.timeout_scale * rng.choice((400.0, 1500.0, 3000.0)) * rng.uniform(0.9, 1.6),
             (recorded, lambda: self._next_call(client)),
-            early=writes and rng.random() < self.early_ack_share,
+            early=writes and rng.random() < self.workload.early_ack_share,
             operands=operands,
             ttls=ttls,
         )
@@ -435,7 +397,8 @@ class SimRun:
 
     def _all_keys(self) -> list[str]:
         """Return all keys that the run may have written."""
-        return [*self.keys, *self.counters, *self.logs, *self.expiring]
+        workload = self.workload
+        return [*workload.keys, *workload.counter_keys, *workload.log_keys, *workload.expiring_keys]
 
     def _check_liveness(self) -> None:
         """Read every key with a new client, and check that the cluster, the watches and expiry all catch up.
@@ -460,7 +423,7 @@ class SimRun:
             keys = [key for key in self._all_keys() if not sim.is_lost(key)]
             if not keys:
                 break
-        self._check_healing(client, [key for key in self.keys if key in keys])
+        self._check_healing(client, [key for key in self.workload.keys if key in keys])
         self._check_watchers(keys)
         self._check_expired()
 

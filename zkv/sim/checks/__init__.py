@@ -7,5 +7,4 @@
 - `replies`: replies and client errors agree with what was applied.
 - `write_ledger`: dumps are consistent snapshots.
 - `rule_coverage`: which safety rules a run has exercised.
-- `views`: the interfaces through which the checks see processes.
 """

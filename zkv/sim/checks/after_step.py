@@ -7,20 +7,22 @@ comparison detects.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from zkv.core.client.links import CLOCK_DRIFT
 from zkv.core.protocol import wire
 from zkv.core.protocol.addresses import MANAGER
-from zkv.core.protocol.messages import Ack, Filled, ReadReturn, read
+from zkv.core.protocol.messages import Ack, Filled, ReadReturn, WritesPart, read
+from zkv.core.settings import ClusterSettings
+from zkv.core.shardmap import ShardMap
 from zkv.linearizability import CLOCK_SKEW_MS
+from zkv.sim.checks.committed_state import CommitChecker
 from zkv.sim.checks.in_step import CheckedNode
-from zkv.sim.processes import ClientProcess, ManagerProcess, NodeProcess
+from zkv.sim.checks.lease_safety import LeaseChecker
+from zkv.sim.checks.replies import ReplyChecker
+from zkv.sim.network import VirtualClock
+from zkv.sim.processes import ClientProcess, ManagerProcess, NodeProcess, Process
 from zkv.violations import Violation
-
-if TYPE_CHECKING:
-    from zkv.core.protocol.messages import WritesPart
-    from zkv.sim.cluster import SimCluster
 
 GRANT_KINDS: Final = frozenset((wire.GRANT, wire.READ_GRANT))
 MAX_HOLD_MS: Final = 3000.0
@@ -29,12 +31,23 @@ MAX_AHEAD_MS: Final = 50
 """How far clocks with different rates can drift apart in a few seconds."""
 
 
+class ClusterView(Protocol):
+    """The parts of the simulated cluster that the checks read."""
+
+    settings: ClusterSettings
+    clock: VirtualClock
+    map: ShardMap
+    processes: dict[str, Process]
+    nodes: dict[str, NodeProcess]
+    by_boot: dict[int, NodeProcess]
+
+
 class StepChecker:
     """Runs the checks that follow each step of a node, client or manager."""
 
-    def __init__(self, sim: SimCluster) -> None:
+    def __init__(self, sim: ClusterView, leases: LeaseChecker, commits: CommitChecker, replies: ReplyChecker) -> None:
         self._sim = sim
-        self._leases, self._commits, self._replies = sim.lease_checker, sim.commit_checker, sim.reply_checker
+        self._leases, self._commits, self._replies = leases, commits, replies
 
     def check_frame(self, process: NodeProcess, address: int | bytes, frame: bytes) -> None:
         """Check a frame that a node sends, before it is delivered."""

@@ -16,19 +16,17 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Set
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
+from zkv.core.node.node import Node
 from zkv.core.node.replication.tails import ADOPTED
 from zkv.core.node.serving.watch_history import SYSTEM
 from zkv.core.node.storage.entries import ABSENT, is_tombstone, unpack_entry, version_of
 from zkv.core.protocol import wire
+from zkv.core.protocol.messages import WritesPart
 from zkv.core.shardmap import Shard, shard_of
+from zkv.sim.processes import NodeProcess
 from zkv.violations import Violation
-
-if TYPE_CHECKING:
-    from zkv.core.node.node import Node
-    from zkv.core.protocol.messages import WritesPart
-    from zkv.sim.processes import NodeProcess
 
 
 class AppliedWrite(NamedTuple):

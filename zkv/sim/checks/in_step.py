@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from zkv.core.client.batches import Attempt, Batch
 from zkv.core.client.calls import Call
@@ -25,9 +25,6 @@ from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import ShardMap
 from zkv.sim.checks.lease_safety import ROUNDING_MS
 from zkv.violations import Violation
-
-if TYPE_CHECKING:
-    from zkv.sim.checks.replies import ReplyChecker
 
 
 class RecordingHistory(History):
@@ -66,7 +63,8 @@ class RandomFastPath(FastPath):
 class CheckedNode(Node):
     """A node that records the requests that it receives, and checks itself when it installs a map."""
 
-    reply_checker: ReplyChecker
+    on_request_seen: Callable[[Address, Node, int, Request], None]
+    """Called with (source, this node, client id, request) for each request."""
     record_commits: Callable[[], None]
     """Records what this node considers committed."""
     fast_path_class = RandomFastPath
@@ -101,7 +99,7 @@ class CheckedNode(Node):
 
     def record_request(self, source: Address, header: wire.Header, frame: bytes) -> None:
         """Record a request, and check that it does not overtake an earlier one on the same connection (SAFETY 24)."""
-        self.reply_checker.record_request(source, self, header.sender, read(Request, frame))
+        self.on_request_seen(source, self, header.sender, read(Request, frame))
         if (place := self._frame_order.get(id(frame))) is not None:
             if place < self._last_handled.get(source, 0):
                 raise Violation("out-of-order", f"{self.name} handled two requests from one connection out of order")

@@ -11,17 +11,15 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 from copy import deepcopy
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from zkv.core.node.replication.groups import Group
+from zkv.core.node.replication.takeover import Takeover
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import ReadGrant, read
+from zkv.core.shardmap import Shard
+from zkv.sim.processes import NodeProcess
 from zkv.violations import Violation
-
-if TYPE_CHECKING:
-    from zkv.core.node.replication.groups import Group
-    from zkv.core.node.replication.takeover import Takeover
-    from zkv.core.shardmap import Shard
-    from zkv.sim.processes import NodeProcess
 
 ROUNDING_MS: Final = 0.01
 NEVER: Final = float("-inf")

@@ -7,19 +7,17 @@ it as a violation.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from zkv.core import operations
+from zkv.core.client.calls import Call
+from zkv.core.node.node import Node
 from zkv.core.protocol import wire
 from zkv.core.protocol.messages import Reply, Request, read
 from zkv.core.shardmap import shards_of
+from zkv.sim.checks.committed_state import CommitChecker
+from zkv.sim.checks.in_step import CheckedClient
 from zkv.violations import Violation
-
-if TYPE_CHECKING:
-    from zkv.core.client.calls import Call
-    from zkv.core.node.node import Node
-    from zkv.sim.checks.committed_state import CommitChecker
-    from zkv.sim.checks.in_step import CheckedClient
 
 
 class SeenRequest(NamedTuple):

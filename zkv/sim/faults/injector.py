@@ -13,14 +13,12 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from zkv.core.protocol import wire
 from zkv.core.shardmap import UP
+from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import MANAGER_PID, ClientProcess, ManagerProcess, NodeProcess, Process
-
-if TYPE_CHECKING:
-    from zkv.sim.cluster import SimCluster
 
 Link = tuple[str, str]
 

@@ -1,4 +1,4 @@
-"""A manager that reconfigures shards at random, and overrides that make limits small enough for runs to reach them.
+"""A manager that reconfigures shards at random.
 
 Every change that SAFETY 1 allows may occur, in any order: a primary moves and returns while the former one stays a
 replica, live replicas are dropped, learners are added, promoted and cancelled, and several changes precede one
@@ -8,29 +8,13 @@ activation. The real manager makes few of these changes, but nodes must tolerate
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import Any, Final
+from typing import Final
 
-from zkv.core import shardmap
-from zkv.core.client import replica_selection, retry_policy, routing, sending
-from zkv.core.epochs import COUNTER_LIMIT
-from zkv.core.manager import idle_mode
 from zkv.core.manager.manager import Manager
 from zkv.core.manager.membership.roster import Liveness
-from zkv.core.manager.shards import scheduler
 from zkv.core.manager.shards.reconfigure import wait_list
-from zkv.core.mapsync import relay_tree
-from zkv.core.node import manager_link, node
-from zkv.core.node.replication import backfill, primary, read_leases, streams
-from zkv.core.node.serving import fair_queue, multi_shard_scan, scan, sessions, watch
-from zkv.core.node.storage import expiration, memory_limit
-from zkv.core.placement import rearrange
 from zkv.core.shardmap import UP, Delta, Shard
-from zkv.core.transport import fragments
-from zkv.sim import processes
 
-VERSIONS_LEFT: Final = 100
 WITHHOLD_RATE: Final = 0.03
 """Probability that a change withholds a shard from its replicas."""
 
@@ -109,108 +93,3 @@ class RandomManager(Manager):
                 wait = wait_list(shard, replicas, old.members, self._active[number] == shard.epoch)
                 changed[number] = Shard(shard.epoch + 1, version, tuple(replicas), (), wait, shard.created_epoch)
         return Delta(old.cluster, old.version, version, changed) if changed else None
-
-
-@contextmanager
-def random_limits(rng: random.Random) -> Iterator[None]:
-    """Override the limits of the cores with values drawn from `rng`: often the defaults, and sometimes tiny ones."""
-    copy = random.Random()
-    copy.setstate(rng.getstate())  # drawing from a copy does not shift the other random choices of a seed
-    chosen: list[tuple[Any, str, Any]] = [
-        (streams, "WINDOW_BATCHES", rng.choice((3, 4096, 4096))),
-        (streams, "RESEND_BATCHES", rng.choice((1, 64))),
-        (fragments, "FRAGMENT_BYTES", rng.choice((400, 256 * 1024, 256 * 1024))),
-        (routing, "BATCH_OPS", rng.choice((2, 1024))),
-        (routing, "SMALL_OPS", rng.choice((0, 64, 64))),
-        (sending, "ATTEMPT_MS", rng.choice((sending.ATTEMPT_MS, sending.ATTEMPT_MS, 20.0))),
-        (sending, "SHARED_WINDOW", rng.choice((1, 1, 8))),
-        (replica_selection, "HEDGE_SHARE", rng.choice((0.05, 1.0))),
-        (retry_policy, "RETRY_BURST", rng.choice((2.0, 100.0, 100.0))),
-        (scan, "PAGE_KEYS", rng.choice((1, 2, 512))),
-        (scan, "SORTED_AT_ONCE", rng.choice((4, 10, 2048))),
-        (scan, "MAX_SCANS", rng.choice((1, 256))),
-        (multi_shard_scan, "SMALL_SCAN_KEYS", rng.choice((2, 5, 1024))),
-        (expiration, "RECLAIMED_AT_ONCE", rng.choice((1, 512))),
-        (memory_limit, "EVICTED_AT_ONCE", rng.choice((8, 4096))),
-        (watch, "REPLY_EVENTS", rng.choice((100, 4096))),
-        (sessions, "RESULTS_BYTES", rng.choice((100, 2**20, 2**20))),
-        (node, "STASH_LIMIT", rng.choice((2, 1024))),
-        (backfill, "CHUNK_ENTRIES", rng.choice((1, 2, 512))),
-        (backfill, "WINDOW_CHUNKS", rng.choice((1, 4))),
-        (scheduler, "REBALANCE_TICKS", rng.choice((1, 3))),
-        (idle_mode, "IDLE_AFTER_MS", rng.choice((50.0, 50.0, 2000.0))),
-        (manager_link, "IDLE_AFTER_MS", rng.choice((0.0, 50.0, 5000.0))),
-        (read_leases, "EARLY_ACK_PAUSE_MS", copy.choice((0.0, 0.0, 1000.0))),
-    ]
-    with _overridden(chosen):
-        yield
-
-
-@contextmanager
-def large_cluster_mode(seed: int) -> Iterator[None]:
-    """In one run out of seven, enable the code for large clusters, with a relay tree of nearly maximal depth."""
-    chosen = [
-        (shardmap, "LARGE", 0),
-        (rearrange, "SLICE_WORK", 50),
-        (relay_tree, "FAN_OUT", 1 + seed % 2),
-        (relay_tree, "SHORT_BYTES", 120 * (seed % 3 == 0)),
-        (relay_tree, "URGENT_BYTES", 1000 * (seed % 5 > 1)),
-    ]
-    with _overridden(chosen if seed % 7 == 3 else []):
-        yield
-
-
-@contextmanager
-def _overridden(chosen: list[tuple[Any, str, Any]]) -> Iterator[None]:
-    former = [(module, name, getattr(module, name)) for module, name, _ in chosen]
-    for module, name, value in chosen:
-        setattr(module, name, value)
-    try:
-        yield
-    finally:
-        for module, name, value in former:
-            setattr(module, name, value)
-
-
-def is_overloaded(seed: int) -> bool:
-    """Return whether the nodes of this run get more work than fits in a step, and have little room to queue it."""
-    return seed % 12 in (10, 11)
-
-
-DEFAULT_SENDER_BYTES: Final = fair_queue.SENDER_BYTES
-
-
-def end_overload() -> None:
-    """Restore the normal size of the nodes' queues."""
-    vars(fair_queue)["SENDER_BYTES"] = DEFAULT_SENDER_BYTES
-
-
-@contextmanager
-def overloaded(seed: int) -> Iterator[None]:
-    """In one run out of six, delay the steps of receivers, so that each step handles more frames."""
-    former = processes.STEP_DELAY_MS, fair_queue.SENDER_BYTES
-    if is_overloaded(seed):
-        vars(processes)["STEP_DELAY_MS"] = 0.01, 6.0
-        vars(fair_queue)["SENDER_BYTES"] = 1  # only one frame from each sender can be queued
-    try:
-        yield
-    finally:
-        vars(processes)["STEP_DELAY_MS"], vars(fair_queue)["SENDER_BYTES"] = former
-
-
-@contextmanager
-def versions_nearly_exhausted(seed: int, is_active: Callable[[], bool]) -> Iterator[None]:
-    """In one run out of five, make new primaries start with almost no versions left in their epoch.
-
-    Exhausting them normally takes 13 days. The override applies only while `is_active()`, because a long backfill would
-    never finish if the epoch changed every second.
-    """
-    former = vars(primary)["first_counter"]
-    if seed % 5 == 2:
-        vars(primary)["first_counter"] = lambda cluster_ms: (
-            COUNTER_LIMIT - VERSIONS_LEFT if is_active() else former(cluster_ms)
-        )
-    try:
-        yield
-    finally:
-        vars(primary)["first_counter"] = former

@@ -6,25 +6,38 @@ or scripts a sequence of events. The seed still determines everything else.
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from zkv.core import operations
 from zkv.core.client import sending
 from zkv.core.node.replication import backfill, streams
 from zkv.core.protocol import wire
 from zkv.core.shardmap import DOWN
+from zkv.sim.cluster import SimCluster
+from zkv.sim.faults.injector import FaultInjector
 from zkv.sim.processes import MANAGER_PID
-
-if TYPE_CHECKING:
-    from zkv.sim.cluster import SimCluster
-    from zkv.sim.run import SimRun
+from zkv.sim.workload import EXPIRE, PIPELINE, SCAN, WRITE, Workload
 
 HIGH_LATENCY_MS: Final = (175.0, 190.0)
 """A one-way latency so high that a node has many lease requests in flight."""
 
 
-def _lossy_replies(run: SimRun) -> None:
+class Run(Protocol):
+    """The parts of a simulation run that a schedule may use and change."""
+
+    sim: SimCluster
+    rng: random.Random
+    workload: Workload
+    faults: FaultInjector
+    fault_phase_ms: float
+    in_fault_phase: bool
+
+    def when(self, condition: Callable[[], bool], action: Callable[[], None]) -> None: ...
+
+
+def _lossy_replies(run: Run) -> None:
     """Lose most replies and move primaries often while all clients use one key.
 
     The operations of one request are then executed by several primaries.
@@ -32,24 +45,24 @@ def _lossy_replies(run: SimRun) -> None:
     vars(sending)["ATTEMPT_MS"] = 20.0
     run.sim.reply_loss = 0.8
     run.sim.set_reconfig_rates(0.1, 0.0, 0.0)
-    run.timeout_scale *= 3
-    run.keys = run.keys[:1]
-    run.kinds = [run.PIPELINE]
-    run.mixed = (operations.DELETE, operations.DELETE, operations.PUT_IF_ABSENT)
-    run.pause_ms = 5.0
+    run.workload.timeout_scale *= 3
+    run.workload.keys = run.workload.keys[:1]
+    run.workload.kinds = [PIPELINE]
+    run.workload.pipeline_ops = (operations.DELETE, operations.DELETE, operations.PUT_IF_ABSENT)
+    run.workload.pause_ms = 5.0
 
 
-def _hot_expiring_key(run: SimRun) -> None:
+def _hot_expiring_key(run: Run) -> None:
     """Make all clients read one key, which usually expires before its next write."""
-    run.kinds = [run.EXPIRE]
-    run.expiring = run.expiring[:1]
-    run.ttls_ms = (30,)
-    run.read_share = 0.95
-    run.pause_ms = 5.0
+    run.workload.kinds = [EXPIRE]
+    run.workload.expiring_keys = run.workload.expiring_keys[:1]
+    run.workload.ttls_ms = (30,)
+    run.workload.read_share = 0.95
+    run.workload.pause_ms = 5.0
     run.faults.mean_ms *= 4
 
 
-def _slow_backfills(run: SimRun) -> None:
+def _slow_backfills(run: Run) -> None:
     """Drop backups repeatedly, and backfill them one entry at a time.
 
     Meanwhile the backfill of one shard is cancelled and restarted while it continues for the others.
@@ -58,7 +71,7 @@ def _slow_backfills(run: SimRun) -> None:
     vars(backfill).update(CHUNK_ENTRIES=1, WINDOW_CHUNKS=4)
     sim.network.latency_ms = 2.0, 5.0
     sim.set_reconfig_rates(0.0, 0.0, 0.03)
-    run.pause_ms = 5.0
+    run.workload.pause_ms = 5.0
     run.faults.mean_ms *= 4
 
     def drop_next() -> None:
@@ -77,18 +90,18 @@ def _partition(sim: SimCluster, pid: str, others: Iterable[str], lasting_ms: flo
     sim.clock.after(lasting_ms, lambda: sim.network.heal(links))
 
 
-def _scans_on_isolated_nodes(run: SimRun) -> None:
+def _scans_on_isolated_nodes(run: Run) -> None:
     """Make clients scan continuously, and partition one node after another from everything but the clients.
 
     That node's multi-shard scans wait for commits that never happen, until it learns that it has lost its shards.
     """
     sim, rng = run.sim, run.rng
     lasting_ms = 1.3 * sim.settings.dead_ms
-    run.kinds = [run.SCAN]
-    run.modes = (wire.SCAN_ENTRIES,)
-    run.callers = (8,)
-    run.early_ack_share = 1.0
-    run.pause_ms = 5.0
+    run.workload.kinds = [SCAN]
+    run.workload.scan_modes = (wire.SCAN_ENTRIES,)
+    run.workload.callers = (8,)
+    run.workload.early_ack_share = 1.0
+    run.workload.pause_ms = 5.0
     run.faults.mean_ms *= 4
 
     def isolate_next() -> None:
@@ -100,15 +113,15 @@ def _scans_on_isolated_nodes(run: SimRun) -> None:
     isolate_next()
 
 
-def _callers_time_out(run: SimRun) -> None:
+def _callers_time_out(run: Run) -> None:
     """Make many writers share each client, move primaries, and partition the clients from one node at a time.
 
     Writes that the former primary refused then wait until some of their callers time out, while others do not.
     """
     sim, rng = run.sim, run.rng
-    run.kinds = [run.WRITE]
-    run.callers = (8,)
-    run.pause_ms = 5.0
+    run.workload.kinds = [WRITE]
+    run.workload.callers = (8,)
+    run.workload.pause_ms = 5.0
     run.faults.mean_ms *= 4
     sim.set_reconfig_rates(0.05, 0.0, 0.0)
 
@@ -122,7 +135,7 @@ def _callers_time_out(run: SimRun) -> None:
     isolate_next()
 
 
-def _high_latency(run: SimRun) -> None:
+def _high_latency(run: Run) -> None:
     """Make a round trip take most of a lease, so that many lease requests are in flight."""
     run.sim.network.latency_ms = HIGH_LATENCY_MS
     vars(streams)["RESEND_BATCHES"] = 64  # resending one batch at a time would take a round trip for each
@@ -133,7 +146,7 @@ def _high_latency(run: SimRun) -> None:
     clock.after(settings.dead_ms + 1.1 * settings.lease_ms, node.resume)
 
 
-def _manager_forgets_rejoin(run: SimRun) -> None:
+def _manager_forgets_rejoin(run: Run) -> None:
     """Make the manager forget that a node has rejoined (SAFETY 30).
 
     A node that was marked down rejoins, and no other process learns of it. The node pauses again, the manager loses the
@@ -165,7 +178,7 @@ def _manager_forgets_rejoin(run: SimRun) -> None:
     when(lambda: sim.map.members[node.boot].state == DOWN, forget)
 
 
-def _only_learner_survives(run: SimRun) -> None:
+def _only_learner_survives(run: Run) -> None:
     """Leave a shard's data on a learner only (SAFETY 22).
 
     All replicas but one crash, and a learner is backfilled. The manager crashes just after it has persisted that. When
@@ -207,7 +220,7 @@ def _only_learner_survives(run: SimRun) -> None:
     crash_backups()
 
 
-SCHEDULES: Final[dict[int, Callable[[SimRun], None]]] = {
+SCHEDULES: Final[dict[int, Callable[[Run], None]]] = {
     3: _lossy_replies,
     5: _hot_expiring_key,
     9: _slow_backfills,
@@ -220,7 +233,7 @@ SCHEDULES: Final[dict[int, Callable[[SimRun], None]]] = {
 """Seed modulo 24 -> its schedule."""
 
 
-def start_schedule(run: SimRun) -> None:
+def start_schedule(run: Run) -> None:
     """Start the schedule of this run, if it has one."""
     if (schedule := SCHEDULES.get(run.sim.seed % 24)) is not None:
         run.sim.counters["scenes"] += 1

@@ -74,7 +74,7 @@ class DiskRun(SimRun):
         self.variant_rng = random.Random(seed ^ 0xD15C)
         self.fault_phase_ms = FAULT_PHASE_MS
         self.sim.supervised = False  # the supervisor crashes with the nodes
-        self.logs = self.counters = []  # a power failure may lose the last appends
+        self.workload.log_keys = self.workload.counter_keys = []  # a power failure may lose the last appends
         self.pads_values = self.sim.settings.overflow == "disk"
         """Whether values are padded so that they are large enough to be spilled."""
         self.sim.spill_bytes = self.variant_rng.choice((1, 2000, 6000))

@@ -12,7 +12,7 @@ from __future__ import annotations
 import io
 import random
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from zkv.core import operations
 from zkv.core.client.calls import Call
@@ -24,11 +24,9 @@ from zkv.dump.snapshots import SnapshotWriter
 from zkv.errors import Unavailable
 from zkv.linearizability import LOADED, OK, Operation
 from zkv.sim.checks.write_ledger import DumpedShard
+from zkv.sim.cluster import SimCluster
 from zkv.sim.processes import MANAGER_PID, ClientProcess, Process
 from zkv.violations import Violation
-
-if TYPE_CHECKING:
-    from zkv.sim.cluster import SimCluster
 
 RESEND_MS: Final = 500.0
 TIMEOUT_MS: Final = 3000.0

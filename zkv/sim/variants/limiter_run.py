@@ -11,7 +11,8 @@ from typing import Final
 from zkv.core import operations
 from zkv.linearizability import EXPIRING_COUNTER
 from zkv.sim.processes import ClientProcess
-from zkv.sim.run import EXPIRING_WRITES, READS, SimRun
+from zkv.sim.run import SimRun
+from zkv.sim.workload import COUNT, EXPIRE, EXPIRING_WRITES, READS
 
 OPS: Final = (operations.INCR_WITH_TTL, operations.INCR_IF_PRESENT, operations.PUT_KEEPING_TTL)
 _INCREMENTS: Final = OPS[:2]
@@ -22,19 +23,19 @@ class LimiterRun(SimRun):
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
-        if self.counters:
-            self.counters = [f"{EXPIRING_COUNTER}{number}" for number in range(2)]
-        self.kinds += [self._kinds().index(self._count), self.EXPIRE] * 2
-        self.expiring_writes = (*EXPIRING_WRITES, *(operations.PUT_KEEPING_TTL,) * 6)
-        self.ttls_ms = (50, 300, 1000, 2500)
+        if self.workload.counter_keys:
+            self.workload.counter_keys = [f"{EXPIRING_COUNTER}{number}" for number in range(2)]
+        self.workload.kinds += [COUNT, EXPIRE] * 2
+        self.workload.expiring_writes = (*EXPIRING_WRITES, *(operations.PUT_KEEPING_TTL,) * 6)
+        self.workload.ttls_ms = (50, 300, 1000, 2500)
 
     def _count(self, client: ClientProcess, keys: list[str]) -> None:
         rng = self.rng
-        if not self.counters:
+        if not self.workload.counter_keys:
             self._read(client, keys)
         elif rng.random() < 0.25:
             ops = [rng.choice((*_INCREMENTS, operations.GET)) for _ in range(3)]
-            self._submit(client, ops, rng.choices(self.counters, k=len(ops)))
+            self._submit(client, ops, rng.choices(self.workload.counter_keys, k=len(ops)))
         else:
             op = rng.choice(_INCREMENTS if rng.random() < 0.7 else READS)
-            self._submit(client, op, rng.sample(self.counters, rng.choice((1, 2))))
+            self._submit(client, op, rng.sample(self.workload.counter_keys, rng.choice((1, 2))))

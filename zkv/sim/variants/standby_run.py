@@ -245,7 +245,7 @@ class StandbyRun(SimRun):
     def __init__(self, seed: int) -> None:
         super().__init__(seed, StandbyCluster)
         self.fault_phase_ms *= 1.5
-        self.pause_ms *= 3  # this variant tests map changes, so fewer calls suffice
+        self.workload.pause_ms *= 3  # this variant tests map changes, so fewer calls suffice
 
     def _form(self) -> None:
         super()._form()
