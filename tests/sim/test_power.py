@@ -1,7 +1,7 @@
-"""Power fails on all machines at once: each `--durability` keeps what it promises.
+"""Each `--durability` level keeps its guarantee when all machines lose power at once.
 
-Campaigns with disks spare one copy of each shard, as their checks allow no loss at all. Here every disk goes back to
-some moment since its last sync, while nodes die and join; or one of them is an old backup.
+Simulation runs with disks leave one replica of each shard intact, because their checks accept no loss at all. Here
+every disk reverts to a random state since its last sync, while nodes crash and join, or one disk is an old backup.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from zkv.sim.processes import SimDisk
 
 KEYS = [f"key{number}" for number in range(12)]
 UNSYNCED_MS = {"process": 1000 * SYNC_S, "disk": 0.0}
-"""How old an acknowledged write may be, and still be lost."""
+"""Durability level -> the maximum age of an acknowledged write that may be lost."""
 
 
-class Village(Town):
+class ClusterWithDisks(Town):
     has_drives = True
 
 
-def black_out(seed: int, durability: str) -> int:
-    """One run. Returns how many keys lost writes that they may lose."""
-    rng, town = random.Random(seed), Village(seed)
+def run_power_failure(seed: int, durability: str) -> int:
+    """Run and check one power failure. Return how many keys lost a write, as far as `durability` permits."""
+    rng, town = random.Random(seed), ClusterWithDisks(seed)
     town.form()
-    client, drives, is_calm = town.client(), town.drives, rng.random() < 0.3
+    client, drives, is_stable = town.client(), town.drives, rng.random() < 0.3
     assert drives is not None
     written: list[tuple[float, str, int]] = []
     past: list[tuple[float, dict[str, SimDisk]]] = []
@@ -37,7 +37,7 @@ def black_out(seed: int, durability: str) -> int:
         key = rng.choice(KEYS)
         if not town.ask(client, operations.PUT, [key], [number]).failures:
             written.append((town.clock.now_ms, key, number))
-        if not is_calm and rng.random() < 0.08:
+        if not is_stable and rng.random() < 0.08:
             name = f"server{rng.randrange(1, 6)}"
             if name in town.nodes:
                 town.crash_node(name)
@@ -53,7 +53,7 @@ def black_out(seed: int, durability: str) -> int:
         drives[name] = rng.choice([one for one in states if len(one) >= process.synced])
         if durability == "process":
             town.torn.add(name)
-    if is_calm:
+    if is_stable:
         drives["server1"] = rng.choice(past)[1]["server1"]
     town.start_manager()
     for name in rng.sample(sorted(town.nodes), len(town.nodes)):
@@ -61,7 +61,7 @@ def black_out(seed: int, durability: str) -> int:
         town.advance(rng.uniform(0.0, 300.0))
     town.advance(6000.0)
 
-    replay = f"replay: black_out({seed}, {durability!r})"
+    replay = f"replay: run_power_failure({seed}, {durability!r})"
     found = town.get(town.client("reader"), KEYS)
     assert not any(isinstance(one, str) for one in found.values()), f"{found}\n{replay}"
     for when_ms, key, number in written:
@@ -74,6 +74,6 @@ def black_out(seed: int, durability: str) -> int:
 
 @pytest.mark.parametrize("seeds", [8, pytest.param(300, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("durability", UNSYNCED_MS)
-def test_a_power_cut_takes_nothing_that_was_promised(durability: str, seeds: int) -> None:
-    lost = sum(black_out(seed, durability) for seed in range(seeds))
+def test_power_failure_loses_only_unsynced_writes(durability: str, seeds: int) -> None:
+    lost = sum(run_power_failure(seed, durability) for seed in range(seeds))
     assert bool(lost) == (durability == "process")

@@ -1,4 +1,4 @@
-"""The checker of histories: what it must accept, and what it must not."""
+"""The history checker accepts linearizable histories, and classifies the violations in others."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from zkv.linearizability import EXPIRED, EXPIRING, EXPIRING_COUNTER, NOT_DONE, O
 from zkv.violations import Violation
 
 Row = tuple[str, Any, int | None, float, float, str]
-"""(kind, value, version, start, end, outcome) of one operation on the one key."""
+"""(kind, value, version, start, end, outcome) of one operation on the key."""
 
 
 def history(*rows: Row) -> History:
-    """A history of `rows`."""
+    """Return a history with these operations on one key."""
     made = History()
     for kind, value, version, start_ms, end_ms, outcome in rows:
         existed = not (kind == "delete" and value == "missing")
@@ -25,40 +25,56 @@ def history(*rows: Row) -> History:
 
 
 GOOD: dict[str, list[Row]] = {
-    "a read of what was written": [("put", "a", 1, 0, 1, OK), ("get", "a", 1, 2, 3, OK)],
-    "concurrent writes": [("put", "a", 2, 0, 5, OK), ("put", "b", 1, 0, 5, OK), ("get", "a", 2, 6, 7, OK)],
-    "an unknown write that took effect": [("put", "a", None, 0, float("inf"), UNKNOWN), ("get", "a", 4, 5, 6, OK)],
-    "an unknown write that did not": [("put", "a", None, 0, float("inf"), UNKNOWN), ("get", None, 0, 5, 6, OK)],
-    "a delete": [("put", "a", 1, 0, 1, OK), ("delete", None, 2, 2, 3, OK), ("get", None, 2, 4, 5, OK)],
-    "a forgotten tombstone": [("put", "a", 1, 0, 1, OK), ("delete", None, 2, 2, 3, OK), ("get", None, 0, 400, 401, OK)],
+    "read-after-write": [("put", "a", 1, 0, 1, OK), ("get", "a", 1, 2, 3, OK)],
+    "concurrent-writes": [("put", "a", 2, 0, 5, OK), ("put", "b", 1, 0, 5, OK), ("get", "a", 2, 6, 7, OK)],
+    "unknown-write-applied": [("put", "a", None, 0, float("inf"), UNKNOWN), ("get", "a", 4, 5, 6, OK)],
+    "unknown-write-not-applied": [("put", "a", None, 0, float("inf"), UNKNOWN), ("get", None, 0, 5, 6, OK)],
+    "delete": [("put", "a", 1, 0, 1, OK), ("delete", None, 2, 2, 3, OK), ("get", None, 2, 4, 5, OK)],
+    "dropped-tombstone": [("put", "a", 1, 0, 1, OK), ("delete", None, 2, 2, 3, OK), ("get", None, 0, 400, 401, OK)],
 }
-BAD: dict[str, list[Row]] = {
-    "a lost write": [("put", "a", 1, 0, 1, OK), ("get", None, 0, 2, 3, OK)],
-    "a stale read": [("put", "a", 1, 0, 1, OK), ("put", "b", 2, 2, 3, OK), ("get", "a", 1, 4, 5, OK)],
-    "a write done twice": [("put", "a", 1, 0, 1, OK), ("put", "b", 2, 2, 3, OK), ("get", "a", 3, 4, 5, OK)],
-    "a write that was not done": [("put", "a", None, 0, 1, NOT_DONE), ("get", "a", 1, 2, 3, OK)],
-    "two writes of one version": [("put", "a", 1, 0, 1, OK), ("put", "b", 1, 0, 1, OK)],
-    "a value from nowhere": [("get", "x", 1, 0, 1, OK)],
-    "a value from the future": [("get", "a", 1, 0, 1, OK), ("put", "a", 1, 2, 3, OK)],
-    "a write that is older than what was shown": [("put", "a", 5, 0, 1, OK), ("put", "b", 4, 2, 3, OK)],
-    "reads that go back": [
-        ("put", "a", None, 0, float("inf"), UNKNOWN),
-        ("put", "b", None, 0, float("inf"), UNKNOWN),
-        ("get", "b", 2, 1, 2, OK),
-        ("get", "a", 1, 3, 4, OK),
-    ],
+BAD: dict[str, tuple[str, list[Row]]] = {
+    "write-disappears": ("lost-write", [("put", "a", 1, 0, 1, OK), ("get", None, 0, 2, 3, OK)]),
+    "overwritten-value-read": (
+        "lost-write",
+        [("put", "a", 1, 0, 1, OK), ("put", "b", 2, 2, 3, OK), ("get", "a", 1, 4, 5, OK)],
+    ),
+    "write-applied-twice": (
+        "duplicate-write",
+        [("put", "a", 1, 0, 1, OK), ("put", "b", 2, 2, 3, OK), ("get", "a", 3, 4, 5, OK)],
+    ),
+    "failed-write-read": ("failed-write-applied", [("put", "a", None, 0, 1, NOT_DONE), ("get", "a", 1, 2, 3, OK)]),
+    "shared-version": ("version-conflict", [("put", "a", 1, 0, 1, OK), ("put", "b", 1, 0, 1, OK)]),
+    "unwritten-value": ("phantom-read", [("get", "x", 1, 0, 1, OK)]),
+    "value-read-before-write": ("phantom-read", [("get", "a", 1, 0, 1, OK), ("put", "a", 1, 2, 3, OK)]),
+    "write-with-older-version": ("lost-write", [("put", "a", 5, 0, 1, OK), ("put", "b", 4, 2, 3, OK)]),
+    "reads-go-back": (
+        "lost-write",
+        [
+            ("put", "a", None, 0, float("inf"), UNKNOWN),
+            ("put", "b", None, 0, float("inf"), UNKNOWN),
+            ("get", "b", 2, 1, 2, OK),
+            ("get", "a", 1, 3, 4, OK),
+        ],
+    ),
+    "old-version-between-new-ones": (
+        "stale-read",
+        [("put", "a", 1, 0, 1, OK), ("put", "b", 2, 2, 3, OK), ("get", "a", 1, 4, 5, OK), ("get", "b", 2, 6, 7, OK)],
+    ),
 }
+"""Name -> (kind of violation, history)."""
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_accepts(name: str) -> None:
+def test_checker_accepts_linearizable_history(name: str) -> None:
     history(*GOOD[name]).check()
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_rejects(name: str) -> None:
-    with pytest.raises(Violation):
-        history(*BAD[name]).check()
+def test_checker_rejects_history_with_expected_kind(name: str) -> None:
+    kind, rows = BAD[name]
+    with pytest.raises(Violation) as caught:
+        history(*rows).check()
+    assert caught.value.kind == kind
 
 
 def increment(start_ms, version, result, ttl_ms=0):
@@ -93,7 +109,7 @@ def test_expiring_counter_may_start_again_after_its_expiry():
         [CREATED, increment(4000, 2, 2, ttl_ms=9000), read(9000, 2, 2)],
         [CREATED, EXPIRY, read(100, 4, None)],
     ],
-    ids=["created if present", "not created", "counted twice", "not counted", "prolonged", "expired early"],
+    ids=["created-without-ttl", "not-created", "counted-twice", "not-counted", "ttl-extended", "expired-early"],
 )
 def test_expiring_counter_with_wrong_sum_or_lifetime_is_rejected(operations):
     with pytest.raises(Violation):

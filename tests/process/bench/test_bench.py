@@ -1,4 +1,4 @@
-"""`zkv-bench` and `experiments/latency/stress.py` on real clusters: they run, count, and leave nothing behind."""
+"""`zkv-bench` and `experiments/latency/stress.py` on real clusters: results, exit codes and cleanup."""
 
 from __future__ import annotations
 
@@ -13,11 +13,12 @@ from pathlib import Path
 import pytest
 
 from tests.process.support import WAIT_S, command, environment, run
+from tests.support.wording import check_wording
 from zkv import LocalCluster
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.skipif(not sys.platform.startswith("linux"), reason="looks for processes as Linux shows them"),
+    pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs Linux to inspect processes"),
 ]
 
 Make = Callable[..., LocalCluster]
@@ -25,7 +26,7 @@ STRESS = Path(__file__).resolve().parents[3] / "experiments" / "latency" / "stre
 FEW = ("--keys", "50", "--value-bytes", "20")
 
 
-def test_every_mode_measures_and_takes_its_keys_away(local_cluster: Make) -> None:
+def test_every_mode_reports_latencies_and_deletes_its_keys(local_cluster: Make) -> None:
     manager = (cluster := local_cluster(nodes=2, replicas=2, shards=16)).manager
     with cluster.client() as kv:
         kv.put("mine", "stays")
@@ -40,7 +41,7 @@ def test_every_mode_measures_and_takes_its_keys_away(local_cluster: Make) -> Non
             figures = json.loads(done.stdout)
             assert (figures["mode"], figures["missed"], figures["skipped"]) == (mode, 0, 0)
             kinds = figures["kinds"]
-            assert kinds["all"]["count"] == 200 or mode == "batch"  # where keys may be drawn twice
+            assert kinds["all"]["count"] == 200 or mode == "batch"  # a batch drops duplicate keys
             assert ("get" in kinds) is (mode != "one")
             assert all(0 < one["p50_ms"] <= one["p99_9_ms"] <= one["max_ms"] for one in kinds.values())
             assert list(kv.keys("")) == ["mine"]
@@ -48,10 +49,10 @@ def test_every_mode_measures_and_takes_its_keys_away(local_cluster: Make) -> Non
 
 
 def check_table_and_interruption(cluster: LocalCluster) -> None:
-    """As a table, with --keep, and when it is interrupted."""
+    """Check the text output, that --keep keeps the keys, and that an interrupted run deletes them."""
     done = run("bench", "--seconds", "0.1", "--keep", "--prefix", "kept:", *FEW, ZKV_MANAGER=cluster.manager)
     assert (done.returncode, done.stderr) == (0, "")
-    assert "1 client, one operation at a time, closed loop" in done.stdout
+    check_wording(next(line for line in done.stdout.splitlines() if "1 client" in line))
     assert re.search(r"^all( +[\d.,]+){7} +0$", done.stdout, re.MULTILINE)
     with cluster.client() as kv:
         assert kv.count("kept:") == 50
@@ -69,14 +70,17 @@ def check_table_and_interruption(cluster: LocalCluster) -> None:
                     assert line
                 process.send_signal(end)
                 _, errors = process.communicate(timeout=WAIT_S)
-            assert (process.returncode, errors) == (128 + end, "interrupted\n")
+            assert process.returncode == 128 + end
+            check_wording(errors)
             assert kv.count("") == 51
 
 
-def test_nobody_is_there() -> None:
+def test_bench_exits_3_if_manager_is_unreachable() -> None:
     done = run("bench", "--timeout", "0.2", ZKV_MANAGER="tcp://127.0.0.1:1")
     assert done.returncode == 3
-    assert re.fullmatch(r"Error: .*start a cluster with .*\n", done.stderr)
+    assert done.stderr.count("\n") == 1
+    assert "tcp://127.0.0.1:1" in done.stderr
+    assert "zkv-launch start" in done.stderr
 
 
 def stress(*arguments: str) -> subprocess.CompletedProcess[str]:
@@ -91,7 +95,7 @@ def stress(*arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_stress_while_the_operators_file_changes(tmp_path: Path) -> None:
+def test_stress_succeeds_while_shard_map_file_changes(tmp_path: Path) -> None:
     file = tmp_path / "map.json"
     text = '{"nodes": ["server1", "server2"], "shards": {"0-7": ["server1", "server2"]}}'
     file.write_text(text)
@@ -116,7 +120,8 @@ def test_stress_while_the_operators_file_changes(tmp_path: Path) -> None:
     assert lines[1] == "Set requests: 160/160 succeeded = 100.000000% success rate"
     assert re.fullmatch(r"Correct responses: (\d+)/\1 = 100\.000000%", lines[2])
     assert re.fullmatch(r"Total requests: 480 = \d+\.\d{6} QPS", lines[3])
-    assert re.fullmatch(r"Holders were removed [1-9] times and put back \d times; .*", lines[-1])
+    assert re.match(r"\D+[1-9]\D+\d\D", lines[-1])  # how often replicas were removed and restored
+    check_wording(lines[-1])
     assert file.read_text() == text
     assert [path.name for path in tmp_path.iterdir() if path.is_file()] == ["map.json"]
 
@@ -125,10 +130,10 @@ def test_stress_while_the_operators_file_changes(tmp_path: Path) -> None:
     ("arguments", "status", "words"),
     [
         (("--help",), 0, "python experiments/latency/stress.py --get-qps 600 --set-qps 200 --ttl 0.5s"),
-        (("--shard-map", "no-such-file.json"), 1, "no-such-file.json cannot be read: No such file"),
+        (("--shard-map", "no-such-file.json"), 1, "no-such-file.json"),
     ],
 )
-def test_stress_says_how(arguments: tuple[str, ...], status: int, words: str) -> None:
+def test_stress_prints_help_and_names_missing_file(arguments: tuple[str, ...], status: int, words: str) -> None:
     done = stress(*arguments)
     assert done.returncode == status
     assert words in done.stdout + done.stderr

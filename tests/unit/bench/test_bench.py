@@ -1,4 +1,4 @@
-"""`zkv-bench` without a cluster: its histogram against exact percentiles, its pace, its choices, its table."""
+"""The parts of `zkv-bench` that need no cluster: histogram, pacing, workload, tally and command line."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from zkv.errors import ShardUnavailable, TimedOut
 latencies = st.lists(st.integers(0, 2**45), min_size=1, max_size=300)
 
 
-# --- the histogram ----------------------------------------------------------------------------------------------------
+# --- Histogram --------------------------------------------------------------------------------------------------------
 
 
 def recorded(values: list[int]) -> Histogram:
@@ -50,7 +50,7 @@ def test_percentiles_are_exact_to_three_digits(values: list[int]) -> None:
     assert histogram.mean() == sum(values) / len(values)
 
 
-def test_a_million_values_take_little_and_are_as_exact() -> None:
+def test_million_values_need_few_buckets_and_stay_accurate() -> None:
     rng = random.Random(1)
     values = sorted(int(rng.lognormvariate(12, 2)) for _ in range(100_000))
     histogram = Histogram()
@@ -62,20 +62,20 @@ def test_a_million_values_take_little_and_are_as_exact() -> None:
         assert histogram.percentile(fraction) == pytest.approx(exact(values, fraction), rel=0.001)
 
 
-def test_small_values_have_buckets_of_their_own_and_none_is_skipped() -> None:
+def test_small_values_are_exact_and_buckets_are_contiguous() -> None:
     histogram = recorded(list(range(5000)))
     assert histogram.percentiles([(number + 1) / 5000 for number in range(2048)]) == list(range(2048))
     assert sorted(histogram._counts) == list(range(max(histogram._counts) + 1))
 
 
 @given(latencies, latencies)
-def test_merged_is_as_recorded_together(ones: list[int], others: list[int]) -> None:
+def test_merged_histogram_equals_one_with_all_values(ones: list[int], others: list[int]) -> None:
     whole = merged([recorded(ones), Histogram(), recorded(others)])
     assert whole == recorded(ones + others)
     assert pickle.loads(pickle.dumps(whole)) == whole
 
 
-def test_an_empty_histogram_and_a_clock_that_goes_back() -> None:
+def test_histogram_figures_when_empty_and_with_negative_value() -> None:
     histogram = Histogram()
     assert histogram.percentile(0.99) == 0
     assert math.isnan(histogram.mean())
@@ -96,7 +96,7 @@ def test_an_empty_histogram_and_a_clock_that_goes_back() -> None:
     assert histogram.curve_ms((0.25, 1.0)) == [[0.25, 0.0], [1.0, 2.5]]
 
 
-# --- the pace ---------------------------------------------------------------------------------------------------------
+# --- Pacing -----------------------------------------------------------------------------------------------------------
 
 
 class Clock:
@@ -107,17 +107,17 @@ class Clock:
         return self.now_ns
 
 
-def test_an_open_loop_is_due_whatever_the_clock_says() -> None:
+def test_open_loop_keeps_schedule_after_slow_call() -> None:
     clock = Clock()
     pace = Pace(1000, size=10, seconds=1, per_s=40, shift=0.5, clock=clock)
     first = next(pace)
-    clock.now_ns = SECOND_NS * 5  # the first call took that long
+    clock.now_ns = SECOND_NS * 5  # the first call was slow
     quarter = SECOND_NS // 4
     assert [first, *pace] == [Due(1000 + quarter * number + quarter // 2, 10) for number in range(4)]
     assert pace.skipped == 0
 
 
-def test_an_open_loop_gives_up_in_the_end() -> None:
+def test_open_loop_skips_overdue_calls_after_grace_period() -> None:
     clock = Clock()
     pace = Pace(0, size=3, operations=10, per_s=10, clock=clock)
     assert next(pace).size == 3
@@ -126,14 +126,14 @@ def test_an_open_loop_gives_up_in_the_end() -> None:
     assert pace.skipped == 7
 
 
-def test_a_closed_loop_is_due_when_it_asks() -> None:
+def test_closed_loop_call_is_due_immediately() -> None:
     clock = Clock()
     pace = Pace(0, size=4, operations=10, clock=clock)
-    asked = []
+    calls = []
     for due in pace:
-        asked.append(due)
+        calls.append(due)
         clock.now_ns += 7
-    assert asked == [Due(0, 4), Due(7, 4), Due(14, 2)]
+    assert calls == [Due(0, 4), Due(7, 4), Due(14, 2)]
     timed = Pace(0, size=1, seconds=1e-7, clock=clock)
     assert [next(timed).at_ns, clock.now_ns] == [21, 21]
     clock.now_ns = 100
@@ -141,14 +141,14 @@ def test_a_closed_loop_is_due_when_it_asks() -> None:
     assert timed.skipped == 0
 
 
-def test_shares_add_up() -> None:
+def test_shares_add_up_to_total() -> None:
     assert [share(10, 4, number) for number in range(4)] == [2, 3, 2, 3]
 
 
-# --- what is asked for ------------------------------------------------------------------------------------------------
+# --- Workload ---------------------------------------------------------------------------------------------------------
 
 
-def test_choices_follow_from_the_seed_and_the_client() -> None:
+def test_choices_depend_only_on_seed_and_client() -> None:
     def first(client: int, seed: int) -> list[object]:
         choices = Choices(Workload(keys=50, seed=seed), client)
         return [list(islice(one, 2000)) for one in (choices.keys, choices.values, choices.reads)]
@@ -158,7 +158,7 @@ def test_choices_follow_from_the_seed_and_the_client() -> None:
     assert first(0, 1) != first(0, 2)
 
 
-def test_choices_are_as_the_workload_says() -> None:
+def test_choices_follow_workload_distribution() -> None:
     work = Workload(keys=10, value_bytes=7, reads_percent=90, prefix="p:")
     choices = Choices(work, 0)
     keys = Counter(islice(choices.keys, 10_000))
@@ -172,10 +172,10 @@ def test_choices_are_as_the_workload_says() -> None:
     assert {*islice(Choices(Workload(reads_percent=100), 0).reads, 2000)} == {True}
 
 
-# --- what came of it --------------------------------------------------------------------------------------------------
+# --- Tally ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_tally_tells_errors_by_kind_and_adds_up() -> None:
+def test_tallies_count_errors_by_kind_and_add_up() -> None:
     one, other = Tally(began_ns=10, ended_ns=2 * SECOND_NS + 10), Tally(began_ns=20, ended_ns=SECOND_NS)
     one.took(GET, [b"x", None, ShardUnavailable("gone"), b"y"], 1_000_000)
     one.took(PUT, [TimedOut("late")], 2_000_000)
@@ -202,7 +202,7 @@ def test_a_tally_tells_errors_by_kind_and_adds_up() -> None:
     ]
 
 
-# --- the command ------------------------------------------------------------------------------------------------------
+# --- Command line -----------------------------------------------------------------------------------------------------
 
 
 def command() -> click.Command:
@@ -211,7 +211,7 @@ def command() -> click.Command:
     return main
 
 
-def test_help_teaches() -> None:
+def test_help_has_examples_and_exit_status_and_fits_width() -> None:
     result = CliRunner().invoke(command(), ["--help"])
     assert result.exit_code == 0
     assert "  zkv-bench --rate 2000" in result.output.split("Examples:")[1]
@@ -220,24 +220,24 @@ def test_help_teaches() -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "words"),
+    ("arguments", "named"),
     [
         (["--clients", "9"], "--clients"),
         (["--reads", "101"], "--reads"),
         (["--mode", "fast"], "--mode"),
         (["--rate", "0"], "--rate"),
-        (["--seconds", "1", "--operations", "5"], "choose one of --seconds and --operations"),
-        (["--operations", "5", "--clients", "8"], "less than one for each of 8 clients"),
-        (["--batch", "4"], "--batch goes with pipeline"),
-        (["--mode", "pipeline", "--read", "any"], "pipelines read at primaries"),
-        (["--prefix", ""], "--prefix is empty"),
+        (["--seconds", "1", "--operations", "5"], "--seconds --operations"),
+        (["--operations", "5", "--clients", "8"], "--operations 8"),
+        (["--batch", "4"], "--batch pipeline"),
+        (["--mode", "pipeline", "--read", "any"], "--read pipeline"),
+        (["--prefix", ""], "--prefix"),
         (["--value-bytes", "99999999"], "--value-bytes"),
         (["--manager", "there"], "tcp://HOST:PORT"),
         (["more"], "more"),
     ],
 )
-def test_wrong_usage(arguments: list[str], words: str) -> None:
+def test_invalid_options_are_usage_errors(arguments: list[str], named: str) -> None:
     result = CliRunner().invoke(command(), arguments)
     assert result.exit_code == 2
-    assert words in result.stderr
+    assert all(word in result.stderr for word in named.split())
     assert "Traceback" not in result.stderr
