@@ -15,7 +15,6 @@ from typing import Any, Final
 
 from zkv.core import features, operations
 from zkv.core.client import failure_outcome
-from zkv.core.client.batches import Attempt, Batch
 from zkv.core.client.calls import (
     ABSENT,
     DENIED,
@@ -25,6 +24,8 @@ from zkv.core.client.calls import (
     UNAVAILABLE,
     UNREACHABLE,
     UNSUPPORTED,
+    Attempt,
+    Batch,
     Call,
     Failure,
 )

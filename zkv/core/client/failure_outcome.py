@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Set
 
 from zkv.core import operations
-from zkv.core.client.batches import Batch
-from zkv.core.client.calls import NOT_FORMED, TIMED_OUT, UNAVAILABLE, UNREACHABLE, Call, Failure
+from zkv.core.client.calls import NOT_FORMED, TIMED_OUT, UNAVAILABLE, UNREACHABLE, Batch, Call, Failure
 from zkv.core.shardmap import DEAD, UP, ShardMap
 from zkv.errors import NOT_LISTENING
 

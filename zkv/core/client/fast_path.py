@@ -15,8 +15,7 @@ from typing import Final, NamedTuple
 from msgpack import ExtType
 
 from zkv.core import operations
-from zkv.core.client.batches import Attempt, Batch
-from zkv.core.client.calls import Call, OpResult
+from zkv.core.client.calls import Attempt, Batch, Call, OpResult
 from zkv.core.client.links import Link
 from zkv.core.client.routing import Router
 from zkv.core.client.sending import ATTEMPT_MS, Sender

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from zkv.core.client.batches import Attempt, BatchKind, OpQueue
+from zkv.core.client.batches import OpQueue
+from zkv.core.client.calls import Attempt, BatchKind
 from zkv.core.transport.rtt import RoundTrip
 
 CLOCK_DRIFT: Final = 0.1

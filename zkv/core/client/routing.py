@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from zkv.core import operations
-from zkv.core.client.batches import Attempt, Batch, BatchKind, OpQueue, are_small, picker, split_batches
-from zkv.core.client.calls import Call
+from zkv.core.client.batches import OpQueue, are_small, picker, split_batches
+from zkv.core.client.calls import Attempt, Batch, BatchKind, Call
 from zkv.core.client.failure_outcome import state_of
 from zkv.core.client.links import Link
 from zkv.core.client.replica_selection import ReplicaSelector

@@ -16,7 +16,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from zkv.core import operations
-from zkv.core.client.batches import Attempt, Batch, BatchKind, picker
+from zkv.core.client.batches import picker
+from zkv.core.client.calls import Attempt, Batch, BatchKind
 from zkv.core.client.failure_outcome import state_of
 from zkv.core.client.links import Link
 from zkv.core.client.liveness import HELLO_MS, Liveness

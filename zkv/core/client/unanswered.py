@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable, Sequence
 
 from zkv.core.client import failure_outcome
-from zkv.core.client.batches import Batch, OpQueue
-from zkv.core.client.calls import REFUSED, UNAVAILABLE, Call, Failure
+from zkv.core.client.batches import OpQueue
+from zkv.core.client.calls import REFUSED, UNAVAILABLE, Batch, Call, Failure
 from zkv.core.client.routing import Router
 from zkv.core.client.state import ClientState
 from zkv.core.shardmap import shard_of
