@@ -24,7 +24,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from math import isfinite
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from zkv.core import features
 from zkv.core.protocol import wire
@@ -171,20 +171,32 @@ def _ttl(version: int, value: Any, expires_ms: int, args: Arguments) -> Outcome:
     return Outcome(result=max(0, expires_ms - args.now_ms) if expires_ms else NO_EXPIRY)
 
 
+Dependency = Literal["value", "metadata", "nothing"]
+
+
 class Operation(NamedTuple):
     """A row of the operations table. docs/PROTOCOL.md has the same table for authors of clients."""
 
     number: int
     """The operation's code on the wire."""
     name: str
+    """Its name in docs/PROTOCOL.md and in metrics, in lower case and with spaces."""
     effect: str
-    """How the linearizability checker models it: get, put, delete, incr, append or touch."""
+    """Its effect on the key: get, put, delete, incr, append or touch. Every effect but get makes it a write."""
     result: str
     """A description of what it returns in addition to a version, or "" for nothing."""
+    reads: Dependency
+    """The part of the existing entry on which its outcome depends.
+
+    "metadata" is the entry's existence, version and expiry. The default, "value", is always safe, but makes the node
+    load a spilled value first.
+    """
     compares: bool
     """Whether it is a compare-and-swap, whose operand is the expected version."""
     takes_value: bool
+    """Whether a request carries a value for it (the argument `value` of `add`)."""
     takes_ttl: bool
+    """Whether a request may carry a time to live for it (the argument `ttl` of `add`)."""
     replica_read: bool
     """Whether any in-sync replica may serve it."""
     shard_read: bool
@@ -199,13 +211,15 @@ class Operation(NamedTuple):
 TABLE: Final[dict[int, Operation]] = {}
 # Indexes of the table by property, for the hot paths. `add` maintains them.
 EVALUATIONS: Final[dict[int, Evaluation]] = {}
-"""Evaluation functions of the single-entry operations, which a request may mix. The node executes the others
-separately.
-"""
+"""Functions of the operations on one entry, which a request may mix. The node executes the others separately."""
 WRITES: Final[set[int]] = set()
 COMPARING: Final[set[int]] = set()
 RETURNING: Final[set[int]] = set()
 """Writes that return more than a version. The session keeps their results for retries."""
+NEEDS_VALUE: Final[set[int]] = set()
+"""Operations on one entry that read its value. They wait until a spilled value has been loaded from disk."""
+BLIND_WRITES: Final[set[int]] = set()
+"""Writes whose outcome does not depend on the previous state, so that their reply reveals nothing about it."""
 TAKES_VALUE: Final[set[int]] = set()
 TAKES_TTL: Final[set[int]] = set()
 REPLICA_READS: Final[set[int]] = set()
@@ -221,6 +235,7 @@ def add(
     *,
     effect: str = "get",
     result: str = "",
+    reads: Dependency = "value",
     compares: bool = False,
     value: bool = False,
     ttl: bool = False,
@@ -230,7 +245,9 @@ def add(
 ) -> int:
     """Add an operation to the table and its indexes, and return its number."""
     assert number not in TABLE and 0 < number < 256, f"operation number {number} is taken or not in 1..255"
-    operation = TABLE[number] = Operation(number, name, effect, result, compares, value, ttl, replica_read, shard_read)
+    operation = TABLE[number] = Operation(
+        number, name, effect, result, reads, compares, value, ttl, replica_read, shard_read
+    )
     if evaluate is not None:
         EVALUATIONS[number] = evaluate
     if feature:
@@ -238,6 +255,8 @@ def add(
     for belongs, members in (
         (operation.writes, WRITES),
         (operation.writes and result, RETURNING),
+        (reads == "value" and not shard_read, NEEDS_VALUE),
+        (reads == "nothing" and operation.writes, BLIND_WRITES),
         (compares, COMPARING),
         (value, TAKES_VALUE),
         (ttl, TAKES_TTL),
@@ -252,17 +271,21 @@ def add(
 PREVIOUS_VALUE: Final = "the previous value"
 
 GET: Final = add(1, "get", _get, result="the value")
-PUT: Final = add(2, "put", _put, effect="put", value=True, ttl=True)
-DELETE: Final = add(3, "delete", _delete, effect="delete")
-EXISTS: Final = add(4, "exists", _exists, result="whether it exists")
+PUT: Final = add(2, "put", _put, effect="put", reads="nothing", value=True, ttl=True)
+DELETE: Final = add(3, "delete", _delete, effect="delete", reads="metadata")
+EXISTS: Final = add(4, "exists", _exists, reads="metadata", result="whether it exists")
 GET_ANY: Final = add(5, "get any", replica_read=True, result="the value")
 """A get that any in-sync replica may serve. A backup that cannot guarantee its value replies MOVED (SAFETY 13, 14)."""
 GET_STALE: Final = add(6, "get stale", replica_read=True, result="the value")
 """A get that any in-sync replica may serve with a committed value, which need not be the newest."""
-PUT_IF_ABSENT: Final = add(7, "put if absent", _put_if_absent, effect="put", value=True, ttl=True)
-PUT_IF_PRESENT: Final = add(8, "put if present", _put_if_present, effect="put", value=True, ttl=True)
-PUT_IF_VERSION: Final = add(9, "put if version", _put_if_version, effect="put", compares=True, value=True, ttl=True)
-DELETE_IF_VERSION: Final = add(10, "delete if version", _delete_if_version, effect="delete", compares=True)
+PUT_IF_ABSENT: Final = add(7, "put if absent", _put_if_absent, effect="put", reads="metadata", value=True, ttl=True)
+PUT_IF_PRESENT: Final = add(8, "put if present", _put_if_present, effect="put", reads="metadata", value=True, ttl=True)
+PUT_IF_VERSION: Final = add(
+    9, "put if version", _put_if_version, effect="put", reads="metadata", compares=True, value=True, ttl=True
+)
+DELETE_IF_VERSION: Final = add(
+    10, "delete if version", _delete_if_version, effect="delete", reads="metadata", compares=True
+)
 INCR: Final = add(11, "incr", _incr, effect="incr", value=True, result="the sum")
 APPEND: Final = add(12, "append", _append, effect="append", value=True, result="the new length")
 GETSET: Final = add(13, "getset", _getset, effect="put", value=True, ttl=True, result=PREVIOUS_VALUE)
@@ -272,7 +295,7 @@ WATCH: Final = add(15, "watch", shard_read=True, result="events")
 """Long poll for the changes that a shard committed after a version, to keys that have a prefix."""
 TOUCH: Final = add(16, "touch", _touch, effect="touch", ttl=True)
 """Set or clear the time to live of an existing entry."""
-TTL: Final = add(17, "ttl", _ttl, result="the remaining time to live")
+TTL: Final = add(17, "ttl", _ttl, reads="metadata", result="the remaining time to live")
 SURVEY: Final = add(18, "survey", shard_read=True, value=True, result="pages, or counts")
 """A multi-shard scan: read the keys that have a prefix from many shards at once. Shards with many keys are skipped."""
 INCR_WITH_TTL: Final = add(
@@ -291,14 +314,16 @@ INCR_IF_PRESENT: Final = add(
 )
 """An increment that never creates the entry."""
 PUT_KEEPING_TTL: Final = add(
-    21, "put keeping ttl", _put_keeping_ttl, effect="put", compares=True, value=True, feature=features.KEEP_TTL
+    21,
+    "put keeping ttl",
+    _put_keeping_ttl,
+    effect="put",
+    reads="metadata",
+    compares=True,
+    value=True,
+    feature=features.KEEP_TTL,
 )
 """PUT_IF_VERSION that leaves the entry's expiry as it is."""
-
-NEEDS_VALUE: Final = frozenset((GET, GET_ANY, GET_STALE, INCR, INCR_WITH_TTL, INCR_IF_PRESENT, APPEND, GETSET, TOUCH))
-"""Operations that need the former value. The others need to know at most whether there is one."""
-BLIND_WRITES: Final = frozenset((PUT,))
-"""Operations whose answer says nothing of the former state."""
 
 
 def label_of(op: int) -> str:

@@ -698,7 +698,7 @@ class HistoryPart(NamedTuple):
     shards: U64s
     epochs: U64s
     floors: U64s
-    of: U64s
+    event_shards: U64s
     """The shard of each event."""
     versions: U64s
     kinds: U8s
@@ -731,7 +731,7 @@ class NoOpResultsPart(NamedTuple):
 Part = WritesPart | AdoptPart | ActivePart | DropPart | BackfillPart | SessionsPart | HistoryPart | NoOpResultsPart
 PARTS: Final = (WritesPart, AdoptPart, ActivePart, DropPart, BackfillPart, SessionsPart, HistoryPart, NoOpResultsPart)
 """The part types, indexed by the number that precedes each part on the wire."""
-_EVENT_COLUMNS: Final = ("of", "versions", "kinds", "keys", "values", "expiries")
+_EVENT_COLUMNS: Final = ("event_shards", "versions", "kinds", "keys", "values", "expiries")
 _NUMBER_OF: Final = {part: number for number, part in enumerate(PARTS)}
 CODECS.factories.update(dict.fromkeys(PARTS, as_array))
 CODECS.factories[HistoryPart] = partial(as_array, own_length=_EVENT_COLUMNS)
