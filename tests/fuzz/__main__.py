@@ -1,7 +1,7 @@
-"""`make fuzz`: no frame may raise an exception in a decoder or a core.
+"""`make fuzz`: check that no frame raises an exception in a decoder or a core.
 
-Each target gets FRAMES mutants, a tenth as many from a coverage-guided fuzzer, and a hundredth from Hypothesis. A run
-that fails prints the line that replays it.
+Each target gets FRAMES randomly mutated frames, a tenth as many from a coverage-guided fuzzer, and a hundredth as many
+from Hypothesis. A failed run prints the command that replays it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ SHARES: Final = {"mutants": 1, "guided": 10, "generated": 100}
 
 
 def run(name: str, engine: str, frames: int, seed: int) -> bool:
-    """One target with one engine, in a process of its own. Returns whether it passed."""
+    """Fuzz one target with one engine in a subprocess, and return whether it passed."""
     arguments = f"-m tests.fuzz --only {name} {engine} --frames {frames} --seed {seed}"
     done = subprocess.run([sys.executable, *arguments.split()], capture_output=True, text=True, check=False)
     outcome = (

@@ -1,4 +1,4 @@
-"""Three ways to come by frames for a target. Each raises what the target raises."""
+"""Three fuzzing engines that generate frames for a target. Each propagates the target's exceptions."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from zkv.core.protocol import wire
 
 
 def mutants(target: Target, frames: int, seed: int) -> None:
-    """Real frames with random changes of bits, numbers, types, lengths, kinds and senders."""
+    """Feed real frames with random changes to their bits, numbers, types, lengths, kinds and senders."""
     for _ in range(frames):
         target.take(target.mutant())
 
 
 def generated(target: Target, frames: int, seed: int) -> None:
-    """Real frames in which Hypothesis has replaced an item."""
+    """Feed real frames in which Hypothesis has replaced one item."""
     changes: list[tuple[int, object]] = []
 
     @hypothesis.seed(seed)
@@ -30,7 +30,7 @@ def generated(target: Target, frames: int, seed: int) -> None:
     )
     @hypothesis.given(st.tuples(st.integers(0, 1000), BODIES))
     def draw(change: tuple[int, object]) -> None:
-        changes.append(change)  # a core has a past, so Hypothesis could not try a frame again
+        changes.append(change)  # a core is stateful, so Hypothesis cannot replay a frame
 
     draw()
     for number, item in changes:
@@ -41,7 +41,7 @@ def generated(target: Target, frames: int, seed: int) -> None:
 
 
 def guided(target: Target, frames: int, seed: int) -> None:
-    """libFuzzer, through Atheris: it goes on from the frames that have reached new branches. Ends the process."""
+    """Run libFuzzer through Atheris, which mutates the frames that reached new branches. Exits the process."""
     import atheris
 
     def mutate(frame: bytes, most: int, chance: int) -> bytes:

@@ -1,9 +1,9 @@
-"""Tries out changed frames on cores in realistic states: no frame may cause an exception.
+"""Feed mutated frames to cores in realistic states, and check that no frame causes an exception.
 
-A cluster runs in the simulator: it forms, takes writes, loses a node and its manager, fills a copy. Before a process
-takes its turn, a copy of its core is given the waiting frames with random changes: of bits, numbers, types, lengths,
-kinds and senders. The core may only drop or refuse them, at once and in the turns after. The cluster itself goes on
-with the original frames, so its cores stay in realistic states.
+A simulated cluster forms, accepts writes, loses a node and its manager, and backfills a replica. Before a process runs
+a step, a copy of its core receives the pending frames with random changes to their bits, numbers, types, lengths, kinds
+and senders. The copy must not raise, in that step or in later ones. The cluster itself continues with the original
+frames, so its cores stay in realistic states.
 """
 
 from __future__ import annotations
@@ -71,19 +71,19 @@ ODD_VALUES: list[Any] = [
 ]
 COLUMN = [0, 1, 2**32, 1 << 40, 2 << 40, 3 << 41, 2**63, 2**64 - 1]
 LONGEST = 300_000
-"""Longer frames are not changed: they consist almost only of a value."""
+"""Larger frames are not mutated, because they consist almost entirely of one value."""
 FOREIGN_BOOT = 2**50 + 7
 
 
 class FrameMutator:
-    """Changes frames. `seen`: recent frames, whose headers may be used in others."""
+    """Mutates frames. `seen` holds recent frames, whose headers can be spliced onto others."""
 
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
         self.seen: list[bytes] = []
 
     def mutate(self, frame: bytes) -> bytes:
-        """`frame` with a random change."""
+        """Return `frame` with a random change."""
         rng, size = self.rng, wire.HEADER.size
         if len(frame) > LONGEST:
             return frame
@@ -95,7 +95,7 @@ class FrameMutator:
                 return bytes(changed)
             case "cut":
                 return frame[: rng.randrange(len(frame))]
-            case "header":  # of another frame, so that the kind or the sender is wrong
+            case "header":  # use another frame's header, so that the kind or the sender is wrong
                 return rng.choice(self.seen)[:size] + frame[size:]
             case "field":
                 fields = list(wire.HEADER.unpack_from(frame))
@@ -105,13 +105,13 @@ class FrameMutator:
         return self.with_another_body(frame)
 
     def newer_map(self, known: ShardMap) -> bytes:
-        """A malformed shard map from a sender that claims to know a newer one than the manager."""
+        """Return a mutated shard map that claims a newer version than the manager's."""
         version = known.version + self.rng.choice((1, 2**30, 2**61, 2**62 - 1 - known.version))
         body = replace(known, version=version).to_wire()
         return self.with_another_body(wire.encode(wire.MAP, known.cluster, FOREIGN_BOOT, 0, version, body))
 
     def with_another_body(self, frame: bytes) -> bytes:
-        """`frame`, with fields, items or columns of its body changed."""
+        """Return `frame` with random changes to the fields, items or columns of its body."""
         rng, start = self.rng, body_start(frame)
         body = wire.decode_body(frame, start)
         for _ in range(rng.choice((1, 1, 1, 2, 4))):
@@ -138,12 +138,12 @@ class FrameMutator:
 
 
 def body_start(frame: bytes) -> int:
-    """Where the MessagePack of a frame begins."""
+    """Return the offset of a frame's MessagePack body."""
     return wire.HEADER.size + wire.STREAM.size * (frame[3] == wire.BATCH)
 
 
 def change_at(body: Any, place: tuple[Any, ...], change: Callable[[Any], Any]) -> Any:
-    """A copy of a body in which the item at one of its `places` is changed."""
+    """Return a copy of `body` in which `change` is applied to the item at the path `place`."""
     if not place:
         return change(body)
     body = copy.copy(body)
@@ -152,23 +152,25 @@ def change_at(body: Any, place: tuple[Any, ...], change: Callable[[Any], Any]) -
 
 
 def places(body: Any) -> list[tuple[Any, ...]]:
-    """The paths to all items in a body, including the body itself."""
+    """Return the paths to all items in a body, including the body itself."""
     inner = enumerate(body[:40]) if isinstance(body, list) else body.items() if isinstance(body, dict) else ()
     return [(), *((key, *place) for key, item in inner for place in places(item))]
 
 
 class FuzzedCluster(Town):
-    """A simulated cluster that tries out changed frames before turns. `often`: before which part of the turns."""
+    """A simulated cluster that fuzzes a copy of a core before each step, with the given `probability`."""
 
     def __init__(self, seed: int, probability: float, state: StatePages | None = None) -> None:
         self.mutants = FrameMutator(random.Random(seed))
         self.probability = probability
         self.state = state
-        """If given, what the copies of the manager decide is also made into pages, which must not fail either."""
+        """If given, the effects of the manager's copies are also encoded as state pages, which must not raise
+        either.
+        """
         self.tried: Counter[str] = Counter()
-        """Number of frames that were tried out, by the kind of process."""
+        """Number of fuzzed frames, by process type."""
         self.exceptions: dict[str, str] = {}
-        """Where an exception was raised -> its traceback."""
+        """The traceback of each exception, by the place where it was raised."""
         super().__init__(seed)
 
     def step_process(self, process: Process) -> None:
@@ -182,13 +184,13 @@ class FuzzedCluster(Town):
         try:
             core = copy.deepcopy(process.core)  # type: ignore[attr-defined]
         except TypeError:
-            return  # it is in the middle of a walk over its keys, which cannot be copied
+            return  # a scan is in progress, and its iterator cannot be copied
         kind, rng, now_ms = type(process).__name__, self.mutants.rng, process.now_ms()
         if self.state is not None:
-            self.state.stored = self.manager_state  # each copy goes on from what the town's manager has made durable
-        for turn in range(10):
+            self.state.stored = self.manager_state  # each copy starts from the real manager's durable state
+        for round_number in range(10):
             inbox = list(process.inbox)
-            if turn:
+            if round_number:
                 inbox = [(rng.choice(inbox)[0], rng.choice(self.mutants.seen)) for _ in range(3)]
             inbox = [(source, self.mutants.mutate(frame) if rng.random() < 0.6 else frame) for source, frame in inbox]
             if isinstance(core, Manager) and core.map.version and rng.random() < 0.3:
@@ -196,7 +198,7 @@ class FuzzedCluster(Town):
             self.tried[kind] += len(inbox)
             try:
                 step(core, inbox, now_ms, rng, self.state)
-            except Exception as error:  # noqa: BLE001  # that none comes is what is tried out
+            except Exception as error:  # noqa: BLE001  # any exception is a finding
                 ours = [one for one in traceback.extract_tb(error.__traceback__) if "/zkv/" in one.filename]
                 where = f"{kind}: {type(error).__name__} in {ours[-1].filename.split('/zkv/')[-1]}:{ours[-1].lineno}"
                 self.exceptions.setdefault(where, "".join(traceback.format_exception(error)))
@@ -207,7 +209,7 @@ class FuzzedCluster(Town):
 def step(
     core: Any, inbox: list[tuple[Any, bytes]], now_ms: float, rng: random.Random, state: StatePages | None = None
 ) -> None:
-    """Give any core a turn."""
+    """Run one step of a node, manager or client core."""
     if isinstance(core, Manager):
         frames = [(source if isinstance(source, bytes) else b"", frame) for source, frame in inbox]
         effects = core.step(frames, now_ms, (), 10**12 + int(now_ms))
@@ -221,34 +223,34 @@ def step(
     core.step(inbox, now_ms)
 
 
-def run_workload(town: FuzzedCluster) -> None:
-    """Run a cluster of three nodes through crashes, restarts, fills and every kind of operation."""
+def run_workload(cluster: FuzzedCluster) -> None:
+    """Run a three-node cluster through crashes, restarts, backfills and every kind of operation."""
     keys = [f"k{number}" for number in range(20)]
-    town.form()
-    client = town.client()
-    town.put(client, dict.fromkeys(keys, "v"))
-    _submit_all_operations(town, client, keys)
-    town.crash_node("server1")
-    town.put(client, dict.fromkeys(keys, "w"))
-    town.start_node("server1")
-    town.advance(1500.0)
-    town.put(client, dict.fromkeys(keys, "x"))
-    town.crash_manager()
-    town.advance(300.0)
-    town.start_manager()
-    _submit_all_operations(town, client, [f"other{number}" for number in range(5)])
-    town.put(client, {"long": "x" * 1_500_000})
-    town.advance(1000.0)
-    assert town.get(client, keys) == dict.fromkeys(keys, "x")
+    cluster.form()
+    client = cluster.client()
+    cluster.put(client, dict.fromkeys(keys, "v"))
+    _submit_all_operations(cluster, client, keys)
+    cluster.crash_node("server1")
+    cluster.put(client, dict.fromkeys(keys, "w"))
+    cluster.start_node("server1")
+    cluster.advance(1500.0)
+    cluster.put(client, dict.fromkeys(keys, "x"))
+    cluster.crash_manager()
+    cluster.advance(300.0)
+    cluster.start_manager()
+    _submit_all_operations(cluster, client, [f"other{number}" for number in range(5)])
+    cluster.put(client, {"long": "x" * 1_500_000})
+    cluster.advance(1000.0)
+    assert cluster.get(client, keys) == dict.fromkeys(keys, "x")
 
 
-def _submit_all_operations(town: FuzzedCluster, client: ClientProcess, keys: list[str]) -> None:
-    """Submit every kind of operation, and wait for the answers. They are not checked."""
-    count, shards = len(keys), list(range(town.settings.shards))
+def _submit_all_operations(cluster: FuzzedCluster, client: ClientProcess, keys: list[str]) -> None:
+    """Submit every kind of operation and wait for the results, without checking them."""
+    count, shards = len(keys), list(range(cluster.settings.shards))
     numbers = [1] * count
     of_shards = {"operands": [0] * len(shards), "shards": shards}
     packed = [wire.pack_u16(shards)]
-    asked: list[tuple[int | bytes, list[str], list[Any] | None, dict[str, Any]]] = [
+    submissions: list[tuple[int | bytes, list[str], list[Any] | None, dict[str, Any]]] = [
         (operations.GET_ANY, keys, None, {}),
         (operations.GET_STALE, keys, None, {}),
         (operations.INCR, [f"{key}+" for key in keys], numbers, {}),
@@ -265,7 +267,7 @@ def _submit_all_operations(town: FuzzedCluster, client: ClientProcess, keys: lis
     now_ms = client.now_ms()
     calls = [
         client.core.submit(Call(op, names, values, now_ms, now_ms + 5000.0, **columns))
-        for op, names, values, columns in asked
+        for op, names, values, columns in submissions
     ]
     client.wake_in(0.0)
-    assert town.until(lambda: all(call.done for call in calls))
+    assert cluster.until(lambda: all(call.done for call in calls))

@@ -1,8 +1,8 @@
-"""What is fuzzed: all decoders, and the `step` of each core. Each takes any bytes, and must not raise.
+"""The fuzz targets: all decoders, and the `step` of each core. Each must accept any bytes without raising.
 
-The frames to begin with, and the cores, are taken from a simulated cluster that lives through crashes, fills and all
-kinds of operations. A core gets a few hundred frames, so that what one has planted can go off later, and is then
-replaced by a copy from another moment.
+The seed frames and the cores come from a simulated cluster that goes through crashes, backfills and all kinds of
+operations. A core receives a few hundred frames, so that state corrupted by one frame can cause a failure later, and is
+then replaced by another snapshot.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from zkv.sim.processes import Process
 CORES: Final = {"node": "NodeProcess", "manager": "ManagerProcess", "client": "ClientProcess"}
 NAMES: Final = ("decoders", *CORES)
 FRAMES_PER_COPY: Final = 200
-"""Frames for one copy of a core."""
+"""Number of frames that one copy of a core receives."""
 LONGEST: Final = 4096
 RARE_MESSAGES: Final = (
     messages.Refused(1, wire.BAD_REQUEST, "no"),
@@ -43,51 +43,51 @@ RARE_MESSAGES: Final = (
     messages.Admin("declare-dead", {"boots": [2**40]}),
     *(messages.Admin(verb, {}) for verb in ("plan", "rebalance", "advise")),
 )
-"""Messages that the simulated cluster hardly sends."""
+"""Messages that the simulated cluster rarely or never sends."""
 
 
 class Snapshot(NamedTuple):
-    """A core before one of its turns."""
+    """A copy of a core, taken before one of its steps."""
 
     core: Any
     now_ms: float
     inbox: list[tuple[Any, bytes]]
-    """The frames of this turn, with their sources."""
+    """The (source, frame) pairs of that step."""
     earlier: list[tuple[Any, bytes]]
-    """The last ones of each kind before."""
+    """The last few frames of each kind that the core received up to that step."""
 
 
 class _Recorded(FuzzedCluster):
-    """Keeps the moments before frames of each kind."""
+    """A cluster that takes snapshots of its cores before they receive frames of each kind."""
 
     def __init__(self) -> None:
-        self.moments: dict[str, dict[int, list[Snapshot]]] = defaultdict(lambda: defaultdict(list))
-        self._former: dict[Process, dict[int, deque[Any]]] = defaultdict(lambda: defaultdict(lambda: deque(maxlen=3)))
+        self.snapshots: dict[str, dict[int, list[Snapshot]]] = defaultdict(lambda: defaultdict(list))
+        self._earlier: dict[Process, dict[int, deque[Any]]] = defaultdict(lambda: defaultdict(lambda: deque(maxlen=3)))
         super().__init__(1, 1.0)
 
     def _fuzz_copy(self, process: Process) -> None:
-        due, former = [one for one in process.inbox if len(one[1]) <= LONGEST], self._former[process]
-        for source, frame in due:
-            former[frame[3]].append((source, frame))
-            kept = self.moments[type(process).__name__][frame[3]]
+        inbox, earlier = [one for one in process.inbox if len(one[1]) <= LONGEST], self._earlier[process]
+        for source, frame in inbox:
+            earlier[frame[3]].append((source, frame))
+            kept = self.snapshots[type(process).__name__][frame[3]]
             if self.mutants.rng.random() * len(kept) ** 2 < (100 if frame[3] in wire.LONG else 1):
-                with suppress(TypeError):  # a walk over keys cannot be copied
+                with suppress(TypeError):  # a scan in progress cannot be copied
                     core = copy.deepcopy(process.core)  # type: ignore[attr-defined]
                     kept.append(
-                        Snapshot(core, process.now_ms(), due, [one for some in former.values() for one in some])
+                        Snapshot(core, process.now_ms(), inbox, [one for some in earlier.values() for one in some])
                     )
 
 
 @cache
 def _snapshots() -> dict[str, list[Snapshot]]:
-    town = _Recorded()
-    run_workload(town)
-    found = {name: [one for some in town.moments[kind].values() for one in some] for name, kind in CORES.items()}
+    cluster = _Recorded()
+    run_workload(cluster)
+    found = {name: [one for some in cluster.snapshots[kind].values() for one in some] for name, kind in CORES.items()}
     return found | {"decoders": [one for some in found.values() for one in some]}
 
 
 class Target:
-    """One of `NAMES`. All that it does follows from `seed` and the frames that it is given."""
+    """The target with one of the `NAMES`. Its behaviour depends only on `seed` and the frames that it receives."""
 
     def __init__(self, name: str, seed: int) -> None:
         self._name = name
@@ -97,25 +97,25 @@ class Target:
         self._renew()
 
     def _renew(self) -> None:
-        self._moment = self._rng.choice(_snapshots()[self._name])
-        self._core = copy.deepcopy(self._moment.core) if self._name in CORES else None
-        self._now_ms, self._source = self._moment.now_ms, self._moment.inbox[0][0]
-        self._mutants.seen = [frame for _, frame in self._moment.earlier]
+        self._snapshot = self._rng.choice(_snapshots()[self._name])
+        self._core = copy.deepcopy(self._snapshot.core) if self._name in CORES else None
+        self._now_ms, self._source = self._snapshot.now_ms, self._snapshot.inbox[0][0]
+        self._mutants.seen = [frame for _, frame in self._snapshot.earlier]
 
     def sample(self) -> bytes:
-        """A frame as it might come now. The next one that is taken comes from its source."""
+        """Return a frame that could arrive now, and use its source for the next `take`."""
         rng = self._rng
-        self._source, frame = rng.choice(self._moment.inbox if rng.random() < 0.5 else self._moment.earlier)
+        self._source, frame = rng.choice(self._snapshot.inbox if rng.random() < 0.5 else self._snapshot.earlier)
         return (
             frame if rng.random() < 0.9 else messages.encode(rng.choice(RARE_MESSAGES), *wire.decode_header(frame)[1:])
         )
 
     def mutant(self) -> bytes:
-        """The same with a change."""
+        """Return a mutated `sample`."""
         return self._mutants.mutate(self.sample())
 
     def take(self, frame: bytes) -> None:
-        """Try one frame."""
+        """Feed one frame to the target."""
         if self._core is None:
             _decode(frame)
         else:
@@ -147,7 +147,7 @@ _BODY_DECODERS: Final[tuple[Any, ...]] = (
 
 
 def _decode(frame: bytes) -> None:
-    """Give a frame to every decoder, whatever its kind."""
+    """Pass a frame to every decoder, regardless of its kind."""
     body = None
     with suppress(wire.Malformed):
         body = wire.decode_body(frame)

@@ -1,4 +1,4 @@
-"""A share of `make fuzz`."""
+"""A short run of `make fuzz`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.fuzz.targets import NAMES, Target
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_no_frame_raises(name: str) -> None:
+def test_fuzzed_frames_raise_no_exception(name: str) -> None:
     target = Target(name, 1)
     engines.mutants(target, 5000, 1)
     engines.generated(target, 100, 1)

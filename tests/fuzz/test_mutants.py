@@ -1,4 +1,4 @@
-"""No frame may end a core, however malformed: `mutants.py` says how that is tried out."""
+"""No malformed frame may crash a core. `mutants.py` describes the method."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ from zkv.core.manager.state.pages import StatePages
 LONG_S = 120.0
 
 
-def shake(seed: int, often: float, state: StatePages | None = None) -> FuzzedCluster:
-    town = FuzzedCluster(seed, often, state)
-    run_workload(town)
-    assert not town.exceptions, "\n".join(town.exceptions.values())
-    return town
+def fuzz(seed: int, probability: float, state: StatePages | None = None) -> FuzzedCluster:
+    cluster = FuzzedCluster(seed, probability, state)
+    run_workload(cluster)
+    assert not cluster.exceptions, "\n".join(cluster.exceptions.values())
+    return cluster
 
 
-def test_no_frame_ends_a_core() -> None:
-    tried = shake(1, 0.3).tried
+def test_mutated_frames_do_not_crash_cores() -> None:
+    tried = fuzz(1, 0.3).tried
     assert min(tried[kind] for kind in ("NodeProcess", "ManagerProcess", "ClientProcess")) > 50
 
 
 @pytest.mark.slow
-def test_no_frame_ends_a_core_for_long() -> None:
+def test_mutated_frames_do_not_crash_cores_over_many_seeds() -> None:
     ends_s, seed = time.monotonic() + LONG_S, 1000
     while time.monotonic() < ends_s:
-        shake(seed, 1.0, StatePages({}))
+        fuzz(seed, 1.0, StatePages({}))
         seed += 1

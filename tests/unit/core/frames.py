@@ -1,4 +1,4 @@
-"""Hypothesis strategies for tests of frames: everything that MessagePack can carry, and shard maps."""
+"""Hypothesis strategies for arbitrary MessagePack bodies and for shard maps."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ KEYS = st.text(max_size=3) | st.integers(0, 9)
 BODIES: st.SearchStrategy[Any] = st.recursive(
     SCALARS, lambda inner: st.lists(inner, max_size=6) | st.dictionaries(KEYS, inner, max_size=3), max_leaves=12
 )
-"""Anything that a frame's body may be."""
+"""Any value that can be the body of a frame."""
 
 EPOCHS = st.integers(0, wire.MAX_EPOCH)
 BOOTS = st.integers(2**32, 2**32 + 20)

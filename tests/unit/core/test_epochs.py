@@ -1,4 +1,4 @@
-"""Versions of a new cluster are above those of the clusters before it."""
+"""The versions of a new cluster are higher than those of earlier clusters."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ MOMENT_MS = ORIGIN_MS + 500_000 * MINUTE_MS + 12_345
 
 
 def version_of(wall_ms: int) -> int:
-    """The first version of a cluster that forms at that moment."""
+    """Return the first version of a cluster that forms at `wall_ms`."""
     return first_epoch(wall_ms) << wire.COUNTER_BITS | first_counter(wall_ms) + 1
 
 
 @pytest.mark.parametrize("later_ms", [1, 1000, MINUTE_MS - 12_345, MINUTE_MS, 10**9])
 def test_versions_grow_from_cluster_to_cluster(later_ms: int) -> None:
-    written = 65_000  # versions made in the first millisecond of the older cluster
+    written = 65_000  # versions assigned in the first millisecond of the older cluster
     assert version_of(MOMENT_MS) + written < version_of(MOMENT_MS + later_ms)
 
 
-def test_a_clock_that_was_never_set_is_no_reason_to_fail() -> None:
+def test_unset_clock_gives_first_epoch_and_counter() -> None:
     for wall_ms in (0, ORIGIN_MS - 1, ORIGIN_MS):
         assert (first_epoch(wall_ms), first_counter(wall_ms)) == (1, 0)
 
 
-def test_there_is_room_for_changes_for_ever() -> None:
+def test_first_epoch_and_counter_leave_room_for_growth() -> None:
     assert first_epoch(10**16) == EPOCH_LIMIT
     assert EPOCH_LIMIT << wire.COUNTER_BITS <= 2**63
     assert max(map(first_counter, range(ORIGIN_MS, ORIGIN_MS + MINUTE_MS, 999))) < 2**32

@@ -1,4 +1,4 @@
-"""The ways to name a cluster."""
+"""Parsing of cluster addresses."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What each operation does to an entry, and returns (SAFETY 9)."""
+"""The effect and the result of each operation (SAFETY 9), and the indexes of the operations table."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ PACKED = ExtType(1, b"\xc0")
 
 
 def outcome(op: int, version: int, value: Any, given: Any = None, operand: int = 0) -> tuple[int, Any, Any]:
-    """(status, what is written: a value, "buried" or "nothing", result)."""
+    """Return the status, what is written (a value, "deleted" or "nothing"), and the result."""
     status, changes, new, result, _ = EVALUATIONS[op](
         version, value, 0, Arguments(given, operand, 0, LIMIT_BYTES, NOW_MS)
     )
-    return status, ("buried" if new is None else new) if changes else "nothing", result
+    return status, ("deleted" if new is None else new) if changes else "nothing", result
 
 
 def expiry(op: int, value: Any, expires_ms: int, until_ms: int, given: Any = "v", operand: int = 7) -> int | None:
-    """The expiry of what is written; None: nothing is written."""
+    """Return the expiry of the written entry, or None if nothing is written."""
     outcome = EVALUATIONS[op](7, value, expires_ms, Arguments(given, operand, until_ms, LIMIT_BYTES, NOW_MS))
     return outcome.expires_ms if outcome.changes else None
 
@@ -48,11 +48,11 @@ def expiry(op: int, value: Any, expires_ms: int, until_ms: int, given: Any = "v"
         (operations.PUT_IF_VERSION, 8, "old", "v", 0, (wire.UNMET, "nothing", None)),
         (operations.PUT_IF_VERSION, 0, None, "v", 0, (wire.OK, "v", None)),
         (operations.PUT_IF_VERSION, 7, None, "v", 0, (wire.OK, "v", None)),  # 0 stands for any missing key
-        (operations.PUT_IF_VERSION, 7, None, "v", 7, (wire.OK, "v", None)),  # the tombstone's
+        (operations.PUT_IF_VERSION, 7, None, "v", 7, (wire.OK, "v", None)),  # the tombstone's version
         (operations.PUT_IF_VERSION, 7, None, "v", 6, (wire.UNMET, "nothing", None)),
-        (operations.DELETE, 7, "old", None, 0, (wire.OK, "buried", None)),
+        (operations.DELETE, 7, "old", None, 0, (wire.OK, "deleted", None)),
         (operations.DELETE, 7, None, None, 0, (wire.UNMET, "nothing", None)),
-        (operations.DELETE_IF_VERSION, 7, "old", None, 7, (wire.OK, "buried", None)),
+        (operations.DELETE_IF_VERSION, 7, "old", None, 7, (wire.OK, "deleted", None)),
         (operations.DELETE_IF_VERSION, 8, "old", None, 7, (wire.UNMET, "nothing", None)),
         (operations.DELETE_IF_VERSION, 7, None, None, 7, (wire.UNMET, "nothing", None)),
         (operations.INCR, 0, None, 5, 0, (wire.OK, 5, 5)),
@@ -81,13 +81,13 @@ def expiry(op: int, value: Any, expires_ms: int, until_ms: int, given: Any = "v"
         (operations.GETSET, 7, None, "v", 0, (wire.OK, "v", None)),
     ],
 )
-def test_operations(
+def test_operation_has_expected_outcome(
     op: int, version: int, value: Any, given: Any, operand: int, expected: tuple[int, Any, Any]
 ) -> None:
     assert outcome(op, version, value, given, operand) == expected
 
 
-def test_a_sum_is_a_number() -> None:
+def test_incr_refuses_non_finite_sum() -> None:
     assert outcome(operations.INCR, 1, 1.5e308, 1.5e308)[0] == wire.TOO_LARGE
     assert outcome(operations.INCR, 1, float("nan"), 1)[0] == wire.TOO_LARGE
     assert outcome(operations.INCR, 1, 2**63, 1e300)[0] == wire.OK
@@ -99,40 +99,40 @@ def test_a_sum_is_a_number() -> None:
 @pytest.mark.parametrize(
     "op", [operations.PUT, operations.PUT_IF_PRESENT, operations.PUT_IF_VERSION, operations.GETSET, operations.TOUCH]
 )
-def test_what_is_written_expires_when_the_writer_says(op: int) -> None:
+def test_overwrite_uses_requested_expiry(op: int) -> None:
     assert expiry(op, "old", 2000, 3000) == 3000
-    assert expiry(op, "old", 2000, 0) == 0, "no time to live: for ever, whatever was there before"
+    assert expiry(op, "old", 2000, 0) == 0, "a write without a time to live clears the expiry"
     assert expiry(op, "old", 0, 3000) == 3000
 
 
-def test_a_new_key_expires_when_the_writer_says() -> None:
+def test_new_key_uses_requested_expiry() -> None:
     assert expiry(operations.PUT_IF_ABSENT, None, 0, 3000) == 3000
     assert expiry(operations.PUT_IF_ABSENT, None, 0, 0) == 0
     assert expiry(operations.PUT_IF_ABSENT, "old", 0, 3000) is None
 
 
 @pytest.mark.parametrize(("op", "value", "given"), [(operations.INCR, 5, 1), (operations.APPEND, "old", "new")])
-def test_what_is_changed_in_place_keeps_its_expiry(op: int, value: Any, given: Any) -> None:
+def test_incr_and_append_keep_expiry(op: int, value: Any, given: Any) -> None:
     assert expiry(op, value, 2000, 0, given) == 2000
-    assert expiry(op, value, 2000, 3000, given) == 2000, "such an operation takes no time to live"
+    assert expiry(op, value, 2000, 3000, given) == 2000, "these operations ignore a time to live"
     assert expiry(op, value, 0, 0, given) == 0
     assert expiry(op, None, 0, 0, given) == 0
 
 
 @pytest.mark.parametrize("op", [operations.DELETE, operations.DELETE_IF_VERSION])
-def test_a_tombstone_does_not_expire(op: int) -> None:
+def test_tombstone_has_no_expiry(op: int) -> None:
     assert expiry(op, "old", 2000, 3000) == 0
 
 
 @pytest.mark.parametrize("value", ["old", 0, "", b"", False, PACKED])
-def test_a_touch_leaves_the_value(value: Any) -> None:
-    asked = Arguments(None, 0, 3000, 8, NOW_MS)
-    status, changes, new, result, expires_ms = EVALUATIONS[operations.TOUCH](7, value, 2000, asked)
+def test_touch_keeps_value(value: Any) -> None:
+    args = Arguments(None, 0, 3000, 8, NOW_MS)
+    status, changes, new, result, expires_ms = EVALUATIONS[operations.TOUCH](7, value, 2000, args)
     assert (status, changes, result, expires_ms) == (wire.OK, True, None, 3000)
     assert new is value
 
 
-def test_a_touch_of_nothing_is_unmet() -> None:
+def test_touch_of_missing_key_is_unmet() -> None:
     assert outcome(operations.TOUCH, 7, None) == (wire.UNMET, "nothing", None)
 
 
@@ -141,25 +141,66 @@ def test_a_touch_of_nothing_is_unmet() -> None:
     [
         ("v", NOW_MS + 1, 1),
         ("v", NOW_MS, 0),
-        ("v", NOW_MS - 500, 0),  # it was due in the middle of a turn
+        ("v", NOW_MS - 500, 0),  # it expired during the step
         ("v", 2**63, 2**63 - NOW_MS),
         ("v", 0, NO_EXPIRY),
         (0, 0, NO_EXPIRY),
         (None, 0, None),
     ],
 )
-def test_ttl(value: Any, expires_ms: int, left: int | None) -> None:
+def test_ttl_returns_remaining_time(value: Any, expires_ms: int, left: int | None) -> None:
     found = EVALUATIONS[operations.TTL](7, value, expires_ms, Arguments(None, 0, 0, 8, NOW_MS))
     assert found == (wire.OK, False, None, left, 0)
 
 
-def test_every_operation_of_the_wire_is_in_the_table_or_has_a_place_of_its_own() -> None:
+def test_every_operation_except_replica_and_shard_reads_has_evaluation() -> None:
     assert EVALUATIONS.keys() == operations.TABLE.keys() - operations.REPLICA_READS - operations.SHARD_READS
     assert BLIND_WRITES <= operations.WRITES
 
 
-def test_what_takes_a_time_to_live_changes_something() -> None:
+def test_only_writes_that_take_ttl_set_expiry() -> None:
     assert operations.TAKES_TTL <= operations.WRITES
     for op in operations.WRITES & set(EVALUATIONS) - operations.TAKES_TTL:
         for value in ("v", 5, None):
             assert expiry(op, value, 0, 3000, value or "v") in (None, 0)
+
+
+# --- indexes of the table ---------------------------------------------------------------------------------------------
+
+STORED = ("old", b"old", 5, PACKED)
+ARGUMENTS = [Arguments(given, operand, 3000, LIMIT_BYTES, NOW_MS) for given in ("v", 1) for operand in (0, 7)]
+
+
+@pytest.mark.parametrize("op", EVALUATIONS, ids=operations.label_of)
+def test_needs_value_holds_exactly_the_operations_that_depend_on_the_value(op):
+    """The node passes a placeholder for a spilled value to all other operations, so they must not look at it."""
+    evaluate, placeholder = EVALUATIONS[op], object()
+    depends = any(
+        evaluate(7, value, 2000, args) != evaluate(7, placeholder, 2000, args) for value in STORED for args in ARGUMENTS
+    )
+    assert (op in operations.NEEDS_VALUE) == depends
+
+
+def test_replica_reads_need_the_value_and_shard_reads_do_not():
+    assert operations.REPLICA_READS <= operations.NEEDS_VALUE
+    assert operations.SHARD_READS.isdisjoint(operations.NEEDS_VALUE)
+
+
+@pytest.mark.parametrize("op", EVALUATIONS, ids=operations.label_of)
+def test_blind_writes_holds_exactly_the_operations_that_ignore_the_entry(op):
+    evaluate = EVALUATIONS[op]
+    entries = [(7, None, 0), *((version, value, 2000) for version in (7, 8) for value in STORED)]
+    ignores = all(evaluate(*entry, args) == evaluate(0, None, 0, args) for entry in entries for args in ARGUMENTS)
+    assert (op in BLIND_WRITES) == ignores
+
+
+@pytest.mark.parametrize(
+    ("options", "needs_value", "is_blind"),
+    [({}, True, False), ({"reads": "metadata"}, False, False), ({"reads": "nothing"}, False, True)],
+)
+def test_add_derives_indexes_from_what_the_operation_reads(monkeypatch, options, needs_value, is_blind):
+    for name, index in list(vars(operations).items()):
+        if name.isupper() and type(index) in (dict, set):
+            monkeypatch.setattr(operations, name, index.copy())
+    op = operations.add(200, "new", EVALUATIONS[operations.PUT], effect="put", **options)
+    assert (op in operations.NEEDS_VALUE, op in operations.BLIND_WRITES) == (needs_value, is_blind)

@@ -1,4 +1,4 @@
-"""The shard map and its deltas: round trips, gaps, and keys that land where every client thinks they do."""
+"""The shard map and its deltas: encoding, validation, applying deltas, and the key hash."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ B = Member(2**32 + 2, "b", "tcp://b:1", "", 1.0, 0)
 
 
 def packed(body: Any) -> Any:
-    """`body` as it arrives at the other side."""
+    """Return `body` after a round trip through a frame."""
     return wire.decode_body(wire.encode(wire.MAP, 0, 0, 0, 0, body))
 
 
 @given(MAPS)
-def test_a_map_comes_back_as_it_went(shard_map: ShardMap) -> None:
+def test_map_round_trip(shard_map: ShardMap) -> None:
     assert ShardMap.from_wire(packed(shard_map.to_wire())) == shard_map
 
 
-def test_a_large_map_is_small_on_its_way() -> None:
+def test_large_map_is_compressed() -> None:
     shards = tuple(Shard(number % 3 + 1, 1, (A.boot, B.boot)) for number in range(5000))
     shard_map = ShardMap(1, 1, {A.boot: A, B.boot: B}, shards)
     body = shard_map.to_wire()
@@ -42,7 +42,7 @@ def test_a_large_map_is_small_on_its_way() -> None:
             ShardMap.from_wire(packed([*body[:5], wrong, *body[6:]]))
 
 
-def test_a_column_cannot_claim_all_memory() -> None:
+def test_decompression_bomb_is_malformed() -> None:
     bomb = ExtType(DEFLATED, zlib.compress(bytes(2**22)))
     with pytest.raises(Malformed):
         ShardMap.from_wire(packed([1, 1, 0, 1, [], bomb, bomb, bomb, [], []]))
@@ -54,7 +54,7 @@ def test_a_column_cannot_claim_all_memory() -> None:
     st.lists(MEMBERS, max_size=3).map(tuple),
     st.lists(BOOTS, max_size=3).map(tuple),
 )
-def test_a_delta_comes_back_as_it_went(
+def test_delta_round_trip(
     version: int, shards: dict[int, Shard], members: tuple[Member, ...], removed: tuple[int, ...]
 ) -> None:
     delta = Delta(1, 5, version, shards, members, removed)
@@ -62,7 +62,7 @@ def test_a_delta_comes_back_as_it_went(
 
 
 @given(MAPS, st.data())
-def test_a_mutilated_map_or_delta_is_malformed_or_a_map(shard_map: ShardMap, data: st.DataObject) -> None:
+def test_corrupted_map_or_delta_parses_or_is_malformed(shard_map: ShardMap, data: st.DataObject) -> None:
     delta = Delta(1, 1, 2, dict(enumerate(shard_map.shards)), tuple(shard_map.members.values()))
     parsers: list[tuple[list[Any], Callable[[Any], object]]] = [
         (shard_map.to_wire(), ShardMap.from_wire),
@@ -74,14 +74,14 @@ def test_a_mutilated_map_or_delta_is_malformed_or_a_map(shard_map: ShardMap, dat
             parse(packed(body))
 
 
-def test_a_version_that_no_state_can_hold_is_malformed() -> None:
+def test_map_version_beyond_limit_is_malformed() -> None:
     """A manager that adopted it would crash at each start."""
     with pytest.raises(Malformed):
         ShardMap.from_wire(packed(ShardMap(1, 2**64 - 1, {}, (Shard(1, 1, (A.boot,)),)).to_wire()))
 
 
 @pytest.mark.parametrize("version", [float("inf"), float("nan"), None, "x", [], {}])
-def test_a_version_that_is_no_number_is_malformed(version: Any) -> None:
+def test_non_integer_version_is_malformed(version: Any) -> None:
     for body, parse in (
         (ShardMap(1, version, {}, (Shard(1, 1, (A.boot,)),)).to_wire(), ShardMap.from_wire),
         (Delta(1, version, 2, {}).to_wire(), Delta.from_wire),
@@ -91,7 +91,7 @@ def test_a_version_that_is_no_number_is_malformed(version: Any) -> None:
 
 
 @given(BODIES)
-def test_what_is_no_map_is_malformed(body: Any) -> None:
+def test_arbitrary_body_is_malformed_as_map_or_delta(body: Any) -> None:
     with pytest.raises(Malformed):
         ShardMap.from_wire(packed(body))
     with pytest.raises(Malformed):
@@ -103,18 +103,18 @@ def test_a_shard_without_replicas_is_malformed() -> None:
         ShardMap.from_wire(packed(ShardMap(1, 1, {}, (Shard(1, 1, ()),)).to_wire()))
 
 
-def test_a_delta_changes_what_it_names_and_nothing_else() -> None:
+def test_delta_changes_only_listed_shards_and_members() -> None:
     old = ShardMap(1, 4, {A.boot: A, B.boot: B}, (Shard(1, 1, (A.boot, B.boot)), Shard(2, 3, (B.boot,))))
     dead = B._replace(state=2)
     new = old.with_changes(Delta(1, 4, 5, {0: Shard(2, 5, (A.boot,), (), (B.boot,))}, (dead,)))
     assert new.version == 5
     assert new.members == {A.boot: A, B.boot: dead}
     assert new.shards == (Shard(2, 5, (A.boot,), (), (B.boot,)), Shard(2, 3, (B.boot,)))
-    assert old.shards[0].epoch == 1, "a map is a value"
+    assert old.shards[0].epoch == 1, "maps are immutable"
     assert A.boot not in new.with_changes(Delta(1, 5, 6, {}, (), (A.boot, 99))).members
 
 
-def test_the_first_delta_brings_all_shards() -> None:
+def test_first_delta_creates_all_shards() -> None:
     shards = {1: Shard(1, 1, (B.boot,)), 0: Shard(1, 1, (A.boot,))}
     formed = ShardMap.empty(1).with_changes(Delta(1, 0, 1, shards, (A, B)))
     assert [shard.primary for shard in formed.shards] == [A.boot, B.boot]
@@ -122,19 +122,19 @@ def test_the_first_delta_brings_all_shards() -> None:
 
 
 @pytest.mark.parametrize(("cluster", "base"), [(1, 3), (1, 5), (2, 4)])
-def test_a_delta_for_another_map_does_not_fit(cluster: int, base: int) -> None:
+def test_delta_with_wrong_base_or_cluster_is_refused(cluster: int, base: int) -> None:
     with pytest.raises(ValueError):
         ShardMap(1, 4, {}, (Shard(1, 1, (1,)),)).with_changes(Delta(cluster, base, 9, {}))
 
 
-def test_keys_land_where_they_always_did() -> None:
-    # These numbers must never change: they decide in which shard each stored key is.
+def test_key_hash_is_stable() -> None:
+    # These numbers must never change, because they determine the shard of every stored key.
     keys: list[str | bytes] = ["key1", "", "ü", b"\x00\xff", b"key1"]
     assert shards_of(keys, 1024) == [482, 194, 878, 1011, 482]
 
 
 @given(st.lists(st.text(max_size=9) | st.binary(max_size=9), max_size=9), st.integers(1, 70_000))
-def test_a_column_of_keys_lands_where_each_does(keys: list[str | bytes], shards: int) -> None:
+def test_shards_of_agrees_with_shard_of(keys: list[str | bytes], shards: int) -> None:
     assert shards_of(keys, shards) == [shard_of(key, shards) for key in keys]
     assert all(0 <= shard < shards for shard in shards_of(keys, shards))
     texts = [key for key in keys if isinstance(key, str)]

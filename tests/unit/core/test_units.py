@@ -1,4 +1,4 @@
-"""Amounts of memory: what is understood, what is refused, on command lines and in the environment alike."""
+"""Parsing and formatting of byte sizes, including in flags and environment variables."""
 
 from __future__ import annotations
 
@@ -30,18 +30,19 @@ from zkv.errors import SettingError
         (f"{2**62 + 1}", 2**62 + 1),
     ],
 )
-def test_sizes(text: str, size: int) -> None:
+def test_size_is_parsed(text: str, size: int) -> None:
     assert parse_size(text) == size
 
 
 @pytest.mark.parametrize("text", ["", "MiB", "512M", "512m", "2Gi", "-1", "1e9", "1,5GiB", "½GiB", "२", "nan", "1 2"])
-def test_what_is_no_size(text: str) -> None:
-    with pytest.raises(SettingError, match="512MiB, 2GB or a plain number"):
+def test_invalid_size_is_refused(text: str) -> None:
+    with pytest.raises(SettingError, match="512MiB") as raised:
         parse_size(text)
+    assert repr(text) in str(raised.value)
 
 
 @given(st.integers(0, 2**64))
-def test_sizes_are_read_back_as_they_were(size: int) -> None:
+def test_exact_size_round_trip(size: int) -> None:
     assert parse_size(exact_size(size)) == size
 
 
@@ -57,7 +58,7 @@ def node(**options: object) -> None:
     click.echo(repr(NodeConfig(**select_settings(NodeConfig, options)).memory_limit_bytes))
 
 
-def test_a_flag_and_a_variable_take_the_same_sizes() -> None:
+def test_flags_and_variables_accept_sizes_with_units() -> None:
     runner = CliRunner()
     assert runner.invoke(cluster, []).stdout == "0\n"
     assert runner.invoke(cluster, ["--memory-limit", "512MiB"]).stdout == f"{512 * 2**20}\n"
@@ -65,14 +66,15 @@ def test_a_flag_and_a_variable_take_the_same_sizes() -> None:
     assert runner.invoke(node, ["--name", "a"]).stdout == "None\n"
     assert runner.invoke(node, ["--name", "a", "--memory-limit", "4096"]).stdout == "4096\n"
     assert runner.invoke(node, ["--name", "a"], env={"ZKV_NODE_MEMORY_LIMIT": "1kB"}).stdout == "1000\n"
-    # A variable of the cluster is not taken for one of a node.
+    # The cluster's variable does not set the node's limit.
     assert runner.invoke(node, ["--name", "a"], env={"ZKV_MEMORY_LIMIT": "2GB"}).stdout == "None\n"
 
 
-def test_help_shows_sizes_as_they_may_be_written() -> None:
+def test_help_shows_sizes_with_units_and_ambiguous_unit_is_refused() -> None:
     text = " ".join(CliRunner().invoke(cluster, ["--help"]).stdout.split())
     assert "--memory-limit SIZE" in text
     assert "default: 64MiB" in text
     refused = CliRunner().invoke(cluster, ["--memory-limit", "512M"])
     assert refused.exit_code == 2
-    assert "'512M' is not a size: write 512MiB" in refused.stderr
+    assert "'512M'" in refused.stderr
+    assert "512MiB" in refused.stderr

@@ -16,7 +16,7 @@ from zkv.core.shardmap import UP, Member, Shard, ShardMap, shard_of
 CLUSTER = 0xC1
 A, B, C = 2**32 + 10, 2**32 + 11, 2**32 + 12
 CLOCKS = {A: 5_000_000.0, B: 70.0, C: 900_000.0}
-"""What each node's clock shows when the client's shows 0."""
+"""Each node's clock when the client's clock is 0."""
 
 
 def keys_of(shard: int, number: int) -> list[str]:
@@ -57,14 +57,14 @@ def map_of(s: tuple[int, ...], t: tuple[int, ...], version: int = 1, **states: i
 
 
 class ClientHarness:
-    """A client core under test, and what the nodes and the manager send to it."""
+    """A client core under test, with helpers that play the nodes and the manager."""
 
     def __init__(self, s: tuple[int, ...] = (A, B), t: tuple[int, ...] = (B, C), *, welcome: bool = True) -> None:
         self.core = ClientCore(77, random.Random(1))
         self.now_ms = 0.0
         self.sent: list[tuple[Address, bytes]] = []
         self.silent: set[int] = set()
-        """Nodes that do not answer HELLOs."""
+        """Nodes that do not reply to HELLO."""
         if welcome:
             self.welcome()
             self.send_map(map_of(s, t))
@@ -76,7 +76,7 @@ class ClientHarness:
         self.step(MANAGER, wire.encode(wire.MAP, CLUSTER, 1, 0, shard_map.version, shard_map.to_wire()))
 
     def step(self, source: Address = MANAGER, *frames: bytes) -> None:
-        """One turn with these frames. A HELLO to a node is answered at once, unless the node is `deaf`."""
+        """Run one step with these frames. A node replies to a HELLO immediately unless it is `silent`."""
         out = self.core.step([(source, frame) for frame in frames], self.now_ms)
         self.sent += out
         for to, frame in out:
@@ -102,7 +102,7 @@ class ClientHarness:
         return self.call(operations.PUT, list(keys), [f"v{key}" for key in keys], timeout_ms)
 
     def requests(self) -> list[Request]:
-        """The REQUESTs sent since the last call, oldest first."""
+        """Return the REQUESTs sent since the last call, oldest first."""
         sent, self.sent = self.sent, []
         found = []
         for to, frame in sent:
@@ -119,7 +119,7 @@ class ClientHarness:
         return found
 
     def request(self) -> Request:
-        """The only REQUEST sent since the last call."""
+        """Return the only REQUEST sent since the last call."""
         (request,) = self.requests()
         return request
 
@@ -150,7 +150,7 @@ class ClientHarness:
 
 
 def columns(call: Call) -> tuple[list[Any], ...]:
-    """Versions, values, statuses and sources of a call that is done."""
+    """Return the versions, values, statuses and sources of a call that is done."""
     assert call.done
     return tuple(map(list, call.columns()))
 

@@ -1,4 +1,4 @@
-"""How a client finds out which processes are gone: what it concludes from refused connections, and what it does not."""
+"""How a client determines which processes are gone, and what it may conclude from refused connections."""
 
 from __future__ import annotations
 
@@ -13,176 +13,176 @@ from zkv.core.shardmap import DEAD
 NOBODY = "nothing listens there"
 
 
-def knocks(talk: ClientHarness) -> set[int]:
-    """The peers that the host was asked to knock on since the last call."""
-    found, talk.core.pending_peers.to_probe = set(talk.core.pending_peers.to_probe), []
-    return found
+def take_probes(harness: ClientHarness) -> set[int]:
+    """Return the peers that the runtime was asked to probe since the last call."""
+    peers, harness.core.pending_peers.to_probe = set(harness.core.pending_peers.to_probe), []
+    return peers
 
 
-def found(talk: ClientHarness, why: str | None, *peers: int) -> None:
-    """The host reports why these peers are gone; None: they may be there."""
+def report_probes(harness: ClientHarness, reason: str | None, *peers: int) -> None:
+    """Report the result of probing these peers: why they are gone, or None if they may be running."""
     for peer in peers:
-        talk.core.on_probe_result(peer, why)
-    talk.step()
+        harness.core.on_probe_result(peer, reason)
+    harness.step()
 
 
-def end(talk: ClientHarness, *peers: int) -> None:
-    """These processes end: connections break, ports refuse."""
-    talk.silent.update(peers)
+def crash(harness: ClientHarness, *peers: int) -> None:
+    """Crash these processes: their connections break and their ports refuse connections."""
+    harness.silent.update(peers)
     for peer in peers:
-        talk.core.disconnected(peer)
-    talk.step()
-    found(talk, NOBODY, *peers)
+        harness.core.disconnected(peer)
+    harness.step()
+    report_probes(harness, NOBODY, *peers)
 
 
-def test_where_nobody_listens_a_call_fails_at_once_and_the_next_one_looks_anew() -> None:
-    talk = ClientHarness(welcome=False)
-    first = talk.call(operations.GET, [S])
-    assert not knocks(talk), "an answer may take a moment"
-    talk.wait(PROBE_AFTER_MS)
-    assert knocks(talk) == {MANAGER}
-    found(talk, NOBODY, MANAGER)
+def test_call_fails_at_once_without_manager_and_next_call_probes_again() -> None:
+    harness = ClientHarness(welcome=False)
+    first = harness.call(operations.GET, [S])
+    assert not take_probes(harness), "the first probe is delayed"
+    harness.wait(PROBE_AFTER_MS)
+    assert take_probes(harness) == {MANAGER}
+    report_probes(harness, NOBODY, MANAGER)
     assert failure_of(first)[:3] == (ABSENT, NOBODY, False)
-    second = talk.call(operations.GET, [S])
-    assert knocks(talk) == {MANAGER}, "who was not there a moment ago is looked for without delay"
-    assert not second.done, "what was found before it says nothing about now"
-    talk.welcome()
-    talk.send_map(map_of((A, B), (B, C)))
-    talk.reply(talk.request(), [7], values=["v"])
+    second = harness.call(operations.GET, [S])
+    assert take_probes(harness) == {MANAGER}, "a peer that was just absent is probed at once"
+    assert not second.done, "an earlier probe result is not reused"
+    harness.welcome()
+    harness.send_map(map_of((A, B), (B, C)))
+    harness.reply(harness.request(), [7], values=["v"])
     assert second.single_result().value == "v"
 
 
-def test_a_manager_that_is_only_silent_costs_the_whole_deadline() -> None:
-    talk = ClientHarness(welcome=False)
-    call = talk.call(operations.GET, [S], timeout_ms=1000.0)
+def test_call_waits_until_deadline_for_silent_manager() -> None:
+    harness = ClientHarness(welcome=False)
+    call = harness.call(operations.GET, [S], timeout_ms=1000.0)
     for _ in range(99):
-        talk.wait(10.0)
-        found(talk, None, *knocks(talk))
+        harness.wait(10.0)
+        report_probes(harness, None, *take_probes(harness))
     assert not call.done
-    talk.wait(10.0)
+    harness.wait(10.0)
     assert "1 s" in failure_of(call).text
 
 
-def test_a_node_that_is_gone_is_waited_for_while_anybody_could_replace_it() -> None:
-    talk = ClientHarness()
-    call = talk.put(S)
-    end(talk, A)
+def test_call_waits_for_crashed_primary_while_other_nodes_run() -> None:
+    harness = ClientHarness()
+    call = harness.put(S)
+    crash(harness, A)
     assert not call.done
-    end(talk, MANAGER)  # it may be started again; B and C live
+    crash(harness, MANAGER)  # it may be restarted, and B and C are still running
     for _ in range(20):
-        talk.wait(50.0)
-        found(talk, NOBODY, *knocks(talk))
+        harness.wait(50.0)
+        report_probes(harness, NOBODY, *take_probes(harness))
     assert not call.done
-    assert not talk.core.gone
+    assert not harness.core.gone
 
 
-def test_nobody_looks_for_a_node_that_has_left_the_map() -> None:
-    """Each look is a thread and a connection, four times a second. After some hundred deaths little else was done."""
-    talk = ClientHarness()
-    call = talk.put(S)
-    end(talk, A)
-    talk.send_map(map_of((B, C), (B, C), version=2, a=DEAD))
-    knocks(talk)
-    talk.core.disconnected(A)  # the host may learn of that later
+def test_node_that_is_dead_in_map_is_not_probed() -> None:
+    """Each probe costs a thread and a connection, four times a second, so probes of dead nodes must not pile up."""
+    harness = ClientHarness()
+    call = harness.put(S)
+    crash(harness, A)
+    harness.send_map(map_of((B, C), (B, C), version=2, a=DEAD))
+    take_probes(harness)
+    harness.core.disconnected(A)  # the runtime may notice the broken connection only now
     for _ in range(5):
-        talk.wait(300.0)
-        assert A not in knocks(talk)
+        harness.wait(300.0)
+        assert A not in take_probes(harness)
     assert not call.done
 
 
-def test_a_broken_connection_has_the_rest_sent_again_under_the_same_identity() -> None:
-    talk = ClientHarness()
-    call = talk.put(S)
-    first = talk.request()
-    talk.core.disconnected(A)
-    talk.step()  # A answers the HELLO: only the connection was gone
-    talk.wait(1.0)
-    again = talk.request()
+def test_broken_connection_retries_under_same_identity() -> None:
+    harness = ClientHarness()
+    call = harness.put(S)
+    first = harness.request()
+    harness.core.disconnected(A)
+    harness.step()  # A replies to the HELLO, because only the connection broke
+    harness.wait(1.0)
+    again = harness.request()
     assert (again.to, again.batch, again.attempt) == (A, first.batch, 2)
-    talk.reply(again, [7])
+    harness.reply(again, [7])
     assert call.single_result().version == 7
 
 
-def test_rule_25_where_everybody_is_gone_what_had_been_sent_is_unknown_and_the_rest_was_not_done() -> None:
-    talk = ClientHarness()
-    sent = talk.put(S)
-    end(talk, B)
-    unsent = talk.put(T)
-    talk.requests()
-    end(talk, A, MANAGER)
-    assert not sent.done, "C was not asked for anything yet"
-    assert knocks(talk) == {A, B, MANAGER}
-    talk.silent.add(C)
-    talk.wait(100.0)
-    assert "HELLO" in talk.kinds(C)
-    talk.wait(PROBE_AFTER_MS)
-    assert C in knocks(talk)
-    found(talk, NOBODY, C)
-    assert talk.core.gone
+def test_rule_25_when_cluster_is_gone_only_sent_writes_are_unknown() -> None:
+    harness = ClientHarness()
+    sent = harness.put(S)
+    crash(harness, B)
+    unsent = harness.put(T)
+    harness.requests()
+    crash(harness, A, MANAGER)
+    assert not sent.done, "C has not been contacted yet"
+    assert take_probes(harness) == {A, B, MANAGER}
+    harness.silent.add(C)
+    harness.wait(100.0)
+    assert "HELLO" in harness.kinds(C)
+    harness.wait(PROBE_AFTER_MS)
+    assert C in take_probes(harness)
+    report_probes(harness, NOBODY, C)
+    assert harness.core.gone
     assert (failure_of(sent).kind, failure_of(sent).unknown, sent.can_resubmit) == (GONE, True, False)
     assert (failure_of(unsent).kind, failure_of(unsent).unknown, unsent.can_resubmit) == (GONE, False, True)
 
 
-def stranger(kind: int = wire.REFUSED) -> bytes:
-    """A frame of a process of another cluster."""
+def foreign_frame(kind: int = wire.REFUSED) -> bytes:
+    """Return a frame from a process of another cluster."""
     return wire.encode(kind, CLUSTER + 1, 1, 0, 9, [0, wire.WRONG_CLUSTER, "this is another cluster"])
 
 
-def test_another_cluster_in_the_managers_place_is_none_of_ours_while_a_node_lives() -> None:
-    talk = ClientHarness()
-    call = talk.put(S, timeout_ms=60_000.0)
-    talk.core.disconnected(MANAGER)
+def test_foreign_manager_is_ignored_while_a_node_responds() -> None:
+    harness = ClientHarness()
+    call = harness.put(S, timeout_ms=60_000.0)
+    harness.core.disconnected(MANAGER)
     for _ in range(20):
-        talk.step(MANAGER, stranger())
-        talk.wait(REPLACED_MS / 10)
-    assert not talk.core.gone
-    assert talk.core.map.cluster == CLUSTER
-    talk.reply(talk.requests()[-1], [7])
+        harness.step(MANAGER, foreign_frame())
+        harness.wait(REPLACED_MS / 10)
+    assert not harness.core.gone
+    assert harness.core.map.cluster == CLUSTER
+    harness.reply(harness.requests()[-1], [7])
     assert call.single_result().version == 7
 
 
-def test_another_cluster_in_the_managers_place_and_only_silence_from_ours() -> None:
-    """No connection is refused by a machine that is switched off, so a long silence must be enough."""
-    talk = ClientHarness()
-    call = talk.put(S, timeout_ms=60_000.0)
-    talk.silent |= {A, B, C}
-    talk.core.disconnected(A)
+def test_cluster_is_gone_when_manager_is_foreign_and_nodes_are_silent() -> None:
+    """A machine that is switched off does not refuse connections, so a long silence must be sufficient."""
+    harness = ClientHarness()
+    call = harness.put(S, timeout_ms=60_000.0)
+    harness.silent |= {A, B, C}
+    harness.core.disconnected(A)
     for _ in range(40):
-        talk.step(MANAGER, stranger())
-        talk.wait(REPLACED_MS / 20)
-    assert talk.core.gone
+        harness.step(MANAGER, foreign_frame())
+        harness.wait(REPLACED_MS / 20)
+    assert harness.core.gone
     assert failure_of(call).unknown
 
 
-def test_a_cluster_that_forms_anew_before_there_was_a_map_is_simply_the_one() -> None:
-    talk = ClientHarness(welcome=False)
-    talk.welcome()
-    call = talk.call(operations.GET, [S])
-    talk.step(MANAGER, stranger())
-    talk.wait(200.0)
-    hello = [frame for to, frame in talk.sent if to == MANAGER][-1]
+def test_client_without_map_adopts_new_cluster_id() -> None:
+    harness = ClientHarness(welcome=False)
+    harness.welcome()
+    call = harness.call(operations.GET, [S])
+    harness.step(MANAGER, foreign_frame())
+    harness.wait(200.0)
+    hello = [frame for to, frame in harness.sent if to == MANAGER][-1]
     assert wire.decode_header(hello).cluster == CLUSTER + 1
     assert not call.done
 
 
-def test_a_node_on_the_managers_port_takes_no_map_away() -> None:
+def test_node_on_manager_port_does_not_discard_map() -> None:
     """A client that has a map needs the manager only to learn of changes."""
-    talk = ClientHarness()
-    call = talk.put(S)
-    talk.step(MANAGER, wire.encode(wire.HELLO_ACK, CLUSTER, C, 0, 1, [0.0, 5, "c"]))
+    harness = ClientHarness()
+    call = harness.put(S)
+    harness.step(MANAGER, wire.encode(wire.HELLO_ACK, CLUSTER, C, 0, 1, [0.0, 5, "c"]))
     assert not call.done
-    assert talk.core.map.version == 1
-    talk.reply(talk.request(), [7])
+    assert harness.core.map.version == 1
+    harness.reply(harness.request(), [7])
     assert call.single_result().version == 7
 
 
 def test_expired_call_reports_the_probe_result_of_a_primary_that_refuses_connections() -> None:
-    talk = ClientHarness()
-    call = talk.call(operations.GET, [S], timeout_ms=1000.0)
-    end(talk, A)
+    harness = ClientHarness()
+    call = harness.call(operations.GET, [S], timeout_ms=1000.0)
+    crash(harness, A)
     for _ in range(21):
-        talk.wait(50.0)
+        harness.wait(50.0)
     failure = failure_of(call)
-    assert failure.endpoint == talk.core.map.endpoint_of(A)
+    assert failure.endpoint == harness.core.map.endpoint_of(A)
     assert failure.endpoint in failure.text
     assert NOBODY in failure.text

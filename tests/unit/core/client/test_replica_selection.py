@@ -1,4 +1,4 @@
-"""Which replica a read goes to, hedges, and the budget of retries."""
+"""Replica selection, the hedging budget, the retry budget and backoff."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from zkv.core.client import replica_selection, retry_policy
-from zkv.core.client.batches import Attempt, Batch
+from zkv.core.client.calls import Attempt, Batch
 from zkv.core.client.links import Link
 from zkv.core.client.replica_selection import PROBE_EVERY, ReplicaSelector
 from zkv.core.client.retry_policy import BACKOFF_MAX_MS, RETRY_BURST, RetryBudget, backoff_ms
@@ -16,24 +16,24 @@ from zkv.core.client.retry_policy import BACKOFF_MAX_MS, RETRY_BURST, RetryBudge
 A, B, C = 1, 2, 3
 
 
-def link(latency_ms: float | None, under_way: int = 0, *, silent: bool = False) -> Link:
+def link(latency_ms: float | None, in_flight: int = 0, *, silent: bool = False) -> Link:
     made = Link()
     made.offset_ms = 0.0
     made.latency_ms = latency_ms
     made.pinged_ms = 0.0 if silent else None
-    if under_way:
-        batch = Batch(1, 0, range(under_way), [0] * under_way, ["k"] * under_way, None, None)
-        made.in_flight[1] = Attempt(batch, 1, range(under_way), 1)
+    if in_flight:
+        batch = Batch(1, 0, range(in_flight), [0] * in_flight, ["k"] * in_flight, None, None)
+        made.in_flight[1] = Attempt(batch, 1, range(in_flight), 1)
     return made
 
 
-def choices(links: dict[int, Link], number: int, *, sticky: int | None = None, turns: int = 1) -> Counter[int]:
-    chooser = ReplicaSelector(random.Random(1), sticky=sticky)
+def choices(links: dict[int, Link], number: int, *, sticky: int | None = None, steps: int = 1) -> Counter[int]:
+    selector = ReplicaSelector(random.Random(1), sticky=sticky)
     chosen: Counter[int] = Counter()
-    for _ in range(turns):
-        chooser.reset_loads()
+    for _ in range(steps):
+        selector.reset_loads()
         for _ in range(number):
-            chosen[chooser.choose(5, (A, B, C), links)] += 1
+            chosen[selector.choose(5, (A, B, C), links)] += 1
     return chosen
 
 
@@ -42,32 +42,32 @@ def test_equal_replicas_get_equal_shares() -> None:
     assert set(chosen.values()) == {100}
 
 
-def test_a_slow_replica_gets_less() -> None:
+def test_slow_replica_gets_fewer_reads() -> None:
     chosen = choices({A: link(1.0), B: link(1.0), C: link(10.0)}, 210)
     assert chosen[C] == pytest.approx(10, abs=2)
     assert chosen[A] == pytest.approx(100, abs=3)
 
 
-def test_one_with_much_under_way_gets_less() -> None:
+def test_replica_with_many_operations_in_flight_is_avoided() -> None:
     chosen = choices({A: link(1.0, 50), B: link(1.0), C: link(1.0)}, 100)
     assert chosen[A] == 0
 
 
-def test_one_that_was_never_asked_is_tried() -> None:
+def test_unmeasured_replica_is_chosen_first() -> None:
     assert choices({A: link(1.0), B: link(None), C: link(1.0)}, 1) == {B: 1}
 
 
-def test_one_that_gives_no_sign_of_life_is_not_asked_unless_all_do() -> None:
+def test_silent_replica_is_chosen_only_if_all_are_silent() -> None:
     assert choices({A: link(1.0, silent=True), B: link(50.0), C: link(50.0)}, 10)[A] == 0
     assert choices({boot: link(1.0, silent=True) for boot in (A, B, C)}, 10).total() == 10
 
 
-def test_a_slow_one_is_probed_now_and_then() -> None:
-    chosen = choices({A: link(1.0), B: link(1.0), C: link(1000.0)}, 1, turns=3 * PROBE_EVERY + 10)
+def test_slow_replica_is_probed_periodically() -> None:
+    chosen = choices({A: link(1.0), B: link(1.0), C: link(1000.0)}, 1, steps=3 * PROBE_EVERY + 10)
     assert chosen[C] == 3
 
 
-def test_sticky_reads_stay_where_they_are_while_that_one_answers() -> None:
+def test_sticky_reads_use_one_replica_while_it_responds() -> None:
     links = {A: link(1.0), B: link(1.0), C: link(1.0)}
     ((home, count),) = choices(links, 50, sticky=7).items()
     assert count == 50
@@ -84,30 +84,30 @@ def test_latency_rises_at_once_and_falls_slowly() -> None:
     assert node.latency_ms == pytest.approx(20 - 19 * 0.2)
 
 
-def test_hedges_are_a_small_part_of_all_reads() -> None:
-    chooser = ReplicaSelector(random.Random(1), sticky=None)
+def test_hedges_are_limited_to_share_of_reads() -> None:
+    selector = ReplicaSelector(random.Random(1), sticky=None)
     hedges = 0
     for _ in range(10_000):
-        chooser.earn_hedges(1)
-        hedges += chooser.take_hedges(1)
+        selector.earn_hedges(1)
+        hedges += selector.take_hedges(1)
     assert hedges <= 10_000 * replica_selection.HEDGE_SHARE + 1
 
 
-def test_hedges_are_not_saved_up_for_ever() -> None:
-    chooser = ReplicaSelector(random.Random(1), sticky=None)
-    chooser.earn_hedges(10**6)
-    assert sum(chooser.take_hedges(1) for _ in range(1000)) == replica_selection.HEDGE_BURST
+def test_hedge_budget_is_capped_at_burst() -> None:
+    selector = ReplicaSelector(random.Random(1), sticky=None)
+    selector.earn_hedges(10**6)
+    assert sum(selector.take_hedges(1) for _ in range(1000)) == replica_selection.HEDGE_BURST
 
 
-def test_late_is_relative_to_the_usual() -> None:
-    chooser = ReplicaSelector(random.Random(1), sticky=None)
-    assert chooser.hedge_delay_ms == float("inf"), "nothing is usual yet"
+def test_hedge_delay_follows_median_latency() -> None:
+    selector = ReplicaSelector(random.Random(1), sticky=None)
+    assert selector.hedge_delay_ms == float("inf"), "there is no median yet"
     for _ in range(1000):
-        chooser.record_latency(4.0)
-    assert chooser.hedge_delay_ms == pytest.approx(12.0, rel=0.1)
+        selector.record_latency(4.0)
+    assert selector.hedge_delay_ms == pytest.approx(12.0, rel=0.1)
 
 
-def test_retries_are_a_part_of_first_tries_beyond_a_few() -> None:
+def test_retries_are_limited_to_share_of_first_attempts_plus_burst() -> None:
     budget = RetryBudget()
     retries = 0
     for _ in range(10_000):
@@ -116,7 +116,7 @@ def test_retries_are_a_part_of_first_tries_beyond_a_few() -> None:
     assert retries <= RETRY_BURST + 10_000 * retry_policy.RETRY_SHARE
 
 
-def test_a_spent_budget_refills_with_time() -> None:
+def test_exhausted_retry_budget_refills_over_time() -> None:
     budget = RetryBudget()
     while budget.take(0.0):
         pass
@@ -124,7 +124,7 @@ def test_a_spent_budget_refills_with_time() -> None:
     assert budget.take(2 * budget.wait_ms + 1)
 
 
-def test_pauses_grow_to_a_limit() -> None:
+def test_backoff_grows_to_maximum() -> None:
     rng = random.Random(1)
     assert all(backoff_ms(attempt, rng) <= BACKOFF_MAX_MS for attempt in range(1, 100))
     assert max(backoff_ms(1, rng) for _ in range(100)) < min(backoff_ms(5, rng) for _ in range(100))

@@ -1,4 +1,4 @@
-"""Finding the leader, and when a standby may trust the register."""
+"""Leader discovery, and when a standby may trust that the state store was not restored from a backup."""
 
 from __future__ import annotations
 
@@ -14,28 +14,31 @@ from zkv.core.protocol.messages import Hello, Leader, encode
 OURS, OTHER = 7, 8
 
 
-def word(cluster: int, leads: bool, *managers: str) -> bytes:
+def leader_frame(cluster: int, leads: bool, *managers: str) -> bytes:
     return encode(Leader(leads, managers), cluster, 1, 0, 0)
 
 
 @pytest.mark.parametrize("order", [*permutations("abc")])
-def test_the_order_of_a_list_decides_between_two_clusters(order: tuple[str, ...]) -> None:
-    leaders, said = LeaderDiscovery("abc"), {"a": word(OURS, False), "b": word(OURS, True), "c": word(OTHER, True)}
+def test_list_order_decides_between_two_clusters(order: tuple[str, ...]) -> None:
+    leaders, frames = (
+        LeaderDiscovery("abc"),
+        {"a": leader_frame(OURS, False), "b": leader_frame(OURS, True), "c": leader_frame(OTHER, True)},
+    )
     for now_ms in (0, 200):
         leaders.requests(now_ms, encode(Hello(None), 0, 9, 0, 0))
         for endpoint in order:
-            leaders.receive(endpoint, said[endpoint], now_ms + 1)
+            leaders.receive(endpoint, frames[endpoint], now_ms + 1)
             assert leaders.current != "c"
     assert leaders.current == "b"
 
 
-def test_a_node_follows_managers_that_have_lost_their_state_and_prefers_its_own() -> None:
+def test_node_follows_foreign_leader_but_prefers_own_cluster() -> None:
     leaders = LeaderDiscovery("a")
     assert not leaders.requests(0, encode(Hello(None), OURS, 9, 0, 0))
-    leaders.receive("a", word(OTHER, False, "b", "c"), 1)
+    leaders.receive("a", leader_frame(OTHER, False, "b", "c"), 1)
     assert [*dict(leaders.requests(2))] == ["a", "b", "c"]
     for endpoint, cluster, current in (("b", OTHER, "b"), ("c", OURS, "c"), ("b", OTHER, "c")):
-        leaders.receive(endpoint, word(cluster, True), 3)
+        leaders.receive(endpoint, leader_frame(cluster, True), 3)
         assert leaders.current == current
 
 
@@ -49,7 +52,9 @@ def test_a_node_follows_managers_that_have_lost_their_state_and_prefers_its_own(
         ((5, 6), 2000, False),
     ],
 )
-def test_only_a_register_that_was_watched_is_no_backup(serials: tuple[int, ...], pause_ms: int, is_sure: bool) -> None:
+def test_standby_trusts_state_store_only_after_continuous_progress(
+    serials: tuple[int, ...], pause_ms: int, is_sure: bool
+) -> None:
     election = Election(1, "a", 1000)
     for place, serial in enumerate(serials):
         now_ms, head = place * pause_ms, wire.pack([*Head(2, serial, 0, ["a"], True)])
