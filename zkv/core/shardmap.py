@@ -243,9 +243,7 @@ class ShardMap:
         return ShardMap(self.cluster, delta.version, members, tuple(shards), timelines)
 
     def to_wire(self) -> list[Any]:
-        """Return the map as a MessagePack body. Few distinct replica lists occur, so shards refer to a table of
-        them.
-        """
+        """Return the map as a MessagePack body. Replica lists repeat, so shards refer to a table of them."""
         members = _encode_members(self.members.values())
         return [self.cluster, self.version, pack_u64(self.timelines), members, *_encode_shards(self.shards)]
 

@@ -119,8 +119,9 @@ class Call:
         """When writes are acknowledged: one of `wire.ACK_…`."""
         self.count = len(keys)
         self.pending = 1
-        """Number of unfinished parts: the call itself until it is routed, then its own batches and its operations in
-        shared batches.
+        """Number of unfinished parts.
+
+        The call itself counts until it is routed; then its own batches and its operations in shared batches count.
         """
         self.batches: list[Batch] = []
         """The batches that contain operations of this call."""
@@ -153,9 +154,7 @@ class Call:
 
     @property
     def can_resubmit(self) -> bool:
-        """Whether the cluster is gone and no operation can have been executed, so the call can go to another
-        cluster.
-        """
+        """Whether the cluster is gone and nothing can have been executed, so another cluster may get the call."""
         return len(self.failures) >= self.count and all(
             failure.kind == GONE and not failure.unknown for failure in self.failures.values()
         )
@@ -405,7 +404,7 @@ class Batch:
             call.results[self.positions[index]] = result
         else:
             for column, what in zip((self.statuses, self.versions, self.values, self.sources), result, strict=True):
-                column[index] = what  # type: ignore[index]  # they are lists from `_look_at_each` on
+                column[index] = what  # type: ignore[index]  # `_track_individually` made them lists
         self._on_finished(index, finished)
 
     def fail(self, indices: Sequence[int], failures: Sequence[Failure], finished: list[Call]) -> None:

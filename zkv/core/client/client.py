@@ -77,9 +77,7 @@ class ClientCore:
         self.send_fast, self.receive_fast = self.fast_path.send, self.fast_path.receive
         self._next_wake_ms = 0.0
         self.gone = False
-        """Whether the whole cluster is gone. The runtime then needs a new core, because a core is tied to one
-        cluster.
-        """
+        """Whether the whole cluster is gone. A core is tied to one cluster, so the runtime then needs a new one."""
         self._paused_ms = 0.0
         """Time since the previous step. Frames that arrived during it have not been read yet."""
         self._unrouted: list[Call] = []

@@ -111,9 +111,7 @@ class FastPath:
         )
 
     def receive(self, frame: bytes) -> bool:
-        """Complete the call if `frame` is its plain successful reply. Otherwise return False: pass the frame to
-        `step`.
-        """
+        """Complete the call if `frame` is its plain successful reply. If not, return False and leave it to `step`."""
         sent, shard_map = self.in_flight, self.state.map
         if sent is None or (found := read_single_reply(frame)) is None:
             return False

@@ -44,9 +44,7 @@ class PendingPeers:
         self.absent: dict[int, str] = {}
         """For each peer that is certainly gone, the reason, as a clause for an error message."""
         self.denial: Denial | None = None
-        """The denial of a node that denied us twice. A single one may come from a foreign process on a dead node's
-        port.
-        """
+        """Set once a node has denied us twice. One denial may come from another process on a dead node's port."""
         self.to_probe: list[int] = []
         """Peers that the runtime must probe now."""
         self._probe_ms: dict[int, float] = {}

@@ -49,9 +49,7 @@ class ReplicaSelector:
         self._loads.clear()
 
     def choose(self, shard: int, replicas: Sequence[int], links: Mapping[int, Link]) -> int:
-        """Return the replica to read from. `replicas` are the boot ids of those that are up, primary first; at least
-        one.
-        """
+        """Return the replica to read from. `replicas` lists those that are up, primary first, and is not empty."""
         usable = [boot for boot in replicas if (link := links.get(boot)) is None or link.pinged_ms is None] or replicas
         if len(usable) == 1:
             return usable[0]

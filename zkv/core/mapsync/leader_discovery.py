@@ -37,9 +37,7 @@ class LeaderDiscovery:
         """The last header that this process sent, from which its cluster and sender ids are taken."""
         self._heard_ms = self._polled_ms = self._replied_ms = self._search_start_ms = -inf
         self._named: dict[bool, Sequence[str]] = {True: (), False: ()}
-        """The managers reported for our cluster (True) and for another (False), which may be ours after a state
-        loss.
-        """
+        """Reported managers of our cluster (True) and of another (False), which may be ours after a state loss."""
         self._deferred = "", b"", -inf
         """(endpoint, frame, time) of a leader's reply that arrived before that of a preferred manager."""
         self._clusters: dict[str, tuple[int, float]] = {}
@@ -50,9 +48,7 @@ class LeaderDiscovery:
         return len(self.known) > 1 and now_ms - self._heard_ms >= SILENT_MS
 
     def requests(self, now_ms: float, sent: bytes | None = None) -> list[tuple[str, bytes]]:
-        """Return the (endpoint, frame) pairs to send now. `sent` is a frame that the process just sent to its
-        manager.
-        """
+        """Return the (endpoint, frame) pairs to send now. `sent` is a frame just sent to the current manager."""
         if sent is not None:
             self._own_header = sent[: wire.HEADER.size]
         if not self.is_searching(now_ms) or now_ms - self._polled_ms < POLL_MS:

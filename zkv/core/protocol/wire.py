@@ -343,9 +343,7 @@ def _read_flat(reader: msgpack.Unpacker, body: memoryview, depth: int) -> Any:
 
 
 def first_number(frame: bytes) -> int:
-    """Return the first item of a body's array, even if the rest is invalid. Raises `Malformed` unless it is a
-    number.
-    """
+    """Return the number that starts a body's array, without parsing the rest. Raises `Malformed`."""
     reader = msgpack.Unpacker(max_buffer_size=16)
     reader.feed(frame[HEADER.size : HEADER.size + 16])
     try:
