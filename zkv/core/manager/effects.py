@@ -125,8 +125,7 @@ class Publish(NamedTuple):
 
 
 class Probe(NamedTuple):
-    """Attempt a TCP connection to `endpoint`, whose port `boot` has bound, and report whether it was refused (SAFETY
-    32).
+    """Connect to `endpoint`, whose port `boot` has bound, and report whether the connection was refused (SAFETY 32).
 
     A runtime whose network stack differs from `stack` ignores the request, because a refusal proves nothing there.
     """

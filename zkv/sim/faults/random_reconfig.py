@@ -11,7 +11,6 @@ import random
 from typing import Final
 
 from zkv.core.manager.manager import Manager
-from zkv.core.manager.membership.roster import Liveness
 from zkv.core.manager.shards.reconfigure import wait_list
 from zkv.core.shardmap import UP, Delta, Shard
 
@@ -33,8 +32,8 @@ class RandomManager(Manager):
     learners. The backfill continues for the others, and the scheduler starts it again for that shard.
     """
 
-    def _next_delta(self, verdict: Liveness) -> Delta | None:
-        delta = super()._next_delta(verdict)
+    def _next_delta(self) -> Delta | None:
+        delta = super()._next_delta()
         old = self.map
         if delta is not None or not old.version or not self.recovery.is_done:
             return delta
@@ -53,7 +52,9 @@ class RandomManager(Manager):
             if self._rng.random() < 0.5 or any(old.members[boot].state != UP for boot in shard.replicas):
                 continue
             ready = [
-                boot for boot in shard.learners if boot in self.backfilled[number] and old.members[boot].state == UP
+                boot
+                for boot in shard.learners
+                if boot in self.state.reports.backfilled[number] and old.members[boot].state == UP
             ]
             if shard.learners and len(ready) < len(shard.learners) and self._rng.random() < 0.8:
                 continue
@@ -62,7 +63,7 @@ class RandomManager(Manager):
                 self._rng.shuffle(replicas)
             if len(replicas) > 1 and self._rng.random() < self.drop_rate:
                 replicas.pop(self._rng.randrange(len(replicas)))
-            wait = wait_list(shard, replicas, old.members, self._active[number] == shard.epoch)
+            wait = wait_list(shard, replicas, old.members, self.state.reports.active[number] == shard.epoch)
             others = [boot for boot, member in old.members.items() if member.state == UP and boot not in replicas]
             learners = tuple(boot for boot in others if self._rng.random() < 0.5)
             # Occasionally withhold the shard, as an operator can. The scheduler releases it again.
@@ -79,7 +80,7 @@ class RandomManager(Manager):
             return None
         number = self._rng.choice(many)
         shard = old.shards[number]
-        wait = wait_list(shard, shard.replicas, old.members, self._active[number] == shard.epoch)
+        wait = wait_list(shard, shard.replicas, old.members, self.state.reports.active[number] == shard.epoch)
         entry = Shard(shard.epoch + 1, version, shard.replicas, (), wait, shard.created_epoch, shard.withheld)
         return Delta(old.cluster, old.version, version, {number: entry})
 
@@ -90,6 +91,6 @@ class RandomManager(Manager):
             whole = all(old.members[boot].state == UP for boot in shard.replicas)
             if dismissed in shard.replicas[1:] and whole and not shard.withheld:
                 replicas = [boot for boot in shard.replicas if boot != dismissed]
-                wait = wait_list(shard, replicas, old.members, self._active[number] == shard.epoch)
+                wait = wait_list(shard, replicas, old.members, self.state.reports.active[number] == shard.epoch)
                 changed[number] = Shard(shard.epoch + 1, version, tuple(replicas), (), wait, shard.created_epoch)
         return Delta(old.cluster, old.version, version, changed) if changed else None

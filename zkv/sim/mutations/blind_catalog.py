@@ -14,7 +14,7 @@ from zkv.core.client.fast_path import FastPath as ClientAlone
 from zkv.core.client.sending import Sender
 from zkv.core.client.unanswered import Unanswered
 from zkv.core.manager.cluster_clock import ClusterClock
-from zkv.core.manager.manager import Manager
+from zkv.core.manager.map_builder import MapBuilder
 from zkv.core.manager.membership.roster import Roster
 from zkv.core.manager.shards import reconfigure, scheduler
 from zkv.core.mapsync.follower import Follower, MapUpdate
@@ -214,7 +214,7 @@ def postponed_change_forgotten(patch: Patch) -> None:
     P counts as down while B, the other member, is suspected for a moment: the change waits for B. B's next heartbeat
     ends the suspicion, which changes no state, so nobody looks again: the shard stays with P, and is not served.
     """
-    patch.edit(Manager, "_survive", "self._postponed = plan.postponed", "self._postponed = False")
+    patch.edit(MapBuilder, "_fail_over", "self._postponed = changes.postponed", "self._postponed = False")
 
 
 @blind_mutation

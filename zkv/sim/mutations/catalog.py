@@ -19,11 +19,14 @@ from zkv.core.client.links import Link
 from zkv.core.client.routing import Router
 from zkv.core.manager.cluster_clock import ClusterClock
 from zkv.core.manager.effects import Persist, Publish
+from zkv.core.manager.frame_handler import FrameHandler
 from zkv.core.manager.manager import Manager
+from zkv.core.manager.membership import admission
 from zkv.core.manager.membership.foreign_nodes import ForeignNodes
-from zkv.core.manager.membership.roster import Roster
+from zkv.core.manager.membership.probes import Probes
 from zkv.core.manager.shards import lost_shards, reconfigure
 from zkv.core.manager.shards.disk_rejoin import DiskRejoin
+from zkv.core.manager.shards.primary_reports import PrimaryReports
 from zkv.core.manager.state.election import Election
 from zkv.core.manager.state.leadership import Leadership
 from zkv.core.node import node
@@ -139,10 +142,10 @@ def mutated(name: str) -> Iterator[None]:
 def rule_01_named_learners_join(patch: Patch) -> None:
     """The manager takes learners for members of the set before they were reported filled."""
     patch.edit(
-        Manager,
-        "_adopt",
+        PrimaryReports,
+        "on_delta",
         "self.backfilled.pop(number, None)",
-        "self.backfilled[number] = set(self.map.shards[number].learners)",
+        "self.backfilled[number] = set(map.shards[number].learners)",
     )
 
 
@@ -382,7 +385,7 @@ def rule_22_reported_before_the_commit_point(patch: Patch) -> None:
 @mutation
 def rule_22_stale_reports_count(patch: Patch) -> None:
     """The manager counts reports of an earlier epoch."""
-    patch.edit(Manager, "_fill", "shard.epoch == epoch and ", "")
+    patch.edit(PrimaryReports, "record_backfilled", "shard.epoch == epoch and ", "")
 
 
 @mutation
@@ -716,7 +719,7 @@ def members_kept_apart_for_changes_of_others(patch: Patch) -> None:
 @mutation
 def rule_32_forwarders_taken_for_nodes(patch: Patch) -> None:
     """A port that refuses connections proves a death, even if it is a forwarder's."""
-    patch.edit(Roster, "_request_probe", "member.owns_port and member.stack", "True")
+    patch.edit(Probes, "request", "member.owns_port and member.stack", "True")
 
 
 @mutation
@@ -900,7 +903,7 @@ def rule_35_whoever_comes_back_first(patch: Patch) -> None:
 @disk_mutation
 def rule_36_a_successor_of_the_living(patch: Patch) -> None:
     """Whoever comes with the data of a member is taken for its next start, though it still speaks."""
-    patch.edit(Roster, "_retire_formers", "if self._detector.is_responsive(former.boot):", "if False:")
+    patch.edit(admission, "_retire_formers", "if roster.is_responsive(former.boot):", "if False:")
 
 
 @disk_mutation
@@ -912,7 +915,7 @@ def rule_37_not_the_furthest(patch: Patch) -> None:
 @mutation
 def rule_38_the_manager_believes_clients(patch: Patch) -> None:
     """A proof of death counts from anybody."""
-    patch.edit(Manager, "_receive", "isinstance(route, ClientRoute)", "False")
+    patch.edit(FrameHandler, "receive", "isinstance(route, ClientRoute)", "False")
 
 
 @mutation

@@ -144,7 +144,7 @@ class ManagerHarness:
         for name in sorted(self.heartbeating):
             boot = boot_of(name)
             led = [(n, s) for n, s in enumerate(self.manager.map.shards) if s.primary == boot and not s.withheld]
-            if any(self.manager._active[n] != s.epoch for n, s in led):
+            if any(self.manager.state.reports.active[n] != s.epoch for n, s in led):
                 self.active(name)
             elif self.backfilling:
                 self.report_backfilled(name)
@@ -155,7 +155,9 @@ class ManagerHarness:
         for number, shard in enumerate(self.manager.map.shards):
             if shard.primary == boot_of(name):
                 for boot in shard.learners:
-                    if self.names[boot] in self.heartbeating and boot not in self.manager.backfilled.get(number, ()):
+                    if self.names[boot] in self.heartbeating and boot not in self.manager.state.reports.backfilled.get(
+                        number, ()
+                    ):
                         learners.setdefault(boot, []).append((number, shard.epoch))
         for boot, rows in learners.items():
             body = [boot, wire.pack_u64([n for n, _ in rows]), wire.pack_u64([e for _, e in rows])]

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.unit.core.manager.harness import CLUSTER, ManagerHarness, boot_of
-from zkv.core.manager import manager
+from zkv.core.manager import outbox
 from zkv.core.manager.admin.commands import VERBS
 from zkv.core.manager.effects import Publish, Send
 from zkv.core.mapsync import relay_tree
@@ -46,7 +46,7 @@ def test_a_death_in_the_middle_of_a_plan(monkeypatch: pytest.MonkeyPatch) -> Non
 
 def test_maps_beyond_the_limit_follow_in_the_next_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     world = ManagerHarness()
-    monkeypatch.setattr(manager, "MAPS_BYTES", 1)
+    monkeypatch.setattr(outbox, "MAPS_BYTES", 1)
     world.sent.clear()
     world.step([(route, wire.encode(wire.MAP_PULL, CLUSTER, 7, 0, 0, None)) for route in (b"x", b"y")])
     assert (len(world.sent), world.manager.next_wake_ms) == (1, world.now_ms)
@@ -72,9 +72,9 @@ def test_an_operators_plan_is_made_in_slices(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(rearrange, "SLICE_WORK", 50)
     world = ManagerHarness("ABCD", shards=64)
     world.join("F")
-    whole = VERBS["plan"](world.manager, {})
+    whole = VERBS["plan"](world.manager.state, {})
     monkeypatch.setattr("zkv.core.manager.admin.commands.is_large", lambda *_: True)
-    answers = [VERBS["plan"](world.manager, {}) for _ in range(100)]
+    answers = [VERBS["plan"](world.manager.state, {}) for _ in range(100)]
     assert whole["copies"]
     assert answers[0] == {"planning": True}
     assert next(one for one in answers if "moves" in one) == whole

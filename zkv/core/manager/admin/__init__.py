@@ -1,6 +1,7 @@
 """Operator commands, and the status that the manager reports.
 
 - `commands`: the commands of `zkv-admin`, such as drain, rebalance and reset.
+- `preview`: the incremental computation behind the plan and rebalance commands.
 - `status`: the body of the STATUS reply.
 - `health`: whether the cluster is healthy, healing, degraded or unavailable.
 - `capacity`: memory use against limits, and whether the data fits on fewer nodes.

@@ -1,45 +1,54 @@
 """Execute operator commands, which arrive in ADMIN frames.
 
-Each verb has a function that takes the manager's state and the frame's arguments, and returns a dictionary. A command
+Each verb has a function that takes the `ClusterState` and the frame's arguments, and returns a dictionary. A command
 that cannot be executed raises `CommandRefused`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from zkv.core.manager.admin.capacity import DRAIN_MAX_USAGE, find_shortage
 from zkv.core.manager.admin.scaling_advice import advise
 from zkv.core.manager.admin.status import count_copies
+from zkv.core.manager.cluster_state import ClusterState
 from zkv.core.manager.event_log import join_names
 from zkv.core.manager.membership.roster import label
 from zkv.core.manager.shards.lost_shards import possible_survivors, remedy
 from zkv.core.manager.shards.scheduler import candidates
 from zkv.core.placement.rearrange import Bound, rearrange_in_slices
-from zkv.core.protocol.messages import Load
+from zkv.core.protocol.messages import Admin, AdminReply, Load
 from zkv.core.protocol.wire import Malformed
 from zkv.core.shardmap import DEAD, UP, Member, is_large
 
-if TYPE_CHECKING:
-    from zkv.core.manager.manager import Manager
-
 MOVES_SHOWN: Final = 1000
 """Maximum number of moves listed in a preview (its totals count all moves), and of events in one reply."""
-PREVIEW_MS: Final = 2000.0
-"""An unfinished preview is discarded unless it is requested again within this time."""
 
 
 class CommandRefused(Exception):
     """The command cannot be executed. The message says in one line why, and what to do instead."""
 
 
-def _drain(manager: Manager, args: Mapping[str, Any]) -> dict[str, Any]:
-    _require_formed(manager)
-    if manager.placement.layout is not None:
+def execute(state: ClusterState, command: Admin) -> AdminReply:
+    """Execute a command and return the reply. Raises `Malformed` if an argument has the wrong type."""
+    verb = VERBS.get(command.verb)
+    if verb is None:
+        known = ", ".join(sorted(VERBS))
+        return AdminReply(ok=False, result=f"unknown command {command.verb[:40]!r}; the commands are {known}")
+    try:
+        return AdminReply(ok=True, result=verb(state, command.arguments))
+    except CommandRefused as refused:
+        return AdminReply(ok=False, result=str(refused))
+
+
+def _drain(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
+    """Start moving all copies off a node, which then leaves the cluster."""
+    _require_formed(state)
+    if state.placement.layout is not None:
         raise CommandRefused("cannot drain a node while a placement file is in use: remove the node from that file")
-    member = _find_member(manager, _string_argument(args, "name"))
-    roster, force = manager.roster, args.get("force", False)
+    member = _find_member(state, _string_argument(args, "name"))
+    roster, force = state.roster, args.get("force", False)
     if not isinstance(force, bool):
         raise Malformed("force must be true or false")
     if member.state != UP:
@@ -47,7 +56,7 @@ def _drain(manager: Manager, args: Mapping[str, Any]) -> dict[str, Any]:
     if member.draining and not force:
         raise CommandRefused(f"{member.name} is already being drained")
     left = [one for one in roster.members.values() if one.state == UP and not one.draining and one.boot != member.boot]
-    wanted = manager.settings.replicas
+    wanted = state.settings.replicas
     if not left:
         raise CommandRefused(f"cannot drain {member.name}: no other node could take its data; add a node first")
     if len(left) < wanted and not force:
@@ -55,90 +64,71 @@ def _drain(manager: Manager, args: Mapping[str, Any]) -> dict[str, Any]:
             f"cannot drain {member.name}: only {len(left)} nodes would remain for {wanted} replicas; "
             "add a node first, or use force"
         )
-    if not force and (
-        short := find_shortage(manager.map, manager.pressure.weighted(left), roster.load, manager.settings)
-    ):
+    if not force and (short := find_shortage(state.map, state.pressure.weighted(left), roster.load, state.settings)):
         raise CommandRefused(
             f"the data would not fit on the {len(left)} remaining nodes: {short.name} would need about "
             f"{short.needed_bytes} bytes, more than {DRAIN_MAX_USAGE:.0%} of its memory limit of "
             f"{short.limit_bytes}; add a node first, or use force"
         )
     roster.drain(member.boot, True, force)
-    manager.scheduler.mark_changed(range(len(manager.map.shards)))
+    state.scheduler.mark_changed(range(len(state.map.shards)))
     held = roster.load.get(member.boot, Load())
-    return {"name": member.name, "shards": count_copies(manager.map)[1][member.boot], "bytes": held.bytes}
+    return {"name": member.name, "shards": count_copies(state.map)[1][member.boot], "bytes": held.bytes}
 
 
-def _join(manager: Manager, args: Mapping[str, Any]) -> dict[str, Any]:
-    member = _find_member(manager, _string_argument(args, "name"))
+def _join(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
+    """Cancel the drain of a node."""
+    member = _find_member(state, _string_argument(args, "name"))
     if not member.draining:
         raise CommandRefused(f"{member.name} is not being drained")
-    manager.roster.drain(member.boot, False)
+    state.roster.drain(member.boot, False)
     return {"name": member.name}
 
 
-class PlanPreview:
-    """The rebalancing preview that an operator is waiting for.
-
-    In a large cluster each request computes only one more slice of it, because nodes treat a manager that blocks for
-    long as failed.
-    """
-
-    def __init__(self) -> None:
-        self._replies: Iterator[dict[str, Any]] = iter(())
-        self._requested_ms = 0.0
-
-    def advance(self, manager: Manager) -> dict[str, Any]:
-        """Continue the computation, and return the moves, or {"planning": True} if it has not finished."""
-        former_ms, self._requested_ms = self._requested_ms, manager.roster.awake_ms
-        if self._requested_ms - former_ms < PREVIEW_MS and (reply := next(self._replies, None)):
-            return reply
-        self._replies = _plan_replies(manager)
-        return next(self._replies)
+def _plan(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the moves that a rebalance would make, or {"planning": True} while they are being computed."""
+    return state.preview.advance(lambda: _plan_replies(state), state.roster.awake_ms)
 
 
-def _plan(manager: Manager, args: Mapping[str, Any]) -> dict[str, Any]:
-    return manager.preview.advance(manager)
-
-
-def _rebalance(manager: Manager, args: Mapping[str, Any]) -> dict[str, Any]:
-    reply = _plan(manager, args)
+def _rebalance(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
+    """Like `_plan`, but also end all probations and make the scheduler compute a new target."""
+    reply = _plan(state, args)
     if "planning" not in reply:
-        manager.roster.end_probations()
-        manager.scheduler.reset_target()
+        state.roster.end_probations()
+        state.scheduler.reset_target()
     return reply
 
 
-def _plan_replies(manager: Manager) -> Iterator[dict[str, Any]]:
+def _plan_replies(state: ClusterState) -> Iterator[dict[str, Any]]:
     """Compute a new placement from the current copies, and yield the reply to each request for it."""
-    _require_formed(manager)
-    map, layout = manager.map, manager.placement.layout
-    eligible = manager.roster.eligible_members(on_probation=True)
+    _require_formed(state)
+    map, layout = state.map, state.placement.layout
+    eligible = state.roster.eligible_members(on_probation=True)
     if layout is not None:
         names = {member.name: member.boot for member in eligible}
         yield _describe_moves(
-            manager, [tuple(names[name] for name in row if name in names) for row in layout.shards], None
+            state, [tuple(names[name] for name in row if name in names) for row in layout.shards], None
         )
         return
     if not eligible:
         raise CommandRefused("no node is available to hold shards: start a node, or cancel a drain")
-    eligible = manager.pressure.weighted(eligible)
+    eligible = state.pressure.weighted(eligible)
     current = [shard.replicas for shard in map.shards]
     for plan in rearrange_in_slices(
-        candidates(eligible), current, manager.settings.replicas, manager.settings.scatter_width
+        candidates(eligible), current, state.settings.replicas, state.settings.scatter_width
     ):
         if plan is not None and plan.is_final:
-            yield _describe_moves(manager, plan.sets, plan.bound)
+            yield _describe_moves(state, plan.sets, plan.bound)
         elif is_large(len(eligible), len(current)):
             yield {"planning": True}
 
 
-def _describe_moves(manager: Manager, sets: list[tuple[int, ...]], bound: Bound | None) -> dict[str, Any]:
+def _describe_moves(state: ClusterState, sets: list[tuple[int, ...]], bound: Bound | None) -> dict[str, Any]:
     """Return the moves that lead from the current map to `sets`.
 
     The size of a shard is estimated as its primary's total divided by the number of copies that the primary holds.
     """
-    map, load = manager.map, manager.roster.load
+    map, load = state.map, state.roster.load
     held = count_copies(map)[1]
     listed: list[dict[str, Any]] = []
     copies = primaries = all_keys = all_bytes = 0
@@ -155,7 +145,7 @@ def _describe_moves(manager: Manager, sets: list[tuple[int, ...]], bound: Bound 
         size = round(source.bytes / held[shard.primary]) * len(joining)
         copies, all_keys, all_bytes = copies + len(joining), all_keys + keys, all_bytes + size
         if len(listed) < MOVES_SHOWN:
-            names = {"from": list(_names_of(manager, leaving)), "to": list(_names_of(manager, joining))}
+            names = {"from": list(_names_of(state, leaving)), "to": list(_names_of(state, joining))}
             listed.append({"shard": number, **names, "keys": keys, "bytes": size})
     return {
         "moves": listed,
@@ -168,42 +158,44 @@ def _describe_moves(manager: Manager, sets: list[tuple[int, ...]], bound: Bound 
     }
 
 
-def _advise(manager: Manager, args: Mapping[str, Any]) -> dict[str, Any]:
-    _require_formed(manager)
-    eligible, copies = manager.roster.eligible_members(on_probation=True), count_copies(manager.map)[1]
-    reply = advise(eligible, manager.roster.load, copies, manager.settings.replicas)
-    if manager.placement.layout is not None and reply["advice"] != "none":
+def _advise(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
+    """Recommend adding or removing a node."""
+    _require_formed(state)
+    eligible, copies = state.roster.eligible_members(on_probation=True), count_copies(state.map)[1]
+    reply = advise(eligible, state.roster.load, copies, state.settings.replicas)
+    if state.placement.layout is not None and reply["advice"] != "none":
         suggestion = "adding a node to" if reply["advice"] == "add" else f"removing {reply['node']} from"
         reason = f"a placement file is in use; consider {suggestion} it: {reply['reason']}"
         return {**reply, "advice": "none", "node": None, "reason": reason}
     return reply
 
 
-def _reset(manager: Manager, args: Mapping[str, Any]) -> dict[str, Any]:
-    _require_formed(manager)
-    map, members = manager.map, manager.roster.members
+def _reset(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
+    """Re-create lost shards empty, provided that no node can still have their data (SAFETY 33)."""
+    _require_formed(state)
+    map, members = state.map, state.roster.members
     requested = args.get("shards")
     if requested is None:
-        requested = sorted(manager.lost_shards.since_ms)
+        requested = sorted(state.lost_shards.since_ms)
         if not requested:
             raise CommandRefused("no shard is lost")
     if not isinstance(requested, list) or not all(type(one) is int and 0 <= one < len(map.shards) for one in requested):
         raise CommandRefused(f"invalid shard number: shards are numbered from 0 to {len(map.shards) - 1}")
     replaced: set[int] = set()
     for number in requested:
-        if number not in manager.lost_shards.since_ms:
+        if number not in state.lost_shards.since_ms:
             raise CommandRefused(f"shard {number} is not lost")
-        held = possible_survivors(map, members, manager.maybe_backfilled.get(number, set()), number)
-        replaced.update(boot for boot in held if boot in replaced or manager.roster.is_replaced(boot))
+        held = possible_survivors(map, members, state.reports.maybe_backfilled.get(number, set()), number)
+        replaced.update(boot for boot in held if boot in replaced or state.roster.is_replaced(boot))
         alive = [boot for boot in held if boot not in replaced]
         if alive:
-            names, verb = _names_of(manager, alive), "is" if len(alive) == 1 else "are"
+            names, verb = _names_of(state, alive), "is" if len(alive) == 1 else "are"
             held_it = f"{join_names(names)} held it and {verb} not proven dead"
             raise CommandRefused(f"cannot reset shard {number}: {held_it}; {remedy(names)}")
-    view = manager.cluster_view()
-    manager.scheduler.update_target(view, at_once=True)
-    unplaceable = [number for number in requested if not manager.scheduler.target[number]]
-    if unplaceable and manager.placement.layout is not None:
+    view = state.view()
+    state.scheduler.update_target(view, at_once=True)
+    unplaceable = [number for number in requested if not state.scheduler.target[number]]
+    if unplaceable and state.placement.layout is not None:
         raise CommandRefused(
             f"cannot reset shard {unplaceable[0]}: none of its nodes in the placement file is up; "
             "list another node there"
@@ -214,15 +206,15 @@ def _reset(manager: Manager, args: Mapping[str, Any]) -> dict[str, Any]:
         )
     for boot in replaced:
         # By restarting a node and then discarding its old data, the operator confirms that the old process is dead.
-        manager.roster.mark_dead(boot, "a new process has its name and address, and an operator discarded its data")
-    manager.lost_shards.reset_requested.update(requested)
+        state.roster.mark_dead(boot, "a new process has its name and address, and an operator discarded its data")
+    state.lost_shards.reset_requested.update(requested)
     return {"reset": sorted(set(requested))}
 
 
-def _declare_dead(manager: Manager, args: Mapping[str, Any]) -> dict[str, Any]:
+def _declare_dead(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
     """Mark nodes as proven dead because an operator says that they are (SAFETY 32)."""
-    _require_formed(manager)
-    boots, roster = args.get("boots"), manager.roster
+    _require_formed(state)
+    boots, roster = args.get("boots"), state.roster
     if not isinstance(boots, list) or not all(type(boot) is int for boot in boots):
         raise Malformed("boots must be a list of boot ids")
     for boot in boots:
@@ -239,14 +231,15 @@ def _declare_dead(manager: Manager, args: Mapping[str, Any]) -> dict[str, Any]:
     return {"dead": [{"name": roster.members[boot].name, "boot": f"{boot:016x}"} for boot in boots]}
 
 
-def _events(manager: Manager, args: Mapping[str, Any]) -> dict[str, Any]:
+def _events(state: ClusterState, args: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a page of the event log."""
     after, limit = args.get("after", 0), args.get("limit", MOVES_SHOWN)
     if not all(type(number) is int and number >= 0 for number in (after, limit)):
         raise CommandRefused("after and limit must be non-negative integers")
-    return {"events": manager.log.after(after, limit), "last": manager.log.last}
+    return {"events": state.log.after(after, limit), "last": state.log.last}
 
 
-VERBS: Final[Mapping[str, Callable[[Manager, Mapping[str, Any]], dict[str, Any]]]] = {
+VERBS: Final[Mapping[str, Callable[[ClusterState, Mapping[str, Any]], dict[str, Any]]]] = {
     "drain": _drain,
     "join": _join,
     "plan": _plan,
@@ -261,8 +254,8 @@ VERBS: Final[Mapping[str, Callable[[Manager, Mapping[str, Any]], dict[str, Any]]
 # --- arguments ----------------------------------------------------------------------------------------------------
 
 
-def _require_formed(manager: Manager) -> None:
-    if not manager.map.version:
+def _require_formed(state: ClusterState) -> None:
+    if not state.map.version:
         raise CommandRefused("the cluster has not formed yet: wait until all its nodes have joined")
 
 
@@ -273,14 +266,14 @@ def _string_argument(args: Mapping[str, Any], name: str) -> str:
     return value
 
 
-def _find_member(manager: Manager, name: str) -> Member:
+def _find_member(state: ClusterState, name: str) -> Member:
     """Return the member with this name, preferring one that is up."""
-    found = [member for member in manager.roster.members.values() if member.name == name]
+    found = [member for member in state.roster.members.values() if member.name == name]
     if not found:
-        known = sorted({member.name for member in manager.roster.members.values()})
+        known = sorted({member.name for member in state.roster.members.values()})
         raise CommandRefused(f"no node is named {name}; the nodes are {', '.join(known[:20])}")
     return min(found, key=lambda member: (member.state, member.boot))
 
 
-def _names_of(manager: Manager, boots: list[int]) -> list[str]:
-    return [manager.map.name_of(boot) for boot in boots]
+def _names_of(state: ClusterState, boots: list[int]) -> list[str]:
+    return [state.map.name_of(boot) for boot in boots]

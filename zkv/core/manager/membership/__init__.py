@@ -1,1 +1,14 @@
-"""Cluster membership and failure detection."""
+"""Cluster membership and failure detection.
+
+- `roster`: the members, and whether each is up, down or dead.
+- `admission`: whether a node may join.
+- `failure_detector`: when a silent node counts as down.
+- `probes`: connection attempts that can prove a silent node dead.
+- `peer_reports`: nodes that other nodes cannot reach.
+- `client_reports`: nodes that clients cannot reach.
+- `unreachable`: both kinds of report, as shown to operators.
+- `flap_damping`: growing penalties for repeated failures.
+- `foreign_nodes`: nodes whose map the manager does not know.
+- `feature_negotiation`: the members' releases, and the enabled features.
+- `disk_reports`: the disk problems that members report.
+"""

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from zkv import __version__
 from zkv.core import features
 from zkv.core.manager.event_log import EventLog
-from zkv.core.manager.membership.roster import Refusal
+from zkv.core.manager.membership.admission import Refusal
 from zkv.core.protocol import wire
 from zkv.core.shardmap import DEAD, Member
 

@@ -18,22 +18,20 @@ alive. It is readmitted, because it may hold the last copy of that shard.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
-from zkv.core.manager.effects import Probe
 from zkv.core.manager.event_log import EventLog
 from zkv.core.manager.membership.client_reports import ClientReports
 from zkv.core.manager.membership.failure_detector import FailureDetector
 from zkv.core.manager.membership.flap_damping import FlapDamping
 from zkv.core.manager.membership.peer_reports import PeerReports
-from zkv.core.manager.membership.unreachable import ADVICE, CLIENTS, PEERS, UnreachableNodes, hidden_by_loopback
+from zkv.core.manager.membership.probes import Probes
+from zkv.core.manager.membership.unreachable import CLIENTS, PEERS, UnreachableNodes, hidden_by_loopback
 from zkv.core.manager.shards.reconfigure import leaves_a_primary, neighbours, referenced
 from zkv.core.mapsync.relay_tree import RelayTree
-from zkv.core.protocol import wire
-from zkv.core.protocol.messages import Join, Load, Relay
-from zkv.core.settings import BOOT_ID_HIGH, BOOT_ID_LOW, ClusterSettings, NodeConfig, is_loopback
+from zkv.core.protocol.messages import Load, Relay
+from zkv.core.settings import ClusterSettings, is_loopback
 from zkv.core.shardmap import DEAD, DOWN, UP, Member, ShardMap
-from zkv.errors import SettingError
 
 RECONNECT_MS: Final = 1500.0
 """Extra silence allowed while a node connects to a manager that is new to it."""
@@ -46,20 +44,7 @@ timers.
 """
 PROBATION_MS: Final = 1000.0
 """How long a member that has returned receives no shards. Flapping increases it."""
-MEMBER_LIMIT: Final = 8192
 RETIRED_LIMIT: Final = 8192
-PROBE_MAX_MS: Final = 5000.0
-ZONE_LIMIT: Final = 256
-FORMERS_LIMIT: Final = 1024
-
-
-class Refusal(Exception):
-    """Raised to reply to a frame with REFUSED."""
-
-    def __init__(self, code: int, text: str) -> None:
-        super().__init__(text)
-        self.code = code
-        self.text = text
 
 
 class Liveness(NamedTuple):
@@ -113,7 +98,7 @@ class Roster:
         """Draining members that must leave even if no other node can take their copies. This is not stored, so the
         operator must repeat the command after a restart.
         """
-        self._pending_probes: list[Probe] = []
+        self.probes = Probes(settings.heartbeat_ms)
         self._detector = FailureDetector(settings, now_ms)
         self._peer_reports = PeerReports(settings)
         self._client_reports = ClientReports(settings)
@@ -134,8 +119,6 @@ class Roster:
         """When each recently returned member came back from DOWN. No shard is left to it alone yet, because other
         members may be about to return too.
         """
-        self._probes: dict[int, tuple[float, float]] = {}
-        """By silent member, the time of the next probe and the probe interval."""
         self._cached: tuple[Liveness, list[Member]] | None = None
         """The last result of `evaluate` and the members that are down. Set only while nothing but silence or a report
         could change them.
@@ -150,7 +133,7 @@ class Roster:
     @property
     def next_wake_ms(self) -> float:
         """When the next probe is due, or silence next makes a member suspected or down."""
-        return min([self._alarm_ms, *(due for due, _ in self._probes.values())])
+        return min(self._alarm_ms, self.probes.next_wake_ms)
 
     def tick(self, now_ms: float) -> None:
         """Advance the clocks at the start of a step."""
@@ -195,111 +178,40 @@ class Roster:
         self._index = self._index or _Index(self.members.values())
         return self._index
 
-    def _find(self, trait: str, *values: object) -> list[Member]:
+    def find(self, trait: Literal["name", "endpoint", "loopback", "former"], *values: object) -> list[Member]:
+        """Return the members whose `trait` had one of `values` when they joined. "former" is an earlier boot id."""
         return [self.members[boot] for value in values for boot in self._indexed().boots.get((trait, value), ())]
-
-    def take_probes(self) -> list[Probe]:
-        """Return the probes requested since the last call."""
-        probes, self._pending_probes = self._pending_probes, []
-        return probes
-
-    # --- changes of membership ----------------------------------------------------------------------------------------
-
-    def join(self, boot: int, request: Join) -> None:
-        """Handle a node's request to become or remain a member. Raises `Refusal` or `Malformed`."""
-        known = self.members.get(boot)
-        if known is not None and known.state == DEAD and request.lives:
-            # The node has seen the map that lists it as dead. The proof was therefore wrong, and the node may hold the
-            # last copy of a shard.
-            self._detector.watch(boot)
-            self._detector.record_frame(boot, heartbeat=False)
-            self._readmit(known, "is alive, although it was reported dead")
-            return
-        if boot in self._retired or (known is not None and known.state == DEAD):
-            raise Refusal(
-                wire.WRONG_BOOT, f"boot {boot:016x} was proven dead or has left the cluster; restart the node"
-            )
-        joining = _member_from(boot, request)
-        if known is not None:
-            if known.disk != joining.disk:  # its WAL has failed or was rewritten (SAFETY 35)
-                self.members[boot] = known._replace(disk=joining.disk)
-                self.dirty = True
-            return
-        self._retire_formers(joining)
-        if self.formed and request.member:
-            # Its peers would restart their streams to it at 1, and it would discard the new batches as duplicates.
-            text = f"boot {boot:016x} is no longer a member of the cluster; restart the node"
-            raise Refusal(wire.WRONG_BOOT, text)
-        if not request.member:
-            self._check_reachable(joining)
-        for other in self._find("endpoint", joining.endpoint):
-            if other.state == DEAD:
-                continue
-            if self._detector.is_responsive(other.boot):
-                # This JOIN may be older than the member at that endpoint, so it proves nothing until that member is
-                # silent.
-                self._request_probe(other)
-                raise Refusal(wire.BAD_REQUEST, f"{label(other)} is still responding at {other.endpoint}")
-            if _has_bound_same_port(joining, other):
-                self.mark_dead(other.boot, f"a new process, {boot:016x}, listens on its endpoint")
-        for other in self._find("name", joining.name):
-            if other.state != UP:
-                continue
-            if self._detector.is_responsive(other.boot):
-                # If that member has just died, the probe proves it and the next attempt to join succeeds.
-                self._request_probe(other)
-                raise Refusal(
-                    wire.BAD_REQUEST,
-                    f"the name {joining.name} is taken by the node at {other.endpoint}; choose another name",
-                )
-            if not self.formed:
-                self._remove(other.boot)
-        if len(self.members) >= MEMBER_LIMIT:
-            raise Refusal(wire.BAD_REQUEST, f"the cluster has reached its limit of {MEMBER_LIMIT} members")
-        self._detector.watch(boot, RECONNECT_MS)
-        self._detector.record_frame(boot, heartbeat=False)
-        self._indexed().add(joining)
-        self._set(joining)
-        count = "" if self.formed else f" ({len(self.members)} of {self._settings.nodes})"
-        self._log_event("join", joining, f"joins from {joining.endpoint}{count}", endpoint=joining.endpoint)
 
     def is_responsive(self, boot: int) -> bool:
         """Return whether `boot` is a member that has sent a frame recently."""
         return boot in self.members and self._detector.is_responsive(boot)
 
-    def _retire_formers(self, joining: Member) -> None:
-        """Mark as dead the earlier processes whose data the joining node holds.
+    def is_retired(self, boot: int) -> bool:
+        """Return whether `boot` was proven dead or drained."""
+        return boot in self._retired or (boot in self.members and self.members[boot].state == DEAD)
 
-        The node has locked their data directory, so they have exited. A host can be cloned with its disks, however, so
-        this raises `Refusal` if one of them still responds, or if another node has rejoined with the same data (SAFETY
-        36).
-        """
-        for other in self._find("former", *joining.former_boots):
-            is_rival = other.state == UP and other.boot not in joining.former_boots
-            if is_rival and not set(other.former_boots).isdisjoint(joining.former_boots):
-                raise Refusal(wire.BAD_REQUEST, f"{label(other)} has already rejoined with the same data")
-        for former in [self.members[boot] for boot in joining.former_boots if boot in self.members]:
-            if former.state == DEAD:
-                continue
-            if self._detector.is_responsive(former.boot):
-                self._request_probe(former)
-                raise Refusal(wire.BAD_REQUEST, f"this node has the data of {label(former)}, which is still responding")
-            self.mark_dead(former.boot, f"a new process, {joining.boot:016x}, has opened its data directory")
+    # --- changes of membership ----------------------------------------------------------------------------------------
 
-    def _check_reachable(self, joining: Member) -> None:
-        """Raise `Refusal` if loopback addresses would keep the new node and the other members from reaching each
-        other.
-        """
-        if not self._find("loopback", not is_loopback(joining.endpoint)):
-            return
-        up = [member for member in self.members.values() if member.state == UP]
-        hidden = hidden_by_loopback([joining, *up])
-        if joining.boot in hidden:
-            raise Refusal(wire.BAD_REQUEST, f"this node advertises {joining.endpoint}, {ADVICE}")
-        if self.formed and 2 * len(hidden) > len(up):
-            first = self.members[min(hidden)]
-            others = f"{first.name} advertises {first.endpoint}, {ADVICE}"
-            raise Refusal(wire.BAD_REQUEST, f"this node would be unable to reach the other members: {others}")
+    def add(self, member: Member) -> None:
+        """Add a node that `admission` has accepted."""
+        self._detector.watch(member.boot, RECONNECT_MS)
+        self._detector.record_frame(member.boot, heartbeat=False)
+        self._indexed().add(member)
+        self._set(member)
+        count = "" if self.formed else f" ({len(self.members)} of {self._settings.nodes})"
+        self._log_event("join", member, f"joins from {member.endpoint}{count}", endpoint=member.endpoint)
+
+    def revive(self, boot: int) -> None:
+        """Readmit a member whose proof of death has turned out to be wrong."""
+        self._detector.watch(boot)
+        self._detector.record_frame(boot, heartbeat=False)
+        self._readmit(self.members[boot], "is alive, although it was reported dead")
+
+    def set_disk(self, boot: int, disk: bool) -> None:
+        """Record whether a member has a working WAL."""
+        if self.members[boot].disk != disk:
+            self.members[boot] = self.members[boot]._replace(disk=disk)
+            self.dirty = True
 
     def heartbeat(self, boot: int, load: Load) -> None:
         """Record a heartbeat and the load that it reports."""
@@ -364,7 +276,7 @@ class Roster:
         if self.formed:
             self._set(member._replace(state=DEAD))
         else:
-            self._remove(boot)
+            self.remove(boot)
 
     def drain(self, boot: int, draining: bool, force: bool = False) -> None:
         """Start or cancel the drain of `boot`. With `force`, it leaves even if no node can take its copies."""
@@ -392,7 +304,8 @@ class Roster:
             table.pop(member.boot, None)
         self.dirty = True
 
-    def _remove(self, boot: int) -> None:
+    def remove(self, boot: int) -> None:
+        """Remove a member that no shard refers to."""
         self._stop_watching(boot)
         del self.members[boot]
         self._cached = self._index = None
@@ -407,7 +320,8 @@ class Roster:
         self._probations.forget(boot)
         self._suspected.discard(boot)
         self.forced.discard(boot)
-        for table in (self._probes, self._returned_ms, self._probation_ms, self.load):
+        self.probes.forget(boot)
+        for table in (self._returned_ms, self._probation_ms, self.load):
             table.pop(boot, None)
 
     # --- evaluation ---------------------------------------------------------------------------------------------------
@@ -421,7 +335,7 @@ class Roster:
         detector, has_reports = self._detector, bool(self._peer_reports or self._client_reports)
         if self._cached is not None and detector.all_heard and not has_reports:
             liveness, down = self._cached
-            self._probe(down, now_ms)
+            self.probes.update(down, detector.is_quiet, now_ms)
             return liveness
         liveness, self._cached = self._evaluate_all(map, now_ms), None
         if self.formed and not (has_reports or self._suspected or self._returned_ms):
@@ -430,7 +344,7 @@ class Roster:
         return liveness
 
     def _evaluate_all(self, map: ShardMap, now_ms: float) -> Liveness:
-        self._probe(self.members.values(), now_ms)
+        self.probes.update(self.members.values(), self._detector.is_quiet, now_ms)
         live = self._trusted()
         if not self.formed:
             return Liveness(live, set())
@@ -468,14 +382,14 @@ class Roster:
     def _apply_client_reports(self, map: ShardMap) -> None:
         """Exclude the nodes that clients cannot reach from being primary, and readmit those that have recovered."""
         up = {boot for boot, member in self.members.items() if member.state == UP}
-        found, over = self._client_reports.evaluate(
-            up, lambda shunned: leaves_a_primary(map, up, shunned), self.awake_ms
+        excluded, readmitted = self._client_reports.evaluate(
+            up, lambda boots: leaves_a_primary(map, up, boots), self.awake_ms
         )
         for boot in self._client_reports.persistent:
             self._unreachable.record(boot, CLIENTS, self.awake_ms)
-        for boot in found:
+        for boot in excluded:
             self._log_event("shunned", self.members[boot], "is excluded from being primary: clients cannot reach it")
-        for boot in over:
+        for boot in readmitted:
             self._log_event("pardoned", self.members[boot], "may be primary again: no client reports it as unreachable")
 
     def _log_suspects(self, up: Collection[int]) -> None:
@@ -500,31 +414,6 @@ class Roster:
             for boot, member in self.members.items()
             if member.state == UP and self._detector.is_fresh(boot) and boot not in self._returned_ms
         }
-
-    def _probe(self, members: Iterable[Member], now_ms: float) -> None:
-        """Probe silent members: once per heartbeat interval while they are suspected, and with exponential backoff once
-        they are down.
-        """
-        for member in members:
-            boot = member.boot
-            if member.state == DEAD or not self._detector.is_quiet(boot):
-                self._probes.pop(boot, None)
-                continue
-            heartbeat_ms = float(self._settings.heartbeat_ms)
-            due_ms, interval_ms = self._probes.get(boot, (now_ms, heartbeat_ms))
-            if now_ms >= due_ms:
-                self._request_probe(member)
-                if member.state == DOWN:
-                    interval_ms = min(2 * interval_ms, max(PROBE_MAX_MS, heartbeat_ms))
-                due_ms = now_ms + interval_ms
-            self._probes[boot] = (due_ms, interval_ms)
-
-    def _request_probe(self, member: Member) -> None:
-        """Probe the member's port, but only if the member bound it itself: a port forwarder may refuse connections
-        while the node behind it is up.
-        """
-        if member.owns_port and member.stack:
-            self._pending_probes.append(Probe(member.boot, member.endpoint, member.stack))
 
     def prune(self, map: ShardMap, active: Sequence[int]) -> None:
         """Remove the members that no shard refers to, if they are drained or have been dead or down for a long time."""
@@ -555,7 +444,7 @@ class Roster:
                 self._retired[boot] = None
             if member.state == UP:
                 self._log_event("drained", member, "is drained and leaves the cluster")
-            self._remove(boot)
+            self.remove(boot)
 
     def candidates(self) -> list[Member]:
         """Return the nodes that can take part in forming the cluster."""
@@ -595,45 +484,6 @@ class Roster:
         self._log.add(kind, f"{label(member)} {text}", node=member.name, boot=f"{member.boot:016x}", **data)
 
 
-def _has_bound_same_port(joining: Member, other: Member) -> bool:
-    """Return whether `joining` has bound the port that `other` had bound, which proves that `other` is dead (SAFETY
-    32).
-
-    Both must have bound it themselves and in the same network stack, because two hosts can have the same address.
-    """
-    return joining.owns_port and other.owns_port and joining.stack == other.stack != 0
-
-
 def label(member: Member) -> str:
     """Return a member's name and boot id, for messages."""
     return f"{member.name} ({member.boot:016x})"
-
-
-def _member_from(boot: int, request: Join) -> Member:
-    """Return the member that a JOIN describes. Raises `Refusal` if the description is invalid."""
-    name, endpoint, zone, weight, bound, stack = request[:6]
-    host = request.host or ""
-    if not BOOT_ID_LOW <= boot <= BOOT_ID_HIGH:
-        raise Refusal(wire.BAD_REQUEST, f"invalid boot id: {boot}")
-    if max(len(zone), len(host)) > ZONE_LIMIT:
-        raise Refusal(wire.BAD_REQUEST, f"host or zone name is too long: the limit is {ZONE_LIMIT} characters")
-    try:
-        NodeConfig(name=name, advertise=endpoint, zone=zone, host=host, weight=weight)
-    except SettingError as error:
-        raise Refusal(wire.BAD_REQUEST, str(error)) from error
-    disk, formers = bool(request.disk), tuple(request.formers or ())
-    if len(formers) > FORMERS_LIMIT:
-        raise Refusal(wire.BAD_REQUEST, f"JOIN lists too many earlier boot ids: the limit is {FORMERS_LIMIT}")
-    return Member(
-        boot,
-        name,
-        endpoint,
-        zone,
-        float(weight),
-        UP,
-        owns_port=bound,
-        stack=stack,
-        disk=disk,
-        former_boots=formers,
-        host=host,
-    )

@@ -3,6 +3,7 @@
 - `reconfigure`: the changes that must follow at once when members fail or return.
 - `scheduler`: the target placement, and the throttling of moves towards it.
 - `moves`: the next change of one shard towards its target.
+- `primary_reports`: the activations and finished backfills that primaries have reported.
 - `placement_source`: the operator's placement file, if one is in use.
 - `memory_pressure`: weight factors that move copies off nodes that are short of memory.
 - `lost_shards`: shards without a replica that is up, and their reset.

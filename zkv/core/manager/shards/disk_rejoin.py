@@ -126,9 +126,7 @@ class DiskRejoin:
         return changes
 
     def _is_complete(self, boot: int, replicas: AbstractSet[int], members: Mapping[int, Member]) -> bool:
-        """Return whether neither the node nor the map says that the WAL of its earlier process lacks writes (SAFETY
-        35).
-        """
+        """Return whether the node and the map both regard the WAL of its earlier process as complete (SAFETY 35)."""
         claim = self._claims[boot]
         return not claim.is_incomplete and all(members[former].disk for former in claim.formers & replicas)
 

@@ -186,8 +186,7 @@ def reset_entry(
 
 
 def wait_list(shard: Shard, keep: Collection[int], members: Mapping[int, Member], activated: bool) -> tuple[int, ...]:
-    """Return the former replicas that may still hold a lease on `shard`, and for which a new primary must wait (SAFETY
-    1, 15).
+    """Return the former replicas that a new primary must wait for because they may hold a lease (SAFETY 1, 15).
 
     Learners grant leases but never hold one. Nodes that have left the roster hold none either, because they stay in it
     until the shard is known to be active without them (see `referenced`).
@@ -221,7 +220,7 @@ def subset_violation(old: Shard, new: Shard, members: Mapping[int, Member] = Map
         return (
             None
             if new.created_epoch == new.epoch and not new.learners
-            else f"invalid reset in epoch {new.epoch} (born={new.born})"
+            else f"invalid reset in epoch {new.epoch} (created in {new.created_epoch})"
         )
     had = {*old.replicas, *old.learners}
     newcomers = [boot for boot in new.replicas if boot not in had]

@@ -64,9 +64,9 @@ def test_a_report_counts_from_the_primary_for_a_learner_under_the_present_epoch_
     for sender, learner, shard, epoch in (("C", "A", 0, 2), ("D", "A", 0, 3), ("C", "D", 0, 3), ("C", "A", 7, 3)):
         body = [boot_of(learner), wire.pack_u64([shard]), wire.pack_u64([epoch])]
         assert world.request(wire.FILLED, sender, body) == [(wire.FILLED_ACK, body)]
-        assert not any(world.manager.backfilled.values())
+        assert not any(world.manager.state.reports.backfilled.values())
     world.report_backfilled("C")
-    assert world.manager.backfilled[0] == {boot_of("A")}
+    assert world.manager.state.reports.backfilled[0] == {boot_of("A")}
 
 
 def test_a_cluster_heals_and_comes_to_rest() -> None:

@@ -1,0 +1,207 @@
+"""Hold what the manager knows about its cluster: the shard map, the members, and the work in progress.
+
+A `ClusterState` is built from a `StoredState`. When the manager adopts a member's map, it replaces the whole object, so
+nothing that was derived from the old map survives.
+"""
+
+from __future__ import annotations
+
+from zkv.core.manager.admin.durations import DurationTracker
+from zkv.core.manager.admin.health import GracefulMoves, HealthReport, assess_health, make_repair_check
+from zkv.core.manager.admin.preview import PlanPreview
+from zkv.core.manager.cluster_clock import ClusterClock
+from zkv.core.manager.effects import StoredState, count_resets
+from zkv.core.manager.event_log import EventLog
+from zkv.core.manager.idle_mode import IdleMode
+from zkv.core.manager.membership.roster import Liveness, Roster
+from zkv.core.manager.shards.disk_rejoin import DiskRejoin
+from zkv.core.manager.shards.lost_shards import LostShards
+from zkv.core.manager.shards.memory_pressure import MemoryPressure
+from zkv.core.manager.shards.moves import SpecialMembers
+from zkv.core.manager.shards.placement_source import PlacementSource
+from zkv.core.manager.shards.primary_reports import PrimaryReports
+from zkv.core.manager.shards.reconfigure import referenced, subset_violation
+from zkv.core.manager.shards.scheduler import ClusterView, Scheduler
+from zkv.core.manager.state.map_recovery import MapRecovery
+from zkv.core.protocol.messages import Active
+from zkv.core.shardmap import DEAD, Delta
+
+
+class ClusterState:
+    """The shard map and the components that depend on it. Only `apply` changes the map."""
+
+    def __init__(
+        self,
+        stored: StoredState,
+        log: EventLog,
+        now_ms: float,
+        *,
+        is_new: bool,
+        adopted: bool,
+        connected: bool,
+        layout_file: str | None,
+        clock_id: str,
+    ) -> None:
+        """Start from `stored`.
+
+        `is_new` says whether this manager creates the cluster, `adopted` whether the map was obtained from a member,
+        and `connected` whether the members are already connected. See `Manager` for the other arguments.
+        """
+        settings = self.settings = stored.settings
+        self.map = stored.map
+        self.resets = stored.resets
+        self.log = log
+        self.now_ms = now_ms
+        """The time of the current step."""
+        self.clock = ClusterClock(settings, is_new=is_new, now_ms=now_ms, anchor=stored.anchor, clock_id=clock_id)
+        self.roster = Roster(settings, self.map, log, now_ms, connected=connected)
+        self.liveness = Liveness(set(), set())
+        """The result of the last evaluation of the members."""
+        self.recovery = MapRecovery(self.map, adopted=adopted)
+        self.idle_mode = IdleMode(settings, now_ms)
+        self.reports = PrimaryReports(self.map, stored.backfilled, adopted=adopted)
+        self.placement = PlacementSource(layout_file, stored.layout, settings, log)
+        self.scheduler = Scheduler(settings)
+        self.scheduler.layout = self.placement.layout
+        self.pressure = MemoryPressure(settings, log, stored.factors, stored.events)
+        self.lost_shards = LostShards(settings, log)
+        self.disk_rejoin = DiskRejoin()
+        self.preview = PlanPreview()
+        self.durations = DurationTracker(log)
+        self.graceful_moves = GracefulMoves(settings.dead_ms)
+        self._health: HealthReport | None = None
+        """The cached result of `health`; None after any change that may affect it."""
+        self._checked = self.map
+        """The map at the last call of `check_invariants`."""
+
+    # --- updates, in the order of a step ------------------------------------------------------------------------------
+
+    def start_step(self, now_ms: float) -> None:
+        """Advance the clocks."""
+        self.now_ms = now_ms
+        self.roster.tick(now_ms)
+
+    def record_active(self, boot: int, report: Active) -> None:
+        """Record that `boot` serves the shards in `report`."""
+        if served := self.reports.record_active(self.map, boot, report):
+            self._health = None
+            self.graceful_moves.end(served)
+            self.durations.record_activation(served, self.now_ms)
+
+    def resolve_time(self, wall_ms: int) -> None:
+        """Determine cluster time if it is not known yet."""
+        if not self.clock.is_known:
+            living = {boot for boot, member in self.roster.members.items() if member.state != DEAD}
+            source = self.clock.resolve(self.now_ms, wall_ms, living if self.recovery.is_done else None)
+            if source is not None:
+                self.log.add("manager", f"recovered cluster time {source}")
+
+    def evaluate_members(self, *, prune: bool) -> None:
+        """Update `liveness` and the states of the members. With `prune`, also remove members that are not needed."""
+        self.liveness = self.roster.evaluate(self.map, self.now_ms)
+        if prune and self.recovery.is_done:
+            self.roster.prune(self.map, self.reports.active)
+        if self.roster.dirty:
+            self._health = None
+
+    def update_placement(self, wall_ms: int) -> str | None:
+        """Apply a changed placement file. Return the text to store, or None if the stored text stays the same."""
+        text = self.placement.apply_offer(self.roster.members.values(), self.map.version > 0, wall_ms)
+        self.scheduler.layout = self.placement.layout
+        if text is not None:
+            self._health = None
+        return text
+
+    def update_pressure(self) -> dict[str, float] | None:
+        """Check for nodes that are short of memory, and return the weight factors if they have changed."""
+        if not self.recovery.is_done or not self.map.version:
+            return None
+        busy = self.placement.layout is not None or self.scheduler.is_planning or self.health().moving > 0
+        roster = self.roster
+        changed = self.pressure.update(self.map, roster.eligible_members(), roster.load, busy, roster.awake_ms)
+        return self.pressure.factors if changed else None
+
+    def apply(self, delta: Delta) -> None:
+        """Advance the map to the next version."""
+        self.resets += count_resets(self.map, delta)
+        self.map = map = self.map.with_changes(delta)
+        self._health = None
+        if not delta.base:
+            self.roster.formed = True
+            size = f"{len(map.shards)} shards on {len(map.members)} nodes, {self.settings.replicas} replicas"
+            self.log.add("formed", f"map 1: {size}", shards=len(map.shards))
+        self.reports.on_delta(delta, map)
+        self.scheduler.mark_changed(delta.shards)
+        self.durations.record_delta(delta, self.now_ms)
+
+    def track_health(self) -> None:
+        """Time out slow moves, and log when the cluster becomes healthy again."""
+        if self.map.version:
+            if self.graceful_moves.expire(self.now_ms):
+                self._health = None
+            self.durations.record_health(self.health().health == "healthy", self.now_ms)
+
+    # --- queries ------------------------------------------------------------------------------------------------------
+
+    def health(self) -> HealthReport:
+        """Return the health of the cluster."""
+        if self._health is None:
+            members, graceful = self.roster.members.values(), self.graceful_moves.since_ms.keys()
+            can_repair = make_repair_check(self.roster.eligible_members(on_probation=True), self.placement.layout)
+            report = assess_health(self.map, members, self.reports.active, graceful, self.scheduler.wanted, can_repair)
+            if report.health == "healthy" and not self.recovery.is_done:
+                report = report._replace(health="healing")  # the manager could not repair a failure yet
+            self._health = report
+        return self._health
+
+    def is_busy(self) -> bool:
+        """Return whether shards are moving, being repaired, or waiting for activation."""
+        if self.scheduler.is_planning:
+            return True
+        report = self.health()
+        return report.health in ("forming", "healing") or report.moving > 0 or report.inactive > report.lost
+
+    def view(self) -> ClusterView:
+        """Return the input for the scheduler."""
+        roster = self.roster
+        eligible = self.pressure.weighted(roster.eligible_members())
+        on_probation = {member.boot for member in roster.eligible_members(on_probation=True)}
+        on_probation -= {member.boot for member in eligible}
+        draining = {boot for boot, member in roster.members.items() if member.draining}
+        return ClusterView(
+            map=self.map,
+            members=roster.members,
+            fresh=self.liveness.fresh,
+            active=self.reports.active,
+            backfilled=self.reports.backfilled,
+            eligible=eligible,
+            special=SpecialMembers(on_probation, draining, roster.forced),
+            excluded=roster.excluded,
+            separated=roster.separated_pairs(),
+        )
+
+    def check_invariants(self) -> None:
+        """Raise AssertionError if the state is inconsistent, or the map changed illegally since the last call."""
+        map, active = self.map, self.reports.active
+        assert not map.version or len(map.shards) == len(active) == self.settings.shards
+        is_writable = map.version and self.recovery.is_done
+        assert not is_writable or dict(map.members) == self.roster.members, "members changed without a new map version"
+        # Ignore wait lists. They may name a member that was removed, and a restarted manager does not know that the
+        # wait for it is over.
+        named = referenced(map, [shard.epoch for shard in map.shards])
+        assert named <= set(map.members), "a shard refers to an unknown member"
+        for number, shard in enumerate(map.shards):
+            replicas, learners = set(shard.replicas), set(shard.learners)
+            assert len(replicas) == len(shard.replicas) > 0, f"shard {number}: {shard}"
+            assert not learners & replicas, f"shard {number} has a replica that is also a learner: {shard}"
+            assert not set(shard.wait_list) & replicas, f"shard {number} has a replica in its wait list: {shard}"
+            assert shard.epoch >= 1, f"shard {number}: {shard}"
+            assert 1 <= shard.created_epoch <= shard.epoch, f"shard {number}: {shard}"
+            assert 1 <= shard.changed <= map.version, f"shard {number}: {shard}"
+            assert active[number] <= shard.epoch, f"shard {number} is active in a future epoch"
+            assert self.reports.backfilled.get(number, set()) <= learners, f"shard {number}: backfill of a non-learner"
+        assert map.version >= self._checked.version, "the map's version decreased"
+        for number, (old, new) in enumerate(zip(self._checked.shards, map.shards, strict=False)):
+            violation = subset_violation(old, new, map.members)
+            assert violation is None, f"shard {number}: {violation}"
+        self._checked = map

@@ -1,0 +1,212 @@
+"""Handle the frames that nodes, clients, launchers and operators send to the manager.
+
+A handler records what the frame says and queues a reply. It does not compute a new map: `MapBuilder` does that once,
+after all frames of the step. A frame that is malformed or not allowed is answered with REFUSED.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from zkv.core.epochs import COUNTER_RENEW_AT
+from zkv.core.manager.admin.commands import execute
+from zkv.core.manager.cluster_state import ClusterState
+from zkv.core.manager.effects import Send
+from zkv.core.manager.idle_mode import PASSIVE_KINDS
+from zkv.core.manager.membership.admission import Refusal, admit
+from zkv.core.manager.membership.disk_reports import DiskReports
+from zkv.core.manager.membership.feature_negotiation import FeatureNegotiation, Release
+from zkv.core.manager.outbox import Outbox
+from zkv.core.manager.state.map_adoption import MapAdoption
+from zkv.core.protocol import wire
+from zkv.core.protocol.access import (
+    CLIENT_TO_MANAGER,
+    PROTOCOL_KIND,
+    Rejections,
+    check_client,
+    code_of,
+    protocol_refusal,
+)
+from zkv.core.protocol.addresses import ClientRoute
+from zkv.core.protocol.messages import (
+    Accuse,
+    Active,
+    ActiveAck,
+    Admin,
+    Announcement,
+    Dead,
+    DeadAck,
+    Filled,
+    FilledAck,
+    Join,
+    Leader,
+    Load,
+    Renew,
+    Status,
+    Welcome,
+    read,
+)
+from zkv.core.protocol.wire import Header, Malformed
+from zkv.core.shardmap import Member, is_large
+from zkv.core.transport.fragments import Fragments
+
+_FIRST_CONTACT: Final = frozenset(
+    (wire.JOIN, wire.HELLO, wire.MAP_PULL, wire.STATUS_PULL, wire.DEAD, wire.ADMIN, wire.LEADER_PULL)
+)
+"""Kinds of message that a peer may send before it knows the cluster's id."""
+
+
+class FrameHandler:
+    """Reassemble, validate and dispatch incoming frames."""
+
+    def __init__(
+        self, boot: int, outbox: Outbox, adoption: MapAdoption, features: FeatureNegotiation, disks: DiskReports
+    ) -> None:
+        self._boot = boot
+        self._outbox = outbox
+        self._adoption = adoption
+        self._features = features
+        self._disks = disks
+        self._fragments = Fragments()
+        """Reassembles large maps, which arrive in fragments."""
+        self.rejections = Rejections()
+
+    def receive(self, state: ClusterState, route: bytes, frame: bytes) -> None:
+        """Handle one frame. If it carries a newer map, the manager's state is replaced and `state` becomes obsolete."""
+        header = None
+        try:
+            if isinstance(route, ClientRoute):
+                header = wire.decode_header(frame)
+                self._receive_from_client(state, route, header, frame)
+                return
+            received = self._fragments.receive(route, frame, state.now_ms)
+            if received is None:
+                return
+            header, frame = received
+            first_contact = header.cluster == 0 and header.kind in _FIRST_CONTACT
+            if header.cluster != state.map.cluster and not first_contact:
+                self._adoption.receive_foreign(state, route, header, frame)
+            elif self._adoption.check_version(state, route, header):
+                self._dispatch(state, route, header, frame)
+        except Refusal as refusal:
+            assert header is not None
+            self._outbox.refuse(route, header, refusal.code, refusal.text)
+        except wire.UNPARSABLE as error:
+            self.rejections.add(route, frame, state.now_ms)
+            if header is not None:
+                self._outbox.refuse(route, header, code_of(error), str(error))
+            elif route and (reply := protocol_refusal(frame)):
+                self._refuse_protocol(state, route, frame, reply)
+
+    def take_acks(self, now_ms: float) -> list[Send]:
+        """Return the acknowledgements for received fragments."""
+        acks = self._fragments.acknowledgements(now_ms)
+        return [Send(route, frame) for route, frame in acks if isinstance(route, bytes)]
+
+    def _refuse_protocol(self, state: ClusterState, route: bytes, frame: bytes, reply: bytes) -> None:
+        """Refuse a peer that uses another protocol version, and log the first frame of each such version."""
+        self._outbox.refuse_protocol(route, reply)
+        protocol = wire.other_protocol(frame)
+        if self.rejections.counts[f"{PROTOCOL_KIND}{protocol}"] == 1:
+            text = f"refused a peer that uses protocol {protocol}; this cluster uses protocol {wire.PROTOCOL}"
+            state.log.add("protocol", text, protocol=protocol)
+
+    def _receive_from_client(self, state: ClusterState, route: bytes, header: Header, frame: bytes) -> None:
+        """Serve a peer that has only a client's CURVE key, ignoring its map version and its reports (SAFETY 38)."""
+        check_client(header, CLIENT_TO_MANAGER, state.roster.members)
+        if header.cluster not in (0, state.map.cluster):
+            self._adoption.receive_foreign(state, route, header, frame)
+        elif header.kind != wire.ACCUSE:
+            self._dispatch(state, route, header, frame)
+
+    def _dispatch(self, state: ClusterState, route: bytes, header: Header, frame: bytes) -> None:
+        boot, roster, outbox = header.sender, state.roster, self._outbox
+        if header.kind not in PASSIVE_KINDS:
+            state.idle_mode.record_activity(state.now_ms)
+        roster.record_frame(boot)
+        match header.kind:
+            case wire.HEARTBEAT:
+                load = read(Load, frame)
+                roster.heartbeat(boot, load)
+                if boot in roster.members and header.target == self._boot:  # any other frame may be stale
+                    state.clock.observe(boot, load.cluster_ms, state.now_ms)
+            case wire.JOIN:
+                self._on_join(state, route, header, read(Join, frame))
+            case wire.HELLO:
+                if boot in roster.members:
+                    self._record_announcement(roster.members[boot], frame)
+                if header.map_version or not state.map.version or outbox.allow_repeat((route, boot), state.now_ms):
+                    self._welcome(state, route, header, header.map_version)
+            case wire.LEADER_PULL:
+                outbox.reply(route, boot, Leader(leads=True))
+            case wire.MAP_PULL:
+                outbox.send_map(route, boot, header.map_version)
+            case wire.MAP:
+                self._adoption.receive_map(state, wire.decode_body(frame))
+                state.recovery.record_map_reply(boot)  # matters only if the map was not adopted
+            case wire.STATUS_PULL:
+                outbox.reply_deferred(route, boot, Status)
+            case wire.DEAD:
+                (reaped,) = read(Dead, frame)
+                for dead in reaped:
+                    roster.mark_dead(dead, "its process was reaped")
+                outbox.reply(route, boot, DeadAck(reaped))
+            case wire.ACTIVE:
+                active = read(Active, frame)
+                state.record_active(boot, active)
+                if state.recovery.is_done:  # until then the map may be replaced, so the node must repeat the report
+                    outbox.reply(route, boot, ActiveAck(*active))
+            case wire.FILLED:
+                filled = read(Filled, frame)
+                state.reports.record_backfilled(state.map, boot, filled)
+                if state.recovery.is_done:
+                    outbox.reply(route, boot, FilledAck(*filled))
+            case wire.ACCUSE:
+                roster.report_unreachable(boot, read(Accuse, frame).boots)
+            case wire.RENEW:
+                if read(Renew, frame).counter >= COUNTER_RENEW_AT and boot in state.map.members:
+                    state.reports.exhausted.add(boot)
+            case wire.REST:
+                pass  # the node has clients; `record_activity` above ends idle mode
+            case wire.ADMIN:
+                outbox.reply(route, boot, execute(state, read(Admin, frame)))
+            case _:
+                name = wire.KIND_NAMES.get(header.kind, str(header.kind))
+                raise Malformed(f"a manager does not accept {name} messages")
+
+    def _on_join(self, state: ClusterState, route: bytes, header: Header, request: Join) -> None:
+        """Admit a node, or record its progress if it is still replaying its WAL."""
+        boot, roster = header.sender, state.roster
+        if request.reading is not None:
+            state.disk_rejoin.record_reading(request, roster.awake_ms)
+            return
+        release = Release.announced(request.version, request.features)
+        if boot not in roster.members:
+            self._features.check_join(release)
+        admit(roster, boot, request)
+        self._features.record(boot, release)
+        state.disk_rejoin.claim(boot, request, roster.awake_ms)
+        for former in request.formers or ():
+            state.recovery.record_known_map(former)  # the node has recovered the map of that earlier process
+        self._welcome(state, route, header)
+
+    def _record_announcement(self, member: Member, frame: bytes) -> None:
+        """Record the release and the disk state in a member's HELLO. zkv 0.1 sends only a number."""
+        if type(wire.decode_body(frame)) is not list:
+            self._features.record(member.boot, Release.announced(None, None))
+            return
+        version, supported, disk_trouble = read(Announcement, frame)
+        self._features.record(member.boot, Release.announced(version, supported))
+        self._disks.record(member, disk_trouble)
+
+    def _welcome(self, state: ClusterState, route: bytes, header: Header, known: int = 0) -> None:
+        """Queue a WELCOME, and also the map unless the peer has that version or gets its maps from a relay."""
+        target, roster = header.sender, state.roster
+        self._outbox.reply_deferred(route, target, Welcome)
+        if target in roster.members and is_large(len(roster.members), state.settings.shards):
+            relay = roster.relay_of(target)
+            self._outbox.reply(route, target, relay)
+            if relay.boot and state.map.descends_from(header.map_version):
+                return
+        if not known or known != state.map.version:
+            self._outbox.send_map(route, target, known)

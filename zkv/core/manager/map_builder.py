@@ -1,0 +1,186 @@
+"""Compute the next version of the shard map, at most one per step.
+
+Before the cluster has formed, the only change is the first map. After a restart, nothing changes until `MapRecovery`
+has finished. From then on a version can contain these changes:
+
+1. Failover: remove failed members from their shards (`shards.reconfigure`).
+2. Restore lost shards from the disks of restarted nodes (`shards.disk_rejoin`).
+3. Re-create lost shards empty, if that is wanted (`shards.lost_shards`).
+4. In a tick without any of the above, move shards towards their target (`shards.scheduler`).
+
+Each version also carries all changes of the roster.
+"""
+
+from __future__ import annotations
+
+from zkv.core.epochs import first_epoch
+from zkv.core.manager.cluster_state import ClusterState
+from zkv.core.manager.event_log import join_names
+from zkv.core.manager.shards.moves import MoveKind
+from zkv.core.manager.shards.reconfigure import initial_entries, reconfigure, with_raised_epochs
+from zkv.core.shardmap import TIMELINE_GAP, Delta, Shard
+
+
+class MapBuilder:
+    """Decide the changes of the map in one `ClusterState`. The caller makes them durable and applies them."""
+
+    def __init__(self, state: ClusterState, boot: int, replaced_version: int) -> None:
+        """`replaced_version` is the highest version of any map that this manager has replaced with a member's."""
+        self._state = state
+        self._boot = boot
+        self._replaced_version = replaced_version
+        self._postponed = False
+        """Whether a failover is waiting until a suspected node is heard or marked down."""
+        self._has_logged_stuck = False
+        self.stale_data_warning: str | None = None
+        """Why shards may have been restored from stale data, for STATUS."""
+
+    def next_delta(self, *, is_tick: bool, may_form: bool) -> Delta | None:
+        """Return all changes of this step as one version, or None if there are none.
+
+        `is_tick` says whether the periodic tasks run in this step, and `may_form` whether a new cluster may be formed.
+        """
+        state = self._state
+        version = state.map.version + 1
+        if not state.map.version:
+            shards = self._form() if may_form else {}
+            if not shards:
+                return None
+        elif not state.recovery.is_done:
+            return self._finish_recovery()
+        else:
+            shards = self._fail_over(version)
+            if is_tick or state.lost_shards.reset_requested:
+                shards.update(self._reset_lost())
+            if is_tick and not shards:
+                shards = self._schedule_moves()
+        delta = self._delta(version, shards)
+        return delta if delta.shards or delta.members or delta.removed else None
+
+    def _delta(self, version: int, shards: dict[int, Shard]) -> Delta:
+        """Return a delta with these shard entries and all pending changes of the roster."""
+        roster, old = self._state.roster, self._state.map
+        if not roster.dirty:
+            return Delta(old.cluster, old.version, version, shards)
+        roster.dirty = False
+        members = tuple(member for boot, member in roster.members.items() if old.members.get(boot) != member)
+        removed = tuple(boot for boot in old.members if boot not in roster.members)
+        return Delta(old.cluster, old.version, version, shards, members, removed)
+
+    def _form(self) -> dict[int, Shard]:
+        """Return the first entries of all shards, or none until enough nodes have joined."""
+        state = self._state
+        candidates, epoch = state.roster.candidates(), first_epoch(state.log.wall_ms)
+        if state.placement.layout is not None:
+            return state.placement.initial_entries(candidates, epoch)
+        return initial_entries(candidates, state.settings, epoch) if len(candidates) >= state.settings.nodes else {}
+
+    def _finish_recovery(self) -> Delta | None:
+        """Return the first version of a restarted manager, or None while it must keep listening to the members."""
+        state = self._state
+        roster, recovery = state.roster, state.recovery
+        if not recovery.try_finish(roster.members, roster.awake_ms):
+            if recovery.is_stuck and not self._has_logged_stuck and (text := recovery.describe_wait(roster.members)):
+                self._has_logged_stuck = True
+                state.log.add("manager", text)
+            return None
+        # Skip ahead, so as not to reuse a version that a previous manager may have issued.
+        version = max(state.map.version, self._replaced_version) + TIMELINE_GAP + self._boot % TIMELINE_GAP
+        shards = self._fail_over(version)
+        if recovery.adopted or not recovery.heard_all:
+            shards = with_raised_epochs(state.map, shards, version, roster.members, state.reports.active)
+        return self._delta(version, shards)
+
+    def _fail_over(self, version: int) -> dict[int, Shard]:
+        """Return the entries that must change in map `version` because members have failed or returned."""
+        state = self._state
+        roster, reports, liveness = state.roster, state.reports, state.liveness
+        if roster.dirty or not state.lost_shards.is_current:
+            lost = state.lost_shards.refresh(state.map, roster.members, reports.backfilled, roster.awake_ms)
+            state.durations.record_loss(lost, state.now_ms)
+        if not (roster.dirty or self._postponed or liveness.pairs or reports.exhausted):
+            return self._restore_from_disks(version)
+        changes = reconfigure(
+            state.map,
+            roster.members,
+            liveness.fresh,
+            liveness.pairs,
+            reports.active,
+            version,
+            reports.backfilled,
+            last_choice=roster.excluded.union(boot for boot, member in roster.members.items() if member.draining),
+            exhausted=reports.exhausted,
+        )
+        reports.exhausted.clear()
+        self._postponed = changes.postponed
+        shards = changes.shards | self._restore_from_disks(version)
+        if shards:
+            state.graceful_moves.end(shards)
+            state.durations.start_takeover(shards, state.now_ms)
+        return shards
+
+    def _restore_from_disks(self, version: int) -> dict[int, Shard]:
+        """Return entries that give lost shards to the nodes that have restarted with their data (SAFETY 35)."""
+        state = self._state
+        if not (state.disk_rejoin and state.lost_shards.since_ms):
+            return {}
+        restored = state.disk_rejoin.restore(
+            state.map,
+            sorted(state.lost_shards.since_ms),
+            state.roster.members,
+            state.liveness.fresh,
+            state.reports.backfilled,
+            state.reports.active,
+            version,
+            state.roster.awake_ms,
+        )
+        if restored:
+            state.lost_shards.is_current = False
+            text = f"restored {len(restored)} shards from disk"
+            if warning := self._describe_staleness(restored):
+                self.stale_data_warning = warning
+                text += f"; {warning}"
+            state.log.add("regained", text, shards=len(restored), first=min(restored))
+        return restored
+
+    def _describe_staleness(self, restored: dict[int, Shard]) -> str | None:
+        """Return a warning if the `restored` shards may lack acknowledged writes."""
+        map, rejoin = self._state.map, self._state.disk_rejoin
+        if self._state.recovery.adopted and (missing := rejoin.missing_replicas(map.shards[n] for n in restored)):
+            names = join_names(sorted(map.name_of(boot) for boot in missing))
+            return (
+                f"DATA MAY BE OLD: the manager's state was lost, and so was the data of {names}, which may have "
+                'accepted later writes. If that data is found, see "What survives what" in docs/OPERATIONS.md'
+            )
+        if rejoin.incomplete:
+            return (
+                f"DATA MAY BE OLD: {len(rejoin.incomplete)} shards had no complete copy and were restored from a WAL "
+                "that has gaps or was not written to the end; see docs/BACKUP.md"
+            )
+        return None
+
+    def _reset_lost(self) -> dict[int, Shard]:
+        """Return entries that re-create lost shards empty (SAFETY 33)."""
+        state = self._state
+        roster = state.roster
+        due = state.lost_shards.due_for_reset(
+            state.map, roster.members, state.reports.maybe_backfilled, roster.awake_ms
+        )
+        if not due:
+            return {}
+        state.scheduler.update_target(state.view(), at_once=True)
+        return state.lost_shards.reset(state.map, roster.members, due, state.scheduler.target)
+
+    def _schedule_moves(self) -> dict[int, Shard]:
+        """Return entries that move shards towards their target."""
+        state = self._state
+        view = state.view()
+        state.scheduler.update_target(view)
+        changes = state.scheduler.next_changes(view)
+        state.durations.record_promotions(state.map, changes.promoted, state.now_ms)
+        if moves := changes.kinds[MoveKind.MOVE]:
+            state.log.add("move", f"started moving copies of {moves} shards", shards=moves)
+        if handovers := changes.kinds[MoveKind.HANDOVER]:
+            state.log.add("handover", f"handed over {handovers} shards to a new primary", shards=handovers)
+        state.graceful_moves.begin(changes.graceful, state.now_ms)
+        return changes.shards
