@@ -31,8 +31,8 @@ from typing import Any, Final
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.shared.measuring import curve, summary
 from experiments.shared.record import experiment, record
+from tests.support.measuring import curve, summary
 from zkv import Client, LocalCluster, ZkvError
 from zkv.cli.common.live import progress
 from zkv.core.shardmap import shard_of

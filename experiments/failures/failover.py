@@ -38,11 +38,11 @@ from typing import Any, Final, NamedTuple
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.failures.namespaces import CLIENTS, MANAGER, NamespacedCluster, Network, missing
 from experiments.failures.timeline import NODES, REPLICAS, Cluster, Settings, timeline
-from experiments.shared.measuring import percentile
 from experiments.shared.record import experiment, record
 from tests.support.load import Written
+from tests.support.measuring import percentile
+from tests.support.namespaces import CLIENTS, MANAGER, NamespacedCluster, Network, missing
 from zkv import Client, LocalCluster, ZkvError
 from zkv.cli.common.live import progress
 from zkv.core.shardmap import shard_of

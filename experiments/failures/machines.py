@@ -13,106 +13,17 @@ Exit status 1 if a write was lost, or a call failed.
 from __future__ import annotations
 
 import json
-import os
-import signal
 import sys
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final
-from unittest.mock import patch
 
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.failures import namespaces
 from experiments.shared.record import experiment, record
-from tests.support.load import loaded
-from tests.support.services import Site, missing, until
-from zkv.launcher.control.channel import call
-from zkv.launcher.files.rundir import RunDir
-from zkv.runtime.client.admin_link import AdminLink
-
-HOSTS: Final = ("alpha", "beta", "gamma", "delta", "epsilon")
-DAEMONS: Final = {"slurm": "slurmd", "ssh": "sshd"}
-
-
-class Trial:
-    """The cluster that runs on a site, and what was measured on it."""
-
-    def __init__(self, site: Site) -> None:
-        self.site = site
-        self.run_dir = RunDir(site.home / ".zkv" / "default")
-        self.spans_s: dict[str, tuple[float, float]] = {}
-        self.figures: dict[str, Any] = {}
-
-    def status(self) -> dict[str, Any]:
-        return call(self.run_dir, {"do": "status"})["status"]
-
-    def node(self, name: str) -> dict[str, Any]:
-        return next(node for node in self.status()["nodes"] if node["name"] == name)
-
-    def health(self) -> dict[str, Any]:
-        cluster = self.run_dir.read()
-        with AdminLink(cluster["manager"]["endpoint"], 30.0, secret=cluster["secret"]) as link:
-            return link.status()
-
-    def is_healthy(self, nodes: int, without: str = "") -> bool:
-        """Whether so many nodes are up and hold shards, and not the one with this boot id."""
-        status = self.health()
-        up = [node["boot"] for node in status["nodes"] if node["state"] == "up" and node["backups"]]
-        return status["health"] == "healthy" and len(up) == nodes and without not in up
-
-    def strike(self, what: str, name: str, fault: Callable[[dict[str, Any]], Any], nodes: int) -> None:
-        """Do something to a node, and wait until the cluster is healthy without that process."""
-        node, began_s = self.node(name), time.monotonic()
-        fault(node)
-        until(lambda: self.is_healthy(nodes, node["boot"]), f"healthy after {what}")
-        self.spans_s[what] = began_s, time.monotonic()
-        until(lambda: sum(bool(one["endpoint"]) for one in self.status()["managers"]) == 3, "three managers")
-
-    @contextmanager
-    def under_load(self) -> Iterator[None]:
-        status = self.status()
-        with (
-            patch.dict(os.environ, ZKV_SECRET_FILE=status["client_secret"]),
-            loaded(status["manager"]["endpoint"], 1, pace_s=0.005) as load,
-        ):
-            yield
-        faults = {
-            what: {"healthy_s": round(span[1] - span[0], 1), "longest_call_ms": round(load.latencies_ms(*span)[-1])}
-            for what, span in self.spans_s.items()
-        }
-        self.figures |= {"faults": faults, "written": load.acknowledged, "lost": load.lost, "errors": load.errors}
-
-
-def torment_on_slurm(trial: Trial) -> None:
-    """Three nodes."""
-    run = trial.site.run
-    with trial.under_load():
-        trial.strike("step cancelled", "server2", lambda node: run(f"scancel {node['job']}"), 3)
-        down = "scontrol update State=DOWN Reason=test NodeName={host}"
-        trial.strike("machine down", "server1", lambda node: run(down.format(**node)), 3)
-        trial.strike("job cancelled", "server1", lambda node: run(f"scancel {node['job'].partition('.')[0]}"), 3)
-
-
-def torment_over_ssh(trial: Trial) -> None:
-    """Five nodes."""
-    site = trial.site
-
-    def bring_back(node: dict[str, Any]) -> None:
-        site.network.renumber(node["host"])
-        site.publish_addresses()
-        site.network.mend(node["host"])
-
-    with trial.under_load():
-        trial.strike("node killed", "server2", lambda node: os.kill(node["pid"], signal.SIGKILL), 5)
-        leader = trial.health()["leader"]
-        beside = next(one["name"] for one in trial.status()["managers"] if one["endpoint"] == leader)
-        beside = beside.replace("manager", "server")
-        trial.strike("leader's host silent", beside, lambda node: site.network.cut(node["host"]), 4)
-        trial.strike("back with another address", beside, bring_back, 5)
+from tests.support import namespaces
+from tests.support.machine_trial import DAEMONS, HOSTS, Trial, torment_on_slurm, torment_over_ssh
+from tests.support.services import Site, missing
 
 
 @experiment(__doc__)

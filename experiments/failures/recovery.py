@@ -26,9 +26,9 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.filling import fill
 from experiments.shared.healing import Meter, wait_healthy
-from experiments.shared.measuring import percentile
 from experiments.shared.record import experiment, record
 from tests.support.load import loaded
+from tests.support.measuring import percentile
 from zkv import LocalCluster
 from zkv.runtime.client.admin_link import AdminLink
 

@@ -30,9 +30,9 @@ from typing import Any, Final, NamedTuple
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.shared.measuring import percentile
 from experiments.shared.record import experiment, record
 from experiments.shared.wording import newest, number
+from tests.support.measuring import percentile
 from zkv.core.client.retry_policy import RetryBudget, backoff_ms
 from zkv.core.client.sending import ATTEMPT_MAX_MS, ATTEMPT_MS
 

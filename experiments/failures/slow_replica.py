@@ -28,8 +28,8 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.failures.forwarder import Slowness, start_forwarder
 from experiments.shared.healing import wait_healthy
-from experiments.shared.measuring import percentile
 from experiments.shared.record import experiment, record
+from tests.support.measuring import percentile
 from tests.support.processes import Children, free_ports
 from zkv import Client
 from zkv.launcher.ports import HOST

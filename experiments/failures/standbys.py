@@ -14,118 +14,22 @@ Exit status 1 if a write was lost, or a call failed.
 from __future__ import annotations
 
 import json
-import signal
-import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack
-from functools import partial
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.failures import namespaces
-from experiments.shared.measuring import summary
 from experiments.shared.record import experiment, record
+from tests.support import namespaces
 from tests.support.load import loaded
-from tests.support.processes import Children, Closing
-from tests.support.services import missing, start_etcd, until
+from tests.support.measuring import summary
+from tests.support.services import missing
+from tests.support.standby_trial import FAULTS, NODES, SPAN_S, Cluster, depose
 from zkv.cli.common.live import progress
-from zkv.launcher.processes import python_command
-from zkv.runtime.client.admin_link import AdminLink
-
-MANAGERS: Final = ("manager1", "manager2", "manager3")
-FAULTS: Final = ("killed", "stopped", "cut off", "cut off from nodes")
-NODES: Final = 4
-SPAN_S: Final = 2.0
-"""For how long calls are looked at, before a fault and after it."""
-
-
-class Cluster(Closing):
-    """The calling thread is in the namespace of the nodes until `close`."""
-
-    def __init__(self, shards: int = 1024) -> None:
-        self._shards, self._starts = shards, 0
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
-        with ExitStack() as stack:
-            self._network = network = stack.enter_context(namespaces.Network("nodes", "etcd", *MANAGERS))
-            self._children = stack.enter_context(Children())
-            stack.callback(self._kill)
-            self.etcd: list[subprocess.Popen[bytes]] = []
-            with network.entered("etcd"):
-                self._state, self.etcd = start_etcd(self._children, host=network.address_of("etcd"))
-            stack.enter_context(network.entered("nodes"))
-            self.endpoints = {name: f"tcp://{network.address_of(name)}:5550" for name in MANAGERS}
-            self.managers = ",".join(self.endpoints.values())
-            for name in (*MANAGERS, *(f"server{number + 1}" for number in range(NODES))):
-                self.start(name)
-            self.link = stack.enter_context(AdminLink(self.managers, 30.0))
-            self.settle()
-            self._stack = stack.pop_all()
-
-    def start(self, name: str) -> None:
-        command = python_command("zkv.cli.node", f"--name={name}", f"--manager={self.managers}")
-        if name in MANAGERS:
-            flags = [f"--bind={self.endpoints[name]}", f"--nodes={NODES}", f"--shards={self._shards}", "--founding"]
-            command = self._network.command(name, python_command("zkv.cli.manager", f"--state={self._state}", *flags))
-        self._starts += 1
-        self.processes[name], _ = self._children.start_ready(f"{name}-{self._starts}", [*command, "--insecure"])
-
-    def settle(self) -> None:
-        def is_at_rest() -> bool:
-            status = self.link.status()
-            up = [node for node in status["nodes"] if node["state"] == "up" and node["primaries"]]
-            return status["health"] == "healthy" and len(up) == NODES and self.link.plan()["balanced"]
-
-        until(is_at_rest, "the cluster is at rest")
-
-    def leader(self) -> str:
-        endpoint = self.link.status()["leader"]
-        return next(name for name in MANAGERS if self.endpoints[name] == endpoint)
-
-    def strike(self, name: str, fault: str) -> Callable[[], Any]:
-        """Returns what mends it."""
-        if fault == "killed":
-            self.processes[name].kill()
-            return partial(self.start, name)
-        if fault == "stopped":
-            self.processes[name].send_signal(signal.SIGSTOP)
-            return partial(self.processes[name].send_signal, signal.SIGCONT)
-        if fault == "cut off":
-            self._network.cut(name)
-            return partial(self._network.mend, name)
-        route = partial(namespaces.ip, "-n", self._network.path_of(name).name, "route")
-        route("add", "blackhole", self._network.address_of("nodes"))
-        return partial(route, "del", "blackhole", self._network.address_of("nodes"))
-
-    def _kill(self) -> None:
-        for process in (*self.processes.values(), *self.etcd):
-            process.kill()
-
-    def close(self) -> None:
-        self._stack.close()
-
-
-def depose(cluster: Cluster, fault: str, node: str = "", span_s: float = 0.0) -> tuple[float, float]:
-    """Strike the leader, and kill `node` with it. Returns when that was, and when another leader answered."""
-    leader = cluster.leader()
-    began_s = time.monotonic()
-    mend = cluster.strike(leader, fault)
-    if node:
-        cluster.strike(node, "killed")
-    until(lambda: cluster.leader() != leader, "another manager leads")
-    led_s = time.monotonic()
-    if node:
-        until(lambda: sum(one["state"] == "up" for one in cluster.link.status()["nodes"]) < NODES, "it is missed")
-    time.sleep(max(0.0, began_s + span_s - time.monotonic()))
-    mend()
-    if node:
-        cluster.start(node)
-    cluster.settle()
-    return began_s, led_s
 
 
 def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:

@@ -27,8 +27,8 @@ from typing import Any, Final
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.shared.measuring import summary
 from experiments.shared.record import experiment, record
+from tests.support.measuring import summary
 from zkv import Client, LocalCluster, ZkvError
 from zkv.cli.common.live import progress
 

@@ -18,9 +18,9 @@ from contextlib import ExitStack
 from multiprocessing.connection import Connection
 from typing import Any, Final, NamedTuple
 
-from experiments.failures.namespaces import CLIENTS, MANAGER, NamespacedCluster, Network
 from experiments.shared.filling import fill, key_of, value_of
-from experiments.shared.measuring import percentile
+from tests.support.measuring import percentile
+from tests.support.namespaces import CLIENTS, MANAGER, NamespacedCluster, Network
 from tests.support.processes import working
 from zkv import AsyncClient, LocalCluster, ZkvError
 from zkv.cli.common.live import progress

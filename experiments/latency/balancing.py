@@ -33,9 +33,9 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.failures.slow_replica import cluster
 from experiments.shared.filling import fill, key_of
-from experiments.shared.measuring import median_of, summary
 from experiments.shared.record import experiment, record
 from experiments.shared.wording import newest, number
+from tests.support.measuring import median_of, summary
 from tests.support.processes import answer, running
 from zkv import AsyncClient, Client
 from zkv.bench.clients import exact_loop

@@ -35,8 +35,8 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.filling import key_of, value_of
-from experiments.shared.measuring import percentile, summary
 from experiments.shared.record import experiment, record
+from tests.support.measuring import percentile, summary
 from zkv import AsyncClient, Client, LocalCluster, ZkvError
 from zkv.core.settings import split_endpoint
 from zkv.runtime.client.async_connection import AsyncConnection

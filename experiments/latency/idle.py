@@ -20,8 +20,8 @@ from typing import Final
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.shared.measuring import cpu_s
 from experiments.shared.record import experiment, record
+from tests.support.measuring import cpu_s
 from zkv import Client, LocalCluster
 
 LIMIT_MS_PER_S: Final = 20.0

@@ -21,9 +21,9 @@ from typing import Any, Final
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.shared.measuring import median_of
 from experiments.shared.record import experiment, record
 from experiments.shared.wording import newest, number
+from tests.support.measuring import median_of
 from zkv import Client, LocalCluster
 from zkv.bench.clients import Plan, fill, run
 from zkv.bench.tally import KINDS

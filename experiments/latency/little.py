@@ -28,8 +28,8 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from examples.work_queue import work
 from experiments.shared.filling import fill
-from experiments.shared.measuring import cpu_s, median_of
 from experiments.shared.record import experiment, record
+from tests.support.measuring import cpu_s, median_of
 from zkv import Client, LocalCluster, Map
 
 REST_S: Final = 8.0

@@ -26,8 +26,8 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.filling import fill, key_of, value_of
-from experiments.shared.measuring import curve, median_of, paced, summary
 from experiments.shared.record import experiment, record
+from tests.support.measuring import curve, median_of, paced, summary
 from tests.support.processes import answer, running
 from zkv import Client, LocalCluster
 

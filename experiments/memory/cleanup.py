@@ -32,8 +32,8 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.memory.expiry import Flow
 from experiments.shared.filling import key_of
-from experiments.shared.measuring import median_of
 from experiments.shared.record import experiment, record
+from tests.support.measuring import median_of
 from zkv.core.node.storage.expiration import INTERVAL_MS, RECLAIMED_AT_ONCE
 from zkv.core.node.storage.timing_wheel import Key, TimingWheel
 

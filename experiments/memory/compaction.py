@@ -24,8 +24,8 @@ import click
 import zmq
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.shared.measuring import summary
 from experiments.shared.record import experiment, record
+from tests.support.measuring import summary
 from tests.support.processes import Children, free_ports
 from zkv import Client, LocalCluster
 from zkv.core.settings import NodeConfig

@@ -36,8 +36,8 @@ import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.filling import fill, key_of, put_with_ttls, value_of
-from experiments.shared.measuring import cpu_s, curve, median_of, paced, summary
 from experiments.shared.record import experiment, record
+from tests.support.measuring import cpu_s, curve, median_of, paced, summary
 from tests.support.processes import working
 from zkv import Client, LocalCluster
 from zkv.cli.common.live import progress

@@ -43,7 +43,7 @@ import click
 import msgpack
 
 from experiments.shared.filling import key_of, value_of
-from experiments.shared.measuring import median_of, rss_bytes
+from tests.support.measuring import median_of, rss_bytes
 from tests.support.processes import answer, running
 from zkv.core.node.storage.sizes import ENTRY_BYTES, size_of_all
 from zkv.core.protocol.wire import pack_u64

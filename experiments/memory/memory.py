@@ -44,8 +44,8 @@ from experiments.memory.caches import ExactLru, RandomEviction, zipfian
 from experiments.shared import redis_servers
 from experiments.shared.filling import STEP, fill, key_of, value_of
 from experiments.shared.healing import wait_healthy
-from experiments.shared.measuring import median_of, rss_bytes
 from experiments.shared.record import experiment, record
+from tests.support.measuring import median_of, rss_bytes
 from tests.support.processes import Children, free_ports
 from zkv import Client, LocalCluster
 from zkv.cli.common.live import progress

@@ -12,76 +12,18 @@ Exit status 1 if the client had an error, the map changed, or an attacker was le
 
 from __future__ import annotations
 
-import json
-import subprocess
 import sys
-from collections import Counter
 from collections.abc import Sequence
-from itertools import count, islice
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.security.attackers import ATTACKERS, LET_IN, Target
-from experiments.shared.measuring import paced, rss_bytes, summary
-from experiments.shared.record import ROOT, experiment, record
-from zkv import LocalCluster, ZkvError
-from zkv.core.shardmap import shard_of
-
-PER_S: Final = 200
-HELD: Final = [bytes(2**20), "honest"]
-
-
-def rejected(cluster: LocalCluster) -> Counter[str]:
-    """What all processes have rejected so far."""
-    health = cluster.health()
-    return sum((Counter(one["rejected"]) for one in (health, *health["nodes"])), Counter())
-
-
-def withstand(cluster: LocalCluster, name: str, seconds: float, *, calm_s: float, until: str = "") -> dict[str, Any]:
-    """The figures of one attack. `until`: it goes on, up to 30 times as long, until this kind was rejected."""
-    health, processes, before = cluster.health(), cluster.status(), rejected(cluster)
-    pids = processes["manager"]["pid"], processes["nodes"][0]["pid"]
-    errors, sizes = [], []
-    with cluster.client(timeout_s=10) as kv:
-        own, *held = islice((key for key in map(str, count()) if kv.locate(key) == "server1"), 3)
-        kv.mput(dict(zip(held, HELD, strict=True)))
-        node, peer, *_ = health["nodes"]
-        large, small = ((key, shard_of(key, health["shards"])) for key in held)
-        ids = int(health["cluster"], 16), health["map_version"], int(node["boot"], 16), int(peer["boot"], 16)
-        target = Target(cluster.manager, node["endpoint"], cluster.secret, *ids, large, small)
-
-        def call() -> None:
-            sizes.append(sum(map(rss_bytes, pids)))
-            try:
-                kv.put(own, 1) if len(sizes) % 2 else kv.get(own)
-            except ZkvError as error:
-                errors.append(str(error))
-
-        calm = paced(call, PER_S, calm_s)
-        command = [sys.executable, "-m", "experiments.security.attackers", name, json.dumps(target)]
-        with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as attacker:
-            assert attacker.stdout is not None
-            try:
-                attacker.stdout.readline()
-                attacked = paced(call, PER_S, seconds)
-                while until and until not in rejected(cluster) - before and len(attacked) < 30 * PER_S * seconds:
-                    attacked += paced(call, PER_S, seconds)
-                assert attacker.poll() is None, "the attacker has given up"
-            finally:
-                attacker.kill()
-            let_in = LET_IN in attacker.stdout.read() or kv.mget(held) != HELD
-    return {
-        "errors": len(errors),
-        "let_in": let_in,
-        "map_changes": cluster.health()["map_version"] - health["map_version"],
-        "calm": summary(calm),
-        "attacked": summary(attacked),
-        "grown_mb": round((max(sizes) - sizes[0]) / 1e6),
-        "rejected": dict(rejected(cluster) - before),
-    }
+from experiments.shared.record import experiment, record
+from tests.support.attack_trial import withstand
+from tests.support.attackers import ATTACKERS
+from zkv import LocalCluster
 
 
 def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:

@@ -21,8 +21,8 @@ from typing import Any, Final
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.shared.measuring import cpu_s
 from experiments.shared.record import experiment, record
+from tests.support.measuring import cpu_s
 from tests.support.processes import working
 from zkv import Client, LocalCluster
 

@@ -26,10 +26,10 @@ from urllib.request import ProxyHandler, build_opener
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.shared.measuring import cpu_s, percentile
 from experiments.shared.record import experiment, record
 from tests.support.browser import CHROMIUM, MISSING, browsing
 from tests.support.load import loaded
+from tests.support.measuring import cpu_s, percentile
 from zkv import LocalCluster
 from zkv.cli.common.live import progress
 

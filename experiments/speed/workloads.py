@@ -18,8 +18,8 @@ from typing import Any, Final
 
 import numpy as np
 
-from experiments.shared.measuring import percentile
 from experiments.speed.sides import Awaited, Get, Put, Side
+from tests.support.measuring import percentile
 
 WARM_PART: Final = 0.1
 """Before a measurement the same work is done for this part of its time, so that all connections exist."""

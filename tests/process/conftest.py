@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from experiments.failures import namespaces as module
 from tests.process.support import gone, marked_processes, own_listeners
+from tests.support import namespaces as module
 from zkv import LocalCluster
 
 NAMESPACE = "/proc/thread-self/ns/net"
@@ -62,7 +62,7 @@ def local_cluster() -> Iterator[Callable[..., LocalCluster]]:
 
 @pytest.fixture
 def namespaces() -> Iterator[Any]:
-    """The module `experiments/failures/namespaces.py`. Checks after the test that no namespace is left."""
+    """The module `tests/support/namespaces.py`. Checks after the test that no namespace is left."""
     lack = module.missing()
     if lack is not None:
         pytest.skip(f"no network namespaces: {lack}")

@@ -18,7 +18,7 @@ import time
 from collections.abc import Collection, Iterator
 from typing import Final
 
-from experiments.failures.namespaces import Network, ip
+from tests.support.namespaces import Network, ip
 
 TUN: Final = "/dev/net/tun"
 _TUNSETIFF: Final = 0x400454CA

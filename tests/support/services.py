@@ -18,7 +18,7 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from experiments.failures import namespaces
+from tests.support import namespaces
 from tests.support.processes import Children, Closing, free_ports
 from zkv.launcher.processes import child_environment
 from zkv.runtime.manager.stores.etcd import Etcd

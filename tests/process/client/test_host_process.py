@@ -11,7 +11,7 @@ from textwrap import dedent
 
 import pytest
 
-from experiments.failures import webservers
+from tests.support import webservers
 
 PRELUDE = """
 import asyncio, ctypes, os, sys, traceback

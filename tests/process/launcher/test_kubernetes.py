@@ -24,10 +24,10 @@ import pytest
 import yaml
 from kubernetes_validate import validate
 
-from experiments.failures.namespaces import Network
 from tests.docs.pages import ROOT
 from tests.process.support import WAIT_S, environment, succeed
 from tests.support.load import loaded
+from tests.support.namespaces import Network
 from tests.support.processes import Children
 from tests.support.services import missing, until
 from zkv import Client

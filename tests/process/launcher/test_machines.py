@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from experiments.failures.machines import HOSTS, Trial, torment_on_slurm, torment_over_ssh
 from tests.docs.pages import ROOT, Comparison, blocks_of
 from tests.process.support import gone
+from tests.support.machine_trial import HOSTS, Trial, torment_on_slurm, torment_over_ssh
 from tests.support.services import Site, missing, until
 from zkv.launcher.remote.slurm import job_state
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from experiments.security.attackers import ATTACKERS
-from experiments.security.attacks import withstand
+from tests.support.attack_trial import withstand
+from tests.support.attackers import ATTACKERS
 from zkv import LocalCluster
 
 pytestmark = pytest.mark.process

@@ -1,4 +1,4 @@
-"""The test networks of `experiments/failures/namespaces.py`: isolation, partitions and cleanup."""
+"""The test networks of `tests/support/namespaces.py`: isolation, partitions and cleanup."""
 
 from __future__ import annotations
 

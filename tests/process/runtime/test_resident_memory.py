@@ -4,7 +4,7 @@ import platform
 
 import pytest
 
-from experiments.memory.resident import WORKLOADS, run
+from tests.support.memory_workloads import WORKLOADS, run
 from zkv.runtime.node.resident_memory import MIB, OVERHEAD_PART
 
 pytestmark = [

@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from experiments.failures.standbys import FAULTS, Cluster, depose
 from tests.process.support import WAIT_S, eventually, run
 from tests.support.load import loaded
 from tests.support.processes import Children
 from tests.support.services import missing, start_etcd
+from tests.support.standby_trial import FAULTS, Cluster, depose
 from zkv import Client, __version__
 from zkv.core.manager.state.election import HEAD
 from zkv.runtime.manager.stores.etcd import Etcd

@@ -79,7 +79,7 @@ def pour(dealers: list[Socket], frames: Iterable[bytes], *, may_get: bool = True
             with suppress(zmq.Again):
                 while answer := dealer.recv(zmq.NOBLOCK):
                     if answer[3] != wire.REFUSED and not may_get:
-                        print(LET_IN, flush=True)
+                        print(LET_IN, flush=True)  # noqa: T201
 
 
 def wrong_keys(target: Target) -> None:
@@ -90,11 +90,11 @@ def wrong_keys(target: Target) -> None:
         for endpoint in (target.node, target.manager):
             with dial(endpoint, keys) as dealer:
                 if dealer.poll(5, zmq.POLLOUT):
-                    print(LET_IN, flush=True)
+                    print(LET_IN, flush=True)  # noqa: T201
             with suppress(OSError), socket.create_connection(split_endpoint(endpoint), 1) as old:
                 old.sendall(b"\x01\x00" + bytes((1 + len(hello), 0)) + hello)
                 if wire.MAGIC in old.recv(4096) + old.recv(4096):
-                    print(LET_IN, flush=True)
+                    print(LET_IN, flush=True)  # noqa: T201
 
 
 def _hold(target: Target, words: bytes) -> None:
@@ -239,5 +239,5 @@ if __name__ == "__main__":
     given = Target(*json.loads(sys.argv[2]))
     assert all(map(is_loopback, (given.manager, given.node)))
     raise_limit()
-    print("begins", flush=True)
+    print("begins", flush=True)  # noqa: T201
     ATTACKERS[sys.argv[1]](given)
