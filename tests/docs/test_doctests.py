@@ -1,9 +1,9 @@
-"""Runs the examples in the docstrings of zkv's public classes, from which docs/REFERENCE.md is made.
+"""Run the examples in the docstrings of zkv's public classes, from which docs/REFERENCE.md is generated.
 
-Each docstring begins with a cluster without keys. In its examples `kv` is a client, `cluster` the `LocalCluster`; what
-zkv exports and asyncio have been imported, and `...` stands for anything. Docstrings are collected from the classes
-that programs use, as these have all methods. Everything public must have an example, except methods of `LocalCluster`,
-of which docs/TESTING.md has examples.
+Each docstring starts with an empty cluster. In its examples, `kv` is a client and `cluster` is the `LocalCluster`.
+asyncio and zkv's public names are already imported, and `...` matches anything. Docstrings are collected from the
+concrete classes, because these have all methods. Every public name must have an example, except the methods of
+`LocalCluster`, whose examples are in docs/TESTING.md.
 """
 
 from __future__ import annotations
@@ -50,12 +50,12 @@ CLASSES: Final = (
     PickleCodec,
 )
 LIMIT_S: Final = 60
-"""Timeout of one docstring. Only one that hangs takes that long."""
+"""The timeout for the examples of one docstring. Only a hang reaches it."""
 NAMES: Final = {name: getattr(zkv, name) for name in zkv.__all__} | {"asyncio": asyncio}
 
 
 def docstrings() -> dict[str, str]:
-    """Class or method -> its docstring; what classes share is found once."""
+    """Return the docstring of each public class and method by name. A shared docstring appears once."""
     found: dict[str, str] = {}
     for cls in CLASSES:
         found[cls.__name__] = cls.__doc__ or ""
@@ -69,7 +69,7 @@ def docstrings() -> dict[str, str]:
     return found
 
 
-def test_everything_public_has_an_example() -> None:
+def test_every_public_docstring_has_an_example() -> None:
     found = docstrings()
     assert len(found) > 40
     assert not [name for name, text in found.items() if ">>> " not in text]
@@ -77,7 +77,7 @@ def test_everything_public_has_an_example() -> None:
 
 @pytest.fixture
 def hangs_are_errors() -> Iterator[None]:
-    """An alarm raises TimeoutError in the example that runs when it goes off."""
+    """Make SIGALRM raise TimeoutError in the running example."""
 
     def stop(*_: object) -> None:
         raise TimeoutError(f"this has not returned for {LIMIT_S} s")
@@ -90,18 +90,18 @@ def hangs_are_errors() -> Iterator[None]:
 
 @pytest.mark.process
 @pytest.mark.usefixtures("hangs_are_errors")
-def test_the_examples_are_right() -> None:
+def test_docstring_examples_pass() -> None:
     with LocalCluster(nodes=3, replicas=2, shards=16) as cluster, cluster.client(timeout_s=30.0) as kv:
         assert not [report for name, text in docstrings().items() if (report := failures(name, text, cluster, kv))]
 
 
 def failures(name: str, text: str, cluster: LocalCluster, kv: Client) -> str:
-    """What doctest says of the examples of one docstring; nothing where they are right."""
+    """Run the examples of one docstring and return doctest's failure report, which is empty if they pass."""
     signal.alarm(LIMIT_S)
     for prefix in ("", b""):
         kv.flush(prefix)
     names: dict[str, Any] = {**NAMES, "cluster": cluster, "kv": kv}
-    said: list[str] = []
+    report: list[str] = []
     test = doctest.DocTestParser().get_doctest(text, names, name, None, None)
-    doctest.DocTestRunner(optionflags=doctest.ELLIPSIS).run(test, out=said.append)
-    return "".join(said)
+    doctest.DocTestRunner(optionflags=doctest.ELLIPSIS).run(test, out=report.append)
+    return "".join(report)

@@ -1,4 +1,4 @@
-"""The exception tree."""
+"""Tests of the exception hierarchy."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from zkv import errors
 from zkv.cli.common.options import single_write_failure
 
 
-def test_the_tree() -> None:
+def test_all_errors_derive_from_zkv_error_and_are_exported() -> None:
     assert issubclass(errors.UsageError, ValueError)
     for name in errors.__all__:
         assert issubclass(getattr(errors, name), errors.ZkvError)
@@ -20,18 +20,16 @@ def test_the_tree() -> None:
     assert issubclass(zkv.AdminRefused, errors.UsageError)
 
 
-def test_where_nobody_listens_both_ways_out_are_named() -> None:
-    text = str(errors.unreachable("tcp://127.0.0.1:1", errors.NOT_LISTENING))
-    assert "start a cluster" in text
-    assert "start its manager again, on the same --state-dir" in text
-    assert "start its manager again" in str(
-        single_write_failure(errors.unreachable("tcp://127.0.0.1:1", errors.NOT_LISTENING))
-    )
+def test_unreachable_advises_starting_cluster_or_manager() -> None:
+    error = errors.unreachable("tcp://127.0.0.1:1", errors.NOT_LISTENING)
+    for text in (str(error), str(single_write_failure(error))):
+        assert "`zkv-launch start`" in text
+        assert "--state-dir" in text
 
 
 @pytest.mark.parametrize("name", errors.__all__)
 @pytest.mark.parametrize("outcome_unknown", [True, False])
-def test_an_error_survives_its_way_out_of_a_worker_process(name: str, outcome_unknown: bool) -> None:
+def test_error_keeps_attributes_when_pickled(name: str, outcome_unknown: bool) -> None:
     error = getattr(errors, name)("why", outcome_unknown=outcome_unknown)
     back = pickle.loads(pickle.dumps(error))
     assert type(back) is type(error)
@@ -39,12 +37,12 @@ def test_an_error_survives_its_way_out_of_a_worker_process(name: str, outcome_un
     assert back.outcome_unknown is outcome_unknown
 
 
-def test_a_timeout_assumes_the_worst() -> None:
+def test_only_timed_out_defaults_to_unknown_outcome() -> None:
     assert errors.TimedOut("late").outcome_unknown
     assert not errors.Unavailable("nobody").outcome_unknown
 
 
-def test_the_package_knows_its_names_only() -> None:
+def test_package_lists_exports_and_rejects_unknown_names() -> None:
     assert "Client" in dir(zkv)
     with pytest.raises(AttributeError, match="no_such_thing"):
         _ = zkv.no_such_thing

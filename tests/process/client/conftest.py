@@ -1,7 +1,7 @@
-"""Fixtures for tests of clients: each face of the client (see `faces`), and a cluster that is emptied before each test.
+"""Fixtures for client tests: each front end (see `front_ends`), and a cluster that is emptied before each test.
 
-A module has one cluster for all tests that do not disturb it. So the check that no process or file is left runs after
-each module, not after each test.
+All tests of a module that inject no faults share one cluster. The check for leaked processes and files therefore runs
+after each module, not after each test.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from zkv import Client, LocalCluster
 
 @pytest.fixture(scope="module", autouse=True)
 def nothing_is_left(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """Check after each module that no process, no listening socket and no file of a running cluster is left."""
+    """Check after each module that no process, listening socket or cluster file has leaked."""
     directory = tmp_path_factory.mktemp("left")
     temporary = directory / "tmp"
     temporary.mkdir()
     with pytest.MonkeyPatch.context() as patch:
         for name in [name for name in os.environ if name.startswith("ZKV_")]:
-            patch.delenv(name)  # a developer's settings must not decide what is tested
+            patch.delenv(name)  # the developer's settings must not affect the tests
         patch.setenv("TMPDIR", str(temporary))
         patch.setattr(tempfile, "tempdir", str(temporary))
         patch.setenv("HOME", str(directory / "home"))
@@ -46,8 +46,8 @@ def nothing_is_left(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     scope="module",
     params=[pytest.param(name, marks=pytest.mark.slow if name == "uvloop" else ()) for name in FRONT_ENDS],
 )
-def face(request: pytest.FixtureRequest) -> FrontEnd:
-    """A way of using zkv; each test is run with all of them."""
+def front_end(request: pytest.FixtureRequest) -> FrontEnd:
+    """A client front end. Tests that use this fixture run once with each."""
     if importlib.util.find_spec(request.param) is None and request.param != "blocking":
         pytest.skip(f"{request.param} is not installed")
     return FrontEnd(request.param)
@@ -55,22 +55,22 @@ def face(request: pytest.FixtureRequest) -> FrontEnd:
 
 @pytest.fixture(scope="module")
 def cluster(nothing_is_left: None) -> Iterator[LocalCluster]:
-    """A cluster that no test of the module disturbs."""
+    """A shared cluster, in which tests must not inject faults."""
     with LocalCluster(nodes=3, replicas=2, shards=16) as cluster:
         yield cluster
 
 
 @pytest.fixture(scope="module")
-def housekeeper(cluster: LocalCluster) -> Iterator[Client]:
-    """A client for preparing and cleaning up, which is not itself tested."""
+def setup_client(cluster: LocalCluster) -> Iterator[Client]:
+    """A blocking client for setup and cleanup."""
     with cluster.client(timeout_s=30.0) as client:
         yield client
 
 
 @pytest.fixture
-def kv(face: FrontEnd, cluster: LocalCluster, housekeeper: Client) -> Iterator[Client]:
-    """The client under test, with a cluster without keys."""
+def kv(front_end: FrontEnd, cluster: LocalCluster, setup_client: Client) -> Iterator[Client]:
+    """The client under test, connected to an empty cluster."""
     for prefix in ("", b""):
-        housekeeper.mdelete(housekeeper.keys(prefix))
-    with face.open(cluster.manager, timeout_s=30.0) as client:
+        setup_client.mdelete(setup_client.keys(prefix))
+    with front_end.open(cluster.manager, timeout_s=30.0) as client:
         yield client

@@ -1,8 +1,8 @@
-"""Runs one test with every face of the client: blocking, asyncio and uvloop. Tests are written for a blocking client.
+"""Run one test, written for a blocking client, with every front end: blocking, asyncio and uvloop.
 
-An asynchronous client is wrapped to be used like a blocking one: the wrapper runs each awaitable to its end in an event
-loop. What has to happen at the same time is written as *scripts*: generators that yield calls of the client and are
-sent the results. The blocking face runs them in threads, the others as tasks.
+An asynchronous client is wrapped so that each awaitable runs to completion in an event loop. Concurrent work is written
+as *scripts*: generators that yield client calls and are sent the results. The blocking front end runs scripts in
+threads, and the others run them as tasks.
 """
 
 from __future__ import annotations
@@ -23,24 +23,24 @@ FRONT_ENDS: Final = ("blocking", "asyncio", "uvloop")
 
 T = TypeVar("T")
 ScriptCall = Callable[[Any], Any]
-"""One call of a client."""
+"""A function that makes one call on a client."""
 Script = Generator[ScriptCall, Any, T]
 
 
 def script_call(method: str, *arguments: Any, **options: Any) -> ScriptCall:
-    """One call of a method, for a script to yield: `ask("get", "key1")`."""
+    """Return a method call for a script to yield: `script_call("get", "key1")`."""
     return lambda kv: getattr(kv, method)(*arguments, **options)
 
 
 class FrontEnd:
-    """One way of using zkv: "blocking", "asyncio" or "uvloop"."""
+    """One client front end: "blocking", "asyncio" or "uvloop"."""
 
     def __init__(self, name: str) -> None:
         self.name = name
 
     @contextmanager
     def open(self, manager: str, **options: Any) -> Iterator[Client]:
-        """A client of this face that is used like a blocking one; closed at the end."""
+        """Open a client of this front end with a blocking interface, and close it afterwards."""
         if self.name == "blocking":
             with Client(manager, **options) as kv:
                 yield kv
@@ -53,7 +53,7 @@ class FrontEnd:
                 yield kv
 
     def run(self, kv: Client, scripts: Sequence[Script[Any]]) -> list[Any]:
-        """Run scripts on one client at the same time; returns their results, in order. Raises the first error."""
+        """Run scripts concurrently on one client. Return their results in order, or raise the first error."""
         if isinstance(kv, Awaited):
             return kv.runner.run(_run_concurrently(kv.inner, scripts))
         with ThreadPoolExecutor(len(scripts)) as pool:
@@ -61,7 +61,7 @@ class FrontEnd:
 
 
 class Awaited:
-    """An asynchronous client, or a pipeline, lock, watch or scan of one, that is used like a blocking one."""
+    """A blocking wrapper around an asynchronous client, pipeline, lock, watch or scan."""
 
     def __init__(self, inner: Any, runner: asyncio.Runner) -> None:
         self.inner = inner

@@ -1,4 +1,4 @@
-"""Keys that expire, with every face. No test waits for a certain time: it waits until what must happen has happened."""
+"""Tests of key expiry, with every front end. They wait for conditions, not for fixed times."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ pytestmark = pytest.mark.process
 LONG_S = 3600.0
 
 
-def lives(kv: Client, key: str) -> bool:
-    """Whether a key has a time to live, of at most `LONG_S`."""
+def has_ttl(kv: Client, key: str) -> bool:
+    """Return whether the key has a time to live of at most `LONG_S`."""
     left_s = kv.ttl(key)
     return left_s is not None and 0 < left_s <= LONG_S
 
 
-def test_a_key_expires(kv: Client) -> None:
+def test_expired_key_is_missing_for_all_operations(kv: Client) -> None:
     put = kv.put("key", 1, ttl_s=0.05)
     eventually(lambda: not kv.exists("key"), "the key expires")
     assert kv.get("key") is None
@@ -36,18 +36,18 @@ def test_a_key_expires(kv: Client) -> None:
     assert kv.ttl("key") == inf
 
 
-def test_every_write_that_takes_a_time_to_live(kv: Client) -> None:
+def test_writes_accept_ttl(kv: Client) -> None:
     put = kv.put("put", 1, ttl_s=LONG_S)
     assert kv.cas("put", 2, version=put.version, ttl_s=LONG_S) is not None
     assert kv.put("absent", 1, if_absent=True, ttl_s=LONG_S) is not None
     assert kv.put("absent", 1, if_present=True, ttl_s=LONG_S) is not None
     kv.getset("getset", 1, ttl_s=LONG_S)
     kv.mput({"a": 1, "b": 2}, ttl_s=LONG_S)
-    assert all(lives(kv, key) for key in ("put", "absent", "getset", "a", "b"))
+    assert all(has_ttl(kv, key) for key in ("put", "absent", "getset", "a", "b"))
     assert kv.ttl("none such") is None
 
 
-def test_what_clears_a_time_to_live_and_what_keeps_it(kv: Client) -> None:
+def test_put_clears_ttl_and_incr_and_append_keep_it(kv: Client) -> None:
     for key in ("put", "cas", "getset", "incr", "append"):
         kv.put(key, "" if key == "append" else 0, ttl_s=LONG_S)
     entry = kv.entry("cas")
@@ -58,18 +58,18 @@ def test_what_clears_a_time_to_live_and_what_keeps_it(kv: Client) -> None:
     kv.incr("incr")
     kv.append("append", "text")
     assert [kv.ttl(key) for key in ("put", "cas", "getset")] == [inf, inf, inf]
-    assert lives(kv, "incr")
-    assert lives(kv, "append")
+    assert has_ttl(kv, "incr")
+    assert has_ttl(kv, "append")
     assert kv.mget(["incr", "append"]) == [1, "text"]
 
 
-def test_touch_and_persist(kv: Client) -> None:
+def test_touch_sets_ttl_and_persist_removes_it(kv: Client) -> None:
     put = kv.put("key", {"a": 1})
     touched = kv.touch("key", LONG_S)
     assert touched is not None
     assert touched.version > put.version
     assert touched.server == put.server
-    assert lives(kv, "key")
+    assert has_ttl(kv, "key")
     persisted = kv.persist("key")
     assert persisted is not None
     assert persisted.version > touched.version
@@ -83,7 +83,7 @@ def test_touch_and_persist(kv: Client) -> None:
     assert kv.persist("key") is None
 
 
-def test_in_a_pipeline(kv: Client) -> None:
+def test_ttl_operations_work_in_pipeline(kv: Client) -> None:
     p: Any = kv.pipeline()
     p.put("a", 1, ttl_s=LONG_S)
     p.put("b", 1)
@@ -101,7 +101,7 @@ def test_in_a_pipeline(kv: Client) -> None:
 
 
 @pytest.mark.parametrize("ttl_s", [0, -1, 0.0009, nan, inf, 1e12, "5"])
-def test_times_to_live_that_cannot_be(kv: Client, ttl_s: Any) -> None:
+def test_invalid_ttl_is_rejected(kv: Client, ttl_s: Any) -> None:
     for wrong in (
         lambda: kv.put("key", 1, ttl_s=ttl_s),
         lambda: kv.mput({"key": 1}, ttl_s=ttl_s),

@@ -1,8 +1,9 @@
-"""Every method, with every face, while primaries are killed and paused; and what errors say when nobody can answer."""
+"""Tests of every client method while primaries are killed and paused, and of errors when no replica is available."""
 
 from __future__ import annotations
 
 import pickle
+import re
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -13,83 +14,86 @@ import pytest
 
 from tests.process.client.front_ends import FrontEnd, Script, ScriptCall, script_call
 from tests.process.support import WAIT_S, eventually
+from tests.support.wording import raises
 from zkv import Client, LocalCluster, PutResult, ShardUnavailable, TimedOut, ZkvError
+from zkv.core.client.client import RESULT_LOST
+from zkv.core.protocol import wire
 from zkv.core.shardmap import shard_of
 
 pytestmark = pytest.mark.process
 
 ROUNDS = 3
-"""Rounds of every script between one disturbance and the next."""
+"""The number of rounds that every script completes between two faults."""
 
 Check = Callable[[Client], None]
-"""What must hold when the storm is over."""
+"""A function that checks the final state after the last fault."""
 
 
-class Storm:
-    """Disturbs a cluster step by step while scripts work in it: the next step comes when every script got further."""
+class FaultSequence:
+    """Injects a sequence of faults while scripts run. Each fault follows once every script has made progress."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self.cluster = cluster
-        self.over = threading.Event()
+        self.stopped = threading.Event()
         self.rounds: dict[str, int] = {}
 
-    def rages(self, name: str) -> bool:
-        """Count a round of the script `name`; False: it was the last."""
+    def next_round(self, name: str) -> bool:
+        """Count a round of the script `name`. Return False if the script should stop."""
         self.rounds[name] = self.rounds.get(name, -1) + 1
-        return not self.over.is_set()
+        return not self.stopped.is_set()
 
-    def watched(self, script: Script[Check]) -> Script[Check]:
-        """A script whose failure ends the storm."""
+    def supervised(self, script: Script[Check]) -> Script[Check]:
+        """Run a script, and stop injecting faults if it fails."""
         try:
             return (yield from script)
         except BaseException:
-            self.over.set()
+            self.stopped.set()
             raise
 
     @contextmanager
-    def raging(self, scripts: int) -> Iterator[None]:
+    def running(self, scripts: int) -> Iterator[None]:
         with ThreadPoolExecutor(1) as pool:
-            storm = pool.submit(self._rage, scripts)
+            injecting = pool.submit(self._inject, scripts)
             try:
                 yield
             finally:
-                self.over.set()
-                storm.result()
+                self.stopped.set()
+                injecting.result()
 
-    def _rage(self, scripts: int) -> None:
+    def _inject(self, scripts: int) -> None:
         try:
             with self.cluster.client(timeout_s=WAIT_S) as kv:
-                eventually(lambda: len(self.rounds) == scripts, "all scripts have begun")
-                self._calm()
+                eventually(lambda: len(self.rounds) == scripts, "all scripts have started")
+                self._await_progress()
                 self.cluster.kill(kv.locate("count"))
-                self._calm()
-                self.cluster.wait_healthy()  # three copies: one may be paused, another be killed
+                self._await_progress()
+                self.cluster.wait_healthy()  # with three replicas, one may be paused and another killed
                 paused = kv.locate("log")
                 self.cluster.pause(paused)
-                self._calm()
+                self._await_progress()
                 self.cluster.resume(paused)
-                self._calm()
+                self._await_progress()
                 self.cluster.kill(kv.locate("chain"))
-                self._calm()
+                self._await_progress()
         finally:
-            self.over.set()
+            self.stopped.set()
 
-    def _calm(self) -> None:
+    def _await_progress(self) -> None:
         """Wait until every script has done `ROUNDS` more rounds."""
         target = {name: rounds + ROUNDS for name, rounds in self.rounds.items()}
         eventually(
-            lambda: self.over.is_set() or all(self.rounds[name] >= target[name] for name in target),
-            "all scripts get further",
+            lambda: self.stopped.is_set() or all(self.rounds[name] >= target[name] for name in target),
+            "all scripts make progress",
         )
 
 
-# --- what is done in the storm -------------------------------------------------------------------------------------
+# --- workloads --------------------------------------------------------------------------------------------------------
 
 
-def putting(storm: Storm) -> Script[Check]:
+def put_script(faults: FaultSequence) -> Script[Check]:
     stored: dict[str, tuple[int, PutResult]] = {}
     number = 0
-    while storm.rages("put"):
+    while faults.next_round("put"):
         key = f"put{number % 20}"
         result = yield script_call("put", key, number)
         assert key not in stored or result.version > stored[key][1].version
@@ -105,9 +109,9 @@ def putting(storm: Storm) -> Script[Check]:
     return check
 
 
-def putting_many(storm: Storm) -> Script[Check]:
+def mput_script(faults: FaultSequence) -> Script[Check]:
     keys, number = [f"mput{place}" for place in range(100)], 0
-    while storm.rages("mput"):
+    while faults.next_round("mput"):
         number += 1
         results = yield script_call("mput", dict.fromkeys(keys, number))
         assert all(type(result) is PutResult for result in results)
@@ -119,9 +123,9 @@ def putting_many(storm: Storm) -> Script[Check]:
     return check
 
 
-def counting(storm: Storm, name: str, sums: list[int], unknown: list[ZkvError]) -> Script[Check]:
-    """Several of these scripts count in one key."""
-    while storm.rages(name):
+def incr_script(faults: FaultSequence, name: str, sums: list[int], unknown: list[ZkvError]) -> Script[Check]:
+    """Increment a counter that several scripts share."""
+    while faults.next_round(name):
         try:
             sums.append((yield script_call("incr", "count")))
         except TimedOut as error:
@@ -134,10 +138,10 @@ def counting(storm: Storm, name: str, sums: list[int], unknown: list[ZkvError]) 
     return check
 
 
-def appending(storm: Storm) -> Script[Check]:
+def append_script(faults: FaultSequence) -> Script[Check]:
     words: list[str] = []
     length = 0
-    while storm.rages("append"):
+    while faults.next_round("append"):
         words.append(f"{len(words)} ")
         length += len(words[-1])
         assert (yield script_call("append", "log", words[-1])) == length
@@ -148,9 +152,9 @@ def appending(storm: Storm) -> Script[Check]:
     return check
 
 
-def chaining(storm: Storm, name: str, links: list[int]) -> Script[Check]:
-    """Several of these scripts add links to one chain by `cas`; one that is not the first tries again."""
-    while storm.rages(name):
+def cas_script(faults: FaultSequence, name: str, links: list[int]) -> Script[Check]:
+    """Advance a counter that several scripts share by `cas`, retrying after a conflict."""
+    while faults.next_round(name):
         entry = yield script_call("entry", "chain")
         last, version = (0, 0) if entry is None else (entry.value, entry.version)
         if (yield script_call("cas", "chain", last + 1, version=version)) is not None:
@@ -162,9 +166,9 @@ def chaining(storm: Storm, name: str, links: list[int]) -> Script[Check]:
     return check
 
 
-def swapping(storm: Storm) -> Script[Check]:
+def getset_script(faults: FaultSequence) -> Script[Check]:
     number = 0
-    while storm.rages("getset"):
+    while faults.next_round("getset"):
         assert (yield script_call("getset", "baton", number + 1, 0)) == number
         number += 1
 
@@ -174,8 +178,8 @@ def swapping(storm: Storm) -> Script[Check]:
     return check
 
 
-def coming_and_going(storm: Storm) -> Script[Check]:
-    while storm.rages("put and delete"):
+def put_delete_script(faults: FaultSequence) -> Script[Check]:
+    while faults.next_round("put and delete"):
         assert (yield script_call("put", "guest", 1, if_absent=True)) is not None
         assert (yield script_call("put", "guest", 2, if_absent=True)) is None
         written = yield script_call("put", "guest", 3, if_present=True)
@@ -190,9 +194,9 @@ def coming_and_going(storm: Storm) -> Script[Check]:
     return check
 
 
-def deleting_many(storm: Storm) -> Script[Check]:
+def mdelete_script(faults: FaultSequence) -> Script[Check]:
     keys = [f"many{place}" for place in range(30)]
-    while storm.rages("mdelete"):
+    while faults.next_round("mdelete"):
         yield script_call("mput", dict.fromkeys(keys, 1))
         assert all(result.existed for result in (yield script_call("mdelete", keys)))
         assert not any(result.existed for result in (yield script_call("mdelete", keys)))
@@ -203,7 +207,7 @@ def deleting_many(storm: Storm) -> Script[Check]:
     return check
 
 
-def piping(storm: Storm) -> Script[Check]:
+def pipeline_script(faults: FaultSequence) -> Script[Check]:
     number = 0
 
     def pipeline(kv: Any) -> Any:
@@ -215,15 +219,15 @@ def piping(storm: Storm) -> Script[Check]:
             p.put(f"pipe{place}", number)
         return p.execute()
 
-    while storm.rages("pipeline"):
+    while faults.next_round("pipeline"):
         results = yield pipeline
         expected = [number + place + 1 for place in range(10)]
         assert results[0::4] == expected
         assert results[1::4] == sorted(results[1::4])
         assert all(type(result) is PutResult for result in results[3::4])
         for result, value in zip(results[2::4], expected, strict=True):
-            # A read that is tried again would see the writes after it, so it may fail instead (SAFETY 24).
-            assert result == value or "its answer is lost" in str(result)
+            # A retried read would see the writes queued after it, so it may fail instead (SAFETY 24).
+            assert result == value or RESULT_LOST[wire.OVERTAKEN] in str(result)
         assert results[-2] == expected[-1]
         number += 10
 
@@ -234,14 +238,14 @@ def piping(storm: Storm) -> Script[Check]:
     return check
 
 
-def locking(storm: Storm, name: str, tokens: list[int]) -> Script[Check]:
-    """Several of these scripts count in one key under a lock, by reading the count and writing it back."""
+def lock_script(faults: FaultSequence, name: str, tokens: list[int]) -> Script[Check]:
+    """Increment a shared counter by get and put under a lock."""
 
     def of(method: Any, *arguments: Any) -> ScriptCall:
         return lambda _: method(*arguments)
 
-    while storm.rages(name):
-        lock: Any = yield script_call("lock", "storm", ttl_s=60.0)
+    while faults.next_round(name):
+        lock: Any = yield script_call("lock", "job", ttl_s=60.0)
         tokens.append((yield of(lock.acquire)))
         count = yield script_call("get", "locked", 0)
         yield of(lock.renew)
@@ -255,16 +259,16 @@ def locking(storm: Storm, name: str, tokens: list[int]) -> Script[Check]:
     return check
 
 
-def looking(storm: Storm) -> Script[Check]:
+def read_script(faults: FaultSequence) -> Script[Check]:
     keys = {f"static{place}" for place in range(200)}
     yield script_call("mput", dict.fromkeys(keys, 0))
     last = 0
-    while storm.rages("look"):
+    while faults.next_round("look"):
         assert set((yield script_call("keys", "static"))) == keys
         yield script_call("wait", list(keys))
         for read in ("any", "primary"):
             count = yield script_call("get", "count", 0, read=read)
-            assert count >= last  # no read shows less than an earlier one
+            assert count >= last  # reads are monotonic
             last = count
 
     def check(kv: Client) -> None:
@@ -273,63 +277,69 @@ def looking(storm: Storm) -> Script[Check]:
     return check
 
 
-def test_every_method_in_a_storm(face: FrontEnd) -> None:
-    """One client works on while nodes are killed, paused and resumed, and each write takes effect once."""
+def test_writes_take_effect_once_during_kills_and_pauses(front_end: FrontEnd) -> None:
+    """One client keeps using every method while nodes are killed, paused and resumed."""
     sums: list[int] = []
     unknown: list[ZkvError] = []
     links: list[int] = []
     tokens: list[int] = []
-    with LocalCluster(nodes=5, replicas=3, shards=64) as cluster, face.open(cluster.manager, timeout_s=WAIT_S) as kv:
-        storm = Storm(cluster)
+    with (
+        LocalCluster(nodes=5, replicas=3, shards=64) as cluster,
+        front_end.open(cluster.manager, timeout_s=WAIT_S) as kv,
+    ):
+        faults = FaultSequence(cluster)
         scripts = [
-            putting(storm),
-            putting_many(storm),
-            counting(storm, "count 1", sums, unknown),
-            counting(storm, "count 2", sums, unknown),
-            appending(storm),
-            chaining(storm, "chain 1", links),
-            chaining(storm, "chain 2", links),
-            swapping(storm),
-            coming_and_going(storm),
-            deleting_many(storm),
-            piping(storm),
-            locking(storm, "lock 1", tokens),
-            locking(storm, "lock 2", tokens),
-            looking(storm),
+            put_script(faults),
+            mput_script(faults),
+            incr_script(faults, "count 1", sums, unknown),
+            incr_script(faults, "count 2", sums, unknown),
+            append_script(faults),
+            cas_script(faults, "chain 1", links),
+            cas_script(faults, "chain 2", links),
+            getset_script(faults),
+            put_delete_script(faults),
+            mdelete_script(faults),
+            pipeline_script(faults),
+            lock_script(faults, "lock 1", tokens),
+            lock_script(faults, "lock 2", tokens),
+            read_script(faults),
         ]
-        with storm.raging(len(scripts)):
-            checks = face.run(kv, [storm.watched(script) for script in scripts])
+        with faults.running(len(scripts)):
+            checks = front_end.run(kv, [faults.supervised(script) for script in scripts])
         for check in checks:
             check(kv)
         assert not unknown
 
 
-# --- nobody can answer ---------------------------------------------------------------------------------------------
+# --- no replica is available ------------------------------------------------------------------------------------------
 
 
-def test_errors_say_what_is_known(face: FrontEnd) -> None:
-    """Without a second copy: keys of a node that is paused time out, and those of one that is dead are gone."""
-    with LocalCluster(nodes=2, replicas=1, shards=16) as cluster, face.open(cluster.manager, timeout_s=WAIT_S) as kv:
+def test_errors_without_backup_report_outcome_shard_and_endpoint(front_end: FrontEnd) -> None:
+    """With one replica, calls to a paused node time out, and calls to a dead node raise ShardUnavailable."""
+    with (
+        LocalCluster(nodes=2, replicas=1, shards=16) as cluster,
+        front_end.open(cluster.manager, timeout_s=WAIT_S) as kv,
+    ):
         keys = [f"key{number}" for number in range(50)]
         kv.mput(dict.fromkeys(keys, 0))
         lost = [key for key in keys if kv.locate(key) == "server1"]
         kept = [key for key in keys if key not in lost]
         endpoint = next(node["endpoint"] for node in cluster.status()["nodes"] if node["name"] == "server1")
         cluster.pause("server1")
-        _time_out(kv, lost, kept, endpoint)
+        _check_timeouts(kv, lost, kept, endpoint)
         cluster.kill("server1")
         eventually(lambda: cluster.health()["inactive_shards"], "the manager knows that it is dead")
-        _lose(kv, lost, kept)
+        _check_lost_shards(kv, lost, kept)
 
 
-def _time_out(kv: Client, lost: list[str], kept: list[str], endpoint: str) -> None:
+def _check_timeouts(kv: Client, lost: list[str], kept: list[str], endpoint: str) -> None:
     writes: list[ScriptCall] = [
         script_call("put", lost[0], 1),
         script_call("incr", lost[0]),
-    ]  # (not all of them: after a while the node is taken for dead)
+    ]  # only two writes, because the paused node is soon declared dead
     for what, unknown in [(script_call("get", lost[0], timeout_s=0.1), False), *((write, True) for write in writes)]:
         with pytest.raises(TimedOut) as raised:
-            what(_Hasty(kv))
+            what(_ShortTimeout(kv))
         error = raised.value
         assert error.outcome_unknown is unknown
         assert (error.endpoint, error.shard) == (endpoint, shard_of(lost[0], 16))
@@ -341,8 +351,8 @@ def _time_out(kv: Client, lost: list[str], kept: list[str], endpoint: str) -> No
     assert kv.get(kept[0]) == 2
 
 
-class _Hasty:
-    """A client whose calls have little time."""
+class _ShortTimeout:
+    """A client wrapper whose calls have a short timeout."""
 
     def __init__(self, kv: Client) -> None:
         self.kv = kv
@@ -351,7 +361,7 @@ class _Hasty:
         return lambda *arguments, **options: getattr(self.kv, name)(*arguments, **{"timeout_s": 0.1, **options})
 
 
-def _lose(kv: Client, lost: list[str], kept: list[str]) -> None:
+def _check_lost_shards(kv: Client, lost: list[str], kept: list[str]) -> None:
     for what in (
         script_call("get", lost[0]),
         script_call("entry", lost[0]),
@@ -370,10 +380,10 @@ def _lose(kv: Client, lost: list[str], kept: list[str]) -> None:
             what(kv)
         assert raised.value.outcome_unknown is False
         assert raised.value.shard is not None
-    with pytest.raises(ShardUnavailable, match="its keys are lost") as raised:
+    with raises(ShardUnavailable) as raised:
         kv.mput({kept[0]: 3, lost[0]: 3, kept[1]: 3})
     assert raised.value.outcome_unknown  # the others were written
-    assert raised.value.__notes__ == ["1 of 3 operations failed; the others were done"]
+    assert [re.findall(r"\d+", note) for note in raised.value.__notes__] == [["1", "3"]]  # 1 of 3 failed
     assert kv.mget([kept[0], lost[0], kept[1], lost[1]], return_exceptions=True)[::2] == [3, 3]
     results = kv.mdelete([kept[0], lost[0], lost[1]], return_exceptions=True)
     assert [type(result).__name__ for result in results] == ["DeleteResult", "ShardUnavailable", "ShardUnavailable"]
@@ -385,5 +395,5 @@ def _lose(kv: Client, lost: list[str], kept: list[str]) -> None:
     with pytest.raises(ShardUnavailable) as of_handle:
         failed.result()
     assert of_handle.value is raised.value
-    assert not raised.value.outcome_unknown  # a pipeline's errors are those of single operations
+    assert not raised.value.outcome_unknown  # each error of a pipeline belongs to a single operation
     assert p.results[1] is raised.value

@@ -1,4 +1,4 @@
-"""Operations on one key, with every face: what they return, what they refuse, and what they say when they fail."""
+"""Tests of the results and errors of single-key operations, with every front end."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ VALUE_LIMIT_BYTES = 16 * 2**20
 
 @pytest.fixture
 def fresh(request: pytest.FixtureRequest) -> str:
-    """A key that nobody ever wrote: the others may have tombstones."""
+    """A key that has never been written. Other keys may have tombstones."""
     return f"fresh:{request.node.name}"
 
 
 # --- reading -------------------------------------------------------------------------------------------------------
 
 
-def test_get_entry_and_exists(kv: Client, cluster: LocalCluster) -> None:
+def test_get_entry_and_exists_return_stored_key(kv: Client, cluster: LocalCluster) -> None:
     put = kv.put("key", {"a": [1, (2, None)]})
     assert isinstance(put, PutResult)
     assert put.server in cluster.names
@@ -36,7 +36,7 @@ def test_get_entry_and_exists(kv: Client, cluster: LocalCluster) -> None:
     assert kv.locate("key") == put.server
 
 
-def test_what_is_missing_has_defaults(kv: Client) -> None:
+def test_missing_key_returns_defaults(kv: Client) -> None:
     assert kv.get("key") is None
     assert kv.get("key", "default") == "default"
     assert kv.get("key", default=7) == 7
@@ -49,7 +49,7 @@ def test_what_is_missing_has_defaults(kv: Client) -> None:
     assert kv.get("key") == 3
 
 
-def test_none_is_a_value_and_not_the_lack_of_one(kv: Client) -> None:
+def test_stored_none_differs_from_missing_key(kv: Client) -> None:
     kv.put("key", None)
     assert kv.get("key", "default") is None
     assert kv.mget(["key", "missing"], "default") == [None, "default"]
@@ -63,7 +63,7 @@ def test_none_is_a_value_and_not_the_lack_of_one(kv: Client) -> None:
 
 
 @pytest.mark.parametrize("key", ["", "key", "schlüssel", "k" * 4096, b"", b"\x00\xff", b"k" * 4096])
-def test_keys_that_can_be(kv: Client, key: str | bytes) -> None:
+def test_valid_str_and_bytes_keys_round_trip(kv: Client, key: str | bytes) -> None:
     kv.put(key, "value")
     assert kv.get(key) == "value"
     other = key.encode() if isinstance(key, str) else key.decode("latin-1")
@@ -73,10 +73,10 @@ def test_keys_that_can_be(kv: Client, key: str | bytes) -> None:
 
 
 @pytest.mark.parametrize("options", [{"read": "any"}, {"read": "any", "hedge": True}, {"read": "any", "sticky": True}])
-def test_any_replica_shows_what_was_written(
-    kv: Client, face: FrontEnd, cluster: LocalCluster, options: dict[str, Any]
+def test_read_any_returns_latest_write(
+    kv: Client, front_end: FrontEnd, cluster: LocalCluster, options: dict[str, Any]
 ) -> None:
-    with face.open(cluster.manager, timeout_s=30.0, **options) as reader:
+    with front_end.open(cluster.manager, timeout_s=30.0, **options) as reader:
         for number in range(50):
             put = kv.put("key", number)
             assert reader.get("key") == number
@@ -89,9 +89,9 @@ def test_any_replica_shows_what_was_written(
         assert reader.get("missing", 0) == 0
 
 
-def test_stale_reads_show_what_was_committed(kv: Client, face: FrontEnd, cluster: LocalCluster) -> None:
+def test_stale_read_returns_committed_value(kv: Client, front_end: FrontEnd, cluster: LocalCluster) -> None:
     versions = [kv.put("key", number).version for number in range(20)]
-    with face.open(cluster.manager, timeout_s=30.0, read="stale", hedge=True, sticky=True) as reader:
+    with front_end.open(cluster.manager, timeout_s=30.0, read="stale", hedge=True, sticky=True) as reader:
         for _ in range(50):
             entry = reader.entry("key")
             assert entry is None or entry.version == versions[entry.value]
@@ -103,7 +103,7 @@ def test_stale_reads_show_what_was_committed(kv: Client, face: FrontEnd, cluster
 # --- writing -------------------------------------------------------------------------------------------------------
 
 
-def test_versions_grow_with_every_change(kv: Client) -> None:
+def test_version_increases_with_every_write(kv: Client) -> None:
     versions = [kv.put("key", 1).version, kv.put("key", 1).version]
     kv.incr("key")
     versions.append(_version(kv))
@@ -122,7 +122,7 @@ def _version(kv: Client) -> int:
     return entry.version
 
 
-def test_put_under_conditions(kv: Client) -> None:
+def test_conditional_put_writes_only_if_condition_holds(kv: Client) -> None:
     assert kv.put("key", 1, if_present=True) is None
     assert kv.get("key") is None
     first = kv.put("key", 2, if_absent=True)
@@ -138,27 +138,27 @@ def test_put_under_conditions(kv: Client) -> None:
     assert third is not None
     assert third.version > second.version
     assert kv.get("key") == 6
-    # Conditions that are switched off are none.
+    # False and None set no condition.
     assert kv.put("key", 7, if_absent=False, if_present=False, if_version=None) is not None
 
 
-def test_version_of_what_is_missing(kv: Client, fresh: str) -> None:
+def test_missing_key_matches_version_zero_and_its_tombstone(kv: Client, fresh: str) -> None:
     assert kv.put(fresh, 1, if_version=1) is None
     assert kv.delete(fresh, if_version=0) is None
     assert kv.delete(fresh)[:2] == (False, 0)
     assert kv.put(fresh, 1, if_version=0) is not None
-    tomb = kv.delete(fresh)
-    assert kv.delete(fresh)[:2] == (False, tomb.version)
-    assert kv.delete(fresh, if_version=tomb.version) is None
-    written = kv.put(fresh, 2, if_version=tomb.version)  # "as it was when I saw it deleted"
+    tombstone = kv.delete(fresh)
+    assert kv.delete(fresh)[:2] == (False, tombstone.version)
+    assert kv.delete(fresh, if_version=tombstone.version) is None
+    written = kv.put(fresh, 2, if_version=tombstone.version)  # unchanged since the delete
     assert written is not None
-    assert written.version > tomb.version
+    assert written.version > tombstone.version
     kv.delete(fresh)
-    assert kv.put(fresh, 3, if_version=tomb.version) is None
+    assert kv.put(fresh, 3, if_version=tombstone.version) is None
     assert kv.put(fresh, 3, if_version=0) is not None
 
 
-def test_cas(kv: Client, fresh: str) -> None:
+def test_cas_succeeds_only_with_current_version(kv: Client, fresh: str) -> None:
     first = kv.cas(fresh, "a", version=0)
     assert first is not None
     assert kv.cas(fresh, "b", version=0) is None
@@ -167,7 +167,7 @@ def test_cas(kv: Client, fresh: str) -> None:
     assert kv.get(fresh) == "b"
 
 
-def test_delete(kv: Client, cluster: LocalCluster) -> None:
+def test_conditional_delete_succeeds_only_with_current_version(kv: Client, cluster: LocalCluster) -> None:
     put = kv.put("key", 1)
     assert kv.delete("key", if_version=put.version + 1) is None
     assert kv.get("key") == 1
@@ -180,7 +180,7 @@ def test_delete(kv: Client, cluster: LocalCluster) -> None:
     assert kv.keys() == []
 
 
-def test_incr(kv: Client) -> None:
+def test_incr_adds_ints_and_floats(kv: Client) -> None:
     assert kv.incr("key") == 1
     assert kv.incr("key", 10) == 11
     assert kv.incr("key", -1) == 10
@@ -208,7 +208,9 @@ def test_incr(kv: Client) -> None:
         ([1], 1, WrongType),
     ],
 )
-def test_incr_that_cannot_be(kv: Client, value: Any, by: float, error: type[Exception]) -> None:
+def test_incr_overflow_or_wrong_type_leaves_value_unchanged(
+    kv: Client, value: Any, by: float, error: type[Exception]
+) -> None:
     put = kv.put("key", value)
     with pytest.raises(error, match="'key'") as raised:
         kv.incr("key", by)
@@ -216,13 +218,13 @@ def test_incr_that_cannot_be(kv: Client, value: Any, by: float, error: type[Exce
     assert kv.entry("key") == Entry("key", value, put.version, put.server)
 
 
-def test_incr_of_an_int_that_is_too_long_says_so(kv: Client) -> None:
+def test_incr_of_int_beyond_64_bits_raises_wrong_type(kv: Client) -> None:
     kv.put("key", 2**70)
-    with pytest.raises(WrongType, match="no number that incr can add to: an int of 64 bits"):
+    with pytest.raises(WrongType, match=r"'key'.*64"):
         kv.incr("key")
 
 
-def test_append(kv: Client) -> None:
+def test_append_returns_new_length(kv: Client) -> None:
     assert kv.append("text", "grün") == 4  # characters
     assert kv.append("text", "") == 4
     assert kv.append("text", "𝄞") == 5
@@ -233,14 +235,14 @@ def test_append(kv: Client) -> None:
 
 
 @pytest.mark.parametrize(("value", "piece"), [("a", b"b"), (b"a", "b"), (1, "b"), (None, "b"), (["a"], "b")])
-def test_append_to_another_type(kv: Client, value: Any, piece: str | bytes) -> None:
+def test_append_to_other_type_raises_wrong_type(kv: Client, value: Any, piece: str | bytes) -> None:
     kv.put("key", value)
     with pytest.raises(WrongType, match="'key'"):
         kv.append("key", piece)
     assert kv.get("key") == value
 
 
-def test_append_of_too_much(kv: Client) -> None:
+def test_append_beyond_value_limit_raises_too_large(kv: Client) -> None:
     kv.put("data", bytes(VALUE_LIMIT_BYTES - 1))
     kv.put("text", "ü" * (VALUE_LIMIT_BYTES // 2))
     with pytest.raises(TooLarge, match="'data'"):
@@ -252,22 +254,22 @@ def test_append_of_too_much(kv: Client) -> None:
     assert kv.mdelete(["data", "text"])[0].existed
 
 
-def test_acknowledgement_levels(kv: Client, face: FrontEnd, cluster: LocalCluster) -> None:
+def test_writes_accept_ack_level(kv: Client, front_end: FrontEnd, cluster: LocalCluster) -> None:
     assert kv.put("key", 1, ack="primary").version > 0
     assert kv.incr("key", ack="all") == 2
     assert kv.append("text", "a", ack="primary") == 1
     assert [type(result) for result in kv.mput({"a": 1, "b": 2}, ack="primary")] == [PutResult, PutResult]
-    with face.open(cluster.manager, timeout_s=30.0, ack="primary") as hasty:
-        assert hasty.put("key", 5).version > 0
-        assert hasty.delete("key", ack="all").existed
+    with front_end.open(cluster.manager, timeout_s=30.0, ack="primary") as primary_ack:
+        assert primary_ack.put("key", 5).version > 0
+        assert primary_ack.delete("key", ack="all").existed
     assert kv.get("key") is None
 
 
 # --- raw -----------------------------------------------------------------------------------------------------------
 
 
-def test_raw_clients(kv: Client, face: FrontEnd, cluster: LocalCluster) -> None:
-    with face.open(cluster.manager, timeout_s=30.0, raw=True) as raw:
+def test_raw_client_stores_and_reads_only_bytes(kv: Client, front_end: FrontEnd, cluster: LocalCluster) -> None:
+    with front_end.open(cluster.manager, timeout_s=30.0, raw=True) as raw:
         for value in (b"bytes", bytearray(b"bytes"), memoryview(b"bytes")):
             raw.put("key", value)
             assert raw.get("key") == b"bytes"
@@ -293,8 +295,8 @@ def test_raw_clients(kv: Client, face: FrontEnd, cluster: LocalCluster) -> None:
         assert read.result() == b"piped"
 
 
-def test_locks_of_raw_clients(kv: Client, face: FrontEnd, cluster: LocalCluster) -> None:
-    with face.open(cluster.manager, timeout_s=30.0, raw=True) as raw:
+def test_raw_client_can_use_locks(kv: Client, front_end: FrontEnd, cluster: LocalCluster) -> None:
+    with front_end.open(cluster.manager, timeout_s=30.0, raw=True) as raw:
         with raw.lock("job", ttl_s=60) as lock:
             assert lock.held
         with kv.lock("job", ttl_s=60) as lock:

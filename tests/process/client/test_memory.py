@@ -1,4 +1,4 @@
-"""What a client is told by a node that is full, with every face."""
+"""Tests of the errors that a client gets from a full node, with every front end."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ VALUE = bytes(200_000)
 LIMIT_BYTES = 8 * 2**20
 
 
-def test_a_node_without_room(face: FrontEnd) -> None:
+def test_full_node_rejects_writes_but_serves_reads_and_deletes(front_end: FrontEnd) -> None:
     with (
         LocalCluster(nodes=1, replicas=1, shards=16, memory_limit=LIMIT_BYTES) as cluster,
-        face.open(cluster.manager, timeout_s=WAIT_S) as kv,
+        front_end.open(cluster.manager, timeout_s=WAIT_S) as kv,
     ):
         keys = [f"key{number}" for number in range(100)]
         results = kv.mput(dict.fromkeys(keys, VALUE), return_exceptions=True)
@@ -32,7 +32,7 @@ def test_a_node_without_room(face: FrontEnd) -> None:
         assert len(stored) > 10
         assert len({(error.endpoint, error.outcome_unknown, error.limit_bytes) for error in errors}) == 1
 
-        with pytest.raises(OutOfMemory, match="server1 has no room") as raised:
+        with pytest.raises(OutOfMemory, match=r"server1.*--memory-limit") as raised:
             kv.put(refused[0], VALUE)
         error = raised.value
         assert error.endpoint == cluster.status()["nodes"][0]["endpoint"]
@@ -61,7 +61,7 @@ def test_a_node_without_room(face: FrontEnd) -> None:
         p.delete(stored[1])
         first, value, gone, _ = p.execute()
         assert type(first) is OutOfMemory
-        assert (value, gone.existed) == (VALUE, True)  # reads and deletes go on
+        assert (value, gone.existed) == (VALUE, True)  # reads and deletes still work
 
         assert kv.put(refused[0], VALUE) is not None  # there is room again
         assert kv.get(refused[0]) == VALUE

@@ -1,4 +1,4 @@
-"""Scans, counts and flushes, with every face: each key that lives throughout is seen exactly once."""
+"""Tests of `scan`, `count` and `flush` with every front end. A key that exists throughout is seen exactly once."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from zkv.core.protocol import wire
 pytestmark = pytest.mark.process
 
 MANY = 20_000
-"""Keys that take several pages of each of the 16 shards."""
+"""Enough keys for several pages in each of the 16 shards."""
 
 
-def test_scan_shows_what_entry_shows(kv: Client) -> None:
+def test_scan_returns_same_entries_as_entry(kv: Client) -> None:
     stored: dict[str | bytes, Any] = {"user:1": {"a": (1, None)}, "user:2": None, "users": 3, b"user:1": b"x"}
     kv.mput(stored)
     kv.put("user:gone", 1)
@@ -31,7 +31,7 @@ def test_scan_shows_what_entry_shows(kv: Client) -> None:
     assert list(kv.scan("none such", timeout_s=30.0)) == []
 
 
-def test_little_takes_one_operation_for_each_node() -> None:
+def test_small_scan_takes_one_operation_per_node() -> None:
     with LocalCluster(nodes=3, replicas=1) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
         kv.mput({f"key{number}": number for number in range(100)})
         before = kv.stats()["operations"]
@@ -39,33 +39,33 @@ def test_little_takes_one_operation_for_each_node() -> None:
         assert kv.stats()["operations"] - before == 4 * 3, "not for each of the 1024 shards"
 
 
-def test_counts_and_flushes(kv: Client) -> None:
+def test_count_and_flush_filter_by_prefix(kv: Client) -> None:
     stored: dict[str | bytes, int] = {"user:1": 1, "user:2": 2, "other": 3, b"user:1": 4}
     kv.mput(stored)
     assert [kv.count(prefix) for prefix in ("user:", "", b"", "none such")] == [2, 3, 1, 0]
-    told: list[int] = []
-    assert kv.flush("none such", progress=told.append) == 0
-    assert kv.flush("user:", progress=told.append) == 2
-    assert (told, told[-1:]) == (sorted(told), [2])
+    reported: list[int] = []
+    assert kv.flush("none such", progress=reported.append) == 0
+    assert kv.flush("user:", progress=reported.append) == 2
+    assert (reported, reported[-1:]) == (sorted(reported), [2])
     assert (kv.keys(), kv.keys(b"")) == (["other"], [b"user:1"])
     assert (kv.flush(), kv.flush(b"")) == (1, 1)
     assert (kv.count(), kv.count(b"")) == (0, 0)
 
 
-def test_more_than_fits_a_page(kv: Client) -> None:
+def test_scan_count_and_flush_span_several_pages(kv: Client) -> None:
     keys = {f"key{number}": number for number in range(MANY)}
     kv.mput(keys)
     assert kv.count("key") == MANY
     entries = list(kv.scan("key"))
     assert len(entries) == MANY
     assert {entry.key: entry.value for entry in entries} == keys
-    said: list[int] = []
-    assert kv.flush("key1", progress=said.append) == sum(key.startswith("key1") for key in keys) == said[-1]
+    reported: list[int] = []
+    assert kv.flush("key1", progress=reported.append) == sum(key.startswith("key1") for key in keys) == reported[-1]
     assert kv.count("key") == sum(not key.startswith("key1") for key in keys)
     assert kv.flush() == sum(not key.startswith("key1") for key in keys)
 
 
-def test_values_that_no_reply_has_room_for_all_of(kv: Client) -> None:
+def test_scan_splits_large_values_over_replies(kv: Client) -> None:
     stored = {f"key{number}": bytes(200_000) + bytes([number]) for number in range(60)}
     kv.mput(stored)
     seen = Counter(entry.key for entry in kv.scan())
@@ -73,7 +73,7 @@ def test_values_that_no_reply_has_room_for_all_of(kv: Client) -> None:
     assert {entry.key: entry.value for entry in kv.scan()} == stored
 
 
-def test_a_scan_that_is_left_and_one_that_goes_on_while_keys_change(kv: Client) -> None:
+def test_scan_sees_each_key_once_during_concurrent_writes(kv: Client) -> None:
     kv.mput({f"key{number}": 0 for number in range(MANY)})
     kv.mput({f"gone{number}": 0 for number in range(1000)})
     for entry in kv.scan():
@@ -90,8 +90,11 @@ def test_a_scan_that_is_left_and_one_that_goes_on_while_keys_change(kv: Client) 
 
 
 @pytest.mark.slow
-def test_every_key_that_lives_is_seen_once_while_nodes_die_and_shards_move(face: FrontEnd) -> None:
-    with LocalCluster(nodes=5, replicas=3, shards=64) as cluster, face.open(cluster.manager, timeout_s=WAIT_S) as kv:
+def test_scan_sees_each_key_once_during_failover_and_drain(front_end: FrontEnd) -> None:
+    with (
+        LocalCluster(nodes=5, replicas=3, shards=64) as cluster,
+        front_end.open(cluster.manager, timeout_s=WAIT_S) as kv,
+    ):
         keys = {f"key{number}" for number in range(MANY)}
         kv.mput(dict.fromkeys(keys, 1))
         seen: Counter[Any] = Counter()
@@ -107,15 +110,15 @@ def test_every_key_that_lives_is_seen_once_while_nodes_die_and_shards_move(face:
         assert kv.flush("key") == MANY
 
 
-def test_pages_of_shards(kv: Client) -> None:
-    """`_scan_page`, which returns pages as nodes send them."""
+def test_frozen_scan_pages_share_one_snapshot_per_shard(kv: Client) -> None:
+    """`_scan_page` returns pages as the nodes send them."""
     kv.mput({f"key{number}": (number, None) for number in range(3000)}, ttl_s=3600)
     pages: dict[int, list[ShardPage]] = {shard: [] for shard in range(16)}
     position = dict.fromkeys(range(16), 0)
     while position:
         left = {}
         for shard, page in kv._scan_page(wire.SCAN_FROZEN, "key", position, 7).items():
-            if page.keys:  # else there was no time or no room for this shard
+            if page.keys:  # empty if the node ran out of time or space for this shard
                 pages[shard].append(page)
             if page.next is not None:
                 left[shard] = page.next
@@ -136,15 +139,15 @@ def test_pages_of_shards(kv: Client) -> None:
 
 
 @pytest.mark.parametrize("prefix", [5, None, "x" * 70_000])
-def test_prefixes_that_cannot_be(kv: Client, prefix: Any) -> None:
+def test_invalid_prefix_is_rejected(kv: Client, prefix: Any) -> None:
     for method in (kv.scan, kv.count, kv.flush, kv.keys, kv.watch):
         with pytest.raises((UsageError, TooLarge)):
             method(prefix)
 
 
-def test_a_map_goes_through_keys_and_values(cluster: LocalCluster, housekeeper: Client) -> None:
-    """It fetches pages of keys and values, instead of asking for each key."""
-    numbers = Map(housekeeper, "number:")
+def test_map_views_fetch_pages(cluster: LocalCluster, setup_client: Client) -> None:
+    """The views fetch pages of keys and values instead of requesting each key."""
+    numbers = Map(setup_client, "number:")
     numbers.update({str(number): number for number in range(2000)})
     with cluster.client() as kv:
         numbers = Map(kv, "number:")
@@ -154,17 +157,17 @@ def test_a_map_goes_through_keys_and_values(cluster: LocalCluster, housekeeper: 
         assert ("5", 5) in numbers.items()
         assert 7 in numbers.values()
         numbers.clear()
-    assert housekeeper.count("number:") == 0
+    assert setup_client.count("number:") == 0
 
 
 @pytest.mark.parametrize("prefix", ["user:*", b"user:*"])
-def test_who_writes_a_pattern_is_told(kv: Client, prefix: str | bytes) -> None:
-    """It is a warning and no error, because a key may have a * in it."""
+def test_glob_pattern_as_prefix_warns(kv: Client, prefix: str | bytes) -> None:
+    """This is a warning and not an error, because a key may contain a *."""
     kv.put(prefix, 1)
     for find in (kv.keys, lambda of: [entry.key for entry in kv.scan(of)]):
-        with pytest.warns(UserWarning, match="write b?'user:' for the keys"):
+        with pytest.warns(UserWarning, match="b?'user:'"):
             assert find(prefix) == [prefix]
-    with pytest.warns(UserWarning, match="not a pattern"):
+    with pytest.warns(UserWarning, match="b?'user:'"):
         watch = kv.watch(prefix)
     with watch as events:
         kv.delete(prefix)

@@ -1,4 +1,4 @@
-"""`update`, the options of `incr`, the truth of a delete, timedeltas, and methods that have another name."""
+"""Tests of `update`, the options of `incr`, the truth value of a delete, timedeltas, and hints for misnamed methods."""
 
 import math
 from datetime import timedelta
@@ -41,14 +41,14 @@ def test_incr_with_invalid_options_writes_nothing(kv, options):
     assert not kv.exists("a")
 
 
-def test_concurrent_updates_each_take_effect_once(face, kv):
+def test_concurrent_updates_each_take_effect_once(front_end, kv):
     def script():
         results = []
         for _ in range(10):
             results.append((yield script_call("update", "count", lambda count: count + 1, default=0)))  # noqa: PERF401
         return results
 
-    results = face.run(kv, [script() for _ in range(5)])
+    results = front_end.run(kv, [script() for _ in range(5)])
     assert sorted(number for some in results for number in some) == list(range(1, 51))
     assert kv.get("count") == 50
 
@@ -61,18 +61,18 @@ def test_update_keeps_ttl_unless_one_is_given(kv):
     assert (kv.update("b", str), kv.ttl("b")) == ("None", math.inf)
 
 
-def test_update_starts_from_default_if_key_is_deleted_meanwhile(kv, housekeeper):
+def test_update_starts_from_default_if_key_is_deleted_meanwhile(kv, setup_client):
     def add_one(value):
-        housekeeper.delete("a")
+        setup_client.delete("a")
         return value + 1
 
     kv.put("a", 10, ttl_s=60)
     assert (kv.update("a", add_one, default=0), kv.get("a"), kv.ttl("a")) == (1, 1, math.inf)
 
 
-def test_update_that_always_conflicts_times_out_without_writing(kv, housekeeper):
+def test_update_that_always_conflicts_times_out_without_writing(kv, setup_client):
     def interfere(_):
-        housekeeper.put("a", "theirs")
+        setup_client.put("a", "theirs")
         return "ours"
 
     kv.put("a", "theirs")

@@ -1,4 +1,4 @@
-"""Values of users' own types, codecs for types that zkv does not support, and the cluster's limits, with every face."""
+"""Tests of application-defined types, codecs and the cluster's size limits, with every front end."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ VALUES: dict[str, Any] = {
 
 @pytest.fixture(scope="module")
 def cluster(nothing_is_left: None) -> Iterator[LocalCluster]:
-    """A cluster with limits of its own."""
+    """A cluster with non-default size limits."""
     with LocalCluster(nodes=3, replicas=2, shards=16, key_limit_bytes=8000, value_limit_bytes=20 * MIB) as cluster:
         yield cluster
 
 
-def test_types_come_back_by_every_way_of_reading(kv: Client) -> None:
+def test_types_are_preserved_by_every_read_operation(kv: Client) -> None:
     with kv.watch("") as events:
         kv.mput(VALUES)
         assert {event.key: event.value for _, event in zip(VALUES, events, strict=False)} == VALUES
@@ -46,7 +46,7 @@ def test_types_come_back_by_every_way_of_reading(kv: Client) -> None:
         assert type(entry.value) is type(value)
 
 
-def test_keys_that_are_str_by_inheritance(kv: Client) -> None:
+def test_str_subclass_works_as_key(kv: Client) -> None:
     kv.put(Topic.NEWS, 1)
     assert (kv.get("news"), kv.mget([Topic.NEWS]), kv.keys()) == (1, [1], ["news"])
     with kv.pipeline() as p:
@@ -57,9 +57,9 @@ def test_keys_that_are_str_by_inheritance(kv: Client) -> None:
     kv.wait([Topic.NEWS])
 
 
-def test_a_codec_is_for_what_has_no_type(kv: Client, face: FrontEnd, cluster: LocalCluster) -> None:
+def test_codec_handles_only_unsupported_types(kv: Client, front_end: FrontEnd, cluster: LocalCluster) -> None:
     words = Counter("abb")
-    with face.open(cluster.manager, timeout_s=30.0, codec=PickleCodec()) as other:
+    with front_end.open(cluster.manager, timeout_s=30.0, codec=PickleCodec()) as other:
         with other.watch("") as events:
             other.mput({"words": words, "both": [words, 1]})
             assert {next(events).value == words, next(events).value == words} == {True, False}
@@ -79,24 +79,24 @@ def test_a_codec_is_for_what_has_no_type(kv: Client, face: FrontEnd, cluster: Lo
 
 
 @pytest.mark.parametrize(("codec", "raw"), [(PickleCodec(), True), (PickleCodec, False), ("pickle", False)])
-def test_what_is_no_codec(face: FrontEnd, codec: Any, raw: bool) -> None:
-    with pytest.raises(UsageError, match="codec"), face.open("tcp://127.0.0.1:1", codec=codec, raw=raw):
+def test_invalid_codec_option_is_rejected(front_end: FrontEnd, codec: Any, raw: bool) -> None:
+    with pytest.raises(UsageError, match="codec"), front_end.open("tcp://127.0.0.1:1", codec=codec, raw=raw):
         pass
 
 
-def test_a_client_travels_with_its_codec() -> None:
+def test_pickled_client_keeps_its_codec() -> None:
     with Client("tcp://127.0.0.1:1", codec=PickleCodec()) as client, pickle.loads(pickle.dumps(client)) as other:
         assert other._codec.decode(client._codec.encode(range(3))) == range(3)
 
 
-def test_the_limits_are_those_of_the_cluster(kv: Client) -> None:
+def test_configured_size_limits_are_enforced(kv: Client) -> None:
     large, larger = bytes(20 * MIB), bytes(20 * MIB + 1)
     assert kv.put("k" * 8000, large)
     assert kv.get("k" * 8000) == large
     for put in (lambda: kv.put("large", larger), lambda: kv.mput({"large": larger})):
-        with pytest.raises(TooLarge, match=r"'large' .* this cluster takes 20MiB \(its setting --value-limit-bytes\)"):
+        with pytest.raises(TooLarge, match=r"'large'.*--value-limit-bytes.* 20MiB"):
             put()
-    with pytest.raises(TooLarge, match=r"has 8,001 bytes, .* 8,000 \(its setting --key-limit-bytes\)") as caught:
+    with pytest.raises(TooLarge, match=r"8,001 .*--key-limit-bytes.* 8,000") as caught:
         kv.incr("k" * 8001)
     assert not caught.value.outcome_unknown
     assert kv.get("k" * 8001, "none") == "none"

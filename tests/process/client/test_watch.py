@@ -1,4 +1,4 @@
-"""Watches, with every face: events in order for each key, none missing and none twice, whatever happens meanwhile."""
+"""Tests of watches with every front end: events arrive in order for each key, without gaps or duplicates."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ import pytest
 
 from tests.process.client.front_ends import FrontEnd
 from tests.process.support import WAIT_S, eventually
+from tests.support.wording import raises
 from zkv import Client, ClosedError, Event, LocalCluster, UsageError, WatchLost, WrongType, ZkvError
 from zkv.client.watch import Watch
 
@@ -21,8 +22,8 @@ pytestmark = pytest.mark.process
 END = "zz:end"
 
 
-def next_of(watch: Watch, number: int) -> list[Event]:
-    """The next `number` events."""
+def next_events(watch: Watch, number: int) -> list[Event]:
+    """Return the next `number` events."""
     events: list[Event] = []
     for _ in range(number):
         event = watch.poll(WAIT_S)
@@ -31,7 +32,7 @@ def next_of(watch: Watch, number: int) -> list[Event]:
     return events
 
 
-def told(events: list[Event]) -> list[tuple[str, Any, Any]]:
+def summarize(events: list[Event]) -> list[tuple[str, Any, Any]]:
     return [(event.kind, event.key, event.value) for event in events]
 
 
@@ -42,10 +43,10 @@ def other(cluster: LocalCluster) -> Iterator[Client]:
         yield client
 
 
-# --- what is told --------------------------------------------------------------------------------------------------
+# --- events -----------------------------------------------------------------------------------------------------------
 
 
-def test_what_happens_to_a_key_is_told_in_order_with_versions(kv: Client) -> None:
+def test_watch_delivers_changes_in_order_with_versions(kv: Client) -> None:
     kv.put("before", 1)
     with kv.watch() as events:
         assert events.poll(0.01) is None
@@ -53,12 +54,12 @@ def test_what_happens_to_a_key_is_told_in_order_with_versions(kv: Client) -> Non
         entry = kv.cas("key", 2, version=first.version)
         kv.incr("key")
         deleted = kv.delete("key")
-        kv.delete("key")  # nothing to delete: nothing has happened
+        kv.delete("key")  # deleting a missing key causes no event
         kv.put("key", 4, if_present=True)
         last = kv.put("key", b"5", ttl_s=3600)
-        seen = next_of(events, 5)
+        seen = next_events(events, 5)
         assert events.poll(0.01) is None
-    assert told(seen) == [
+    assert summarize(seen) == [
         ("put", "key", {"a": (1, None)}),
         ("put", "key", 2),
         ("put", "key", 3),
@@ -76,29 +77,29 @@ def test_what_happens_to_a_key_is_told_in_order_with_versions(kv: Client) -> Non
     ]
 
 
-def test_expiries_are_told(kv: Client) -> None:
+def test_watch_delivers_expirations(kv: Client) -> None:
     with kv.watch() as events:
         kv.put("key", 1, ttl_s=0.05)
         kv.put("stays", 1)
-        seen = next_of(events, 3)
+        seen = next_events(events, 3)
     assert sorted((event.kind, event.key) for event in seen) == [("expire", "key"), ("put", "key"), ("put", "stays")]
 
 
-def test_only_keys_with_the_prefix_are_told(kv: Client) -> None:
+def test_watch_filters_by_prefix(kv: Client) -> None:
     with kv.watch("user:") as events, kv.watch(b"user:") as of_bytes, kv.watch("user:1") as of_one:
         stored: dict[str | bytes, int] = {"user:1": 1, "other": 2, "user": 3, b"user:1": 4, "user:2": 5}
         kv.mput(stored)
-        assert sorted(told(next_of(events, 2))) == [("put", "user:1", 1), ("put", "user:2", 5)]
-        assert told(next_of(of_bytes, 1)) == [("put", b"user:1", 4)]
-        assert told(next_of(of_one, 1)) == [("put", "user:1", 1)]
+        assert sorted(summarize(next_events(events, 2))) == [("put", "user:1", 1), ("put", "user:2", 5)]
+        assert summarize(next_events(of_bytes, 1)) == [("put", b"user:1", 4)]
+        assert summarize(next_events(of_one, 1)) == [("put", "user:1", 1)]
         assert [watch.poll(0.01) for watch in (events, of_bytes, of_one)] == [None, None, None]
 
 
-def test_many_events_of_all_nodes(kv: Client, cluster: LocalCluster) -> None:
+def test_watch_delivers_many_events_from_all_nodes(kv: Client, cluster: LocalCluster) -> None:
     with kv.watch("key") as events:
         for round_ in range(5):
             kv.mput({f"key{number}": round_ for number in range(1000)})
-        seen = next_of(events, 5000)
+        seen = next_events(events, 5000)
         assert events.poll(0.01) is None
     by_key: dict[Any, list[Event]] = {}
     for event in seen:
@@ -110,7 +111,7 @@ def test_many_events_of_all_nodes(kv: Client, cluster: LocalCluster) -> None:
         assert [event.version for event in of_key] == sorted({event.version for event in of_key})
 
 
-def test_an_iterator_that_waits(kv: Client, other: Client) -> None:
+def test_watch_iteration_blocks_until_next_event(kv: Client, other: Client) -> None:
     with kv.watch() as events, ThreadPoolExecutor(1) as pool:
         pool.submit(lambda: [other.put("key", number) for number in range(100)])
         values = []
@@ -121,28 +122,28 @@ def test_an_iterator_that_waits(kv: Client, other: Client) -> None:
     assert values == list(range(100))
 
 
-# --- going on ------------------------------------------------------------------------------------------------------
+# --- resuming ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_position_is_where_another_watch_goes_on(kv: Client, other: Client) -> None:
+def test_watch_resumes_from_position(kv: Client, other: Client) -> None:
     with kv.watch("key") as events:
         kv.mput({f"key{number}": number for number in range(100)})
-        seen = next_of(events, 40)
+        seen = next_events(events, 40)
         position = json.loads(json.dumps(events.position))
     other.mput({f"key{number}": number for number in range(100, 200)})
     other.put("position", position)  # it can be stored in the cluster itself
     with kv.watch("key", since=other.get("position")) as events:
-        seen += next_of(events, 160)
+        seen += next_events(events, 160)
         assert events.poll(0.01) is None
     assert sorted(event.value for event in seen) == list(range(200))
 
 
-def test_a_watch_without_events_has_a_position(kv: Client) -> None:
+def test_watch_has_position_before_first_event(kv: Client) -> None:
     with kv.watch() as events:
         position = events.position
     kv.put("key", 1)
     with kv.watch(since=position) as events:
-        assert told(next_of(events, 1)) == [("put", "key", 1)]
+        assert summarize(next_events(events, 1)) == [("put", "key", 1)]
 
 
 @pytest.mark.parametrize(
@@ -157,32 +158,32 @@ def test_a_watch_without_events_has_a_position(kv: Client) -> None:
         {"cluster": "c1", "versions": [1] * 15 + [-1]},
     ],
 )
-def test_what_is_no_position(kv: Client, since: Any) -> None:
+def test_invalid_position_is_rejected(kv: Client, since: Any) -> None:
     with pytest.raises(UsageError, match="position"):
         kv.watch(since=since)
 
 
-def test_the_position_of_another_cluster(kv: Client) -> None:
+def test_position_of_other_cluster_raises_watch_lost(kv: Client) -> None:
     with kv.watch() as events:
         position = events.position
     for wrong in ({**position, "cluster": "0" * 16}, {**position, "versions": position["versions"][1:]}):
-        with pytest.raises(WatchLost, match="another cluster"), kv.watch(since=wrong):
+        with pytest.raises(WatchLost, match="since="), kv.watch(since=wrong):
             pass
 
 
-def test_a_history_that_is_gone(face: FrontEnd) -> None:
-    """A watch that was not read for long, or goes on from an old position, raises WatchLost. A new one works."""
+def test_watch_behind_history_raises_watch_lost(front_end: FrontEnd) -> None:
+    """A watch that is not read for a long time, or resumes from an old position, is lost. A new watch works."""
     with (
         LocalCluster(nodes=2, replicas=2, shards=16, history_bytes=10_000) as cluster,
-        face.open(cluster.manager, timeout_s=WAIT_S) as kv,
+        front_end.open(cluster.manager, timeout_s=WAIT_S) as kv,
     ):
         with kv.watch() as events:
             kv.put("key", 1)
-            seen = next_of(events, 1)
+            seen = next_events(events, 1)
             position = events.position
             for number in range(200):
                 kv.mput({f"key{place}": number for place in range(10)})
-            with pytest.raises(WatchLost, match="watch anew") as raised:
+            with pytest.raises(WatchLost) as raised:
                 seen.extend(events)
             assert raised.value.shard is not None
             with pytest.raises(WatchLost):
@@ -193,56 +194,56 @@ def test_a_history_that_is_gone(face: FrontEnd) -> None:
             list(events)
         with kv.watch() as events:
             kv.put("key", 2)
-            assert told(next_of(events, 1)) == [("put", "key", 2)]
+            assert summarize(next_events(events, 1)) == [("put", "key", 2)]
 
 
-def test_a_slow_consumer_gets_everything(kv: Client, other: Client) -> None:
-    """It reads nothing for longer than its requests last: they must be repeated."""
+def test_slow_consumer_misses_no_event(kv: Client, other: Client) -> None:
+    """The consumer pauses for longer than the poll timeout, so the polls must be sent again."""
     with kv.watch("key") as events:
         other.put("key", 0)
-        seen = next_of(events, 1)
+        seen = next_events(events, 1)
         for number in range(1, 5000):
             if number % 1000 == 1:
                 other.mput({f"key{number + place}": number + place for place in range(1000)})
-        time.sleep(2.5)  # its requests time out after 2 s
-        seen += next_of(events, 5000)
+        time.sleep(2.5)  # polls time out after 2 s
+        seen += next_events(events, 5000)
     assert sorted(event.value for event in seen) == list(range(5001))
 
 
-def test_a_value_that_cannot_be_read_is_skipped(face: FrontEnd, cluster: LocalCluster, other: Client) -> None:
-    with face.open(cluster.manager, timeout_s=WAIT_S, raw=True) as raw, raw.watch("raw:") as events:
+def test_undecodable_event_raises_and_is_skipped(front_end: FrontEnd, cluster: LocalCluster, other: Client) -> None:
+    with front_end.open(cluster.manager, timeout_s=WAIT_S, raw=True) as raw, raw.watch("raw:") as events:
         other.put("raw:1", b"bytes")
-        assert told(next_of(events, 1)) == [("put", "raw:1", b"bytes")]
+        assert summarize(next_events(events, 1)) == [("put", "raw:1", b"bytes")]
         other.put("raw:2", [1, 2])
         with pytest.raises(WrongType):
             events.poll(WAIT_S)
         other.put("raw:3", b"more")
-        assert told(next_of(events, 1)) == [("put", "raw:3", b"more")]
+        assert summarize(next_events(events, 1)) == [("put", "raw:3", b"more")]
     other.flush("raw:")
 
 
-# --- the end -------------------------------------------------------------------------------------------------------
+# --- closing ----------------------------------------------------------------------------------------------------------
 
 
-def test_closing_a_watch(kv: Client) -> None:
+def test_closed_watch_stops_and_keeps_position(kv: Client) -> None:
     with kv.watch() as events:
         kv.put("key", 1)
         kv.put("key", 2)
-        next_of(events, 1)
+        next_events(events, 1)
         position = events.position
         events.close()
         events.close()
         assert list(events) == []
-        with pytest.raises(ClosedError, match="watch is closed"):
+        with pytest.raises(ClosedError, match="watch"):
             events.poll(1)
         assert events.position == position
-    kv.put("key", 3)  # the client goes on
+    kv.put("key", 3)  # the client stays open
     with kv.watch(since=position) as events:
-        assert [event.value for event in next_of(events, 2)] == [2, 3]
+        assert [event.value for event in next_events(events, 2)] == [2, 3]
 
 
-def test_closing_the_client(face: FrontEnd, cluster: LocalCluster) -> None:
-    with face.open(cluster.manager, timeout_s=WAIT_S) as kv:
+def test_poll_after_client_close_raises_closed_error(front_end: FrontEnd, cluster: LocalCluster) -> None:
+    with front_end.open(cluster.manager, timeout_s=WAIT_S) as kv:
         events = kv.watch()
         events.poll(0.01)
         kv.close()
@@ -251,7 +252,7 @@ def test_closing_the_client(face: FrontEnd, cluster: LocalCluster) -> None:
         events.close()
 
 
-def test_poll_takes_seconds(kv: Client) -> None:
+def test_poll_validates_timeout_and_accepts_zero(kv: Client) -> None:
     with kv.watch() as events:
         for wrong in (-1, "1", float("nan")):
             with pytest.raises(UsageError, match="timeout_s"):
@@ -265,11 +266,11 @@ def test_poll_takes_seconds(kv: Client) -> None:
 
 
 AHEAD: Final = 100
-"""Most rounds that a writer may be ahead of its watch. (A watch that is 16 MiB of events behind may be lost.)"""
+"""The most rounds that the writer may be ahead of the watch. A watch that is 16 MiB behind may be lost."""
 
 
-class Counting:
-    """A writer that counts up in some keys, and a watch that must see every step of each."""
+class CountingWatch:
+    """A writer that counts up in several keys, and a watch that must see every value of each."""
 
     def __init__(self, cluster: LocalCluster, kv: Client, pool: ThreadPoolExecutor) -> None:
         self.kv = kv
@@ -279,9 +280,9 @@ class Counting:
         self.last = 0
         """The last round that was written."""
         self.reached = 0
-        """The last round of which the watch has seen something."""
+        """The latest round of which the watch has seen an event."""
         self.seen: dict[Any, list[Event]] = {key: [] for key in self.keys}
-        """Key -> events of the present watch."""
+        """Key -> events of the current watch."""
         self.lost = 0
         self.watch: Any = kv.watch("key").__enter__()
         self.writing = pool.submit(self._write, cluster)
@@ -296,9 +297,9 @@ class Counting:
                 self.last += 1
 
     def step(self) -> None:
-        """Read one event. If the watch is lost, begin a new one."""
+        """Read one event. If the watch is lost, start a new one."""
         try:
-            (event,) = next_of(self.watch, 1)
+            (event,) = next_events(self.watch, 1)
         except WatchLost:
             self.check()
             self.lost += 1
@@ -310,13 +311,13 @@ class Counting:
             self.seen[event.key].append(event)
             self.reached = max(self.reached, event.value)
 
-    def go_on(self, rounds: int = 20) -> None:
+    def read_rounds(self, rounds: int = 20) -> None:
         """Read events until every key has changed in `rounds` more rounds."""
         marks = {key: 0 if not of_key else of_key[-1].value for key, of_key in self.seen.items()}
         while any(not of_key or of_key[-1].value < marks[key] + rounds for key, of_key in self.seen.items()):
             self.step()
 
-    def meanwhile(self, what: Any, *arguments: Any) -> None:
+    def read_during(self, what: Any, *arguments: Any) -> None:
         """Read events while `what` runs in another thread."""
         done = self.pool.submit(what, *arguments)
         while not done.done():
@@ -341,54 +342,54 @@ class Counting:
             assert versions == sorted(set(versions))
 
 
-def test_no_gap_and_no_duplicate_while_nodes_die(face: FrontEnd) -> None:
-    """Every node has all shards from the beginning, with their whole history, so the watch must not be lost."""
+def test_watch_has_no_gap_or_duplicate_during_node_crashes(front_end: FrontEnd) -> None:
+    """Every node has all shards with their whole history, so the watch must not be lost."""
     with (
         LocalCluster(nodes=3, replicas=3, shards=64) as cluster,
-        face.open(cluster.manager, timeout_s=WAIT_S) as kv,
+        front_end.open(cluster.manager, timeout_s=WAIT_S) as kv,
         ThreadPoolExecutor(1) as pool,
     ):
-        counting = Counting(cluster, kv, pool)
+        counting = CountingWatch(cluster, kv, pool)
         try:
-            counting.go_on()
+            counting.read_rounds()
             for key in counting.keys[:2]:
                 cluster.kill(kv.locate(key))
-                counting.go_on()
+                counting.read_rounds()
         finally:
             counting.stop()
         assert not counting.lost
 
 
 @pytest.mark.slow
-def test_no_gap_and_no_duplicate_while_shards_move(face: FrontEnd) -> None:
-    """The watch may be lost if a history does not reach back far enough, but no event may be left out silently."""
+def test_watch_has_no_gap_or_duplicate_during_shard_moves(front_end: FrontEnd) -> None:
+    """The watch may be lost if a history is too short, but it must not skip an event silently."""
     with (
         LocalCluster(nodes=5, replicas=3, shards=64) as cluster,
-        face.open(cluster.manager, timeout_s=WAIT_S) as kv,
+        front_end.open(cluster.manager, timeout_s=WAIT_S) as kv,
         ThreadPoolExecutor(2) as pool,
     ):
-        counting = Counting(cluster, kv, pool)
+        counting = CountingWatch(cluster, kv, pool)
         try:
-            counting.go_on()
+            counting.read_rounds()
             cluster.kill(kv.locate(counting.keys[0]))
-            counting.meanwhile(cluster.wait_healthy)
+            counting.read_during(cluster.wait_healthy)
             paused = kv.locate(counting.keys[1])
             cluster.pause(paused)
-            counting.go_on()
+            counting.read_rounds()
             cluster.resume(paused)
-            counting.meanwhile(cluster.wait_healthy)
-            counting.meanwhile(cluster.drain, kv.locate(counting.keys[2]))
-            counting.go_on()
+            counting.read_during(cluster.wait_healthy)
+            counting.read_during(cluster.drain, kv.locate(counting.keys[2]))
+            counting.read_rounds()
         finally:
             counting.stop()
 
 
-def test_a_watch_of_a_cluster_that_is_gone(face: FrontEnd) -> None:
-    """While the manager is there `poll` waits for its whole timeout, and returns None. A new watch cannot begin."""
-    with LocalCluster(nodes=1, replicas=1, shards=16) as cluster, face.open(cluster.manager) as kv:
+def test_poll_returns_none_while_only_manager_is_running(front_end: FrontEnd) -> None:
+    """While the manager is running, `poll` waits for its whole timeout. A new watch cannot start."""
+    with LocalCluster(nodes=1, replicas=1, shards=16) as cluster, front_end.open(cluster.manager) as kv:
         with kv.watch() as events:
             kv.put("key", 1)
-            assert told(next_of(events, 1)) == [("put", "key", 1)]
+            assert summarize(next_events(events, 1)) == [("put", "key", 1)]
             cluster.kill("server1")
             assert events.poll(0.5) is None
         with pytest.raises(ZkvError), kv.watch():
@@ -398,14 +399,14 @@ def test_a_watch_of_a_cluster_that_is_gone(face: FrontEnd) -> None:
 # --- blocking clients: threads -------------------------------------------------------------------------------------
 
 
-def test_a_watch_ends_when_another_thread_closes_it(cluster: LocalCluster) -> None:
+def test_close_from_other_thread_ends_waiting_watch(cluster: LocalCluster) -> None:
     with cluster.client() as kv, ThreadPoolExecutor(2) as pool:
         for what in ("watch", "client"):
             events = kv.watch()
             waiting = pool.submit(lambda events=events: list(events))  # type: ignore[misc]
             eventually(lambda events=events: events._has_waiter, "it waits")  # type: ignore[misc]
             if what == "watch":
-                with pytest.raises(UsageError, match="make one for each"):
+                with raises(UsageError):
                     events.poll(1)
                 events.close()
                 assert waiting.result(WAIT_S) == []
@@ -415,9 +416,9 @@ def test_a_watch_ends_when_another_thread_closes_it(cluster: LocalCluster) -> No
                     waiting.result(WAIT_S)
 
 
-def test_watches_and_calls_of_many_threads_on_one_client(cluster: LocalCluster) -> None:
+def test_threads_share_client_for_watches_and_writes(cluster: LocalCluster) -> None:
     def watch(events: Watch) -> list[Any]:
-        return [event.value for event in next_of(events, 200)]
+        return [event.value for event in next_events(events, 200)]
 
     with cluster.client(timeout_s=WAIT_S) as kv, ThreadPoolExecutor(10) as pool:
         watches = [kv.watch("thread:") for _ in range(5)]

@@ -1,4 +1,4 @@
-"""The adapters apply their frameworks' settings, or refuse them."""
+"""Tests that the adapters either apply or reject their frameworks' settings."""
 
 import ctypes
 import os
@@ -231,7 +231,7 @@ def test_dogpile_mutex_held_during_a_fork_in_c_is_usable_by_the_child(url, kv):
     if not (child := ctypes.PyDLL(None).fork()):
         status = 1
         try:
-            signal.alarm(30)  # ends a child that hangs
+            signal.alarm(30)  # stops a hanging child
             assert mutex.acquire(False)
             mutex.release()
             status = len(client_at(url).keys())

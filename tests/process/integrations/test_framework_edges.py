@@ -1,4 +1,4 @@
-"""What neither the recipes nor the frameworks' own tests show. All on one cluster, which has a secret."""
+"""Edge cases of the adapters that the recipes and the frameworks' own tests do not cover. The cluster has a secret."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def cluster() -> Iterator[LocalCluster]:
 
 @pytest.fixture
 def url(cluster: LocalCluster) -> str:
-    """The first of its managers is not there."""
+    """A cluster URL whose first manager is not running."""
     return f"zkv://127.0.0.1:1,{cluster.manager.removeprefix('tcp://')}?secret={cluster.secret}&timeout_s=30"
 
 
@@ -78,7 +78,7 @@ def cache(url: str) -> Iterator[Any]:
         yield caches["default"]
 
 
-def test_django_loses_no_count_and_keeps_the_timeout(cache: Any, kv: Client) -> None:
+def test_django_incr_is_atomic_and_keeps_timeout(cache: Any, kv: Client) -> None:
     async def count() -> None:
         await asyncio.gather(*(cache.aincr("count") for _ in range(20)))
 
@@ -90,7 +90,7 @@ def test_django_loses_no_count_and_keeps_the_timeout(cache: Any, kv: Client) -> 
     assert (cache.get("count"), kv.ttl(key) == inf) == (20, False)
 
 
-def test_django_sessions_outlive_the_cache_but_not_a_logout(cache: Any) -> None:
+def test_django_session_survives_cache_clear_but_not_logout(cache: Any) -> None:
     session = SessionStore()
     session["user"] = "ada"
     session.save()
@@ -103,7 +103,7 @@ def test_django_sessions_outlive_the_cache_but_not_a_logout(cache: Any) -> None:
     assert SessionStore("x" * 100_000).load() == {}
 
 
-def test_caches_keep_types_and_clear_only_their_own(cache: Any, url: str) -> None:
+def test_caches_preserve_types_and_clear_only_their_own_keys(cache: Any, url: str) -> None:
     values = {"none": None, "bool": True, "zero": 0, "large": 2**70, "bytes": b""}
     for one in (cache, ZkvCache(url, key_prefix="shop")):
         one.set_many(values)
@@ -111,7 +111,7 @@ def test_caches_keep_types_and_clear_only_their_own(cache: Any, url: str) -> Non
         assert repr({key: one.get(key) for key in values}) == repr(values)
 
 
-def test_starlette_sessions_cannot_be_planted_or_revived(cluster: LocalCluster, kv: Client) -> None:
+def test_starlette_session_resists_fixation_and_revival(cluster: LocalCluster, kv: Client) -> None:
     async def app(scope: Any, receive: Any, send: Any) -> None:
         request = Request(scope)
         request.session.setdefault("seen", []).append(scope["path"])
@@ -144,7 +144,7 @@ def test_starlette_sessions_cannot_be_planted_or_revived(cluster: LocalCluster, 
     asyncio.run(main())
 
 
-def test_a_rate_limit_is_exact_for_each_caller(cluster: LocalCluster, kv: Client) -> None:
+def test_rate_limit_is_exact_for_each_caller(cluster: LocalCluster, kv: Client) -> None:
     async def main() -> list[Any]:
         async with AsyncClient(cluster.manager, secret=cluster.secret) as client:
             limit = rate_limit(client, "home", 3, 600)
@@ -156,7 +156,7 @@ def test_a_rate_limit_is_exact_for_each_caller(cluster: LocalCluster, kv: Client
     assert inf not in map(kv.ttl, kv.keys())
 
 
-def test_a_dogpile_mutex_passes_from_a_dead_holder_to_one_who_does_not_wait(url: str) -> None:
+def test_dogpile_mutex_of_expired_holder_is_acquired_without_waiting(url: str) -> None:
     late, other = (
         make_region().configure("zkv", arguments={"manager": url, "lock_ttl_s": ttl_s}).backend.get_mutex("key")
         for ttl_s in (0.05, 600)
@@ -167,7 +167,7 @@ def test_a_dogpile_mutex_passes_from_a_dead_holder_to_one_who_does_not_wait(url:
     assert not late.acquire(False)
 
 
-def test_celery_results_expire_and_backends_are_pickled(url: str, kv: Client) -> None:
+def test_celery_backend_is_picklable_and_results_expire(url: str, kv: Client) -> None:
     with Celery(backend=url, set_as_current=False) as app:
         pickle.loads(pickle.dumps(app.backend)).mark_as_done("id", 7)
         assert (app.AsyncResult("id").get(), app.backend.as_uri()) == (7, url)
@@ -175,7 +175,7 @@ def test_celery_results_expire_and_backends_are_pickled(url: str, kv: Client) ->
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_a_message_is_given_back_by_its_holder_and_not_by_a_child(url: str) -> None:
+def test_kombu_message_is_requeued_by_holder_and_not_by_forked_child(url: str) -> None:
     with Connection(url) as other:
         with Connection(url) as holder:
             holder.SimpleQueue("jobs").put(1)
@@ -192,7 +192,7 @@ def test_a_message_is_given_back_by_its_holder_and_not_by_a_child(url: str) -> N
         assert (message.payload, message.delivery_info["redelivered"]) == (1, True)
 
 
-def test_a_message_stays_with_its_holder_while_the_cluster_starts_again(tmp_path: Path) -> None:
+def test_kombu_message_stays_held_during_cluster_restart(tmp_path: Path) -> None:
     with LocalCluster(1, 1, shards=4, data_dir=tmp_path) as first, ThreadPoolExecutor() as threads:
         port = int(first.manager.rpartition(":")[2])
         with Connection(f"zkv://127.0.0.1:{port}", transport_options={"hide_s": 600}) as connection:
@@ -209,7 +209,7 @@ def test_a_message_stays_with_its_holder_while_the_cluster_starts_again(tmp_path
                 assert not connection.transport.kv.keys("zkv:queue:")
 
 
-def test_broadcasts_do_not_pile_up_for_those_who_are_gone(url: str, kv: Client) -> None:
+def test_kombu_broadcasts_to_expired_queue_are_removed(url: str, kv: Client) -> None:
     news = Exchange("news", "fanout")
     with Connection(url) as stays:
         with Connection(url, transport_options={"hide_s": 0.05}) as goes:
@@ -223,10 +223,10 @@ def test_broadcasts_do_not_pile_up_for_those_who_are_gone(url: str, kv: Client) 
 
 
 @pytest.mark.slow
-def test_a_task_comes_back_when_its_worker_dies_and_not_before(url: str, kv: Client, tmp_path: Path) -> None:
+def test_celery_task_is_redelivered_only_after_worker_crash(url: str, kv: Client, tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(WORKER.format(url=url))
     command = [sys.executable, "-m", "celery", "-A", "shop", "worker", "--concurrency", "2"]
-    variables = environment() | {"TMPDIR": str(tmp_path)}  # killed, it cannot clear up
+    variables = environment() | {"TMPDIR": str(tmp_path)}  # a killed worker cannot clean up
     with Celery(broker=url, backend=url, set_as_current=False) as app:
         result = app.send_task("work")
         for is_first in (True, False):

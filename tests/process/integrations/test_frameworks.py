@@ -1,4 +1,4 @@
-"""The recipes for frameworks, as they are written, each in a process of its own, with a node killed in the middle."""
+"""Run each framework example of docs/RECIPES.md in its own process, and kill a node in the middle."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ DEATH: Final = "# a node may die here"
 
 @pytest.mark.process
 @pytest.mark.parametrize("framework", ["django", "fastapi", "flask", "dogpile", "celery"])
-def test_recipe(framework: str, tmp_path: Path) -> None:
+def test_framework_recipe_survives_node_crash(framework: str, tmp_path: Path) -> None:
     (line,) = (block.line for block in blocks_of(PAGE) if DEATH in block.text and f"from {framework}" in block.text)
     command = [sys.executable, "-m", "tests.process.integrations.test_frameworks", str(line)]
     subprocess.run(command, cwd=tmp_path, env=environment() | {"PYTHONPATH": str(ROOT)}, check=True, timeout=100)
 
 
 def play(line: int) -> None:
-    """The node that dies is the primary of most keys."""
+    """Run the example that starts at `line`, and kill the node that is the primary of the most keys."""
     block = next(block for block in blocks_of(PAGE) if block.line == line)
     with LocalCluster(nodes=3, replicas=2, shards=16) as cluster, cluster.client() as kv:
         os.environ["ZKV_MANAGER"] = cluster.manager

@@ -1,4 +1,4 @@
-"""Optuna on a real cluster: the recipe, the journal's edges, and Optuna's own tests for storages."""
+"""Tests of Optuna on a real cluster: the recipe, edge cases of the journal, and Optuna's own storage tests."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def kv(cluster: LocalCluster) -> Iterator[Client]:
         yield client
 
 
-def test_the_recipe_loses_no_trial_when_a_node_dies(local_cluster: Callable[..., LocalCluster], tmp_path: Path) -> None:
+def test_recipe_loses_no_trial_during_node_crash(local_cluster: Callable[..., LocalCluster], tmp_path: Path) -> None:
     cluster = local_cluster(3, replicas=2, shards=16)
     write_recipe("search.py", tmp_path)
     with (
@@ -63,7 +63,7 @@ def test_the_recipe_loses_no_trial_when_a_node_dies(local_cluster: Callable[...,
 
 
 @pytest.mark.parametrize("calls", [1, 2, 3])
-def test_a_worker_may_die_after_any_call(cluster: LocalCluster, kv: Client, calls: int) -> None:
+def test_journal_has_no_gap_after_worker_crash_at_any_call(cluster: LocalCluster, kv: Client, calls: int) -> None:
     reports = []
 
     def die(report: object) -> None:
@@ -80,7 +80,7 @@ def test_a_worker_may_die_after_any_call(cluster: LocalCluster, kv: Client, call
     assert (logs[-1], len(logs)) == ({"by": "last"}, kv.count("optuna:"))
 
 
-def test_rivals_write_each_record_once_and_in_order(kv: Client) -> None:
+def test_concurrent_writers_append_each_record_once_in_order(kv: Client) -> None:
     written = [[{"by": writer, "number": number} for number in range(25)] for writer in range(4)]
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(JournalBackend.append_logs, [JournalBackend(kv), JournalBackend(kv)] * 2, written))
@@ -88,14 +88,14 @@ def test_rivals_write_each_record_once_and_in_order(kv: Client) -> None:
     assert [[log for log in logs if log["by"] == writer] for writer in range(4)] == written
 
 
-def test_a_read_beyond_the_end_makes_no_gap(kv: Client) -> None:
+def test_read_beyond_end_leaves_no_gap(kv: Client) -> None:
     journal = JournalBackend(kv)
     assert journal.read_logs(7) == []
     journal.append_logs([{}])
     assert journal.read_logs(0) == [{}]
 
 
-def test_a_new_worker_begins_at_the_snapshot(kv: Client) -> None:
+def test_new_worker_starts_from_snapshot(kv: Client) -> None:
     study = optuna.create_study(study_name="long", storage=JournalStorage(JournalBackend(kv, snapshots=True)))
     for _ in range(101):
         study.ask()
@@ -106,15 +106,15 @@ def test_a_new_worker_begins_at_the_snapshot(kv: Client) -> None:
     assert JournalBackend(kv).load_snapshot() is None, "nothing is unpickled unasked"
 
 
-def test_a_snapshot_that_is_too_large_leaves_the_last(kv: Client) -> None:
+def test_oversized_snapshot_keeps_previous_one(kv: Client) -> None:
     journal = JournalBackend(kv, snapshots=True)
     journal.save_snapshot(b"small")
     journal.save_snapshot(os.urandom(200_000))
     assert journal.load_snapshot() == b"small"
 
 
-@pytest.mark.filterwarnings("ignore:unclosed Client:ResourceWarning")  # the copy's
-def test_a_study_may_be_pickled(kv: Client) -> None:
+@pytest.mark.filterwarnings("ignore:unclosed Client:ResourceWarning")  # of the unpickled client
+def test_study_is_picklable(kv: Client) -> None:
     study = optuna.create_study(storage=JournalStorage(JournalBackend(kv)))
     pickle.loads(pickle.dumps(study)).ask()
     assert len(study.trials) == 1

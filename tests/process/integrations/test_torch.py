@@ -1,4 +1,4 @@
-"""torch on a real cluster: the recipes, the store beside torch's own, and the rendezvous."""
+"""Tests of torch on a real cluster: the recipes, the store compared with torch's own, and the rendezvous."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def kv(cluster: LocalCluster) -> Iterator[Client]:
 
 
 @pytest.mark.parametrize("from_cpp", [False, True])
-def test_the_store_answers_as_torchs_own(kv: Client, from_cpp: bool) -> None:
+def test_store_returns_same_results_as_hash_store(kv: Client, from_cpp: bool) -> None:
     ours = dist.PrefixStore("p", Store(kv, "t:")) if from_cpp else Store(kv, "t:")
     theirs = dist.HashStore()
     for name, *arguments in CALLS:
@@ -81,11 +81,11 @@ def test_the_store_answers_as_torchs_own(kv: Client, from_cpp: bool) -> None:
     assert ours.clone().get("b") == b"x"
 
 
-def test_torchs_own_test_for_stores_in_python(kv: Client) -> None:
+def test_store_passes_torch_python_store_test(kv: Client) -> None:
     dist._test_python_store(Store(kv, "t:"))
 
 
-def test_ranks_count_together_and_one_wins(kv: Client) -> None:
+def test_concurrent_add_and_compare_set_are_atomic(kv: Client) -> None:
     store = Store(kv, "t:", timedelta(0))
     store.set("count", "0")
     with ThreadPoolExecutor(5) as pool:
@@ -95,7 +95,7 @@ def test_ranks_count_together_and_one_wins(kv: Client) -> None:
     assert (counts, sorted(store.list_keys())) == ([*range(1, 41)], ["count", "winner"])
 
 
-def test_errors_are_torchs(kv: Client) -> None:
+def test_errors_are_converted_to_torch_types(kv: Client) -> None:
     store = dist.PrefixStore("p", Store(kv, "t:"))
     store.set_timeout(timedelta(milliseconds=20))
     with pytest.raises(dist.DistStoreError, match="timeout"):
@@ -107,7 +107,7 @@ def test_errors_are_torchs(kv: Client) -> None:
         RendezvousBackend(nobody, "t:state").set_state(b"")
 
 
-def test_only_the_newest_token_sets_the_state(kv: Client) -> None:
+def test_set_state_succeeds_only_with_newest_token(kv: Client) -> None:
     backend = RendezvousBackend(kv, "t:state")
     assert (backend.get_state(), backend.set_state(b"none", 7)) == (None, None)
     first = backend.set_state(b"first")
@@ -119,7 +119,7 @@ def test_only_the_newest_token_sets_the_state(kv: Client) -> None:
         assert backend.set_state(b"late", token) == (b"second", second[1], False)
 
 
-def test_torch_finds_the_rendezvous_with_managers_and_secret(
+def test_rendezvous_is_registered_and_uses_managers_and_secret(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "0")
@@ -127,7 +127,7 @@ def test_torch_finds_the_rendezvous_with_managers_and_secret(
     parameters = rendezvous.RendezvousParameters("zkv", managers, "job", 1, 1, "127.0.0.1", secret=cluster.secret)
     with ExitStack() as stack:
         with monkeypatch.context() as patch:
-            patch.setattr("atexit.register", stack.callback)  # its client ends with the test
+            patch.setattr("atexit.register", stack.callback)  # close its client after the test
             handler = rendezvous.registry.get_rendezvous_handler(parameters)
         assert (handler.next_rendezvous().world_size, handler.use_agent_store, handler.shutdown()) == (1, False, True)
         with pytest.raises(rendezvous.RendezvousClosedError):
@@ -135,7 +135,7 @@ def test_torch_finds_the_rendezvous_with_managers_and_secret(
 
 
 @pytest.mark.slow
-def test_ranks_meet_though_a_node_dies(local_cluster: Callable[..., LocalCluster], tmp_path: Path) -> None:
+def test_ranks_rendezvous_despite_node_crash(local_cluster: Callable[..., LocalCluster], tmp_path: Path) -> None:
     cluster = local_cluster(3, replicas=2, shards=16)
     write_recipe("ranks.py", tmp_path)
     variables = {"ZKV_MANAGER": cluster.manager, "GLOO_SOCKET_IFNAME": "lo"}
@@ -146,7 +146,7 @@ def test_ranks_meet_though_a_node_dies(local_cluster: Callable[..., LocalCluster
 
 
 @pytest.mark.slow
-def test_a_job_survives_rank_0s_host_and_a_node(
+def test_job_survives_crash_of_rank_0_and_a_node(
     local_cluster: Callable[..., LocalCluster], tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     if "ZKVTEST_ISOLATED" not in os.environ:  # torch's workers listen on all interfaces

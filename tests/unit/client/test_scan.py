@@ -1,6 +1,6 @@
-"""A client's walk through all keys, step by step: which shards it asks which node for. The test plays all nodes.
+"""Step-by-step tests of a client's scan: which shards it requests from which node. The test acts as all nodes.
 
-Keys S and S2 are in shard 0, T is in shard 1, as in `client_talk`.
+Keys S and S2 are in shard 0, and T is in shard 1, as in `tests.unit.core.client.harness`.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.client.test_watch import Face
+from tests.unit.client.test_watch import FakeFrontEnd
 from tests.unit.core.client.harness import S2, A, B, ClientHarness, S, T
 from zkv.client.scan import Scan, ScanOperations
 from zkv.core import operations
@@ -17,90 +17,92 @@ from zkv.core.protocol import wire
 from zkv.errors import TimedOut
 
 
-class Walked:
-    """A client that goes through all keys."""
+class ScanHarness:
+    """A scan over all keys, with a record of its requests."""
 
     def __init__(self, mode: int = wire.SCAN_KEYS, s: tuple[int, ...] = (A, B), t: tuple[int, ...] = (B, A)) -> None:
-        self.talk = ClientHarness(s, t)
-        self.face = Face(self.talk)
-        self.walk = Scan(mode, "k")
-        self.asked: list[tuple[int, int, list[int]]] = []
+        self.harness = ClientHarness(s, t)
+        self.front_end = FakeFrontEnd(self.harness)
+        self.scan = Scan(mode, "k")
+        self.sent: list[tuple[int, int, list[int]]] = []
         """(node, operation, shards) of each request."""
 
-    def answer(self, told: dict[int, list[Any]]) -> None:
-        """Answer the open requests. `told`: node -> values."""
-        requests = {request.to: request for request in self.talk.requests()}
-        assert requests.keys() == told.keys()
-        for boot, values in told.items():
+    def reply(self, values_by_node: dict[int, list[Any]]) -> None:
+        """Reply to the open requests. `values_by_node` maps each node to its reply values."""
+        requests = {request.to: request for request in self.harness.requests()}
+        assert requests.keys() == values_by_node.keys()
+        for boot, values in values_by_node.items():
             request = requests[boot]
             assert request.values is not None
-            survey = request.op == operations.SURVEY
+            multi_shard = request.op == operations.SURVEY
             assert isinstance(request.op, int)
-            shards = [shard for one in request.values for shard in wire.unpack_u16(one)] if survey else request.shards
-            self.asked.append((boot, request.op, shards))
-            self.talk.reply(request, [0] * len(values), None, values)
+            shards = (
+                [shard for one in request.values for shard in wire.unpack_u16(one)] if multi_shard else request.shards
+            )
+            self.sent.append((boot, request.op, shards))
+            self.harness.reply(request, [0] * len(values), None, values)
 
-    def step(self, told: dict[int, list[Any]]) -> list[Any]:
-        """The keys that the next step finds."""
-        pages = self.face.run(self.walk.steps("tcp://m:1"), lambda: self.answer(told))
+    def step(self, values_by_node: dict[int, list[Any]]) -> list[Any]:
+        """Run one step and return the keys that it finds."""
+        pages = self.front_end.run(self.scan.steps("tcp://m:1"), lambda: self.reply(values_by_node))
         return [key for page in pages for key in page.keys]
 
 
-def told(*keys: str, lacking: list[int] | None = None) -> list[Any]:
-    """A node's answer to one SURVEY. `lacking`: shards that are not in it."""
-    return [list(keys), None, None, None, None if lacking is None else wire.pack_u16(lacking), None]
+def scan_reply(*keys: str, omitted: list[int] | None = None) -> list[Any]:
+    """Return a node's reply to one multi-shard scan. `omitted` lists the shards that it leaves out."""
+    return [list(keys), None, None, None, None if omitted is None else wire.pack_u16(omitted), None]
 
 
-def test_little_takes_one_question_for_each_node() -> None:
-    walked = Walked()
-    assert walked.step({A: [told(S, S2)], B: [told(T)]}) == [S, S2, T]
-    assert walked.walk.done
-    assert walked.asked == [(A, operations.SURVEY, [0]), (B, operations.SURVEY, [1])]
-    walked = Walked(t=(A, B))
-    assert walked.step({A: [told(S, T)]}) == [S, T]
-    assert walked.asked == [(A, operations.SURVEY, [0, 1])]
+def test_small_scan_sends_one_request_per_node() -> None:
+    scanner = ScanHarness()
+    assert scanner.step({A: [scan_reply(S, S2)], B: [scan_reply(T)]}) == [S, S2, T]
+    assert scanner.scan.done
+    assert scanner.sent == [(A, operations.SURVEY, [0]), (B, operations.SURVEY, [1])]
+    scanner = ScanHarness(t=(A, B))
+    assert scanner.step({A: [scan_reply(S, T)]}) == [S, T]
+    assert scanner.sent == [(A, operations.SURVEY, [0, 1])]
 
 
-def test_what_was_not_told_is_asked_for_again_and_then_page_by_page() -> None:
-    walked = Walked()
-    assert walked.step({A: [told(lacking=[0])], B: [told(T)]}) == [T]
-    assert walked.step({A: [told(lacking=[0])]}) == []
-    assert walked.step({A: [[[S], None, None, None, 5, None]]}) == [S]
-    assert walked.step({A: [[[S2], None, None, None, None, None]]}) == [S2]
-    assert walked.walk.done
-    assert [(op, shards) for _, op, shards in walked.asked[2:]] == [
+def test_omitted_shard_is_requested_again_and_then_paged() -> None:
+    scanner = ScanHarness()
+    assert scanner.step({A: [scan_reply(omitted=[0])], B: [scan_reply(T)]}) == [T]
+    assert scanner.step({A: [scan_reply(omitted=[0])]}) == []
+    assert scanner.step({A: [[[S], None, None, None, 5, None]]}) == [S]
+    assert scanner.step({A: [[[S2], None, None, None, None, None]]}) == [S2]
+    assert scanner.scan.done
+    assert [(op, shards) for _, op, shards in scanner.sent[2:]] == [
         (operations.SURVEY, [0]),
         *[(operations.SCAN, [0])] * 2,
     ]
 
 
-def test_a_survey_that_fails_can_be_asked_again() -> None:
-    walked = Walked(t=(A, B))
+def test_scan_resumes_after_timeout() -> None:
+    scanner = ScanHarness(t=(A, B))
     with pytest.raises(TimedOut):
-        walked.face.run(walked.walk.steps("tcp://m:1"), lambda: walked.talk.wait(6000))
-    assert len(walked.talk.requests()) == 1
-    assert walked.step({A: [told(S, T)]}) == [S, T]
-    assert walked.walk.done
+        scanner.front_end.run(scanner.scan.steps("tcp://m:1"), lambda: scanner.harness.wait(6000))
+    assert len(scanner.harness.requests()) == 1
+    assert scanner.step({A: [scan_reply(S, T)]}) == [S, T]
+    assert scanner.scan.done
 
 
-def test_flush_says_how_far_it_is() -> None:
-    talk = ClientHarness((A, B), (A, B))
+def test_flush_reports_progress() -> None:
+    harness = ClientHarness((A, B), (A, B))
 
     class Scanner(ScanOperations):
         manager = "tcp://m:1"
 
-    def survey(*values: Any) -> None:
-        talk.reply(talk.request(), [0], None, [*values])
+    def multi_shard(*values: Any) -> None:
+        harness.reply(harness.request(), [0], None, [*values])
 
     def delete(*statuses: int) -> None:
-        talk.reply(talk.request(), [7] * len(statuses), list(statuses))
+        harness.reply(harness.request(), [7] * len(statuses), list(statuses))
 
-    said: list[int] = []
-    deleted = Face(talk).run(
-        ScanOperations.flush.plan(Scanner(), "k", progress=said.append),  # type: ignore[arg-type]
-        lambda: survey(told(S, S2, lacking=[1])),
+    reported: list[int] = []
+    deleted = FakeFrontEnd(harness).run(
+        ScanOperations.flush.plan(Scanner(), "k", progress=reported.append),  # type: ignore[arg-type]
+        lambda: multi_shard(scan_reply(S, S2, omitted=[1])),
         lambda: delete(wire.OK, wire.UNMET),
-        lambda: survey(told(T)),
+        lambda: multi_shard(scan_reply(T)),
         lambda: delete(wire.OK),
     )
-    assert (deleted, said) == (2, [1, 2])
+    assert (deleted, reported) == (2, [1, 2])

@@ -1,6 +1,6 @@
-"""The types that type checkers see in the client's faces.
+"""The types that type checkers infer for the client's front ends.
 
-These functions are never run: mypy checks each `assert_type`, as a part of `make lint`.
+These functions are never run. mypy checks each `assert_type`.
 """
 
 from __future__ import annotations
@@ -111,7 +111,7 @@ def queueing(p: Pipeline | AsyncPipeline) -> None:
 
 
 if TYPE_CHECKING:
-    # Mistakes that mypy must find. If it missed one, `mypy --strict` would complain of the unused ignore.
+    # Errors that mypy must find. If it missed one, `mypy --strict` would report the unused ignore.
 
     def mistakes(kv: Client) -> None:
         kv.get(5)  # type: ignore[arg-type]
@@ -125,6 +125,6 @@ if TYPE_CHECKING:
         kv.touch("key")  # type: ignore[call-arg]
 
 
-def test_types_are_checked_by_mypy() -> None:
-    """This only shows that the module can be imported. The rest is checked by mypy."""
+def test_type_assertions_can_be_imported() -> None:
+    """This only shows that the module can be imported. mypy checks the rest."""
     assert all(callable(function) for function in (blocking, awaiting, queueing))

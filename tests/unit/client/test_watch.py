@@ -1,7 +1,7 @@
-"""A watch, step by step: what it asks each node, and what it makes of the answers.
+"""Step-by-step tests of a watch: what it requests from each node, and how it handles the replies.
 
-The test runs the steps, as a face of the client does, and plays all nodes. Keys S, S2 and S3 are in shard 0, T is in
-shard 1, as in `client_talk`.
+The test runs the steps in place of a client front end, and acts as all nodes. Keys S, S2 and S3 are in shard 0, and T
+is in shard 1, as in `tests.unit.core.client.harness`.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.wording import raises
 from tests.unit.core.client.harness import CLUSTER, S2, S3, A, B, C, ClientHarness, Request, S, T, map_of
 from zkv import Event
 from zkv.client import watch
@@ -29,144 +30,145 @@ PUT, DELETE, EXPIRE = wire.PUT_EVENT, wire.DELETE_EVENT, wire.EXPIRE_EVENT
 
 @pytest.fixture(autouse=True)
 def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """In these tests no time passes. So a watch must not pause before it asks a shard again, nor take a quick answer
-    for that of a node with too many watches."""
+    """Disable the backoff. No time passes in these tests, so every reply would otherwise count as an early one."""
     monkeypatch.setattr(watch, "BACKOFF_S", 0.0)
 
 
-class Standing:
-    """A call under way, as hosts know it."""
+class FakePendingCall:
+    """A stand-in for the runtime's pending call."""
 
     def __init__(self, call: Call) -> None:
         self.call = call
-        self.given_up = False
+        self.cancelled = False
 
     @property
     def done(self) -> bool:
         return self.call.done
 
 
-class Face:
-    """Runs the steps of an operation in the place of a client."""
+class FakeFrontEnd:
+    """Runs the steps of a procedure in place of a client."""
 
     _codec = TYPED
     manager = "tcp://m:1"
     namespace = None
     timeout_s = 5.0
 
-    def __init__(self, talk: ClientHarness) -> None:
-        self.talk = talk
+    def __init__(self, harness: ClientHarness) -> None:
+        self.harness = harness
         self.pauses: list[float] = []
-        self.given_up: list[Any] = []
+        self.cancelled: list[Any] = []
 
     def begin(self, plan: Many[Any], timeout_ms: float = 2000.0) -> Call:
-        call = self.talk.core.submit(call_of(plan, self.talk.now_ms, timeout_ms))
-        self.talk.step()
+        call = self.harness.core.submit(call_of(plan, self.harness.now_ms, timeout_ms))
+        self.harness.step()
         return call
 
-    def run(self, steps: Generator[Any, Any, Any], *answers: Any) -> Any:
-        """Run the steps to their end, and return the result. `answers`: functions that play the nodes; the next one is
-        called whenever a step waits for an answer."""
-        left = list(answers)
+    def run(self, steps: Generator[Any, Any, Any], *responders: Any) -> Any:
+        """Run a procedure and return its result.
+
+        Whenever a step waits, call the next of `responders` to act as the nodes.
+        """
+        left = list(responders)
         try:
             step = next(steps)
             while True:
                 outcome: Any = None
                 if type(step) is FetchMap:
-                    outcome = self.talk.core.map
+                    outcome = self.harness.core.map
                 elif type(step) is Many:
                     call = self.begin(step)
                     while not call.done:
                         left.pop(0)()
-                    outcome = outcome_of(step, call, self.talk.core.map, self.manager)
+                    outcome = outcome_of(step, call, self.harness.core.map, self.manager)
                 elif type(step) is Begin:
-                    outcome = Standing(self.begin(step.plan))
+                    outcome = FakePendingCall(self.begin(step.plan))
                 elif type(step) is WaitAny:
                     while not any(one.done for one in step.pending) and left:
                         left.pop(0)()
-                    outcome = self.talk.core.map
+                    outcome = self.harness.core.map
                 elif type(step) is Pause:
                     self.pauses.append(step.seconds)
                 elif type(step) is Cancel:
-                    self.given_up += step.pending
+                    self.cancelled += step.pending
                 else:
                     raise AssertionError(f"a step of kind {type(step)}")
                 step = steps.send(outcome)
         except StopIteration as end:
-            assert not left, "not all answers were asked for"
+            assert not left, "not all responders were called"
             return end.value
 
 
 def events(*rows: tuple[int, int, str, Any]) -> list[Any]:
-    """The value of an answer to WATCH, from rows of (version, kind, key, value)."""
+    """Return the value of a WATCH reply for rows of (version, kind, key, value)."""
     versions, kinds, keys, values = zip(*rows, strict=True)
     return [wire.pack_u64(versions), bytes(kinds), list(keys), list(values), wire.pack_u64([0] * len(rows))]
 
 
-class Watched:
-    """A watch that begins at version 100 of both shards; A is primary of shard 0, B of shard 1."""
+class WatchHarness:
+    """A watch that starts at version 100 of both shards. A is the primary of shard 0, and B of shard 1."""
 
     def __init__(self, since: Any = None) -> None:
-        self.talk = ClientHarness()
-        self.face = Face(self.talk)
-        self.watch = WatchOperations(self.face, "k", since)
+        self.harness = ClientHarness()
+        self.front_end = FakeFrontEnd(self.harness)
+        self.watch = WatchOperations(self.front_end, "k", since)
 
     def begin(self) -> None:
-        self.face.run(self.watch._begin_steps(), lambda: self.reply({A: [(100, None)], B: [(100, None)]}))
+        self.front_end.run(self.watch._begin_steps(), lambda: self.reply({A: [(100, None)], B: [(100, None)]}))
 
-    def asked(self) -> dict[int, Request]:
-        """The requests sent since the last call, by node."""
-        return {request.to: request for request in self.talk.requests()}
+    def sent(self) -> dict[int, Request]:
+        """Return the requests sent since the last call, by node."""
+        return {request.to: request for request in self.harness.requests()}
 
-    def reply(self, answers: dict[int, list[tuple[int, Any]]], statuses: dict[int, list[int]] | None = None) -> None:
-        """Answer the open requests. `answers`: node -> (version, value) of each operation."""
-        asked = self.asked()
-        assert asked.keys() == answers.keys()
-        for boot, rows in answers.items():
+    def reply(self, replies: dict[int, list[tuple[int, Any]]], statuses: dict[int, list[int]] | None = None) -> None:
+        """Reply to the open requests. `replies` maps each node to the (version, value) of each operation."""
+        sent = self.sent()
+        assert sent.keys() == replies.keys()
+        for boot, rows in replies.items():
             versions, values = [version for version, _ in rows], [value for _, value in rows]
-            self.talk.reply(asked[boot], versions, (statuses or {}).get(boot), values)
+            self.harness.reply(sent[boot], versions, (statuses or {}).get(boot), values)
 
-    def next(self, *answers: Any, until_s: float = 0.0) -> Event | None:
-        found = self.face.run(self.watch._next_steps(until_s), *answers)
+    def next(self, *responders: Any, until_s: float = 0.0) -> Event | None:
+        found = self.front_end.run(self.watch._next_steps(until_s), *responders)
         assert found is None or isinstance(found, Event)
         return found
 
 
 @pytest.fixture
-def watched() -> Watched:
-    watched = Watched()
+def watched() -> WatchHarness:
+    watched = WatchHarness()
     watched.begin()
     return watched
 
 
-def test_it_begins_now_and_asks_each_node_for_what_follows(watched: Watched) -> None:
+def test_watch_polls_each_primary_once_from_its_token(watched: WatchHarness) -> None:
     assert watched.next() is None
-    asked = watched.asked()
-    assert asked.keys() == {A, B}
+    sent = watched.sent()
+    assert sent.keys() == {A, B}
     for boot, shard in ((A, 0), (B, 1)):
-        request = asked[boot]
+        request = sent[boot]
         assert (request.op, request.keys, request.operands, request.shards) == (operations.WATCH, ["k"], [100], [shard])
     assert watched.next() is None
-    assert watched.asked() == {}  # one request at a time for each node
+    assert watched.sent() == {}  # one request at a time for each node
 
 
-def test_where_it_begins_is_asked_for() -> None:
-    watched = Watched()
-    with pytest.raises(UsageError, match="not begun"):
+def test_watch_starts_from_current_tokens() -> None:
+    watched = WatchHarness()
+    with pytest.raises(UsageError, match="async with"):
         watched.watch.position  # noqa: B018
     looked = []
 
     def look() -> None:
-        looked.append(watched.talk.requests())
+        looked.append(watched.harness.requests())
         for request in looked[0]:
-            watched.talk.reply(request, [7], None, [None])
+            watched.harness.reply(request, [7], None, [None])
 
-    watched.face.run(watched.watch._begin_steps(), look)
+    watched.front_end.run(watched.watch._begin_steps(), look)
     assert [request.operands for request in looked[0]] == [[wire.NOW], [wire.NOW]]
     assert watched.watch.position == {"cluster": f"{CLUSTER:016x}", "versions": [7, 7]}
 
 
-def test_events_come_in_order_and_the_next_question_follows_them(watched: Watched) -> None:
+def test_events_are_delivered_in_order_and_advance_tokens(watched: WatchHarness) -> None:
     one = watched.next(
         lambda: watched.reply(
             {A: [(112, events((105, PUT, S, 1), (110, DELETE, S, None)))], B: [(107, events((107, EXPIRE, T, None)))]}
@@ -175,13 +177,13 @@ def test_events_come_in_order_and_the_next_question_follows_them(watched: Watche
     assert one == Event("put", S, 1, 105)
     assert watched.watch.position["versions"] == [105, 100]  # what was delivered, not what was fetched
     assert [watched.next(), watched.next()] == [Event("delete", S, None, 110), Event("expire", T, None, 107)]
-    assert watched.asked() == {}
+    assert watched.sent() == {}
     assert watched.next() is None
     assert watched.watch.position["versions"] == [112, 107]
-    assert {boot: request.operands for boot, request in watched.asked().items()} == {A: [112], B: [107]}
+    assert {boot: request.operands for boot, request in watched.sent().items()} == {A: [112], B: [107]}
 
 
-def test_what_was_told_before_is_not_told_again(watched: Watched) -> None:
+def test_events_up_to_token_are_not_delivered_again(watched: WatchHarness) -> None:
     rows = (99, PUT, S, 0), (100, PUT, S, 1), (101, PUT, S, 2)
     first = watched.next(lambda: watched.reply({A: [(101, events(*rows))], B: [(100, None)]}))
     assert first == Event("put", S, 2, 101)
@@ -190,9 +192,8 @@ def test_what_was_told_before_is_not_told_again(watched: Watched) -> None:
     assert watched.watch.position["versions"] == [101, 100]
 
 
-def test_an_interrupt_while_answers_are_taken_makes_no_duplicate(watched: Watched) -> None:
-    """The interrupt comes after the events were queued and before the request was forgotten. So the same answer is
-    taken twice."""
+def test_interrupt_while_handling_reply_causes_no_duplicate(watched: WatchHarness) -> None:
+    """The interrupt comes after the events are queued and before the poll is removed, so the reply is handled twice."""
     watched.next()
     (poll, *_) = [poll for poll in watched.watch._polls.values() if list(poll.shards) == [0]]
     watched.reply({A: [(102, events((101, PUT, S, 1), (102, PUT, S, 2)))], B: [(100, None)]})
@@ -200,7 +201,7 @@ def test_an_interrupt_while_answers_are_taken_makes_no_duplicate(watched: Watche
     assert [watched.next(), watched.next(), watched.next()] == [Event("put", S, 1, 101), Event("put", S, 2, 102), None]
 
 
-def test_a_history_that_is_gone_is_said_after_what_came(watched: Watched) -> None:
+def test_watch_lost_is_raised_after_fetched_events(watched: WatchHarness) -> None:
     first = watched.next(
         lambda: watched.reply({A: [(101, events((101, PUT, S, 1)))], B: [(100, None)]}, {B: [wire.GONE]})
     )
@@ -211,74 +212,72 @@ def test_a_history_that_is_gone_is_said_after_what_came(watched: Watched) -> Non
         assert raised.value.shard == 1
 
 
-def test_who_moves_is_asked_at_the_new_place_and_with_the_others_there(watched: Watched) -> None:
+def test_moved_shard_joins_next_poll_of_new_primary(watched: WatchHarness) -> None:
     watched.next()
-    asked = watched.asked()
-    watched.talk.reply(asked[A], [100], None, [None])
-    watched.talk.send_map(map_of((B, A), (B, C), version=2))
+    sent = watched.sent()
+    watched.harness.reply(sent[A], [100], None, [None])
+    watched.harness.send_map(map_of((B, A), (B, C), version=2))
     assert watched.next() is None
-    assert watched.asked() == {}  # B answers before it is asked again
-    watched.talk.reply(asked[B], [100], None, [None])
+    assert watched.sent() == {}  # B already has a poll in flight
+    watched.harness.reply(sent[B], [100], None, [None])
     assert watched.next() is None
     assert watched.next() is None
-    request = watched.asked()[B]
+    request = watched.sent()[B]
     assert (request.shards, request.operands) == ([0, 1], [100, 100])
 
 
-def test_a_shard_that_gives_trouble_is_left_alone_then_asked_by_itself() -> None:
-    watched = Watched()
-    watched.talk.send_map(map_of((A, B), (A, C), version=2))
-    watched.face.run(watched.watch._begin_steps(), lambda: watched.reply({A: [(100, None), (100, None)]}))
+def test_unavailable_shard_is_polled_separately() -> None:
+    watched = WatchHarness()
+    watched.harness.send_map(map_of((A, B), (A, C), version=2))
+    watched.front_end.run(watched.watch._begin_steps(), lambda: watched.reply({A: [(100, None), (100, None)]}))
     assert watched.next() is None
-    request = watched.asked()[A]
+    request = watched.sent()[A]
     assert request.shards == [0, 1]
-    told = events((101, PUT, S, 1))
-    watched.talk.reply(request, [101, 100], [wire.OK, wire.NOT_READY], [told, None])
-    assert watched.next() == Event("put", S, 1, 101)  # at once: the others need not wait
-    assert len(watched.face.given_up) == 1
+    value = events((101, PUT, S, 1))
+    watched.harness.reply(request, [101, 100], [wire.OK, wire.NOT_READY], [value, None])
+    assert watched.next() == Event("put", S, 1, 101)  # delivered at once, without waiting for shard 1
+    assert len(watched.front_end.cancelled) == 1
     assert watched.next() is None
     assert [poll.shards for poll in watched.watch._polls.values()] == [[0], [1]]
 
 
-def test_who_is_turned_away_waits_a_moment(watched: Watched, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node without events waits before it answers, unless it has too many watches. So after a quick answer without
-    events it is not asked again at once."""
+def test_early_empty_reply_causes_backoff(watched: WatchHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node without events delays its reply unless it has too many watches, so it must not be polled again at once."""
     monkeypatch.setattr(watch, "BACKOFF_S", 1e9)
     watched.next(lambda: watched.reply({A: [(101, events((101, PUT, S, 1)))], B: [(100, None)]}))
     assert watched.next() is None
-    assert watched.asked().keys() == {A}
+    assert watched.sent().keys() == {A}
 
 
-def test_nobody_is_there(watched: Watched) -> None:
-    """No node answers. The watch asks again from the same tokens."""
+def test_timed_out_polls_are_repeated_from_same_tokens(watched: WatchHarness) -> None:
     watched.next()
-    watched.talk.requests()
-    watched.talk.wait(2000.0)  # the questions' deadline
+    watched.harness.requests()
+    watched.harness.wait(2000.0)  # the poll timeout
     assert watched.next() is None
     assert watched.next() is None
     assert [poll.shards for poll in watched.watch._polls.values()] == [[0], [1]]
     assert watched.watch.position["versions"] == [100, 100]
 
 
-def test_going_on_elsewhere() -> None:
+def test_watch_resumes_from_position_of_same_cluster_only() -> None:
     position = {"cluster": f"{CLUSTER:016x}", "versions": [55, 77]}
-    watched = Watched(position)
+    watched = WatchHarness(position)
     assert watched.watch.position == position
-    watched.face.run(watched.watch._begin_steps())
+    watched.front_end.run(watched.watch._begin_steps())
     assert watched.next() is None
-    assert {boot: request.operands for boot, request in watched.asked().items()} == {A: [55], B: [77]}
+    assert {boot: request.operands for boot, request in watched.sent().items()} == {A: [55], B: [77]}
     for wrong in ({**position, "versions": [1]}, {**position, "cluster": "0"}):
-        other = Watched(wrong)
-        with pytest.raises(WatchLost, match="another cluster"):
-            other.face.run(other.watch._begin_steps())
+        other = WatchHarness(wrong)
+        with pytest.raises(WatchLost, match="since="):
+            other.front_end.run(other.watch._begin_steps())
 
 
-def test_closing(watched: Watched) -> None:
+def test_close_discards_undelivered_events(watched: WatchHarness) -> None:
     first = watched.next(
         lambda: watched.reply({A: [(102, events((101, PUT, S, 1), (102, PUT, S, 2)))], B: [(100, None)]})
     )
     assert first is not None
-    watched.face.run(watched.watch._close_steps())
+    watched.front_end.run(watched.watch._close_steps())
     assert watched.next() is None
     assert watched.watch.position["versions"] == [101, 100]
 
@@ -294,15 +293,15 @@ def test_closing(watched: Watched) -> None:
         5,
     ],
 )
-def test_answers_that_cannot_be_read(watched: Watched, value: Any) -> None:
+def test_malformed_reply_raises_protocol_error(watched: WatchHarness, value: Any) -> None:
     with pytest.raises(ProtocolError):
         watched.next(lambda: watched.reply({A: [(105, value)], B: [(100, None)]}))
 
 
-def test_one_waits_at_a_time(watched: Watched) -> None:
+def test_second_concurrent_waiter_is_rejected(watched: WatchHarness) -> None:
     steps = watched.watch._next_steps(float("inf"))
     next(steps)
-    with pytest.raises(UsageError, match="make one for each"):
+    with raises(UsageError):
         watched.next()
     steps.close()  # as an interrupt does
     assert watched.next() is None
@@ -312,42 +311,42 @@ def test_one_waits_at_a_time(watched: Watched) -> None:
 # --- wait ----------------------------------------------------------------------------------------------------------
 
 
-class Waiting(WaitOperations):
+class Waiter(WaitOperations):
     manager = "tcp://m:1"
     namespace = None
     timeout_s = 5.0
 
 
-def test_waiting_watches_what_is_missing_and_nothing_else() -> None:
-    talk = ClientHarness()
-    face = Face(talk)
-    asked: list[Request] = []
+def test_wait_watches_only_missing_keys() -> None:
+    harness = ClientHarness()
+    front_end = FakeFrontEnd(harness)
+    sent: list[Request] = []
 
-    def answer(value: Any, version: int = 100, status: int = wire.OK) -> Any:
+    def responder(value: Any, version: int = 100, status: int = wire.OK) -> Any:
         def reply() -> None:
-            for request in talk.requests():
-                asked.append(request)
+            for request in harness.requests():
+                sent.append(request)
                 count = len(request.keys)
                 values = [value(key) if callable(value) else value for key in request.keys]
-                talk.reply(request, [version] * count, [status] * count, values)
+                harness.reply(request, [version] * count, [status] * count, values)
 
         return reply
 
     def put(key: str) -> Any:
         return events((101, PUT, f"{key} and more", 1), (102, PUT, key, 1)) if key == T else None
 
-    face.run(
-        Waiting()._wait_steps([S, T, S], 60.0),
-        answer(lambda key: key == "neither"),  # both keys are missing
-        answer(None),  # the tokens from which to watch
-        answer(lambda key: key == S),  # S was put meanwhile
-        answer(None),  # no event for a while
-        answer(None, status=wire.GONE),  # the node no longer knows what came since: begin anew
-        answer(None),
-        answer(False),
-        answer(put, version=102),
+    front_end.run(
+        Waiter()._wait_steps([S, T, S], 60.0),
+        responder(lambda key: key == "neither"),  # both keys are missing
+        responder(None),  # the tokens from which to watch
+        responder(lambda key: key == S),  # S was put meanwhile
+        responder(None),  # no event for a while
+        responder(None, status=wire.GONE),  # the history is lost, so the wait starts again
+        responder(None),
+        responder(False),
+        responder(put, version=102),
     )
-    assert [(request.op, request.keys, request.operands) for request in asked] == [
+    assert [(request.op, request.keys, request.operands) for request in sent] == [
         (operations.EXISTS, [S], None),
         (operations.EXISTS, [T], None),
         (operations.WATCH, ["\0"], [wire.NOW]),
@@ -362,36 +361,38 @@ def test_waiting_watches_what_is_missing_and_nothing_else() -> None:
     ]
 
 
-def test_waiting_asks_for_each_shard_once() -> None:
-    """Keys of one shard with a common prefix are watched together. Others are watched one after the other, each from
-    its own token."""
-    talk = ClientHarness()
-    face = Face(talk)
-    asked: list[tuple[Any, Any]] = []
+def test_wait_polls_each_shard_once() -> None:
+    """Keys of one shard with a common prefix are watched together.
 
-    def answer(value: Any, version: int = 100) -> Any:
+    Others are watched in turn, each from its own token.
+    """
+    harness = ClientHarness()
+    front_end = FakeFrontEnd(harness)
+    sent: list[tuple[Any, Any]] = []
+
+    def responder(value: Any, version: int = 100) -> Any:
         def reply() -> None:
-            for request in talk.requests():
-                asked.append((request.keys, request.operands))
+            for request in harness.requests():
+                sent.append((request.keys, request.operands))
                 count = len(request.keys)
-                talk.reply(request, [version] * count, [wire.OK] * count, [value] * count)
+                harness.reply(request, [version] * count, [wire.OK] * count, [value] * count)
 
         return reply
 
-    one, two, other = S, S2, S3.encode()  # a str key and a bytes key never begin alike
-    face.run(
-        Waiting()._wait_steps([one, other, two], 60.0),
-        answer(False),
-        answer(None),
-        answer(False),
-        answer(events((103, PUT, one, 1)), 103),
-        answer([wire.pack_u64([101]), bytes([PUT]), [other], [1], wire.pack_u64([0])], 105),
-        answer(events((105, PUT, two, 1)), 105),
+    one, two, other = S, S2, S3.encode()  # a str key and a bytes key have no common prefix
+    front_end.run(
+        Waiter()._wait_steps([one, other, two], 60.0),
+        responder(False),
+        responder(None),
+        responder(False),
+        responder(events((103, PUT, one, 1)), 103),
+        responder([wire.pack_u64([101]), bytes([PUT]), [other], [1], wire.pack_u64([0])], 105),
+        responder(events((105, PUT, two, 1)), 105),
     )
-    assert asked[2:] == [([one, other, two], None), (["k"], [100]), ([other], [100]), ([two], [103])]
+    assert sent[2:] == [([one, other, two], None), (["k"], [100]), ([other], [100]), ([two], [103])]
 
 
-def test_waiting_in_vain_takes_no_longer() -> None:
-    face = Face(ClientHarness())
-    with pytest.raises(TimedOut, match="1 key does not exist after 0 s: 'key'"):
-        face.run(Waiting()._wait_steps(["key"], 0.0))
+def test_wait_with_zero_timeout_raises_without_request() -> None:
+    front_end = FakeFrontEnd(ClientHarness())
+    with pytest.raises(TimedOut, match=r"^1 .* 0 s: 'key'$"):
+        front_end.run(Waiter()._wait_steps(["key"], 0.0))

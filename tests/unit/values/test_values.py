@@ -1,4 +1,4 @@
-"""The codec of keys and values: what goes in comes out, of the same type, and nothing else goes in."""
+"""Tests of the encodings: supported values round-trip with their types, and all others are rejected."""
 
 from __future__ import annotations
 
@@ -37,18 +37,20 @@ nested = st.recursive(
 
 
 def over_the_wire(wire: Any) -> Any:
-    """What a column looks like after a message has carried it."""
+    """Return a column as it is after packing and unpacking."""
     return msgpack.unpackb(msgpack.packb(wire), strict_map_key=False)
 
 
 def array_wire(head: Any, data: bytes) -> ExtType:
-    """An array on the wire, right or wrong: the length of its head, the head, the elements."""
+    """Return the wire form of an array, which may be invalid: the length of its header, the header, and the
+    elements.
+    """
     packed = msgpack.packb(head)
     return ExtType(2, bytes([len(packed)]) + packed + data)
 
 
 def same(left: Any, right: Any) -> bool:
-    """Equal, and of equal types all the way down: 1 == True and 1 == 1.0 are not the same."""
+    """Return whether two values are equal and have the same types at every level, so that 1, 1.0 and True differ."""
     if type(left) is not type(right):
         return False
     if isinstance(left, list | tuple):
@@ -62,25 +64,25 @@ def same(left: Any, right: Any) -> bool:
 
 
 @given(nested)
-def test_a_value_comes_back_as_it_was(value: Any) -> None:
+def test_nested_value_round_trips(value: Any) -> None:
     (wire,) = over_the_wire([encode(value)])
     assert wire is not None, "nil means missing"
     assert same(decode(wire), value)
 
 
 @given(st.lists(nested, max_size=8))
-def test_a_column_is_the_same_as_its_values(values: list[Any]) -> None:
+def test_column_encoding_matches_single_value_encoding(values: list[Any]) -> None:
     assert same(encode_column(values), [encode(value) for value in values])
     assert same(decode_column(over_the_wire(encode_column(values)), default=...), values)
 
 
 @given(st.lists(plain, max_size=8))
-def test_plain_values_travel_as_they_are(values: list[Any]) -> None:
+def test_plain_values_are_sent_unchanged(values: list[Any]) -> None:
     assert same(encode_column(values), values)
     assert same(decode_column(values), values)
 
 
-def test_none_is_a_value_and_nil_is_missing() -> None:
+def test_none_is_a_value_and_nil_means_missing() -> None:
     assert encode(None) == ExtType(1, b"\xc0")
     assert decode(ExtType(1, b"\xc0"), default="?") is None
     assert decode(None, default="?") == "?"
@@ -91,13 +93,13 @@ def test_none_is_a_value_and_nil_is_missing() -> None:
     assert decode_column([1, None], default="?") == [1, "?"]
 
 
-def test_nan_comes_back() -> None:
+def test_nan_round_trips() -> None:
     assert math.isnan(decode(encode(math.nan)))
     assert math.isnan(decode(encode([math.nan]))[0])
 
 
 @pytest.mark.parametrize(
-    ("value", "words"),
+    ("value", "pattern"),
     [
         (object(), "object"),
         (memoryview(b"x"), "memoryview"),
@@ -106,15 +108,15 @@ def test_nan_comes_back() -> None:
         (msgpack.Timestamp(1), "Timestamp"),
         ("\ud800", "surrogate"),
         (np.array([object()]), "object"),
-        (np.zeros(2, dtype=[("a", "i4")]), "cannot be stored"),
+        (np.zeros(2, dtype=[("a", "i4")]), "dtype"),
         (np.ma.array([1]), "MaskedArray"),
-        (np.longdouble(1), "cannot be stored"),
+        (np.longdouble(1), "dtype"),
     ],
 )
-def test_what_is_refused_on_its_own_is_refused_inside(value: Any, words: str) -> None:
-    with pytest.raises(UsageError, match=words):
+def test_unsupported_value_is_rejected_alone_and_nested(value: Any, pattern: str) -> None:
+    with pytest.raises(UsageError, match=pattern):
         encode(value)
-    with pytest.raises(UsageError, match=words):
+    with pytest.raises(UsageError, match=pattern):
         encode_column([1, value])
     with pytest.raises(UsageError):
         encode([value])
@@ -122,21 +124,21 @@ def test_what_is_refused_on_its_own_is_refused_inside(value: Any, words: str) ->
         encode({"a": (1, [value])})
 
 
-def test_cycles_and_depth_end() -> None:
+def test_cyclic_or_too_deep_container_is_rejected() -> None:
     cycle: list[Any] = []
     cycle += [cycle, {"a": cycle}]
-    with pytest.raises(UsageError, match="contains itself"):
+    with pytest.raises(UsageError, match=str(DEPTH_LIMIT)):
         encode(cycle)
     deep: Any = []
     for _ in range(DEPTH_LIMIT - 1):
         deep = (deep,)
     assert decode(encode(deep)) == deep
-    with pytest.raises(UsageError, match="deeper"):
+    with pytest.raises(UsageError, match=str(DEPTH_LIMIT)):
         encode([deep])
 
 
 @pytest.mark.parametrize("value", [b"x" * 100, "x" * 100, "é" * 50, ["x" * 97], ("x" * 94,)])
-def test_the_size_limit_is_exact(value: Any) -> None:
+def test_value_size_limit_is_exact(value: Any) -> None:
     assert decode(encode(value, 100)) == value
     assert encode_column([value, value], 100)
     for column in ([value], [value, b""], [value, ""]):
@@ -157,7 +159,7 @@ def test_the_size_limit_is_exact(value: Any) -> None:
         ExtType(2, b""),
         ExtType(2, b"\x00"),
         ExtType(2, b"\x01\xc0"),
-        ExtType(2, b"\xff\x92"),  # a head that is cut off
+        ExtType(2, b"\xff\x92"),  # a truncated header
         ExtType(2, array_wire(["<i8", [1]], b"12345678").data[1:]),
         array_wire(["|O", [1]], b"12345678"),
         array_wire(["|V8", [1]], b"12345678"),
@@ -186,7 +188,7 @@ def test_the_size_limit_is_exact(value: Any) -> None:
         msgpack.Timestamp(1),
     ],
 )
-def test_what_no_client_sends_is_a_protocol_error(wire: Any) -> None:
+def test_malformed_value_raises_protocol_error(wire: Any) -> None:
     with pytest.raises(ProtocolError):
         decode(wire)
     with pytest.raises(ProtocolError):
@@ -196,7 +198,7 @@ def test_what_no_client_sends_is_a_protocol_error(wire: Any) -> None:
             decode(ExtType(1, msgpack.packb([wire] if wire.code != 3 else [1, ExtType(99, b"")])))
 
 
-rubbish = st.builds(ExtType, st.sampled_from([1, 2, 3]), st.binary(max_size=60))
+random_extensions = st.builds(ExtType, st.sampled_from([1, 2, 3]), st.binary(max_size=60))
 types = st.sampled_from(["<i8", ">u2", "|b1", "<U2", "|S3", "<M8[s]", "<c8", "|O", "<f3", "i4,f8", "", "\0"])
 heads = st.tuples(
     types | st.text(max_size=5),
@@ -204,8 +206,8 @@ heads = st.tuples(
 )
 
 
-@given(rubbish | st.builds(array_wire, heads, st.binary(max_size=40)))
-def test_rubbish_is_a_protocol_error_or_a_value(wire: Any) -> None:
+@given(random_extensions | st.builds(array_wire, heads, st.binary(max_size=40)))
+def test_random_data_decodes_or_raises_protocol_error(wire: Any) -> None:
     try:
         decode(wire)
     except ProtocolError:
@@ -229,28 +231,28 @@ dtypes = (
 
 
 @given(hnp.arrays(dtypes, hnp.array_shapes(min_dims=0, min_side=0, max_side=4)))
-def test_an_array_comes_back(array: Any) -> None:
+def test_array_round_trips(array: Any) -> None:
     (wire,) = over_the_wire([encode(array)])
     back = decode(wire)
     assert type(back) is np.ndarray
     assert back.dtype == array.dtype
     assert back.shape == array.shape
     assert back.tobytes() == array.tobytes()
-    assert_its_own(back)
+    assert_owns_memory(back)
     (inside,) = decode(encode([array]))
     assert (inside.dtype, inside.shape, inside.tobytes()) == (array.dtype, array.shape, array.tobytes())
-    assert_its_own(inside)
+    assert_owns_memory(inside)
 
 
-def assert_its_own(array: Any) -> None:
-    """An array that comes back is writable, and has memory of its own, aligned and in C order."""
+def assert_owns_memory(array: Any) -> None:
+    """Assert that a decoded array is writable, aligned, in C order, and owns its memory."""
     assert array.flags.writeable
     assert array.flags.owndata
     assert array.flags.aligned
     assert array.flags.c_contiguous
 
 
-def test_any_memory_order_comes_back() -> None:
+def test_array_in_any_memory_order_round_trips() -> None:
     cube = np.arange(24).reshape(2, 3, 4)
     dates = np.array(["2020-01-01", "NaT", "1969-12-31"], dtype="M8[D]")
     unaligned = np.frombuffer(b"+" + cube.tobytes(), np.uint8)[1:].view(cube.dtype).reshape(cube.shape)
@@ -276,11 +278,11 @@ def test_any_memory_order_comes_back() -> None:
         back = decode(encode(view))
         assert (back.dtype, back.shape) == (view.dtype, view.shape)
         np.testing.assert_array_equal(back, view)
-        assert_its_own(back)
+        assert_owns_memory(back)
         assert view.tobytes() == before
 
 
-def test_what_came_back_shares_nothing() -> None:
+def test_decoded_arrays_share_no_memory() -> None:
     array = np.arange(3)
     wire = encode(array)
     first, second = decode(wire), decode(wire)
@@ -288,14 +290,14 @@ def test_what_came_back_shares_nothing() -> None:
     assert second.tolist() == decode(wire).tolist() == [0, 1, 2]
 
 
-def test_the_size_limit_of_an_array_counts_its_head() -> None:
+def test_array_size_limit_includes_header() -> None:
     array = np.zeros(100, np.uint8)
     assert decode(encode(array, 108)).shape == (100,)
-    with pytest.raises(TooLarge, match="108 bytes, the limit is 107"):
+    with pytest.raises(TooLarge, match=r"108 .* 107"):
         encode(array, 107)
 
 
-def test_numpy_scalars_and_nested_arrays() -> None:
+def test_numpy_scalars_and_nested_arrays_round_trip() -> None:
     for scalar in (np.float64(1.5), np.int8(-1), np.bool_(True), np.complex64(1j), np.datetime64("2020-01-01")):
         back = decode(encode(scalar))
         assert type(back) is type(scalar)
@@ -325,7 +327,7 @@ def test_numpy_scalars_and_nested_arrays() -> None:
         np.frombuffer(b"abcd", [("a", "<u2"), ("b", "<u2")]),
     ],
 )
-def test_raw_takes_whatever_has_bytes(value: Any) -> None:
+def test_raw_accepts_contiguous_buffers(value: Any) -> None:
     wire = encode_raw(value)
     assert type(wire) is bytes
     assert wire == b"abcd"
@@ -333,16 +335,16 @@ def test_raw_takes_whatever_has_bytes(value: Any) -> None:
     assert same(encode_raw_column([value, b"", value]), [b"abcd", b"", b"abcd"])
     assert encode_raw(value, 4) == b"abcd"
     for refused in (lambda: encode_raw(value, 3), lambda: encode_raw_column([b"", value], 3)):
-        with pytest.raises(TooLarge, match="4 bytes, the limit is 3"):
+        with pytest.raises(TooLarge, match=r" 4 .* 3$"):
             refused()
 
 
-def test_raw_keeps_what_a_buffer_held() -> None:
+def test_raw_copies_and_releases_buffer() -> None:
     buffer = bytearray(b"abc")
     wire = encode_raw(buffer)
     buffer[0:1] = b"xyz"  # a bytearray can only be resized if nothing refers to its memory
     assert wire == b"abc"
-    with pytest.raises(TooLarge, match="limit") as caught:
+    with pytest.raises(TooLarge, match=r" 5 .* 2$") as caught:
         encode_raw(buffer, 2)
     buffer.append(0)  # the error does not refer to it either
     assert caught.value
@@ -355,29 +357,29 @@ def released() -> memoryview:
 
 
 @pytest.mark.parametrize(
-    ("value", "words"),
+    ("value", "pattern"),
     [
-        ("text", "take a str.*encode it first"),
-        (1, "take a int"),
-        (None, "take a NoneType"),
-        ([b"x"], "take a list"),
-        (memoryview(b"abcd")[::2], "memoryview: .*not C-contiguous"),
-        (np.arange(4)[::2], "not C-contiguous"),
-        (np.asfortranarray(np.ones((2, 2))), "not C-contiguous"),
+        ("text", " str:"),
+        (1, " int:"),
+        (None, " NoneType:"),
+        ([b"x"], " list:"),
+        (memoryview(b"abcd")[::2], "memoryview: .*C-contiguous"),
+        (np.arange(4)[::2], "C-contiguous"),
+        (np.asfortranarray(np.ones((2, 2))), "C-contiguous"),
         (np.array([object()]), "references"),
         (np.array(["2020"], dtype="M8[Y]"), "numpy.ndarray"),
         (released(), "released"),
     ],
 )
-def test_what_raw_refuses(value: Any, words: str) -> None:
-    with pytest.raises(UsageError, match=words):
+def test_raw_rejects_value_without_plain_contiguous_buffer(value: Any, pattern: str) -> None:
+    with pytest.raises(UsageError, match=pattern):
         encode_raw(value)
-    with pytest.raises(UsageError, match=words):
+    with pytest.raises(UsageError, match=pattern):
         encode_raw_column([b"x", value])
 
 
 @given(st.lists(st.binary(max_size=9) | st.none(), max_size=6), st.none() | st.just("missing"))
-def test_raw_columns(values: list[bytes | None], default: Any) -> None:
+def test_raw_column_round_trips_with_default(values: list[bytes | None], default: Any) -> None:
     wires = [None if value is None else encode_raw(value) for value in values]
     back = decode_raw_column(over_the_wire(wires), default)
     assert back == [default if value is None else value for value in values]
@@ -386,28 +388,28 @@ def test_raw_columns(values: list[bytes | None], default: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "words"),
+    ("value", "pattern"),
     [
-        ("text", "stored as str"),
-        (1, "stored as int"),
-        (1.5, "stored as float"),
-        (True, "stored as bool"),
-        (None, "stored as None"),
-        ([1], "list"),
+        ("text", " str:"),
+        (1, " int:"),
+        (1.5, " float:"),
+        (True, " bool:"),
+        (None, " None "),
+        ([1], "container"),
         (np.arange(3), "numpy array"),
     ],
 )
-def test_raw_says_what_a_typed_client_stored(value: Any, words: str) -> None:
+def test_raw_read_of_typed_value_names_stored_type(value: Any, pattern: str) -> None:
     (wire,) = over_the_wire([encode(value)])
     for read in (lambda: decode_raw(wire, "?"), lambda: decode_raw_column([b"x", wire])):
-        with pytest.raises(WrongType, match=f"{words}.* a client that is not raw"):
+        with pytest.raises(WrongType, match=f"{pattern}.*raw=True"):
             read()
-    with pytest.raises(WrongType, match="stored as type 99"):
+    with pytest.raises(WrongType, match=" 99:"):
         decode_raw(ExtType(99, b""))
 
 
 @given(st.binary(max_size=20))
-def test_bytes_are_the_same_for_both_codecs(value: bytes) -> None:
+def test_raw_and_typed_encode_bytes_identically(value: bytes) -> None:
     for writer in (RAW, TYPED):
         for reader in (RAW, TYPED):
             assert reader.decode(writer.encode(value)) == value
@@ -415,7 +417,7 @@ def test_bytes_are_the_same_for_both_codecs(value: bytes) -> None:
 
 
 @pytest.mark.parametrize("codec", [RAW, TYPED])
-def test_codecs_are_of_one_shape(codec: Encoding) -> None:
+def test_raw_and_typed_have_same_interface(codec: Encoding) -> None:
     assert codec.decode(codec.encode(b"xy", 2), "?") == b"xy"
     assert codec.decode(codec.encode(b"xy", limit_bytes=2), default="?") == b"xy"
     assert codec.decode(None) is None
@@ -425,7 +427,7 @@ def test_codecs_are_of_one_shape(codec: Encoding) -> None:
     assert codec.decode_column((b"xy", None), default="?") == [b"xy", "?"]
     assert codec.encode_column([]) == codec.decode_column([]) == []
     for refused in (lambda: codec.encode(b"xy", 1), lambda: codec.encode_column([b"", b"xy"], 1)):
-        with pytest.raises(TooLarge, match="2 bytes, the limit is 1"):
+        with pytest.raises(TooLarge, match=r" 2 .* 1$"):
             refused()
 
 
@@ -433,31 +435,31 @@ def test_codecs_are_of_one_shape(codec: Encoding) -> None:
 
 
 @given(st.lists(st.text(max_size=9) | st.binary(max_size=9)))
-def test_strings_and_bytes_are_keys(keys: list[Any]) -> None:
+def test_str_and_bytes_keys_are_accepted(keys: list[Any]) -> None:
     check_keys(keys)
 
 
 @pytest.mark.parametrize("other", ["a", "é", b"a", ""])
 @pytest.mark.parametrize(
-    ("key", "words"),
+    ("key", "pattern"),
     [
         (1, "int"),
         (None, "NoneType"),
         (bytearray(b"a"), "bytearray"),
         (("a",), "tuple"),
         ("\udc80", "surrogate"),
-        ("x" * 17, "17 bytes"),
-        ("é" * 9, "18 bytes"),
-        (b"x" * 17, "17 bytes"),
+        ("x" * 17, " 17 "),
+        ("é" * 9, " 18 "),
+        (b"x" * 17, " 17 "),
     ],
 )
-def test_what_is_no_key(key: Any, other: Any, words: str) -> None:
+def test_invalid_key_is_rejected(key: Any, other: Any, pattern: str) -> None:
     for keys in ([key], [other, key], [key, other]):
-        with pytest.raises((UsageError, TooLarge), match=words):
+        with pytest.raises((UsageError, TooLarge), match=pattern):
             check_keys(keys, limit_bytes=16)
 
 
-def test_the_key_limit_is_exact() -> None:
+def test_key_size_limit_is_exact() -> None:
     check_keys(["x" * 16, "é" * 8, b"x" * 16, "", b""], limit_bytes=16)
     check_keys(["x" * 16], limit_bytes=16)
     check_keys([b"x" * 16], limit_bytes=16)

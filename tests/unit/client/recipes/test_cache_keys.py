@@ -1,4 +1,4 @@
-"""Calls that a function can tell apart have different keys, and so have different functions."""
+"""Tests that distinguishable calls, and different functions, have different cache keys."""
 
 from collections import Counter, OrderedDict, defaultdict, namedtuple
 from copy import deepcopy

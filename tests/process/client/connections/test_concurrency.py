@@ -1,4 +1,4 @@
-"""One client with many users: threads, forks and interrupts for the blocking face, tasks and loops for the others."""
+"""Tests of concurrent use of one client: threads, forks and interrupts, and tasks and event loops."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import importlib
 import multiprocessing
 import os
 import pickle
+import re
 import signal
 import socket
 import threading
@@ -25,6 +26,7 @@ import pytest
 
 from tests.process.client.front_ends import FrontEnd, Script, script_call
 from tests.process.support import WAIT_S, eventually
+from tests.support.wording import raises
 from zkv import (
     AsyncClient,
     Client,
@@ -43,7 +45,7 @@ from zkv.runtime.client.sync_connection import Connection
 
 pytestmark = [
     pytest.mark.process,
-    # The fork of a process with threads is what is tested; Python 3.12 and later warn of it.
+    # These tests deliberately fork a process with threads, which Python 3.12 and later warn about.
     pytest.mark.filterwarnings("ignore:.*multi-threaded.*:DeprecationWarning"),
 ]
 
@@ -51,29 +53,29 @@ THREADS = 16
 
 
 @pytest.fixture
-def shared(cluster: LocalCluster, housekeeper: Client) -> Iterator[Client]:
-    """A blocking client of a cluster without keys."""
-    housekeeper.mdelete(housekeeper.keys())
+def shared(cluster: LocalCluster, setup_client: Client) -> Iterator[Client]:
+    """A blocking client of an empty cluster."""
+    setup_client.mdelete(setup_client.keys())
     with cluster.client(timeout_s=WAIT_S) as client:
         yield client
 
 
 @pytest.fixture
 def silent() -> Iterator[str]:
-    """Endpoint of a manager that takes connections and says nothing: whoever asks waits."""
+    """The endpoint of a manager that accepts connections and never replies, so that every call blocks."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         yield f"tcp://127.0.0.1:{listener.getsockname()[1]}"
 
 
 def all_done(futures: list[Future[Any]]) -> None:
-    """Wait for all; those that hang fail the test instead of holding it up for ever."""
+    """Wait for all futures, and fail the test if one hangs."""
     hanging = wait(futures, WAIT_S).not_done
     assert not hanging, f"{len(hanging)} threads hang"
 
 
 @contextmanager
 def threads(count: int = THREADS) -> Iterator[ThreadPoolExecutor]:
-    """A pool that does not wait at its end for threads that hang."""
+    """Yield a thread pool that does not wait for hanging threads after a failure."""
     pool = ThreadPoolExecutor(count)
     try:
         yield pool
@@ -83,11 +85,11 @@ def threads(count: int = THREADS) -> Iterator[ThreadPoolExecutor]:
     pool.shutdown()
 
 
-# --- many at the same time, with every face ------------------------------------------------------------------------
+# --- concurrent callers, with every front end -------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("users", [THREADS, 256])
-def test_everybody_gets_his_own_results(kv: Client, face: FrontEnd, users: int) -> None:
+def test_concurrent_callers_get_their_own_results(kv: Client, front_end: FrontEnd, users: int) -> None:
     rounds = 768 // users
 
     def user(number: int) -> Script[list[int]]:
@@ -102,29 +104,29 @@ def test_everybody_gets_his_own_results(kv: Client, face: FrontEnd, users: int) 
             assert (yield script_call("delete", mine)).existed
         return totals
 
-    totals = face.run(kv, [user(number) for number in range(users)])
+    totals = front_end.run(kv, [user(number) for number in range(users)])
     assert sorted(total for some in totals for total in some) == list(range(1, users * rounds + 1))
     assert all(some == sorted(some) for some in totals)
     assert kv.keys() == ["total"]
 
 
-def test_what_many_ask_for_travels_together(kv: Client, face: FrontEnd) -> None:
+def test_concurrent_calls_are_batched(kv: Client, front_end: FrontEnd) -> None:
     def user(number: int) -> Script[None]:
         for turn in range(20):
             yield script_call("put", f"{number}:{turn}", turn)
 
     kv.locate("key")
     before = kv.stats()
-    face.run(kv, [user(number) for number in range(64)])
+    front_end.run(kv, [user(number) for number in range(64)])
     after = kv.stats()
     assert after["operations"] - before.get("operations", 0) == 64 * 20
     assert after["requests"] - before.get("requests", 0) < 64 * 20
 
 
-def test_errors_are_those_of_who_made_the_mistake(kv: Client, face: FrontEnd) -> None:
+def test_error_reaches_only_its_caller(kv: Client, front_end: FrontEnd) -> None:
     kv.put("text", "a")
 
-    def clumsy() -> Script[int]:
+    def failing() -> Script[int]:
         errors = 0
         for _ in range(30):
             for mistake in (script_call("incr", "text"), script_call("put", "text", object()), script_call("get", 5)):
@@ -134,37 +136,45 @@ def test_errors_are_those_of_who_made_the_mistake(kv: Client, face: FrontEnd) ->
                     errors += 1
         return errors
 
-    def careful(number: int) -> Script[int]:
+    def succeeding(number: int) -> Script[int]:
         for _ in range(30):
             total: int = yield script_call("incr", f"n{number}")
         return total
 
-    assert face.run(kv, [clumsy(), *(careful(number) for number in range(6)), clumsy()]) == [90, *[30] * 6, 90]
+    assert front_end.run(kv, [failing(), *(succeeding(number) for number in range(6)), failing()]) == [
+        90,
+        *[30] * 6,
+        90,
+    ]
 
 
-def test_deadlines_are_those_of_who_set_them(face: FrontEnd, silent: str) -> None:
-    """A call that times out leaves the others waiting, even if its thread was the leader (see `zkv.runtime.client.sync_connection`)."""
+def test_concurrent_calls_keep_their_own_deadlines(front_end: FrontEnd, silent: str) -> None:
+    """A call that times out leaves the others waiting, even if its thread was the connection's leader."""
     order: list[float] = []
 
     def user(timeout_s: float) -> Script[None]:
-        with pytest.raises(ManagerUnreachable, match=f"{timeout_s:g} s|no manager answers"):
+        with pytest.raises(ManagerUnreachable, match=re.escape(silent)):
             yield script_call("get", "key", timeout_s=timeout_s)
         order.append(timeout_s)
 
     timeouts_s = [0.1, 0.7, 0.3, 0.5]
-    with face.open(silent) as kv:
-        face.run(kv, [user(timeout_s) for timeout_s in timeouts_s])
+    with front_end.open(silent) as kv:
+        front_end.run(kv, [user(timeout_s) for timeout_s in timeouts_s])
     assert order == sorted(timeouts_s)
 
 
 # --- closing -------------------------------------------------------------------------------------------------------
 
 
-def test_closing_ends_the_calls_of_all_threads(silent: str) -> None:
+def test_close_ends_calls_of_all_threads(silent: str) -> None:
     kv = Client(silent, timeout_s=60.0)
     with threads() as pool:
-        asks: list[Callable[[], Any]] = [lambda: kv.get("key"), lambda: kv.mput({"a": 1, "b": 2}), lambda: kv.wait("a")]
-        futures = [pool.submit(asks[number % 3]) for number in range(THREADS)]
+        calls: list[Callable[[], Any]] = [
+            lambda: kv.get("key"),
+            lambda: kv.mput({"a": 1, "b": 2}),
+            lambda: kv.wait("a"),
+        ]
+        futures = [pool.submit(calls[number % 3]) for number in range(THREADS)]
         eventually(partial(_waits, kv, THREADS), "all wait for the manager")
         kv.close()
         all_done(futures)
@@ -174,7 +184,7 @@ def test_closing_ends_the_calls_of_all_threads(silent: str) -> None:
 
 
 def _waits(kv: Client, count: int) -> bool:
-    """Whether so many threads are inside calls."""
+    """Return whether exactly `count` threads are inside calls."""
     connection = kv._connection
     return (0 if connection is None else len(connection._waiters)) == count
 
@@ -183,7 +193,7 @@ def has_worked(kv: Client) -> bool:
     return kv.stats().get("operations", 0) > 100
 
 
-def test_closing_under_load_and_what_is_known_of_the_last_writes(cluster: LocalCluster, shared: Client) -> None:
+def test_close_under_load_reports_correct_outcome_unknown(cluster: LocalCluster, shared: Client) -> None:
     def use(kv: Client, key: str) -> tuple[int, bool]:
         count = 0
         try:
@@ -204,7 +214,7 @@ def test_closing_under_load_and_what_is_known_of_the_last_writes(cluster: LocalC
                 assert shared.get(key, 0) in ((count, count + 1) if unknown else (count,))
 
 
-def test_closing_ends_the_calls_of_all_tasks(silent: str) -> None:
+def test_close_ends_calls_of_all_tasks(silent: str) -> None:
     async def main() -> list[Any]:
         kv = AsyncClient(silent, timeout_s=60.0)
         tasks = [asyncio.ensure_future(kv.get("key")) for _ in range(THREADS)]
@@ -218,8 +228,8 @@ def test_closing_ends_the_calls_of_all_tasks(silent: str) -> None:
 # --- interrupts ----------------------------------------------------------------------------------------------------
 
 
-def test_an_interrupt_does_not_disturb_the_others(cluster: LocalCluster, silent: str) -> None:
-    """Ctrl-C interrupts the main thread, whether it is the leader or a follower (see `zkv.runtime.client.sync_connection`)."""
+def test_keyboard_interrupt_does_not_affect_other_threads(cluster: LocalCluster, silent: str) -> None:
+    """Ctrl-C interrupts the main thread, whether it is the connection's leader or a follower."""
     with Client(silent, timeout_s=1.0) as kv, threads() as pool:
         for others_first in (False, True):
             before = [pool.submit(kv.get, "key") for _ in range(4)] if others_first else []
@@ -245,7 +255,7 @@ def test_an_interrupt_does_not_disturb_the_others(cluster: LocalCluster, silent:
 # --- locks ---------------------------------------------------------------------------------------------------------
 
 
-def test_who_has_lost_a_shared_lock_does_not_give_back_what_another_thread_has(shared: Client) -> None:
+def test_thread_that_lost_shared_lock_does_not_release_next_holder(shared: Client) -> None:
     lock = shared.lock("shared", ttl_s=0.05)
     with threads(1) as pool:
         with pytest.raises(LockLost), lock:  # noqa: PT012
@@ -255,18 +265,18 @@ def test_who_has_lost_a_shared_lock_does_not_give_back_what_another_thread_has(s
         token = second.result(WAIT_S)
         assert lock.token == token
         lock.renew()
-        with pytest.raises(TimedOut, match="another thread or task that shares this object"):
+        with raises(TimedOut):
             lock.acquire(timeout_s=0)
         lock.release()
 
 
 class Interrupted(TimeoutError):
-    """Raised by a signal handler. An OSError, as most such handlers raise."""
+    """Raised by a signal handler. It is an OSError, like the exceptions of most such handlers."""
 
 
 @pytest.fixture
 def alarm() -> Iterator[Callable[[float], object]]:
-    """Has the main thread interrupted after so many seconds."""
+    """Return a function that interrupts the main thread after the given number of seconds."""
 
     def interrupt(*_: object) -> None:
         raise Interrupted
@@ -277,7 +287,7 @@ def alarm() -> Iterator[Callable[[float], object]]:
     signal.signal(signal.SIGALRM, former)
 
 
-def test_an_interrupted_thread_leaves_no_lock_behind(shared: Client, alarm: Callable[[float], object]) -> None:
+def test_interrupted_acquire_leaks_no_lock(shared: Client, alarm: Callable[[float], object]) -> None:
     lock = shared.lock("job", ttl_s=10 * WAIT_S)
     for turn in range(1, 41):
         with pytest.raises(Interrupted):  # noqa: PT012
@@ -291,10 +301,8 @@ def test_an_interrupted_thread_leaves_no_lock_behind(shared: Client, alarm: Call
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
-def test_an_interrupt_while_connecting_is_what_the_caller_gets(
-    cluster: LocalCluster, alarm: Callable[[float], object]
-) -> None:
-    """Not an error of the endpoint; and no file stays open."""
+def test_interrupt_while_connecting_propagates(cluster: LocalCluster, alarm: Callable[[float], object]) -> None:
+    """The interrupt is not reported as a connection error, and no file stays open."""
 
     def files() -> int:
         return sum(os.readlink(path) == os.devnull for path in Path("/dev/fd").iterdir() if path.is_symlink())
@@ -304,7 +312,7 @@ def test_an_interrupt_while_connecting_is_what_the_caller_gets(
         with suppress(Interrupted):
             alarm(0.00005 + 0.000002 * turn)
             open_connection(Connection, cluster.manager, subscribe=True, hedging=True, sticky=False).close()
-            time.sleep(0.01)  # it has come by now; a few are lost in finalizers
+            time.sleep(0.01)  # the signal has arrived by now; a few are lost in finalizers
     assert files() == before
 
 
@@ -317,7 +325,7 @@ def in_a_child(work: Callable[[], object]) -> None:
     if pid == 0:
         code = 1
         try:
-            signal.alarm(int(WAIT_S))  # a child that hangs ends
+            signal.alarm(int(WAIT_S))  # stops a hanging child
             work()
             code = 0
         except BaseException:  # noqa: BLE001 - nothing may get back into the test runner of the child
@@ -327,7 +335,7 @@ def in_a_child(work: Callable[[], object]) -> None:
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
 
 
-def test_a_fork_while_others_are_inside_calls(shared: Client, cluster: LocalCluster) -> None:
+def test_fork_during_concurrent_calls_works_in_parent_and_child(shared: Client, cluster: LocalCluster) -> None:
     stop = threading.Event()
 
     def use(number: int) -> int:
@@ -359,7 +367,7 @@ def test_a_fork_while_others_are_inside_calls(shared: Client, cluster: LocalClus
     assert shared.mget(["child", "grandchild"]) == [60, 1]
 
 
-def test_a_lock_in_a_forked_child_is_another_one(shared: Client) -> None:
+def test_forked_or_copied_lock_is_a_different_owner(shared: Client) -> None:
     lock = shared.lock("job", ttl_s=WAIT_S)
 
     def child() -> None:
@@ -387,7 +395,7 @@ def _work_of_a_process(kv: Client, number: int) -> None:
         p.put(f"process{number}", os.getpid())
 
 
-def test_processes_of_multiprocessing(shared: Client) -> None:
+def test_client_works_in_multiprocessing_children(shared: Client) -> None:
     shared.put("total", 0)
     context = multiprocessing.get_context("fork")
     processes = [context.Process(target=_work_of_a_process, args=(shared, number)) for number in range(3)]
@@ -413,13 +421,13 @@ def runner(request: pytest.FixtureRequest) -> Iterator[asyncio.Runner]:
         yield runner
 
 
-def test_cancelling_a_task_does_not_disturb_the_others(runner: asyncio.Runner, cluster: LocalCluster) -> None:
+def test_cancelled_task_does_not_affect_other_tasks(runner: asyncio.Runner, cluster: LocalCluster) -> None:
     async def main() -> None:
         async with AsyncClient(cluster.manager, timeout_s=WAIT_S) as kv:
             for turn in range(30):
                 tasks = [asyncio.ensure_future(kv.put(f"{turn}:{number}", number)) for number in range(50)]
                 for _ in range(turn % 3):
-                    await asyncio.sleep(0)  # not begun, begun, or perhaps answered
+                    await asyncio.sleep(0)  # the tasks are not started, in flight or possibly done
                 for task in tasks[::5]:
                     task.cancel()
                 results = await asyncio.gather(*tasks, return_exceptions=True)
@@ -437,7 +445,7 @@ def test_cancelling_a_task_does_not_disturb_the_others(runner: asyncio.Runner, c
     runner.run(main())
 
 
-def test_a_cancelled_task_leaves_no_lock_behind(runner: asyncio.Runner, cluster: LocalCluster) -> None:
+def test_cancelled_task_leaks_no_lock(runner: asyncio.Runner, cluster: LocalCluster) -> None:
     async def main() -> None:
         async with AsyncClient(cluster.manager, timeout_s=WAIT_S) as kv:
             for turn in range(40):
@@ -445,23 +453,23 @@ def test_a_cancelled_task_leaves_no_lock_behind(runner: asyncio.Runner, cluster:
                     async with asyncio.timeout(0.0002 * turn), kv.lock("task", ttl_s=10 * WAIT_S):
                         pass
                 except TimeoutError:
-                    assert asyncio.all_tasks() == {asyncio.current_task()}, "nothing goes on behind our back"
+                    assert asyncio.all_tasks() == {asyncio.current_task()}, "no task is left running"
                 async with kv.lock("task"):
                     pass
 
     runner.run(main())
 
 
-def test_a_client_belongs_to_one_loop(runner: asyncio.Runner, cluster: LocalCluster) -> None:
+def test_async_client_rejects_second_open_loop(runner: asyncio.Runner, cluster: LocalCluster) -> None:
     kv = AsyncClient(cluster.manager, timeout_s=WAIT_S)
     runner.run(kv.put("key", 1))
-    with pytest.raises(UsageError, match="another event loop"):
+    with raises(UsageError):
         asyncio.run(kv.get("key"))
     assert runner.run(kv.get("key")) == 1
     runner.run(kv.close())
 
 
-def test_a_client_whose_loop_is_closed_goes_on_in_another(cluster: LocalCluster) -> None:
+def test_async_client_moves_to_new_loop_after_old_one_closes(cluster: LocalCluster) -> None:
     kv = AsyncClient(cluster.manager, timeout_s=WAIT_S)
 
     async def use(number: int) -> None:
@@ -473,7 +481,7 @@ def test_a_client_whose_loop_is_closed_goes_on_in_another(cluster: LocalCluster)
     asyncio.run(kv.close())
 
 
-def test_a_list_of_keys_that_is_changed_meanwhile(runner: asyncio.Runner, cluster: LocalCluster) -> None:
+def test_batch_is_unaffected_by_later_change_of_key_list(runner: asyncio.Runner, cluster: LocalCluster) -> None:
     async def main() -> None:
         async with AsyncClient(cluster.manager, timeout_s=WAIT_S) as kv:
             await kv.mput({"a": 1, "b": 2, "c": 3})
@@ -486,7 +494,7 @@ def test_a_list_of_keys_that_is_changed_meanwhile(runner: asyncio.Runner, cluste
     runner.run(main())
 
 
-def test_a_busy_client_leaves_the_loop_to_others(runner: asyncio.Runner, cluster: LocalCluster) -> None:
+def test_busy_async_client_does_not_starve_other_tasks(runner: asyncio.Runner, cluster: LocalCluster) -> None:
     turns = 0
 
     async def other() -> None:
@@ -507,16 +515,22 @@ def test_a_busy_client_leaves_the_loop_to_others(runner: asyncio.Runner, cluster
     runner.run(main())
 
 
-@pytest.mark.parametrize(("name", "arguments", "told"), [("get", ("key",), "7"), ("put", ("key", 7), "Unavailable")])
-def test_a_child_forked_in_the_middle_of_a_call(cluster: LocalCluster, name: str, arguments: Any, told: str) -> None:
-    """A signal handler forks, and the child returns into the call as well. It hung there at full speed: to libzmq a
-    forked process is an interrupted one, and pyzmq repeats what was interrupted."""
+@pytest.mark.parametrize(
+    ("name", "arguments", "expected"), [("get", ("key",), "7"), ("put", ("key", 7), "Unavailable")]
+)
+def test_child_forked_during_call_does_not_hang(
+    cluster: LocalCluster, name: str, arguments: Any, expected: str
+) -> None:
+    """A signal handler forks, so the child also returns into the call.
+
+    The child must not spin: libzmq reports EINTR in a forked process, and pyzmq retries interrupted calls.
+    """
     with cluster.client(timeout_s=WAIT_S) as kv:
         kv.put("key", 7)
         parent, children = os.getpid(), list[int]()
         reading, writing = os.pipe()
         former = signal.signal(signal.SIGALRM, lambda *_: children.append(os.fork()))
-        cluster.pause(primary := kv.locate("key"))  # so the call waits when the signal comes
+        cluster.pause(primary := kv.locate("key"))  # so that the call is blocked when the signal arrives
         signal.setitimer(signal.ITIMER_REAL, 0.1)
         try:
             out = str(getattr(kv, name)(*arguments))
@@ -529,16 +543,15 @@ def test_a_child_forked_in_the_middle_of_a_call(cluster: LocalCluster, name: str
         cluster.resume(primary)
         os.close(writing)
         with os.fdopen(reading) as answer:
-            assert answer.read() == told
+            assert answer.read() == expected
         os.waitpid(children[0], 0)
         assert out != "Unavailable"
         cluster.wait_healthy()
 
 
-@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # it may hit where a socket is made
-def test_an_exception_in_one_thread_is_nothing_to_the_others(cluster: LocalCluster) -> None:
-    """Who stops a thread by an exception may hit it in the middle of the shared connection. The calls of others go on
-    with a new one. They were told that the client had been closed."""
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # it may hit socket creation
+def test_async_exception_in_one_thread_does_not_close_client(cluster: LocalCluster) -> None:
+    """An exception thrown into a thread may break the shared connection. Other threads continue on a new one."""
 
     class Stop(Exception):
         """Thrown into a thread."""
@@ -556,7 +569,7 @@ def test_an_exception_in_one_thread_is_nothing_to_the_others(cluster: LocalClust
         worker.start()
         for _ in range(200):
             ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(worker.ident or 0), ctypes.py_object(Stop))
-            with suppress(Unavailable):  # the exception hit the connection in the middle of this call
+            with suppress(Unavailable):  # the exception broke the connection during this call
                 kv.incr("ours")
         over.set()
         worker.join(WAIT_S)

@@ -1,5 +1,7 @@
-"""Whole clusters in a network and mount namespace: with a silent name server, with addresses that change, and without
-IPv4. Names that are not in the namespace's hosts file go to a name server that never answers."""
+"""Tests of whole clusters with an unresponsive name server, with changing addresses, and without IPv4.
+
+Each runs in a network and mount namespace. Names that are not in its hosts file go to a name server that never replies.
+"""
 
 import shutil
 import subprocess

@@ -16,13 +16,13 @@ pytestmark = pytest.mark.process
 
 
 @pytest.fixture(autouse=True)
-def empty(housekeeper):
-    housekeeper._flush_all()
+def empty(setup_client):
+    setup_client._flush_all()
 
 
 @pytest.fixture
-def shop(face, cluster):
-    with face.open(cluster.manager, namespace="shop", timeout_s=30) as client:
+def shop(front_end, cluster):
+    with front_end.open(cluster.manager, namespace="shop", timeout_s=30) as client:
         yield client
 
 
@@ -46,44 +46,44 @@ def test_same_key_has_its_own_value_in_each_namespace(kv, shop, blog, key):
     assert [client.get(key) for client in clients] == [None, None, 2]
 
 
-def test_scan_page_by_page_stays_in_its_namespace(blog, housekeeper):
-    kv, shop = housekeeper, blog
+def test_scan_page_by_page_stays_in_its_namespace(blog, setup_client):
+    kv, shop = setup_client, blog
     items = {f"key{number}": number for number in range(40_000)}
     shop.mput(items)
     kv.put("key1", "plain")
     assert {entry.key: entry.value for entry in shop.scan()} == items
-    assert (kv.keys(), kv.count(), shop.count(), housekeeper._count_all()) == (["key1"], 1, 40_000, 40_001)
+    assert (kv.keys(), kv.count(), shop.count(), setup_client._count_all()) == (["key1"], 1, 40_000, 40_001)
 
 
-def test_pipeline_and_locate_use_the_namespace(shop, blog, housekeeper):
+def test_pipeline_and_locate_use_the_namespace(shop, blog, setup_client):
     with blog.pipeline() as pipeline:
         pipeline.put("a", 1)
         pipeline.incr("a")
         entry = pipeline.entry("a")
     assert entry.result()[:2] == ("a", 2)
-    assert housekeeper.get("a") is shop.get("a") is None
+    assert setup_client.get("a") is shop.get("a") is None
     assert all(shop.locate(key) == shop.put(key, 1).server for key in "abcdefghijkl")
 
 
-def test_watch_reports_only_its_namespace_and_resumes_there(cluster, housekeeper, blog):
-    with housekeeper.watch() as plain, blog.watch() as named, cluster.client(namespace="other") as other:
+def test_watch_reports_only_its_namespace_and_resumes_there(cluster, setup_client, blog):
+    with setup_client.watch() as plain, blog.watch() as named, cluster.client(namespace="other") as other:
         other.mput({f"noise{number}": 1 for number in range(100)})
         blog.put("a", 1)
-        housekeeper.put("b", 2)
+        setup_client.put("b", 2)
         assert (named.poll(30)[:3], plain.poll(30)[:3]) == (("put", "a", 1), ("put", "b", 2))
         assert named.poll(0.1) is plain.poll(0.1) is None
         assert (named.position["namespace"], set(plain.position)) == ("shop.blog", {"cluster", "versions"})
         blog.delete("a")
         with blog.watch(since=named.position) as resumed:
             assert resumed.poll(30)[:2] == ("delete", "a")
-        for client, position in ((other, named.position), (housekeeper, named.position), (blog, plain.position)):
+        for client, position in ((other, named.position), (setup_client, named.position), (blog, plain.position)):
             with pytest.raises(UsageError):
                 client.watch(since=position)
 
 
-def test_wait_sees_only_puts_in_its_namespace(cluster, housekeeper, blog):
+def test_wait_sees_only_puts_in_its_namespace(cluster, setup_client, blog):
     keys = [f"ready:{number}" for number in range(20)]
-    housekeeper.mput(dict.fromkeys(keys, True))
+    setup_client.mput(dict.fromkeys(keys, True))
     with pytest.raises(TimedOut):
         blog.wait(keys, timeout_s=0.05)
 
@@ -99,14 +99,14 @@ def test_wait_sees_only_puts_in_its_namespace(cluster, housekeeper, blog):
     assert len(lookups) == 2
 
 
-def test_recipes_are_separate_in_each_namespace(housekeeper, blog):
-    with housekeeper.lock("nightly"), blog.lock("nightly") as lock:
+def test_recipes_are_separate_in_each_namespace(setup_client, blog):
+    with setup_client.lock("nightly"), blog.lock("nightly") as lock:
         assert lock.held
-    for number, client in enumerate((housekeeper, blog)):
+    for number, client in enumerate((setup_client, blog)):
         Map(client, "config:")["size"] = number
         for _ in range(10):
             client.queue("jobs").put(number)
-    for number, client in enumerate((housekeeper, blog)):
+    for number, client in enumerate((setup_client, blog)):
         assert dict(Map(client, "config:")) == {"size": number}
         with client.mirror("config:") as config:
             assert dict(config) == {"size": number}
@@ -118,8 +118,8 @@ def test_recipes_are_separate_in_each_namespace(housekeeper, blog):
 
 
 @pytest.mark.parametrize("key", [f"{MARKER}shop:key", f"{MARKER}shop:key".encode()])
-def test_stored_form_of_a_key_is_refused(housekeeper, key):
-    kv = housekeeper
+def test_stored_form_of_a_key_is_refused(setup_client, key):
+    kv = setup_client
     for call in (kv.get, kv.delete, kv.incr, kv.keys, kv.count, kv.flush, kv.scan, kv.watch, kv.wait):
         with pytest.raises(UsageError):
             call(key)
@@ -138,14 +138,14 @@ def test_key_too_long_with_prefix_is_reported_without_prefix(shop, length):
         assert "zkv:ns" not in str(caught.value)
 
 
-def test_dump_and_load_keep_all_namespaces_whatever_the_client_has(housekeeper, blog):
-    housekeeper.mput({"a": 1, b"a": 2})
+def test_dump_and_load_keep_all_namespaces_whatever_the_client_has(setup_client, blog):
+    setup_client.mput({"a": 1, b"a": 2})
     blog.mput({"a": 3, b"a": 4})
     file = io.BytesIO()
     assert dump(blog, file).keys == blog._flush_all() == 4
     contents = verify(io.BytesIO(file.getvalue()))
     load(blog, io.BytesIO(file.getvalue()), contents, lambda: int(1000 * time.time()))
-    assert (housekeeper.mget(["a", b"a"]), blog.mget(["a", b"a"])) == ([1, 2], [3, 4])
+    assert (setup_client.mget(["a", b"a"]), blog.mget(["a", b"a"])) == ([1, 2], [3, 4])
 
 
 @pytest.mark.parametrize("kind", [Client, AsyncClient])

@@ -1,13 +1,13 @@
-"""Holds or interrupts a thread before each line of the client's host and core in turn. This is a program of its own:
+"""A program that pauses or interrupts a thread at each line of the client's runtime and core in turn.
 
-    python -m tests.process.client.schedules SCHEDULE ENDPOINT
+    python -m tests.process.client.connections.schedules SCHEDULE ENDPOINT
 
-At any line a signal may arrive, or another thread may come in between. Lines are found by tracing, so nothing here
-depends on the code. The program ends with status 1 and says what it found as soon as a call hangs, raises what it
-should not, or leaves the client useless; a thread that hangs ends with it.
+A signal or a thread switch can happen at any line. Lines are found by tracing, so the schedules do not depend on the
+details of the code. If a call hangs, raises an unexpected exception or leaves the client unusable, the program reports
+it and exits with status 1, which also stops any hanging thread.
 
-The last two schedules do not go through lines. They are about event loops: one that ends between two turns, and one in
-a forked child.
+The last two schedules do not iterate over lines. They test an event loop that stops between two steps, and an event
+loop in a forked child.
 """
 
 from __future__ import annotations
@@ -29,23 +29,23 @@ import zkv.runtime.client.sync_connection
 from zkv import AsyncClient, Client, ClosedError, TimedOut, UsageError
 
 HANG_S: Final = 6.0
-"""Calls here have a deadline of a second: whatever takes so long will never end."""
+"""Calls here have a timeout of one second, so one that takes this long has hung."""
 BLOCKED_S: Final = 0.02
-"""A thread that takes longer than this most likely waits for another one. (If it does not, no check fails for it.)"""
+"""A thread that takes longer than this is assumed to be blocked by another. A wrong guess does not fail a check."""
 LINES: Final = 5000
-"""More than there are in a call."""
+"""An upper bound on the number of lines that one call executes."""
 RUNTIME_LINES: Final = 150
-"""How many lines of the host are tried where chance decides whether a call reaches them."""
+"""The number of runtime lines to try in a schedule where timing decides which lines a call reaches."""
 RUNTIME: Final = frozenset({zkv.runtime.client.sync_connection.__file__})
 EVERYTHING: Final = RUNTIME | {str(path) for path in Path(zkv.core.client.client.__file__).parent.glob("*.py")}
 
 
 class Violation(Exception):
-    """The client has done what it must not."""
+    """The client hung, raised an unexpected exception or returned a wrong result."""
 
 
 class Line:
-    """Traces a thread in a `with` block. At its line `number`, counted from 0, the thread is held or gets `error`."""
+    """Traces a thread in a `with` block, and pauses it or raises `error` at the line with index `number`."""
 
     def __init__(self, number: int, files: frozenset[str], error: BaseException | None = None) -> None:
         self.left = number
@@ -80,7 +80,7 @@ class Line:
 
 
 def start(work: Callable[[], Any], line: Line | None = None) -> Future[Any]:
-    """Run `work` in a daemon thread, which may hang without keeping the program from ending."""
+    """Run `work` in a daemon thread, so that a hang does not prevent the program from exiting."""
     future: Future[Any] = Future()
 
     def run() -> None:
@@ -91,7 +91,7 @@ def start(work: Callable[[], Any], line: Line | None = None) -> Future[Any]:
                 with line:
                     result = work()
                 future.set_result(result)
-        except BaseException as error:  # noqa: BLE001 - it is the other thread's to judge
+        except BaseException as error:  # noqa: BLE001 - the waiting thread checks it
             future.set_exception(error)
 
     threading.Thread(target=run, daemon=True).start()
@@ -99,7 +99,7 @@ def start(work: Callable[[], Any], line: Line | None = None) -> Future[Any]:
 
 
 def await_result(future: Future[Any], what: str, *allowed: type[BaseException]) -> Any:
-    """Wait for `future`; returns its result, or its error if that is allowed."""
+    """Wait for `future` and return its result, or its exception if that is one of `allowed`."""
     try:
         error = future.exception(HANG_S)
     except TimeoutError:
@@ -118,7 +118,7 @@ def check_usable(kv: Client, what: str) -> None:
 
 
 def interrupt(kv: Client, line: Line) -> None:
-    """Use the client, and be interrupted at a line."""
+    """Make a call that is interrupted at `line`."""
     try:
         with line:
             kv.get("key")
@@ -128,11 +128,11 @@ def interrupt(kv: Client, line: Line) -> None:
         raise Violation(f"interrupted at {line.where}: the call raised {error!r}") from error
 
 
-# --- schedules: each is tried with every line -----------------------------------------------------------------------
+# --- schedules: each runs once per line -------------------------------------------------------------------------------
 
 
 def interrupted_alone(endpoint: str, number: int) -> bool:
-    """Ctrl-C in the only thread that uses the client."""
+    """Raise KeyboardInterrupt in the only thread that uses the client."""
     kv = Client(endpoint, timeout_s=1.0)
     kv.put("key", 1)
     line = Line(number, EVERYTHING, KeyboardInterrupt())
@@ -142,7 +142,7 @@ def interrupted_alone(endpoint: str, number: int) -> bool:
 
 
 def interrupted_among_others(endpoint: str, number: int) -> bool:
-    """Ctrl-C in one of several threads; which of them is the leader is left to chance."""
+    """Raise KeyboardInterrupt in one of several threads. Timing decides which of them is the leader."""
     kv = Client(endpoint, timeout_s=1.0)
     kv.put("key", 1)
     stop = threading.Event()
@@ -165,7 +165,7 @@ def interrupted_among_others(endpoint: str, number: int) -> bool:
 
 
 def interrupted_watching(endpoint: str, number: int) -> bool:
-    """Ctrl-C in a thread that waits for events: only the event that it was just getting may be lost."""
+    """Raise KeyboardInterrupt in a thread that waits for events. Only the event being returned may be lost."""
     with Client(endpoint, timeout_s=1.0) as writer:
         kv = Client(endpoint, timeout_s=1.0)
         kv.put("key", 1)
@@ -177,7 +177,7 @@ def interrupted_watching(endpoint: str, number: int) -> bool:
             with line:
                 seen += [events.poll(1.0), events.poll(1.0)]
         except KeyboardInterrupt:
-            seen.clear()  # it is not known how many it got: the rest must have no gap
+            seen.clear()  # it is unknown how many it received, but the rest must have no gap
         line.error = None  # its traceback would keep the frames of the call alive
         what = f"interrupted at {line.where}"
         written.append(writer.put("key", 1).version)
@@ -187,14 +187,14 @@ def interrupted_watching(endpoint: str, number: int) -> bool:
                 break
         versions = [event.version for event in seen if event is not None]
         if versions != written[-len(versions) :] or len(versions) < (len(written) if not line.where else 1):
-            raise Violation(f"{what}: {written} were written, {versions} were told")
+            raise Violation(f"{what}: {written} were written, {versions} were delivered")
         await_result(start(events.close), f"{what}: closing the watch")
         check_usable(kv, what)
     return bool(line.where)
 
 
 def overtaken(endpoint: str, number: int) -> bool:
-    """A thread is held at a line of its call while others come; one of them may have to wait for it."""
+    """Pause a thread within its call while two others make calls, one of which may have to wait for it."""
     kv = Client(endpoint, timeout_s=1.0)
     kv.put("key", 1)
     line = Line(number, RUNTIME)
@@ -205,14 +205,14 @@ def overtaken(endpoint: str, number: int) -> bool:
     second = start(lambda: kv.get("key"))
     line.resume.set()
     for future, name in ((held, "the held call"), (first, "the first other"), (second, "the second other")):
-        # A call that is held beyond its deadline may time out, but none is held for so long here.
+        # A paused call could time out, but no pause here is that long.
         await_result(future, f"held at {line.where}: {name}")
     check_usable(kv, f"held at {line.where}")
     return bool(line.where)
 
 
 def closed_meanwhile(endpoint: str, number: int) -> bool:
-    """A thread is held at a line of its call, and goes on while another is at some line of closing the client."""
+    """Pause a thread within its call, and resume it while another thread is at each line of `close`."""
     reached = False
     for step in range(20):
         kv = Client(endpoint, timeout_s=1.0)
@@ -232,12 +232,12 @@ def closed_meanwhile(endpoint: str, number: int) -> bool:
         await_result(closer, f"{what}: closing")
         reached = reached or bool(line.where)
         if not closing.where or stuck:
-            break  # closing was done, or waited for the held thread, as it would at all later lines
+            break  # close finished or is blocked by the paused thread, as it would be at all later lines
     return reached
 
 
 def loop_ended(endpoint: str, number: int) -> bool:
-    """A loop ends after a call was made, and before the turn that sends it. The client must go on in another loop."""
+    """Stop a loop after a call was submitted and before it is sent. The client must keep working in another loop."""
     kv = AsyncClient(endpoint, timeout_s=1.0)
     loop = asyncio.new_event_loop()
     loop.run_until_complete(kv.put("key", 1))
@@ -251,7 +251,7 @@ def loop_ended(endpoint: str, number: int) -> bool:
 
 
 def forked(endpoint: str, number: int) -> bool:
-    """An asynchronous client in a forked child has an identity of its own (SAFETY 24), or is refused."""
+    """Use an asynchronous client in a forked child. It must get a new client id (SAFETY 24) or raise UsageError."""
     kv = AsyncClient(endpoint, timeout_s=1.0)
     asyncio.run(kv.put("key", 1))
     assert kv._connection is not None
@@ -284,7 +284,7 @@ SCHEDULES: Final = (
 
 
 def main() -> int:
-    """Try a schedule with each line in turn, until there are no more."""
+    """Run a schedule once for each line, until no line is left."""
     name, endpoint = sys.argv[1:3]
     schedule = next(one for one in SCHEDULES if one.__name__ == name)
     for number in range(int(sys.argv[3]) if len(sys.argv) > 3 else 0, LINES):
@@ -300,4 +300,4 @@ def main() -> int:
 if __name__ == "__main__":
     status = main()
     sys.stderr.flush()
-    os._exit(status)  # threads that hang must not keep it
+    os._exit(status)  # do not wait for hanging threads

@@ -1,4 +1,4 @@
-"""A lock whose holder has died becomes free for clients that have never seen it, and a living holder keeps its lock."""
+"""Tests of lock stamps: a crashed holder's lock becomes free for new clients, and a live holder keeps its lock."""
 
 from contextlib import suppress
 from datetime import timedelta
@@ -15,7 +15,7 @@ LOCK, STAMP = "zkv:lock:job", "zkv:held:job"
 
 
 def attempt(kv, timeout_s=0):
-    """Try with a new object, as a new process does. Return the token, or None."""
+    """Try to acquire the lock with a new object, as a new process does. Return the token, or None."""
     with suppress(TimedOut):
         return kv.lock("job", ttl_s=600).acquire(timeout_s)
 

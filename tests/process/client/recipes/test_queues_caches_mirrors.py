@@ -1,4 +1,4 @@
-"""The recipes of docs/RECIPES.md that need no framework, and what else queues, caches and mirrors have to bear."""
+"""Tests of queues, caches and mirrors, including the examples in docs/RECIPES.md that need no framework."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def recipe(words: str) -> str:
 @pytest.mark.parametrize(
     ("words", "key"), [("kv.queue(", "sum"), ("kv.cached(", "reports"), ("kv.mirror(", "config:limit")]
 )
-def test_a_recipe_while_a_node_dies(words: str, key: str) -> None:
+def test_documented_recipe_survives_node_crash(words: str, key: str) -> None:
     with LocalCluster(2, 2, shards=256) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
         command, there = [sys.executable, "-W", "error", "-c", recipe(words)], environment(ZKV_MANAGER=cluster.manager)
         with subprocess.Popen(command, env=there, stderr=subprocess.PIPE, text=True) as program:
@@ -42,7 +42,7 @@ def test_a_recipe_while_a_node_dies(words: str, key: str) -> None:
             assert (program.communicate(timeout=2 * WAIT_S)[1], program.returncode) == ("", 0)
 
 
-def test_a_notebook_shows_things_and_leaves_nothing(tmp_path: Path) -> None:
+def test_notebook_renders_html_and_leaks_no_process(tmp_path: Path) -> None:
     Path.home().mkdir()
     make: Any = v4
     notebook = make.new_notebook(cells=[*map(make.new_code_cell, recipe("cluster.add()").splitlines())])
@@ -52,11 +52,11 @@ def test_a_notebook_shows_things_and_leaves_nothing(tmp_path: Path) -> None:
     shown = [cell.outputs[0].data["text/html"] for cell in notebook.cells[4:]]
     for html, part in zip(shown, ("<progress", "healthy", "<td>server1", "Ada"), strict=True):
         assert part in html
-    eventually(lambda: not marked_processes(), "all has ended")
+    eventually(lambda: not marked_processes(), "all processes have exited")
 
 
-def test_each_job_is_given_out_once_while_nodes_die() -> None:
-    """The nodes remember so little that workers lose their watches, too."""
+def test_queue_delivers_each_job_once_during_node_crashes() -> None:
+    """The history is so short that workers also lose their watches."""
     with LocalCluster(3, 3, shards=256, history_bytes=100_000) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
         seen: list[int] = []
 
@@ -78,32 +78,35 @@ def test_each_job_is_given_out_once_while_nodes_die() -> None:
         assert kv.keys("zkv:queue:") == []
 
 
-def test_jobs_come_back_and_die_and_a_full_cluster_can_be_emptied() -> None:
+def test_queue_redelivers_dead_letters_and_drains_full_cluster() -> None:
     with LocalCluster(1, 1, shards=4, memory_limit=100_000) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
-        hasty, calm = kv.queue("jobs", hide_s=0.05, tries=3), kv.queue("jobs", tries=3)
-        hasty.put("poison")
-        first, second = next(hasty), next(calm)
-        assert (second.tries, hasty.extend(first), hasty.done(first)) == (2, 0, 0)
+        short_hide, long_hide = kv.queue("jobs", hide_s=0.05, tries=3), kv.queue("jobs", tries=3)
+        short_hide.put("poison")
+        first, second = next(short_hide), next(long_hide)
+        assert (second.tries, short_hide.extend(first), short_hide.done(first)) == (2, 0, 0)
         with pytest.raises(LockLost), first:
-            pytest.fail("it is somebody else's")
+            pytest.fail("another worker has taken the job")
         with pytest.raises(KeyError), second:
             raise KeyError
-        next(hasty)
-        eventually(lambda: calm.counts() == {"ready": 0, "delayed": 0, "taken": 0, "dead": 1}, "its last try is over")
-        assert (calm.take(0), kv.queue("job").take(0), calm.revive(*calm.dead())) == (None, None, 1)
-        with next(hasty) as job:
+        next(short_hide)
+        eventually(
+            lambda: long_hide.counts() == {"ready": 0, "delayed": 0, "taken": 0, "dead": 1},
+            "its last attempt times out",
+        )
+        assert (long_hide.take(0), kv.queue("job").take(0), long_hide.revive(*long_hide.dead())) == (None, None, 1)
+        with next(short_hide) as job:
             taken = job._held
             eventually(lambda: job._held != taken, "it is extended")
-            job._held = taken  # as if that had had no answer
-        assert calm.clear() == 0
+            job._held = taken  # as if the reply to the extension had been lost
+        assert long_hide.clear() == 0
 
         with pytest.raises(OutOfMemory):
-            calm.put_many(range(1000))
-        assert calm.done(*calm.take_many(1000)) > 100
+            long_hide.put_many(range(1000))
+        assert long_hide.done(*long_hide.take_many(1000)) > 100
         assert kv.keys("zkv:queue:") == []
 
 
-def test_with_asyncio() -> None:
+def test_async_queue_and_cache_handle_cancellation_and_staleness() -> None:
     async def main(manager: str) -> None:
         async with AsyncClient(manager, timeout_s=WAIT_S) as kv:
             jobs, computed, go = kv.queue("jobs"), Counter[int](), asyncio.Event()
@@ -144,38 +147,42 @@ def test_with_asyncio() -> None:
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_forks_deaths_and_a_cluster_that_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cache_and_mirror_survive_fork_crash_and_cluster_stop(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(caching, "CLAIM_MS", 300)
     with LocalCluster(1, 1, shards=4) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
         config, parent = kv.mirror("config:"), os.getpid()
         with pytest.raises(UsageError, match="name="):
             kv.cached(60)(lambda: 1)
 
-        @kv.cached(60, name="deadly")
-        def deadly(about: Any) -> float:
+        @kv.cached(60, name="crash_in_child")
+        def crash_in_child(about: Any) -> float:
             return time.monotonic() if os.getpid() == parent else os._exit(0)
 
         if not (child := os.fork()):
             try:
                 config.wait_for(kv.put("config:a", 1).version)
-                deadly({"a": config["a"], "b": 2})
+                crash_in_child({"a": config["a"], "b": 2})
             finally:
                 os._exit(1)
         assert os.waitpid(child, 0)[1] == 0
-        assert deadly({"a": 1, "b": 2}) == deadly(about={"a": 1, "b": 2}) != deadly({"b": 2, "a": 1})
-        eventually(lambda: config == {"a": 1}, "it follows")
+        assert (
+            crash_in_child({"a": 1, "b": 2})
+            == crash_in_child(about={"a": 1, "b": 2})
+            != crash_in_child({"b": 2, "a": 1})
+        )
+        eventually(lambda: config == {"a": 1}, "the mirror is updated")
         config.wait_for(kv.put("config:b", 2, ttl_s=0.01).version)
         eventually(lambda: "b" not in config, "it has expired")
         cluster.close()
-        with pytest.warns(RuntimeWarning, match="without the cache"):
-            assert deadly(2)
+        with pytest.warns(RuntimeWarning, match="ManagerUnreachable|Unavailable|TimedOut"):
+            assert crash_in_child(2)
         assert config["a"] == 1
-    eventually(lambda: "closed" in repr(config), "it ends with its client")
+    eventually(lambda: "closed" in repr(config), "the mirror closes with its client")
     with pytest.raises(ClosedError):
         config["a"]
 
 
-def test_neither_a_refusal_nor_a_cancellation_nor_a_renewal_costs_anything() -> None:
+def test_queue_stays_consistent_after_rejected_put_cancel_and_extend() -> None:
     async def cancel_at_each_step(manager: str) -> None:
         async with AsyncClient(manager, timeout_s=WAIT_S) as kv:
             jobs = kv.queue("once", tries=1, hide_s=600)
@@ -198,13 +205,13 @@ def test_neither_a_refusal_nor_a_cancellation_nor_a_renewal_costs_anything() -> 
         with next(jobs) as job:
             jobs.extend(job, hide_s=600)
             time.sleep(0.2)
-            job._stop_extending()  # as if it stood still
+            job._stop_extending()  # as if the worker had been paused
             assert jobs.take(0.2) is None
         asyncio.run(cancel_at_each_step(cluster.manager))
 
 
-@pytest.mark.filterwarnings("ignore:.*waits for its cluster")
-def test_workers_sit_out_a_restart(tmp_path: Path) -> None:
+@pytest.mark.filterwarnings("ignore:queue 'jobs':RuntimeWarning")
+def test_queue_workers_survive_cluster_restart(tmp_path: Path) -> None:
     with LocalCluster(1, 1, shards=4, data_dir=tmp_path) as cluster, Client(cluster.manager) as kv:
         jobs, port = kv.queue("jobs", hide_s=600), int(cluster.manager.rpartition(":")[2])
         jobs.put(1)
@@ -219,7 +226,7 @@ def test_workers_sit_out_a_restart(tmp_path: Path) -> None:
                 assert (taking.result()[0].value, jobs.clear()) == (2, 1)
 
 
-def test_scripts_of_one_name_and_ordered_arguments_are_told_apart(tmp_path: Path) -> None:
+def test_cache_distinguishes_same_named_scripts_and_argument_order(tmp_path: Path) -> None:
     assert cache_keys.digest_of_value(OrderedDict(a=1, b=2)) != cache_keys.digest_of_value(OrderedDict(b=2, a=1))
     with LocalCluster(1, 1, shards=4) as cluster:
         for name in "ab":
@@ -228,7 +235,7 @@ def test_scripts_of_one_name_and_ordered_arguments_are_told_apart(tmp_path: Path
             subprocess.run([sys.executable, script], env=environment(ZKV_MANAGER=cluster.manager), check=True)
 
 
-def test_what_a_cache_would_get_wrong_is_refused_and_it_does_not_wait_for_itself() -> None:
+def test_cache_rejects_unsafe_uses_and_allows_recursion() -> None:
     class Safe(str):
         __slots__ = ()
 
@@ -240,16 +247,16 @@ def test_what_a_cache_would_get_wrong_is_refused_and_it_does_not_wait_for_itself
             return times and 1 + again(self, times - 1)
 
         assert again(None, 3) == 3
-        with pytest.raises(UsageError, match="name the object"):
+        with pytest.raises(UsageError, match=r"again\.forget\("):
             again.forget(3)
-        with pytest.raises(UsageError, match="plain str"):
+        with pytest.raises(UsageError, match="Safe"):
             kv.cached(60, name="safe")(lambda: Safe("<b>"))()
         with pytest.raises(UsageError, match="name="):
             kv.cached(60)("abc".upper)
 
 
 @pytest.mark.parametrize("limit_ms", [120_000, 3000])
-def test_workers_that_have_grown_patient_hear_of_jobs_in_any_queue(limit_ms: int) -> None:
+def test_wait_for_any_wakes_from_idle_long_poll(limit_ms: int) -> None:
     with LocalCluster(2, 2, shards=128, timeout_limit_ms=limit_ms) as cluster, cluster.client() as kv:
         queues = [kv.queue(name) for name in "ab"]
         assert not wait_for_any(queues, 1.0)
@@ -261,7 +268,7 @@ def test_workers_that_have_grown_patient_hear_of_jobs_in_any_queue(limit_ms: int
         assert [len(queue.take_many(1, 0)) for queue in queues] == [0, 1]
 
 
-def test_a_worker_gets_its_jobs_though_other_writes_outrun_the_history() -> None:
+def test_queue_take_succeeds_when_writes_outrun_history() -> None:
     with LocalCluster(1, 1, shards=1, history_bytes=4096) as cluster, cluster.client() as other:
 
         def outrun(_: object) -> None:

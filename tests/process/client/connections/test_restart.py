@@ -1,4 +1,4 @@
-"""Clients of a cluster that is stopped and started again while they use it, and of one that is not there."""
+"""Tests of clients whose cluster is restarted while they use it, or is not running at all."""
 
 from __future__ import annotations
 
@@ -16,25 +16,27 @@ import pytest
 
 from tests.process.client.front_ends import FrontEnd
 from tests.process.support import WAIT_S, eventually
+from tests.support.wording import raises
 from zkv import AsyncClient, Client, LocalCluster, LockLost, ManagerUnreachable, Unavailable, WatchLost, ZkvError
+from zkv.errors import NOT_LISTENING
 
 pytestmark = pytest.mark.process
 
 
 @pytest.fixture
 def port() -> int:
-    """A port that is free just now."""
+    """A port that is currently free."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         return int(listener.getsockname()[1])
 
 
-def small(port: int, **options: Any) -> LocalCluster:
-    """A cluster that starts fast."""
+def small_cluster(port: int, **options: Any) -> LocalCluster:
+    """Return a small cluster, which starts quickly."""
     return LocalCluster(nodes=2, replicas=2, shards=16, port=port, **options)
 
 
-def test_clients_find_the_cluster_that_was_started_again(port: int) -> None:
-    with small(port) as first, first.client(timeout_s=WAIT_S) as idle, first.client(timeout_s=WAIT_S) as busy:
+def test_clients_reconnect_to_replaced_cluster(port: int) -> None:
+    with small_cluster(port) as first, first.client(timeout_s=WAIT_S) as idle, first.client(timeout_s=WAIT_S) as busy:
         idle.put("key", 1)
         lock = idle.lock("name", ttl_s=1000)
         lock.acquire()
@@ -51,7 +53,7 @@ def test_clients_find_the_cluster_that_was_started_again(port: int) -> None:
                     busy.incr("count")
                     outcome = "done"
                 except ManagerUnreachable:
-                    outcome = "nobody is there"
+                    outcome = "unreachable"
                 if seen[-1:] != [outcome]:
                     seen.append(outcome)
 
@@ -59,18 +61,18 @@ def test_clients_find_the_cluster_that_was_started_again(port: int) -> None:
         user.start()
         eventually(lambda: seen, "it works")
         first.close()
-        eventually(lambda: len(seen) == 2, "it is told at once")
-        with small(port) as second:
-            eventually(lambda: len(seen) == 3, "it goes on")
+        eventually(lambda: len(seen) == 2, "the call fails at once")
+        with small_cluster(port) as second:
+            eventually(lambda: len(seen) == 3, "calls succeed again")
             stop.set()
             user.join()
-            assert seen == ["done", "nobody is there", "done"]
+            assert seen == ["done", "unreachable", "done"]
             assert idle.get("key") is None, "the first call afterwards succeeds"
-            with pytest.raises(LockLost, match="started anew"):
+            with raises(LockLost):
                 lock.renew()
-            with pytest.raises(WatchLost, match="another is in its place"):
+            with raises(WatchLost):
                 events.poll(WAIT_S)
-            with pytest.raises(Unavailable, match="another is in its place"):
+            with raises(Unavailable):
                 list(entries)
             with second.client() as kv, idle.watch("key") as events:
                 kv.put("key", 2)
@@ -79,11 +81,11 @@ def test_clients_find_the_cluster_that_was_started_again(port: int) -> None:
                 assert event.value == 2
 
 
-def test_asynchronous_clients_do_so_too(port: int) -> None:
+def test_async_client_reconnects_to_replaced_cluster(port: int) -> None:
     async def main() -> None:
         async with AsyncClient(f"tcp://127.0.0.1:{port}", timeout_s=WAIT_S) as kv:
             for number in range(3):
-                with await asyncio.to_thread(small, port) as cluster:
+                with await asyncio.to_thread(small_cluster, port) as cluster:
                     assert await kv.incr("count") == 1
                     waiting = asyncio.ensure_future(kv.wait("never", timeout_s=WAIT_S))
                     await asyncio.sleep(0.01)
@@ -96,11 +98,11 @@ def test_asynchronous_clients_do_so_too(port: int) -> None:
     asyncio.run(main())
 
 
-def test_what_was_kept_of_a_former_cluster_does_not_fit_the_next(port: int) -> None:
+def test_versions_and_tokens_of_previous_cluster_are_not_reused(port: int) -> None:
     with Client(f"tcp://127.0.0.1:{port}", timeout_s=WAIT_S) as kv:
         versions, tokens = [], []
         for _ in range(3):
-            with small(port):
+            with small_cluster(port):
                 versions.append(kv.put("account", 100).version)
                 assert [kv.cas("account", 0, version=old) for old in versions[:-1]] == [None] * (len(versions) - 1)
                 with kv.lock("name") as lock:
@@ -109,9 +111,9 @@ def test_what_was_kept_of_a_former_cluster_does_not_fit_the_next(port: int) -> N
         assert tokens == sorted(set(tokens))  # type: ignore[type-var]
 
 
-def test_a_call_under_way_when_the_cluster_ends_is_unknown(port: int) -> None:
-    """A write cannot be committed while its backup is paused. Then the cluster ends: nobody knows what came of it."""
-    with small(port) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
+def test_write_in_flight_at_cluster_stop_has_unknown_outcome(port: int) -> None:
+    """The write cannot commit while its backup is paused, and then the cluster stops."""
+    with small_cluster(port) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
         errors: list[ZkvError] = []
         primary = kv.put("key", 1).server
         cluster.pause(*(name for name in cluster.names if name != primary))
@@ -132,16 +134,16 @@ def test_a_call_under_way_when_the_cluster_ends_is_unknown(port: int) -> None:
         assert errors[0].outcome_unknown
 
 
-def test_a_new_client_waits_for_a_manager_that_is_started_again(port: int) -> None:
-    with small(port) as cluster:
+def test_new_client_waits_for_restarting_manager(port: int) -> None:
+    with small_cluster(port) as cluster:
         for number in range(1, 4):
             cluster.kill("manager")
             with Client(cluster.manager, timeout_s=WAIT_S) as kv:
                 assert kv.incr("count") == number
 
 
-def test_a_manager_that_is_far_away(port: int) -> None:
-    """Its data arrives later than a client waits when it checks what listens there. The client must not give up."""
+def test_client_connects_to_manager_with_high_latency(port: int) -> None:
+    """The manager's data arrives after the client's probe of the port has timed out. The client must keep waiting."""
 
     async def main(endpoint: int) -> None:
         async def pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -157,26 +159,26 @@ def test_a_manager_that_is_far_away(port: int) -> None:
             far = f"tcp://127.0.0.1:{server.sockets[0].getsockname()[1]}"
             async with AsyncClient(far, timeout_s=WAIT_S) as kv:
                 assert await kv.incr("count") == 1
-            await asyncio.sleep(0.5)  # what is on its way arrives, and its connections end
+            await asyncio.sleep(0.5)  # let delayed data arrive and the connections close
 
-    with small(port):
+    with small_cluster(port):
         asyncio.run(main(port))
 
 
-# --- nobody is there -----------------------------------------------------------------------------------------------
+# --- no cluster at the endpoint ---------------------------------------------------------------------------------------
 
 
-def test_nobody_is_there_and_nobody_has_to_wait_for_him(face: FrontEnd, port: int) -> None:
-    with face.open(f"tcp://127.0.0.1:{port}", timeout_s=WAIT_S) as kv:
+def test_closed_port_fails_without_waiting_for_deadline(front_end: FrontEnd, port: int) -> None:
+    with front_end.open(f"tcp://127.0.0.1:{port}", timeout_s=WAIT_S) as kv:
         start = time.monotonic()
         for _ in range(20):
-            with pytest.raises(ManagerUnreachable, match="nothing listens there: start a cluster"):
+            with pytest.raises(ManagerUnreachable, match=f"{NOT_LISTENING}.*`zkv-launch start`"):
                 kv.get("key")
-        assert time.monotonic() - start < WAIT_S  # not one of them waited for its deadline
+        assert time.monotonic() - start < WAIT_S  # no call waited for its deadline
 
 
-def _talk(listener: socket.socket, answer: bytes) -> None:
-    """Be a server that is not zkv: answer each connection with `answer`."""
+def _serve(listener: socket.socket, answer: bytes) -> None:
+    """Act as a server that is not zkv: send `answer` on each connection."""
     while True:
         try:
             connection, _ = listener.accept()
@@ -188,42 +190,42 @@ def _talk(listener: socket.socket, answer: bytes) -> None:
 
 
 @pytest.fixture(params=[b"+PONG\r\n", b"HTTP/1.1 400 Bad Request\r\n\r\n", b""])
-def stranger(request: pytest.FixtureRequest) -> Iterator[str]:
-    """Endpoint of a program that is not zkv."""
+def foreign_server(request: pytest.FixtureRequest) -> Iterator[str]:
+    """The endpoint of a server that is not zkv."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        server = threading.Thread(target=_talk, args=(listener, request.param))
+        server = threading.Thread(target=_serve, args=(listener, request.param))
         server.start()
         yield f"tcp://127.0.0.1:{listener.getsockname()[1]}"
         listener.shutdown(socket.SHUT_RDWR)
     server.join()
 
 
-def test_a_port_of_something_else_has_a_sentence_of_its_own(stranger: str) -> None:
-    with (
-        Client(stranger, timeout_s=WAIT_S) as kv,
-        pytest.raises(ManagerUnreachable, match=r"another program than zkv|ends connections at once"),
-    ):
+def test_foreign_server_is_diagnosed(foreign_server: str) -> None:
+    with Client(foreign_server, timeout_s=WAIT_S) as kv, pytest.raises(ManagerUnreachable) as raised:
         kv.get("key")
+    assert raised.value.certain  # diagnosed, not timed out
+    assert NOT_LISTENING not in str(raised.value)
 
 
-def test_a_node_is_no_manager(cluster: LocalCluster) -> None:
+def test_node_endpoint_as_manager_is_diagnosed(cluster: LocalCluster) -> None:
     endpoint = cluster.status()["nodes"][0]["endpoint"]
-    with Client(endpoint, timeout_s=WAIT_S) as kv, pytest.raises(ManagerUnreachable, match="a node of a cluster"):
+    with Client(endpoint, timeout_s=WAIT_S) as kv, raises(ManagerUnreachable):
         kv.get("key")
 
 
-def test_an_unknown_host_has_a_sentence_of_its_own() -> None:
+def test_unknown_host_name_is_diagnosed() -> None:
     with (
         Client("tcp://no-such-host.invalid:5550", timeout_s=WAIT_S) as kv,
-        pytest.raises(ManagerUnreachable, match=r"the name no-such-host\.invalid cannot be looked up"),
+        pytest.raises(ManagerUnreachable, match=r":5550: .*no-such-host\.invalid") as raised,
     ):
         kv.get("key")
+    assert raised.value.certain
 
 
-# --- travelling ----------------------------------------------------------------------------------------------------
+# --- pickling ---------------------------------------------------------------------------------------------------------
 
 
-def test_clients_travel_to_workers(cluster: LocalCluster) -> None:
+def test_pickled_client_works_in_another_process(cluster: LocalCluster) -> None:
     worker = "import pickle, sys; print(pickle.load(sys.stdin.buffer).incr('count'))"
     with cluster.client(timeout_s=WAIT_S, read="any") as kv:
         kv.put("count", 1)

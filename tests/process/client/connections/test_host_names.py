@@ -1,4 +1,4 @@
-"""Host names with IPv6 addresses, in a network and mount namespace with a hosts file of its own."""
+"""Tests of host names with IPv6 addresses, in a network and mount namespace with its own hosts file."""
 
 import shutil
 import subprocess
@@ -46,7 +46,7 @@ with ExitStack() as stack:
 @pytest.mark.parametrize(
     ("name", "address"), [("six.test", "[::1]"), ("both.test", "[::1]"), ("both.test", "127.0.0.1")]
 )
-def test_clients_operators_and_nodes_reach_a_name_in_the_family_that_listens(tmp_path, name, address):
+def test_all_processes_connect_by_name_in_the_listening_address_family(tmp_path, name, address):
     (tmp_path / "hosts").write_text(HOSTS)
     setup = 'mount --bind hosts /etc/hosts && ip link set lo up && ip -6 addr show lo | grep -q ::1 && exec "$@"'
     # With a pid namespace, no server outlives the program.

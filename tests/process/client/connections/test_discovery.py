@@ -1,4 +1,4 @@
-"""Regression tests for behaviour that surprised people who used zkv for the first time."""
+"""Tests of cluster discovery, client lifetime, and errors that new users commonly meet."""
 
 from __future__ import annotations
 
@@ -15,31 +15,32 @@ from zkv.errors import SettingError
 
 pytestmark = pytest.mark.process
 
-FOR_EVER_S = 600.0
+LONG_S = 600.0
 
 
-def test_a_client_that_names_no_cluster_finds_the_one_that_is_started_later(
+def test_client_without_manager_discovers_cluster_started_later(
     monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     run_dir = tmp_path_factory.mktemp("run")
     monkeypatch.setenv("ZKV_RUN_DIR", str(run_dir))
     with Client(timeout_s=WAIT_S) as kv:
         for _ in range(2):
-            with pytest.raises(ManagerUnreachable, match=r"no cluster runs in .*, which ZKV_RUN_DIR names"):
+            with pytest.raises(ManagerUnreachable, match="ZKV_RUN_DIR") as raised:
                 kv.get("key")
-            with LocalCluster(nodes=1, run_dir=run_dir) as cluster:  # each time at another port
+            assert str(run_dir) in str(raised.value)
+            with LocalCluster(nodes=1, run_dir=run_dir) as cluster:  # on a different port each time
                 assert kv.incr("count") == 1
                 assert kv.manager == cluster.manager
 
 
-def test_a_cluster_lives_as_long_as_a_client_that_it_made() -> None:
+def test_client_keeps_its_local_cluster_alive() -> None:
     kv = LocalCluster(nodes=1).client(timeout_s=WAIT_S)
     gc.collect()
     assert kv.incr("count") == 1
     kv.close()
 
 
-def test_a_watch_of_a_cluster_that_is_gone_says_so() -> None:
+def test_watch_raises_manager_unreachable_after_cluster_stops() -> None:
     with LocalCluster(nodes=1) as cluster, cluster.client() as kv, kv.watch("key") as events:
         assert events.poll(0.01) is None
         cluster.close()
@@ -47,14 +48,14 @@ def test_a_watch_of_a_cluster_that_is_gone_says_so() -> None:
             next(events)
 
 
-def test_no_version_is_no_condition_to_compare_with(kv: Client) -> None:
+def test_cas_rejects_version_none(kv: Client) -> None:
     kv.put("cart", ["lamp"])
-    with pytest.raises(UsageError, match="not None"):
+    with pytest.raises(UsageError, match="None"):
         kv.cas("cart", ["overwritten"], version=None)  # type: ignore[arg-type]
     assert kv.get("cart") == ["lamp"]
 
 
-def test_a_former_value_that_cannot_be_read_is_not_lost(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_getset_error_keeps_undecodable_previous_value(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     module = ModuleType("jobs")
     monkeypatch.setitem(sys.modules, "jobs", module)
     exec("from typing import NamedTuple\nclass Job(NamedTuple):\n    number: int", vars(module))
@@ -68,12 +69,12 @@ def test_a_former_value_that_cannot_be_read_is_not_lost(kv: Client, monkeypatch:
     assert raised.value.former() == module.Job(9)
 
 
-def test_tasks_release_their_locks_before_the_client_closes(cluster: LocalCluster) -> None:
-    """After Ctrl-C `gather` returns when the first task has ended, and `async with` closes the client."""
+def test_async_close_waits_for_lock_releases(cluster: LocalCluster) -> None:
+    """After Ctrl-C, `gather` returns when the first task has finished, and `async with` closes the client."""
 
     async def works(kv: AsyncClient) -> None:
         while True:
-            async with kv.lock("shared", ttl_s=FOR_EVER_S):
+            async with kv.lock("shared", ttl_s=LONG_S):
                 await kv.incr("count")
 
     async def program() -> None:
@@ -91,23 +92,23 @@ def test_tasks_release_their_locks_before_the_client_closes(cluster: LocalCluste
                 pass
 
 
-def test_a_cluster_of_no_number_of_nodes_is_refused() -> None:
+def test_local_cluster_rejects_non_numeric_options() -> None:
     for options in ({"nodes": "3"}, {"port": "7651"}, {"start_timeout_s": "5"}):
-        with pytest.raises(SettingError, match="must be a number"):
+        with pytest.raises(SettingError, match=repr(*options.values())):
             LocalCluster(**options)  # type: ignore[arg-type]
 
 
-def test_a_map_needs_a_client_that_blocks(cluster: LocalCluster) -> None:
-    with pytest.raises(UsageError, match="whose calls block"):
+def test_map_rejects_async_client(cluster: LocalCluster) -> None:
+    with pytest.raises(UsageError, match=r"AsyncClient\("):
         Map(AsyncClient(cluster.manager), "user:")  # type: ignore[arg-type]
     with cluster.client() as kv:
         assert Map(kv, "user:").__contains__(1) is False
 
 
-def test_a_lock_that_nobody_can_tell_of_is_not_said_to_be_taken() -> None:
+def test_acquire_on_unresponsive_cluster_reports_request_timeout() -> None:
     with LocalCluster(nodes=1) as cluster, cluster.client(timeout_s=1.0) as kv:
         kv.put("key", 1)
         cluster.pause("server1")
         with pytest.raises(TimedOut) as raised:
             kv.lock("leader").acquire(timeout_s=0)
-        assert "was not free" not in str(raised.value)
+        assert "'leader'" not in str(raised.value)  # only the timeout for a lock that is held names the lock

@@ -1,7 +1,8 @@
-"""Waiting for keys, and locks, with every face: also by several at the same time."""
+"""Tests of `wait` and of locks, including concurrent use, with every front end."""
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -16,25 +17,25 @@ from zkv.client.recipes.locks import Lock
 
 pytestmark = pytest.mark.process
 
-FOR_EVER_S = 60.0
+LONG_S = 60.0
 
 
 def held(lock: Lock) -> bool:
-    """Whether a lock is held now. (A function, because mypy assumes that a property does not change.)"""
+    """Return whether the lock is held. This is a function because mypy assumes that a property does not change."""
     return lock.held
 
 
 @pytest.fixture
-def other(face: FrontEnd, cluster: LocalCluster) -> Iterator[Client]:
+def other(front_end: FrontEnd, cluster: LocalCluster) -> Iterator[Client]:
     """A second client, as in another process."""
-    with face.open(cluster.manager, timeout_s=30.0) as client:
+    with front_end.open(cluster.manager, timeout_s=30.0) as client:
         yield client
 
 
 # --- wait ----------------------------------------------------------------------------------------------------------
 
 
-def test_waiting_for_what_is_there(kv: Client) -> None:
+def test_wait_returns_at_once_for_existing_keys(kv: Client) -> None:
     kv.put("a", 1)
     kv.put(b"b", None)
     kv.wait("a")
@@ -43,66 +44,66 @@ def test_waiting_for_what_is_there(kv: Client) -> None:
     kv.wait([])
 
 
-def test_waiting_for_what_comes(kv: Client, face: FrontEnd) -> None:
+def test_wait_returns_when_last_key_is_put(kv: Client, front_end: FrontEnd) -> None:
     done: list[str] = []
 
     def waiting() -> Script[None]:
-        yield script_call("wait", [f"key{number}" for number in range(5)], timeout_s=FOR_EVER_S)
+        yield script_call("wait", [f"key{number}" for number in range(5)], timeout_s=LONG_S)
         done.append("waited")
 
     def putting() -> Script[None]:
         for number in range(5):
-            with pytest.raises(TimedOut):  # a pause
+            with pytest.raises(TimedOut):  # serves as a delay
                 yield script_call("wait", "no such key", timeout_s=0.02)
             done.append("put")
             yield script_call("put", f"key{number}", number)
 
-    face.run(kv, [waiting(), putting()])
+    front_end.run(kv, [waiting(), putting()])
     assert done == [*["put"] * 5, "waited"]
 
 
-def test_waiting_in_vain(kv: Client) -> None:
+def test_wait_times_out_and_names_missing_keys(kv: Client) -> None:
     kv.put("there", 1)
     with pytest.raises(TimedOut) as raised:
         kv.wait(["a", "b", "there", "c", "d", "e"], timeout_s=0.05)
     assert not raised.value.outcome_unknown
-    assert str(raised.value) == "5 keys do not exist after 0.05 s: 'a', 'b', 'c', …"
+    assert re.fullmatch(r"5 \D+0\.05 s: 'a', 'b', 'c', …", str(raised.value))
 
 
 # --- locks ---------------------------------------------------------------------------------------------------------
 
 
-def test_one_holds_the_lock(kv: Client, other: Client) -> None:
-    mine, theirs = kv.lock("job", ttl_s=FOR_EVER_S), other.lock("job", ttl_s=FOR_EVER_S)
+def test_lock_has_one_holder_at_a_time(kv: Client, other: Client) -> None:
+    mine, theirs = kv.lock("job", ttl_s=LONG_S), other.lock("job", ttl_s=LONG_S)
     assert not held(mine)
     assert [mine.token, theirs.token] == [None, None]
     token = mine.acquire()
     assert mine.token == token
     assert held(mine)
-    with pytest.raises(TimedOut, match=r"'job' was not free within 0\.05 s") as raised:
+    with pytest.raises(TimedOut, match=r"'job'.* 0\.05 s") as raised:
         theirs.acquire(timeout_s=0.05)
     assert not raised.value.outcome_unknown
     assert theirs.token is None
     mine.release()
     assert not held(mine)
     assert theirs.acquire() > token
-    assert other.lock("another job").acquire() > 0  # names are locks of their own
+    assert other.lock("another job").acquire() > 0  # each name is a separate lock
     theirs.release()
 
 
-def test_tokens_grow(kv: Client, other: Client) -> None:
+def test_fencing_tokens_increase(kv: Client, other: Client) -> None:
     tokens = []
     for client in (kv, other, kv, kv, other):
-        with client.lock("job", ttl_s=FOR_EVER_S) as lock:
+        with client.lock("job", ttl_s=LONG_S) as lock:
             assert lock.token is not None
             tokens.append(lock.token)
     assert tokens == sorted(set(tokens))
 
 
-def test_a_lock_whose_time_has_run_out_is_taken_over(kv: Client, other: Client) -> None:
+def test_expired_lock_is_taken_over(kv: Client, other: Client) -> None:
     mine = kv.lock("job", ttl_s=0.05)
     token = mine.acquire()
-    assert other.lock("job", ttl_s=FOR_EVER_S).acquire(timeout_s=30.0) > token
+    assert other.lock("job", ttl_s=LONG_S).acquire(timeout_s=30.0) > token
     eventually(lambda: not held(mine), "the time runs out by one's own clock, too")
     with pytest.raises(LockLost, match="'job'"):
         mine.renew()
@@ -110,8 +111,8 @@ def test_a_lock_whose_time_has_run_out_is_taken_over(kv: Client, other: Client) 
     assert not held(mine)
 
 
-def test_a_lock_that_was_taken_over_cannot_be_given_back(kv: Client, other: Client) -> None:
-    mine, theirs = kv.lock("job", ttl_s=0.05), other.lock("job", ttl_s=FOR_EVER_S)
+def test_release_after_takeover_raises_lock_lost(kv: Client, other: Client) -> None:
+    mine, theirs = kv.lock("job", ttl_s=0.05), other.lock("job", ttl_s=LONG_S)
     mine.acquire()
     theirs.acquire(timeout_s=30.0)
     with pytest.raises(LockLost, match="'job'"):
@@ -122,8 +123,8 @@ def test_a_lock_that_was_taken_over_cannot_be_given_back(kv: Client, other: Clie
         mine.acquire(timeout_s=0.05)
 
 
-def test_renewing_keeps_a_lock(kv: Client, other: Client) -> None:
-    mine = kv.lock("job", ttl_s=FOR_EVER_S)
+def test_renew_keeps_lock_and_token(kv: Client, other: Client) -> None:
+    mine = kv.lock("job", ttl_s=LONG_S)
     token = mine.acquire()
     for _ in range(3):
         mine.renew()
@@ -134,66 +135,64 @@ def test_renewing_keeps_a_lock(kv: Client, other: Client) -> None:
     mine.release()
 
 
-def test_a_lock_whose_time_has_run_out_and_that_nobody_wanted(kv: Client) -> None:
+def test_expired_lock_without_takeover_can_be_renewed_and_reacquired(kv: Client) -> None:
     lock = kv.lock("job", ttl_s=0.01)
     token = lock.acquire()
     eventually(lambda: not held(lock), "the time runs out")
-    lock.renew()  # nobody has taken it: there was no other holder
+    lock.renew()  # succeeds, because no other client has taken it
     assert lock.token == token
     eventually(lambda: not held(lock), "the time runs out")
     assert lock.acquire(timeout_s=30.0) > token
     lock.release()
 
 
-def test_a_block_that_fails_gives_the_lock_back(kv: Client, other: Client) -> None:
-    with pytest.raises(ZeroDivisionError), kv.lock("job", ttl_s=FOR_EVER_S):
+def test_lock_block_releases_on_exception(kv: Client, other: Client) -> None:
+    with pytest.raises(ZeroDivisionError), kv.lock("job", ttl_s=LONG_S):
         raise ZeroDivisionError
     with other.lock("job") as lock:
         assert held(lock)
 
 
-def test_a_block_that_loses_its_lock(kv: Client, other: Client) -> None:
+def test_lock_block_raises_lock_lost_unless_it_raised_itself(kv: Client, other: Client) -> None:
     with pytest.raises(LockLost), kv.lock("job", ttl_s=0.05):
         other.lock("job", ttl_s=0.05).acquire(timeout_s=30.0)
     with pytest.raises(ZeroDivisionError), kv.lock("job", ttl_s=0.05):  # noqa: PT012
         other.lock("job", ttl_s=0.05).acquire(timeout_s=30.0)
-        raise ZeroDivisionError  # the better error to see
+        raise ZeroDivisionError  # takes precedence over LockLost
 
 
-def test_a_block_may_give_its_lock_back_itself(kv: Client) -> None:
-    with kv.lock("job", ttl_s=FOR_EVER_S) as lock:
+def test_lock_can_be_released_inside_its_block(kv: Client) -> None:
+    with kv.lock("job", ttl_s=LONG_S) as lock:
         lock.release()
         assert lock.token is None
-    with kv.lock("job", ttl_s=FOR_EVER_S) as lock:
+    with kv.lock("job", ttl_s=LONG_S) as lock:
         assert held(lock)
 
 
-def test_the_time_of_a_lock_goes_on_while_the_machine_sleeps(
-    kv: Client, other: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_lock_expires_while_machine_is_suspended(kv: Client, other: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     lock = kv.lock("job", ttl_s=0.05)
     lock.acquire()
     frozen_s = time.monotonic()
     other.lock("job").acquire(timeout_s=30.0)
-    monkeypatch.setattr(time, "monotonic", lambda: frozen_s)  # as if it had stood still meanwhile
+    monkeypatch.setattr(time, "monotonic", lambda: frozen_s)  # this clock stops during a suspend
     assert not held(lock)
 
 
-def test_misuse_of_locks(kv: Client) -> None:
-    lock = kv.lock("job", ttl_s=FOR_EVER_S)
+def test_lock_methods_in_wrong_state_raise_usage_error(kv: Client) -> None:
+    lock = kv.lock("job", ttl_s=LONG_S)
     for method in (lock.renew, lock.release):
-        with pytest.raises(UsageError, match="'job' is not held"):
+        with pytest.raises(UsageError, match=r"'job'.*acquire\(\)"):
             method()
     lock.acquire()
-    with pytest.raises(UsageError, match="held by this very object"):
+    with pytest.raises(UsageError, match=r"'job'.*release\(\)"):
         lock.acquire()
     assert held(lock)
     lock.release()
 
 
 @pytest.mark.parametrize("shared", [False, True])
-def test_a_lock_excludes(kv: Client, face: FrontEnd, shared: bool) -> None:
-    """Scripts read a count and write it back under a lock, so none is lost; with one lock object, and with many."""
+def test_lock_provides_mutual_exclusion(kv: Client, front_end: FrontEnd, shared: bool) -> None:
+    """Scripts increment a counter by get and put under a lock, with a shared or separate lock objects."""
     locks: list[Any] = []
 
     def of(method: Any, *arguments: Any) -> ScriptCall:
@@ -202,22 +201,22 @@ def test_a_lock_excludes(kv: Client, face: FrontEnd, shared: bool) -> None:
     def counting() -> Script[list[int]]:
         tokens = []
         for _ in range(5):
-            locks.append((yield script_call("lock", "count", ttl_s=FOR_EVER_S)))
+            locks.append((yield script_call("lock", "count", ttl_s=LONG_S)))
             lock = locks[0 if shared else -1]
-            tokens.append((yield of(lock.acquire, FOR_EVER_S)))
+            tokens.append((yield of(lock.acquire, LONG_S)))
             count = yield script_call("get", "count", 0)
             yield script_call("put", "count", count + 1)
             yield of(lock.release)
         return tokens
 
-    tokens = face.run(kv, [counting() for _ in range(4)])
+    tokens = front_end.run(kv, [counting() for _ in range(4)])
     assert kv.get("count") == 20
     assert len({token for some in tokens for token in some}) == 20
     assert all(some == sorted(some) for some in tokens)
 
 
-def test_short_tries_outlast_a_dead_holder(kv: Client, other: Client) -> None:
-    other.put("zkv:lock:left", ["somebody", 0.2])
+def test_repeated_single_attempts_take_over_from_crashed_holder(kv: Client, other: Client) -> None:
+    other.put("zkv:lock:left", ["crashed holder", 0.2])
     lock = kv.lock("left")
 
     def take() -> bool:

@@ -1,16 +1,16 @@
-"""A program that uses locks, queues, mirrors and cached functions in an unusual host process.
+"""A program that uses locks, queues, mirrors and cached functions in an unusual process environment.
 
-Arguments: the manager, the host (threads, gevent, eventlet, freezegun or time_machine), and the name of a scenario.
+Its arguments are the manager, the mode (threads, gevent, eventlet, freezegun or time_machine), and a scenario.
 """
 
 import sys
 
-MANAGER, HOST, SCENARIO = sys.argv[1:]
-if HOST == "gevent":
+MANAGER, MODE, SCENARIO = sys.argv[1:]
+if MODE == "gevent":
     from gevent import monkey
 
     monkey.patch_all()
-elif HOST == "eventlet":
+elif MODE == "eventlet":
     import eventlet
 
     eventlet.monkey_patch()
@@ -37,9 +37,9 @@ def raises(kind, function, *arguments):
 
 
 def fork_in_c():
-    """Fork without Python's hooks. No other thread may have asked for the GIL: the child would wait for it."""
+    """Fork without Python's hooks. No other thread may have requested the GIL, or the child would wait for it."""
     sys.setswitchinterval(1000)
-    time.sleep(0.02)  # requests for the GIL that were made with the former interval end
+    time.sleep(0.02)  # let GIL requests that use the previous interval expire
     return ctypes.PyDLL(None).fork()
 
 
@@ -67,7 +67,7 @@ def fork():
                 mirror.wait_for(kv.put("config:a", number).version)
                 assert mirror["a"] == number
     if not child:
-        os._exit(0)  # only now: the end of the blocks must leave the parent's lock and job alone
+        os._exit(0)  # exit only now: leaving the blocks must not affect the parent's lock and job
     assert not any(jobs.counts().values())
 
     @kv.cached(LONG, name="forking")
@@ -101,7 +101,7 @@ def concurrency():
             ended.release()
 
     for _ in range(4):
-        if HOST == "eventlet":
+        if MODE == "eventlet":
             eventlet.spawn_n(work)  # as its WSGI server does
         else:
             threading.Thread(target=work).start()
@@ -116,7 +116,7 @@ def concurrency():
 def frozen():
     def at(year):
         moment = datetime(year, 1, 1, tzinfo=UTC)
-        if HOST == "freezegun":
+        if MODE == "freezegun":
             return __import__("freezegun").freeze_time(moment)
         return __import__("time_machine").travel(moment, tick=False)
 
@@ -148,7 +148,7 @@ async def frozen_tasks():
         jobs = client.queue("empty")
         first = asyncio.create_task(jobs.take())
         await asyncio.sleep(0)
-        assert await jobs.take(SHORT) is None  # it waits for its turn behind the first
+        assert await jobs.take(SHORT) is None  # waits behind the first take
         await jobs.put(1)
         assert (await first).value == 1
         await client.put("config:a", 2)

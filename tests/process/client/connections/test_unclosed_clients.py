@@ -1,6 +1,6 @@
-"""Programs that forget to close a client before they drop it, or before its loop, its thread or the interpreter ends.
+"""Tests of programs that do not close a client before it is dropped, or before its loop, thread or interpreter exits.
 
-Each runs in a process of its own, which must end by itself: what is tested is that nothing hangs.
+Each program runs in its own process, which must exit without hanging.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from zkv import LocalCluster
 pytestmark = pytest.mark.process
 
 HANG_S = 60.0
-"""Timeout of a program. None takes a second, unless the machine is busy."""
+"""The timeout of a program. Each takes less than a second on an idle machine."""
 
-NOBODY = {
+WITHOUT_CLUSTER = {
     "a cycle that the collector finds": """
         class Repo:
             def __init__(self):
@@ -39,8 +39,8 @@ NOBODY = {
         gc.collect()
     """,
 }
-"""Programs for which no cluster runs."""
-SOMEBODY = {
+"""Programs that run without a cluster."""
+WITH_CLUSTER = {
     "a cycle whose client has been used": """
         class Repo:
             def __init__(self):
@@ -151,41 +151,41 @@ SOMEBODY = {
 
 
 def program(text: str, manager: str = "", **options: str) -> subprocess.CompletedProcess[str]:
-    """Run a program. Raises TimeoutExpired if it hangs."""
-    head = "import asyncio, gc, os, threading\nimport zkv\nMANAGER = os.environ.get('TRIED')\n"
+    """Run a program. Raise TimeoutExpired if it hangs."""
+    head = "import asyncio, gc, os, threading\nimport zkv\nMANAGER = os.environ.get('TEST_MANAGER')\n"
     lines = [line.removeprefix("        ") for line in text.splitlines()]
     return subprocess.run(
         [sys.executable, "-c", head + "\n".join(lines) + "\nprint('end')"],
         capture_output=True,
         text=True,
         timeout=HANG_S,
-        env={**os.environ, "TRIED": manager, **options},
+        env={**os.environ, "TEST_MANAGER": manager, **options},
         check=False,
     )
 
 
-@pytest.mark.parametrize("what", NOBODY)
-def test_forgotten_where_there_is_no_cluster(what: str) -> None:
-    done = program(NOBODY[what])
+@pytest.mark.parametrize("what", WITHOUT_CLUSTER)
+def test_unclosed_client_without_cluster_exits_cleanly(what: str) -> None:
+    done = program(WITHOUT_CLUSTER[what])
     assert (done.returncode, done.stdout, done.stderr) == (0, "end\n", "")
 
 
-@pytest.mark.parametrize("what", SOMEBODY)
-def test_forgotten(cluster: LocalCluster, what: str) -> None:
-    done = program(SOMEBODY[what], cluster.manager)
+@pytest.mark.parametrize("what", WITH_CLUSTER)
+def test_unclosed_client_exits_cleanly(cluster: LocalCluster, what: str) -> None:
+    done = program(WITH_CLUSTER[what], cluster.manager)
     assert done.returncode == 0, done.stderr
     assert set(done.stdout.split()) == {"end"}
     assert "Traceback" not in done.stderr
     assert "destroyed" not in done.stderr, "a task was left"
 
 
-def test_who_forgets_is_warned(cluster: LocalCluster) -> None:
+def test_unclosed_client_emits_resource_warning(cluster: LocalCluster) -> None:
     done = program("zkv.Client(MANAGER).put('key', 1)", cluster.manager, PYTHONWARNINGS="default")
     assert f"ResourceWarning: unclosed Client('{cluster.manager}')" in done.stderr
 
 
-def test_a_test_that_passes_ends(cluster: LocalCluster, tmp_path: Path) -> None:
-    """The exception that `raises` keeps is in a reference cycle with the client; pytest must end all the same."""
+def test_pytest_exits_with_client_in_reference_cycle(cluster: LocalCluster, tmp_path: Path) -> None:
+    """The exception that `raises` keeps forms a reference cycle with the client. pytest must still exit."""
     (tmp_path / "test_it.py").write_text(f"""\
 import pytest
 import zkv
@@ -218,7 +218,7 @@ LIMITED = """
 """
 
 
-def test_many_clients_cost_what_one_does(cluster: LocalCluster) -> None:
+def test_many_clients_share_descriptors(cluster: LocalCluster) -> None:
     text = (
         LIMITED.format(spare=60)
         + """
@@ -236,8 +236,8 @@ def test_many_clients_cost_what_one_does(cluster: LocalCluster) -> None:
 
 
 @pytest.mark.parametrize("spare", [0, 12, 26, 34, 42])
-def test_what_cannot_be_had_is_an_error(cluster: LocalCluster, spare: int) -> None:
-    """With however few free descriptors a call succeeds or raises an error that says so. The process never aborts."""
+def test_descriptor_exhaustion_raises_unavailable(cluster: LocalCluster, spare: int) -> None:
+    """However few descriptors are free, a call succeeds or raises an error that names the limit. It never aborts."""
     text = (
         LIMITED.format(spare=spare)
         + """

@@ -1,6 +1,6 @@
-"""Clients in processes that fork in C, use green threads, freeze the time, or have unusual descriptors.
+"""Tests of clients in processes that fork in C, use green threads, freeze time, or have unusual descriptors.
 
-Each program runs in a process of its own, because it changes that process for good.
+Each program runs in its own process, because it changes that process permanently.
 """
 
 import importlib.util
@@ -43,7 +43,7 @@ def raises(kind, work):
 
 @pytest.fixture
 def run(cluster):
-    """Run a program that gets the cluster's `manager`, and `silent`, a port that never answers."""
+    """Return a function that runs a program with the variables `manager` and `silent`, a port that never replies."""
 
     def run(program, first="", needs=None):
         if needs and importlib.util.find_spec(needs) is None:

@@ -1,4 +1,4 @@
-"""Mistakes, with every face, which are refused before anything is sent; and calls that nobody answers."""
+"""Tests of invalid arguments, an unresponsive manager and closed clients, with every front end."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ pytestmark = pytest.mark.process
 
 @pytest.fixture
 def silent() -> Iterator[str]:
-    """Endpoint of a manager that takes connections and says nothing."""
+    """The endpoint of a manager that accepts connections and never replies."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         yield f"tcp://127.0.0.1:{listener.getsockname()[1]}"
 
 
-# --- mistakes ------------------------------------------------------------------------------------------------------
+# --- invalid arguments ------------------------------------------------------------------------------------------------
 
-MISTAKES: dict[str, Callable[[Any], Any]] = {
+INVALID_CALLS: dict[str, Callable[[Any], Any]] = {
     "key of another type": lambda kv: kv.get(5),
     "key None": lambda kv: kv.put(None, 1),
     "key bytearray": lambda kv: kv.delete(bytearray(b"key")),
     "key too long for any cluster": lambda kv: kv.incr("k" * (MAX_KEY_BYTES + 1)),
     "key too long as UTF-8": lambda kv: kv.exists("ü" * (MAX_KEY_BYTES // 2 + 1)),
-    "key that is no Unicode": lambda kv: kv.entry("\ud800"),
+    "key with a lone surrogate": lambda kv: kv.entry("\ud800"),
     "value of another type": lambda kv: kv.put("key", range(2)),
     "value too large for any cluster": lambda kv: kv.put("key", bytes(MAX_VALUE_BYTES + 1)),
     "value in mput": lambda kv: kv.mput({"key": 1, "other": object()}),
@@ -42,7 +42,7 @@ MISTAKES: dict[str, Callable[[Any], Any]] = {
     "version too large": lambda kv: kv.cas("key", 1, version=2**64),
     "version bool": lambda kv: kv.put("key", 1, if_version=True),
     "version str": lambda kv: kv.delete("key", if_version="1"),
-    "version None": lambda kv: kv.delete("key", if_version=1.0),
+    "version float": lambda kv: kv.delete("key", if_version=1.0),
     "by bool": lambda kv: kv.incr("key", True),
     "by str": lambda kv: kv.incr("key", "1"),
     "by not finite": lambda kv: kv.incr("key", float("inf")),
@@ -56,24 +56,24 @@ MISTAKES: dict[str, Callable[[Any], Any]] = {
     "prefix of another type": lambda kv: kv.keys(5),
     "wait for another type": lambda kv: kv.wait([5]),
     "locate another type": lambda kv: kv.locate(5),
-    "way of reading": lambda kv: kv.get("key", read="nearest"),
-    "way of reading many": lambda kv: kv.mget(["key"], read=""),
+    "read mode": lambda kv: kv.get("key", read="nearest"),
+    "read mode of mget": lambda kv: kv.mget(["key"], read=""),
     "acknowledgement": lambda kv: kv.put("key", 1, ack="none"),
     "timeout zero": lambda kv: kv.get("key", timeout_s=0),
     "timeout negative": lambda kv: kv.put("key", 1, timeout_s=-1.0),
     "timeout too long": lambda kv: kv.mget(["key"], timeout_s=121),
-    "timeout no number": lambda kv: kv.keys(timeout_s="5"),
-    "timeout not a number": lambda kv: kv.delete("key", timeout_s=float("nan")),
+    "timeout str": lambda kv: kv.keys(timeout_s="5"),
+    "timeout NaN": lambda kv: kv.delete("key", timeout_s=float("nan")),
     "timeout of wait": lambda kv: kv.wait("key", timeout_s="5"),
     "timeout of a pipeline": lambda kv: _execute(kv.pipeline(timeout_s=0)),
     "acknowledgement of a pipeline": lambda kv: kv.pipeline(ack="none"),
     "timeout in a pipeline": lambda kv: kv.pipeline().get("key", timeout_s=1.0),
     "acknowledgement in a pipeline": lambda kv: kv.pipeline().put("key", 1, ack="all"),
-    "way of reading in a pipeline": lambda kv: kv.pipeline().get("key", read="any"),
+    "read mode in a pipeline": lambda kv: kv.pipeline().get("key", read="any"),
     "key in a pipeline": lambda kv: kv.pipeline().get(5),
     "name of a lock": lambda kv: kv.lock(b"name"),
-    "lifetime of a lock": lambda kv: kv.lock("name", ttl_s=0),
-    "lifetime that is no number": lambda kv: kv.lock("name", ttl_s="10"),
+    "lock ttl_s zero": lambda kv: kv.lock("name", ttl_s=0),
+    "lock ttl_s str": lambda kv: kv.lock("name", ttl_s="10"),
     "timeout of a lock": lambda kv: kv.lock("name").acquire(timeout_s="5"),
 }
 
@@ -83,12 +83,12 @@ def _execute(pipeline: Any) -> Any:
     return pipeline.execute()
 
 
-@pytest.mark.parametrize("mistake", MISTAKES)
-def test_mistakes_are_told_and_nothing_is_sent(kv: Client, mistake: str) -> None:
-    kv.locate("key")  # it has the shard map now
+@pytest.mark.parametrize("case", INVALID_CALLS)
+def test_invalid_argument_raises_before_sending(kv: Client, case: str) -> None:
+    kv.locate("key")  # fetch the shard map first
     before = kv.stats()
     with pytest.raises((UsageError, TooLarge)) as raised:
-        MISTAKES[mistake](kv)
+        INVALID_CALLS[case](kv)
     assert isinstance(raised.value, ValueError)
     assert not raised.value.outcome_unknown
     assert kv.stats() == before
@@ -97,19 +97,19 @@ def test_mistakes_are_told_and_nothing_is_sent(kv: Client, mistake: str) -> None
 @pytest.mark.parametrize(
     "options", [{"timeout_s": 0}, {"timeout_s": 121}, {"timeout_s": "5"}, {"read": "nearest"}, {"ack": "none"}]
 )
-def test_options_that_cannot_be(face: FrontEnd, cluster: LocalCluster, options: dict[str, Any]) -> None:
-    with pytest.raises(UsageError, match=next(iter(options))), face.open(cluster.manager, **options):
+def test_invalid_client_option_is_rejected(front_end: FrontEnd, cluster: LocalCluster, options: dict[str, Any]) -> None:
+    with pytest.raises(UsageError, match=next(iter(options))), front_end.open(cluster.manager, **options):
         pass
 
 
-def test_an_endpoint_that_is_none(face: FrontEnd) -> None:
-    with pytest.raises(UsageError, match="nonsense"), face.open("nonsense") as kv:
+def test_invalid_endpoint_is_rejected(front_end: FrontEnd) -> None:
+    with pytest.raises(UsageError, match="nonsense"), front_end.open("nonsense") as kv:
         kv.get("key")
 
 
-# --- no answer, and the end ----------------------------------------------------------------------------------------
+# --- unresponsive manager and closed client ---------------------------------------------------------------------------
 
-EVERYTHING: dict[str, Callable[[Client], Any]] = {
+ALL_METHODS: dict[str, Callable[[Client], Any]] = {
     "get": lambda kv: kv.get("key"),
     "entry": lambda kv: kv.entry("key"),
     "exists": lambda kv: kv.exists("key"),
@@ -134,9 +134,9 @@ def _stats(kv: Client) -> Any:
     return kv.stats()
 
 
-def test_nobody_answers(face: FrontEnd, silent: str) -> None:
-    with face.open(silent, timeout_s=0.02) as kv:
-        for name, ask in EVERYTHING.items():
+def test_unresponsive_manager_raises_manager_unreachable(front_end: FrontEnd, silent: str) -> None:
+    with front_end.open(silent, timeout_s=0.02) as kv:
+        for name, ask in ALL_METHODS.items():
             with pytest.raises(ManagerUnreachable) as raised:
                 ask(kv)
             assert raised.value.endpoint == silent, name
@@ -145,14 +145,14 @@ def test_nobody_answers(face: FrontEnd, silent: str) -> None:
             assert (str(back), vars(back)) == (str(raised.value), vars(raised.value)), name
 
 
-def test_a_client_that_is_closed(kv: Client) -> None:
+def test_closed_client_raises_closed_error(kv: Client) -> None:
     kv.put("key", 1)
     with nullcontext(kv):
         assert "closed" not in repr(kv)
         kv.close()
         kv.close()
     assert repr(kv).endswith(", closed)")
-    for name, ask in {**EVERYTHING, "stats": _stats}.items():
+    for name, ask in {**ALL_METHODS, "stats": _stats}.items():
         with pytest.raises(ClosedError) as raised:
             ask(kv)
         assert not raised.value.outcome_unknown, name

@@ -1,4 +1,4 @@
-"""Operations on many keys, pipelines and lists of keys, with every face; and `Map`."""
+"""Tests of batch operations, pipelines and `keys` with every front end, and of `Map`."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from zkv import Client, DeleteResult, LocalCluster, Map, PutResult, TooLarge, Us
 pytestmark = pytest.mark.process
 
 
-# --- columns -------------------------------------------------------------------------------------------------------
+# --- batches ----------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("count", [1, 64, 65, 5000])  # shared batch, own batch, several batches
-def test_results_come_in_the_order_of_the_keys(kv: Client, cluster: LocalCluster, count: int) -> None:
+def test_batch_results_follow_key_order(kv: Client, cluster: LocalCluster, count: int) -> None:
     keys = [f"key{number}" for number in range(count)]
     stored = kv.mput({key: number for number, key in enumerate(keys)})
     assert all(type(result) is PutResult and result.server in cluster.names for result in stored)
@@ -31,7 +31,7 @@ def test_results_come_in_the_order_of_the_keys(kv: Client, cluster: LocalCluster
     assert kv.mget(keys) == [None if number % 2 == 0 else number for number in range(count)]
 
 
-def test_columns_of_any_types(kv: Client) -> None:
+def test_batch_accepts_mixed_types(kv: Client) -> None:
     items: dict[str | bytes, Any] = {"a": None, b"a": b"x", "ü": [1, (2,)], "n": 1.5, "t": True, "": "empty"}
     kv.mput(items)
     assert kv.mget(list(items)) == list(items.values())
@@ -39,7 +39,7 @@ def test_columns_of_any_types(kv: Client) -> None:
     assert kv.mget(iter(["n", "t"])) == [1.5, True]  # type: ignore[arg-type]  # works all the same
 
 
-def test_empty_columns(kv: Client) -> None:
+def test_empty_batch_returns_empty_list(kv: Client) -> None:
     assert kv.mget([]) == []
     assert kv.mput({}) == []
     assert kv.mdelete([]) == []
@@ -50,7 +50,7 @@ def test_empty_columns(kv: Client) -> None:
     assert kv.pipeline().execute() == []
 
 
-def test_a_key_that_is_named_twice(kv: Client) -> None:
+def test_batch_accepts_duplicate_keys(kv: Client) -> None:
     put = kv.put("key", 1)
     assert kv.mget(["key", "missing", "key"]) == [1, None, 1]
     twice = kv.mdelete(["key", "other", "key"])
@@ -59,13 +59,13 @@ def test_a_key_that_is_named_twice(kv: Client) -> None:
     assert isinstance(twice[0], DeleteResult)
 
 
-def test_return_exceptions_changes_nothing_where_there_are_none(kv: Client) -> None:
+def test_return_exceptions_has_no_effect_without_errors(kv: Client) -> None:
     assert len(kv.mput({"a": 1, "b": 2}, return_exceptions=True)) == 2
     assert kv.mget(["a", "b", "c"], 0, return_exceptions=True) == [1, 2, 0]
     assert [result.existed for result in kv.mdelete(["a", "c"], return_exceptions=True)] == [True, False]
 
 
-def test_a_large_column_by_bytes(kv: Client) -> None:
+def test_batch_of_large_values_round_trips(kv: Client) -> None:
     value = bytes(400_000)  # two fill a batch
     kv.mput({f"key{number}": value for number in range(20)})
     assert kv.mget([f"key{number}" for number in range(20)]) == [value] * 20
@@ -74,7 +74,7 @@ def test_a_large_column_by_bytes(kv: Client) -> None:
 # --- pipelines -----------------------------------------------------------------------------------------------------
 
 
-def test_every_operation_in_a_pipeline(kv: Client, cluster: LocalCluster) -> None:
+def test_pipeline_supports_single_key_operations(kv: Client, cluster: LocalCluster) -> None:
     seen = kv.put("seen", 1)
     with kv.pipeline(timeout_s=30.0, ack="all") as p:
         put = p.put("key", "a")
@@ -110,7 +110,7 @@ def test_every_operation_in_a_pipeline(kv: Client, cluster: LocalCluster) -> Non
     assert kv.mget(["key", "seen", "count", "new"]) == ["cd", 2, 2.5, None]
 
 
-def test_operations_on_one_key_take_effect_in_their_order(kv: Client) -> None:
+def test_pipeline_keeps_order_of_operations_on_one_key(kv: Client) -> None:
     with kv.pipeline() as p:
         for number in range(3000):  # several batches to one node
             p.append("log", f"{number},")
@@ -123,10 +123,10 @@ def test_operations_on_one_key_take_effect_in_their_order(kv: Client) -> None:
     assert lengths == sorted(lengths)
 
 
-def test_errors_of_single_operations(kv: Client) -> None:
+def test_pipeline_raises_first_error_and_keeps_other_results(kv: Client) -> None:
     kv.mput({"text": "a", "big": 2**64 - 1})
     p = kv.pipeline()
-    with pytest.raises(WrongType, match="'text'"), p:  # the first of them
+    with pytest.raises(WrongType, match="'text'"), p:  # the first error
         before, wrong, large, after = p.incr("n"), p.incr("text"), p.incr("big"), p.incr("n")
     assert (before.result(), after.result(), kv.get("n")) == (1, 2, 2)
     with pytest.raises(WrongType, match="'text'") as first:
@@ -141,31 +141,31 @@ def test_errors_of_single_operations(kv: Client) -> None:
     assert kv.get("text") == "ab"
 
 
-def test_results_before_sending(kv: Client) -> None:
+def test_handle_has_result_only_after_execute(kv: Client) -> None:
     p = kv.pipeline()
     handle = p.put("key", 1)
-    with pytest.raises(UsageError, match="has not been sent"):
+    with pytest.raises(UsageError, match=r"execute\(\)"):
         handle.result()
     assert repr(handle) == "<Handle: not sent>"
     assert p.results == []
     assert p.execute() == [handle.result()]
     assert repr(handle) == f"<Handle: {handle.result()!r}>"
     later = p.incr("text")
-    assert p.execute() == [1] == [later.result()]  # each time what was queued since
+    assert p.execute() == [1] == [later.result()]  # only what was queued since the last call
     assert p.execute() == []
 
 
-def test_a_block_that_fails_sends_nothing(kv: Client) -> None:
+def test_pipeline_block_sends_nothing_after_exception(kv: Client) -> None:
     p = kv.pipeline()
     with pytest.raises(ZeroDivisionError), p:  # noqa: PT012
         handle = p.put("key", 1)
         raise ZeroDivisionError
     assert kv.get("key") is None
-    with pytest.raises(UsageError, match="has not been sent"):
+    with pytest.raises(UsageError, match=r"execute\(\)"):
         handle.result()
 
 
-def test_a_mistake_leaves_the_rest_of_a_pipeline_as_it_is(kv: Client) -> None:
+def test_invalid_operation_leaves_pipeline_intact(kv: Client) -> None:
     with kv.pipeline() as p:
         p.put("key", 1)
         with pytest.raises(UsageError):
@@ -174,10 +174,8 @@ def test_a_mistake_leaves_the_rest_of_a_pipeline_as_it_is(kv: Client) -> None:
     assert p.results[1:] == [2]
 
 
-def test_a_pipeline_of_a_client_that_reads_anywhere_reads_what_it_wrote(
-    kv: Client, face: FrontEnd, cluster: LocalCluster
-) -> None:
-    with face.open(cluster.manager, timeout_s=30.0, read="stale") as reader:
+def test_pipeline_of_stale_reader_reads_its_own_writes(kv: Client, front_end: FrontEnd, cluster: LocalCluster) -> None:
+    with front_end.open(cluster.manager, timeout_s=30.0, read="stale") as reader:
         for number in range(50):
             with reader.pipeline() as p:
                 p.put("key", number)
@@ -185,10 +183,10 @@ def test_a_pipeline_of_a_client_that_reads_anywhere_reads_what_it_wrote(
             assert p.results[1] == number
 
 
-# --- lists of keys -------------------------------------------------------------------------------------------------
+# --- keys -------------------------------------------------------------------------------------------------------------
 
 
-def test_keys_by_prefix(kv: Client) -> None:
+def test_keys_filters_by_prefix_and_type(kv: Client) -> None:
     kv.mput({"user:1": 1, "user:2": None, "users": 3, "übung": 6, "gone": 7})
     kv.mput({b"user:1": 4, b"\xff": 5})
     kv.delete("gone")
@@ -201,7 +199,7 @@ def test_keys_by_prefix(kv: Client) -> None:
     assert kv.keys("none such", timeout_s=30.0) == []
 
 
-def test_more_keys_than_fit_a_page(kv: Client) -> None:
+def test_keys_spans_several_pages(kv: Client) -> None:
     keys = [f"key{number}" for number in range(20_000)]  # 1250 in each of the 16 shards, 512 to a page
     kv.mput(dict.fromkeys(keys, 0))
     kv.mput(dict.fromkeys(map(str.encode, keys[:5000]), 0))
@@ -214,13 +212,13 @@ def test_more_keys_than_fit_a_page(kv: Client) -> None:
 
 
 @pytest.fixture
-def map_client(cluster: LocalCluster, housekeeper: Client) -> Client:
-    """A blocking client, the only face with a `Map`; of a cluster without keys."""
-    housekeeper.mdelete(housekeeper.keys())
-    return housekeeper
+def map_client(cluster: LocalCluster, setup_client: Client) -> Client:
+    """A blocking client of an empty cluster. `Map` supports no other front end."""
+    setup_client.mdelete(setup_client.keys())
+    return setup_client
 
 
-def test_a_map_is_a_mutable_mapping(map_client: Client) -> None:
+def test_map_implements_mutable_mapping(map_client: Client) -> None:
     users = Map(map_client, "user:")
     map_client.put("other", 1)
     assert (len(users), list(users), dict(users), bool(users)) == (0, [], {}, False)
@@ -255,7 +253,7 @@ def test_a_map_is_a_mutable_mapping(map_client: Client) -> None:
     assert "user:" in repr(users)
 
 
-def test_what_is_missing_in_a_map(map_client: Client) -> None:
+def test_map_raises_key_error_for_missing_key(map_client: Client) -> None:
     users = Map(map_client, "user:")
     with pytest.raises(KeyError, match="nobody"):
         users["nobody"]
@@ -267,7 +265,7 @@ def test_what_is_missing_in_a_map(map_client: Client) -> None:
         users.popitem()
 
 
-def test_a_map_of_many_keys(map_client: Client) -> None:
+def test_map_iterates_over_several_pages(map_client: Client) -> None:
     numbers = Map(map_client, "number:")
     numbers.update({str(number): number for number in range(9000)})
     assert len(numbers) == 9000
@@ -277,12 +275,12 @@ def test_a_map_of_many_keys(map_client: Client) -> None:
 
 
 @pytest.mark.parametrize("prefix", ["", b"user:", None])
-def test_a_map_needs_a_prefix(map_client: Client, prefix: Any) -> None:
+def test_map_rejects_invalid_prefix(map_client: Client, prefix: Any) -> None:
     with pytest.raises(UsageError, match="prefix"):
         Map(map_client, prefix)
 
 
-def test_keys_of_a_map_are_str(map_client: Client) -> None:
+def test_map_rejects_non_str_keys(map_client: Client) -> None:
     users = Map(map_client, "user:")
     for key in (5, b"ada", None):
         with pytest.raises(UsageError, match="str"):
