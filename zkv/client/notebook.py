@@ -20,7 +20,7 @@ def table(caption: str, head: Sequence[str], rows: Iterable[Sequence[object]], l
     cells = ["".join(f"<td>{escape(str(cell))}</td>" for cell in row) for row in rows]
     more = f"… and {len(cells) - MAX_ROWS:,} more" * (len(cells) > MAX_ROWS)
     lines = ["".join(f"<th>{name}</th>" for name in head), *cells[:MAX_ROWS]] if cells else []
-    page = f' · <a href="{escape(link)}" target="_blank">Open dashboard</a>' if link else ""
+    page = f' · <a href="{escape(link)}" target="_blank">Web page</a>' if link else ""
     return (
         f"<div><b>{escape(caption)}</b>{page}<table>{''.join(f'<tr>{line}</tr>' for line in lines)}</table>{more}</div>"
     )

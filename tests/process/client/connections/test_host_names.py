@@ -12,9 +12,9 @@ import asyncio, subprocess, sys
 from contextlib import ExitStack
 import zkv
 from zkv.launcher.processes import python_command
-from zkv.runtime import names
+from zkv.runtime.transport import address_selection
 from zkv.runtime.client.admin_link import AdminLink
-from zkv.runtime.client.admin_waits import settling
+from zkv.runtime.client.admin_waits import poll_until_settled
 
 name, address = sys.argv[1:]
 
@@ -33,12 +33,12 @@ with ExitStack() as stack:
     places = [f"--bind=tcp://{address}:5560", f"--advertise=tcp://{name}:5560"]
     start("zkv.cli.node", "--name=named", f"--manager=tcp://{name}:5550", *places)
     with AdminLink(f"zkv://{name}:5550", 30) as link:
-        *_, status = settling(link, list, healthy=True)
+        *_, status = poll_until_settled(link, list, healthy=True)
         assert len(link.timings(status)) == 2
-    names._reached.clear()  # each kind of client has to find the family by itself
+    address_selection._reached.clear()  # each kind of client has to find the family by itself
     with zkv.Client(f"tcp://{name}:5550", 30) as kv:
         kv.mput(dict.fromkeys("abcdefgh", 1))
-    names._reached.clear()
+    address_selection._reached.clear()
     assert asyncio.run(read()) == 1
 """
 

@@ -15,7 +15,7 @@ import asyncio, os, socket, subprocess, sys
 import zkv
 from zkv.launcher.processes import python_command
 from zkv.runtime.client.admin_link import AdminLink
-from zkv.runtime.client.admin_waits import settling
+from zkv.runtime.client.admin_waits import poll_until_settled
 
 def start(module, *flags, **options):
     return subprocess.Popen(python_command(f"zkv.cli.{module}", *flags), **options)
@@ -30,7 +30,7 @@ def hosts(text):
 
 def settle(name):
     with AdminLink(name, 30) as link:
-        *_, status = settling(link, list, healthy=True)
+        *_, status = poll_until_settled(link, list, healthy=True)
         assert len(link.timings(status)) == 1
 
 async def read(name):
@@ -74,7 +74,7 @@ async def main(kv, link):
         first.wait()
         manager("127.0.0.3")
         hosts("127.0.0.3 m.test\\n")
-        *_, status = settling(link, list, healthy=True)
+        *_, status = poll_until_settled(link, list, healthy=True)
         assert [one["state"] for one in status["nodes"]] == ["up"]
         # Only the manager can tell the clients the node's new port.
         node.terminate()
