@@ -102,7 +102,7 @@ def status(json_: bool, run_dir: Path | None) -> None:
 @main.command(epilog='Example:\n\n  (eval "$(zkv-launch env)"; srun python train.py)\n')
 @run_dir_option
 def env(run_dir: Path | None) -> None:
-    """Print shell commands that export the variables clients need to connect."""
+    """Print the clients' environment variables as shell commands."""
     found = call_launcher(run_dir, do="status")["status"]
     if not found["manager"]["endpoint"]:
         raise Failure("the cluster is still waiting for its machines", 3)
@@ -319,10 +319,10 @@ Examples:
 @yes_option
 @run_dir_option
 def kill(names: tuple[str, ...], signal_name: str, after_s: float, yes: bool, run_dir: Path | None) -> None:
-    """Send a signal to processes of the cluster: server1, server2, ..., manager.
+    """Send a signal to processes of the cluster.
 
-    All are signalled at the same time. With KILL, the command returns when they have exited. On a terminal, it asks for
-    confirmation if killing that many nodes could lose keys.
+    Each NAME is a node, such as server1, or manager. All are signalled at the same time. With KILL, the command returns
+    when they have exited. On a terminal, it asks for confirmation if killing that many nodes could lose keys.
     """
     signal_name, directory = signal_name.upper(), resolve_run_dir(run_dir)
     copies = directory.read().get("replicas")

@@ -58,6 +58,7 @@ class Canary:
         return self._thread.is_alive()
 
     def stop(self) -> None:
+        """Stop the load, and wait until its keys are deleted."""
         self._stopped.set()
         self._thread.join()
 

@@ -37,6 +37,8 @@ class Source(Protocol):
 
 
 class Speed(NamedTuple):
+    """Throughput and latency percentiles, rounded for display."""
+
     per_s: int = 0
     p50_ms: float | None = None
     p99_ms: float | None = None
@@ -98,6 +100,7 @@ class Observer:
         self._wakeup.set()
 
     def poll(self, now_ms: int) -> None:
+        """Poll the manager, and the nodes if a new sample is due, and publish the result as `view`."""
         try:
             view = self.view = self._poll_manager(self.view, now_ms)
         except ZkvError as error:

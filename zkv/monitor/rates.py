@@ -37,5 +37,6 @@ def rates_between(before: Mapping[str, Any], after: Mapping[str, Any]) -> dict[s
 
 
 def combine_rates(rates: Iterable[Rate]) -> Rate:
+    """Return the sum of several rates."""
     per_s, requests = zip(Rate(0.0, histogram()), *rates, strict=True)
     return Rate(sum(per_s), [sum(counts) for counts in zip(*requests, strict=True)])

@@ -42,6 +42,7 @@ class TimelineEntry(NamedTuple):
 
 
 def format_duration(time_ms: float) -> str:
+    """Format a duration in a suitable unit, such as "800 ms" or "3 min"."""
     for unit, size in (("days", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1000)):
         if time_ms >= 2 * size:
             return f"{time_ms / size:.0f} {unit}"
@@ -65,6 +66,7 @@ class Summarizer:
         """The peak number of under-replicated shards, the time of the peak, and the keys backfilled until then."""
 
     def add_event(self, event: Mapping[str, Any]) -> None:
+        """Add an event of the manager to the timeline."""
         kind, time_ms, node = event["kind"], event["time_ms"], event.get("node", "")
         text = re.sub(r"\b(\d+(?:\.\d)?) ms\b", lambda took: format_duration(float(took[1])), event["text"])
         one = TimelineEntry(time_ms, kind, re.sub(r" \([0-9a-f]{16}\)", "", text), node=node)

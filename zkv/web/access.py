@@ -26,10 +26,10 @@ def with_access_control(app: App, token: str, *, any_name: bool) -> App:
 
     cookie = f"zkv-{token[:4]}"  # cookies are shared by all ports of a host
 
-    def fits(shown: str) -> bool:
+    def is_token(shown: str) -> bool:
         return hmac.compare_digest(shown.encode(), token.encode())
 
-    def objection(request: HTTPConnection) -> str:
+    def denial_reason(request: HTTPConnection) -> str:
         host = request.headers.get("host", "")
         site, use = (request.headers.get(f"sec-fetch-{what}") for what in ("site", "dest"))
         is_embedded = site in ("cross-site", "same-site") and use != "document"
@@ -37,12 +37,12 @@ def with_access_control(app: App, token: str, *, any_name: bool) -> App:
             return "cross-site requests are not allowed"
         if not (any_name or is_loopback(join_endpoint(urlsplit(f"//{host}").hostname or "", 0))):
             return "this page is only served on localhost: see `zkv-web --help` for remote access"
-        if token and request.scope["path"] != METRICS_PATH and not fits(request.cookies.get(cookie, "")):
+        if token and request.scope["path"] != METRICS_PATH and not is_token(request.cookies.get(cookie, "")):
             return "a token is required: open the URL with ?token=… that zkv-web or `zkv-launch status` prints"
         return ""
 
     async def guard(scope: Any, receive: Any, send: Any) -> None:
-        async def unframed(message: Any) -> None:
+        async def send_denying_frames(message: Any) -> None:
             if message["type"] == "http.response.start":
                 message["headers"] = [*message.get("headers", ()), (b"x-frame-options", b"DENY")]
             await send(message)
@@ -50,12 +50,12 @@ def with_access_control(app: App, token: str, *, any_name: bool) -> App:
         if scope["type"] == "lifespan":
             return await app(scope, receive, send)
         request = HTTPConnection(scope)
-        if token and scope["type"] == "http" and fits(request.query_params.get("token", "")):
+        if token and scope["type"] == "http" and is_token(request.query_params.get("token", "")):
             redirect = RedirectResponse(".")
             redirect.set_cookie(cookie, token, httponly=True)
             return await redirect(scope, receive, send)
-        if not (why := objection(request)):
-            return await app(scope, receive, unframed)
+        if not (why := denial_reason(request)):
+            return await app(scope, receive, send_denying_frames)
         if scope["type"] == "http":
             return await PlainTextResponse(why, 403)(scope, receive, send)
         await send({"type": "websocket.close"})

@@ -35,11 +35,13 @@ LINES: Final = ("#3b82f6", "#d97706", "#10a37f", "#b565d8", "#e0484d", "#7d8794"
 
 
 def icon(kind: str) -> str:
+    """Render the icon for a health state, a node state or an event kind."""
     mark, severity = ICONS.get(kind, ("·", "plain"))
     return f'<span class="sign" style="background:{COLOURS[severity]}" aria-hidden="true">{mark}</span>'
 
 
 def headline(view: View) -> str:
+    """Render the one-line summary of the cluster."""
     return f"{icon(view.status['health'] if view.is_fresh else 'unknown')}<span>{escape(view.summary)}</span>"
 
 
@@ -103,6 +105,7 @@ def _affected_writes(one: TimelineEntry) -> bool:
 
 
 def timeline(entries: Sequence[TimelineEntry]) -> str:
+    """Render the timeline, newest entry first."""
     rows = [
         f"<li><time>{time.strftime('%H:%M:%S', time.localtime(one.time_ms / 1000))}</time>{icon(one.kind)}"
         f'<div>{escape(one.text)}<small class="{"felt" * _affected_writes(one)}">{one.write_impact}</small>'

@@ -47,6 +47,7 @@ class FaultInjector:
         return self.canary is not None and self.canary.is_running
 
     def set_load(self, on: bool) -> None:
+        """Start or stop the canary load."""
         with self._lock:
             if on and not self.is_loading:
                 self.canary = Canary(self._kv, LOAD_S)
@@ -55,6 +56,7 @@ class FaultInjector:
                 self.canary.stop()
 
     def perform(self, action: str, name: str) -> None:
+        """Perform one of `ACTIONS`. `name` is the target node, for the actions that have one."""
         with self._lock:
             if action == RESTORE:
                 self._restore_all()

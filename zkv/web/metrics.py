@@ -53,6 +53,8 @@ def _histograms(name: str, text: str, labels: Sequence[str], rows: Sequence[Sequ
 
 
 class Metrics(Collector):
+    """A Prometheus collector for one `View`."""
+
     def __init__(self, view: View) -> None:
         self._view = view
 

@@ -32,6 +32,8 @@ _MARKS: Final = {"death": "failure", "takeover": "takeover", "fill": "backfill",
 
 
 class Page:
+    """Builds the page for one visitor, and refreshes it from the observer's view."""
+
     def __init__(self, observer: Observer, kv: Client, injector: FaultInjector | None, *, allow_changes: bool) -> None:
         self._observer = observer
         self._view = View()

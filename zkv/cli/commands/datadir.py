@@ -36,7 +36,7 @@ Exit status: 0 no fault was found; 1 a fault was found; 2 PATH does not exist or
 @click.argument("path", type=_PATH)
 @_json_option
 def verify(path: Path, json_: bool) -> None:
-    """Check a dump or a data directory offline, without changing it."""
+    """Check a dump or a data directory offline, read-only."""
     result = _check_directory(path) if path.is_dir() else _check_dump(path)
     lines = _describe(result)
     if result["faults"] and result["kind"] != "dump":
@@ -68,7 +68,10 @@ PATH, or PATH holds no zkv data.
 @click.argument("path", type=_PATH)
 @_json_option
 def recover(path: Path, json_: bool) -> None:
-    """Make a copied or damaged data directory usable, keeping all readable data."""
+    """Make a copied or damaged data directory usable again.
+
+    All readable data is kept.
+    """
     from zkv.runtime.wal import node_directory
     from zkv.runtime.wal.segments import read_format
     from zkv.runtime.wal.verify import node_directories
@@ -196,3 +199,6 @@ def _describe(result: dict[str, Any]) -> list[str]:
     elif result["ok"]:
         lines.append("No fault was found.")
     return lines
+
+
+COMMANDS: Final[tuple[click.Command, ...]] = (verify, recover)

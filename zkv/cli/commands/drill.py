@@ -1,6 +1,7 @@
 """The implementation of `zkv-admin drill`: inject a fault into one node under a canary load, and measure the impact.
 
-The command imports this module only when it runs, because it needs the client and the launcher.
+The command, in `zkv.cli.commands.nodes`, imports this module only when it runs, because it needs the client and the
+launcher.
 """
 
 from __future__ import annotations
@@ -132,7 +133,7 @@ def run_drill(
 ) -> dict[str, Any]:
     """Run the drill, record each step in `progress`, and return the result."""
 
-    def is_missed(status: dict[str, Any]) -> bool:
+    def is_detected(status: dict[str, Any]) -> bool:
         return not any((one["boot"], one["state"]) == (node["boot"], "up") for one in status["nodes"])
 
     with Client(manager) as kv, ExitStack() as stack:
@@ -150,7 +151,7 @@ def run_drill(
                         f"waiting up to {DETECT_TIMEOUT_S:g} s for the failure of {node['name']} to be detected",
                         err=True,
                     )
-                _wait_for_status(link, is_missed, DETECT_TIMEOUT_S, f"{node['name']} is still up")
+                _wait_for_status(link, is_detected, DETECT_TIMEOUT_S, f"{node['name']} is still up")
             status = _wait_for_status(
                 link, lambda status: status["health"] != "healing", HEAL_TIMEOUT_S, "the cluster has not healed"
             )
@@ -179,6 +180,7 @@ def run_drill(
 
 
 def format_result(result: dict[str, Any]) -> str:
+    """Format the result of `run_drill` as text."""
     how = "once the node returned (no spare node)" if result["needed_the_node"] else "without the node"
     rows = {
         "interrupted": f"{result['interrupted_ms']} ms (slowest write before: {result['longest_before_ms']} ms)",

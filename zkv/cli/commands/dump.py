@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from zkv.cli.common.admin_context import slow_admin_options
 from zkv.cli.common.client_context import decode_argument
 from zkv.cli.common.options import (
     CONTEXT,
@@ -67,6 +68,7 @@ Examples:
 """,
 )
 @click.argument("file", type=UserPath(allow_dash=True))
+@slow_admin_options
 def dump(file: str, manager: str | None, timeout: float, json_: bool) -> None:
     """Write all keys to FILE, or to standard output (-)."""
     manager = resolve_manager(manager)
@@ -163,10 +165,11 @@ Examples:
 )
 @click.option("--dry-run", is_flag=True, help="Verify the file and count its keys, without loading them.")
 @yes_option
+@slow_admin_options
 def load(
     file: str, if_absent: bool, prefix: str, dry_run: bool, yes: bool, manager: str | None, timeout: float, json_: bool
 ) -> None:
-    """Load the keys in FILE, or standard input (-), into the cluster."""
+    """Load the keys from FILE, or from standard input (-)."""
     from zkv.client.arguments import warn_if_pattern
     from zkv.dump.loading import Spool, check_limits, count, verify
 
@@ -324,3 +327,6 @@ def _bar(label: str, quiet: bool) -> Iterator[Callable[[int, int, str], None]]:
     with Progress(*columns, TimeElapsedColumn(), console=Console(stderr=True)) as bar:
         task = bar.add_task(label, total=None, about="")
         yield lambda done, total, about: bar.update(task, completed=done, total=total or None, about=about)
+
+
+COMMANDS: Final[tuple[click.Command, ...]] = (dump, load)

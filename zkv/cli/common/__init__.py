@@ -1,1 +1,13 @@
-"""Options, output and signal handling that the commands share."""
+"""Code that the commands share.
+
+options            command classes, exit statuses, error messages, and options generated from the settings
+admin_context      options and the link to the manager, for `zkv-admin`
+client_context     options, argument parsing and the client, for `zkv-client`
+launcher_context   the run directory and requests to the launcher, for `zkv-launch`
+output             terminal-safe printing and logging
+signals            cleanup on SIGINT, SIGTERM and SIGHUP
+partial_work       reports of how much a failed command completed
+live               the screen of `status --watch`, and progress bars
+progress_bars      computes the bars of that screen from successive statuses
+progress_line      a one-line counter on stderr
+"""

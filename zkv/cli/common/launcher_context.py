@@ -18,6 +18,7 @@ from zkv.runtime.client.discovery import default_run_dir
 
 
 def run_dir_option(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the `--run-dir` option to a command."""
     return click.option(
         "--run-dir",
         type=UserPath(file_okay=False, path_type=Path),
@@ -40,6 +41,7 @@ def resolve_run_dir(run_dir: Path | None) -> RunDir:
 
 
 def launcher_secret(run_dir: Path | None) -> str:
+    """Return the path of the secret file of the launcher's cluster, or "" if it has none."""
     return str(resolve_run_dir(run_dir).read().get("secret", ""))
 
 
@@ -56,11 +58,13 @@ def call_launcher(
 
 
 def export_lines(manager: str, secret: str) -> list[str]:
+    """Return the shell commands that point clients to a cluster."""
     named = {"ZKV_MANAGER": manager, SECRET_ENV: secret}
     return [f"export {name}={shlex.quote(value)}" for name, value in named.items() if value]
 
 
 def process_table(status: dict[str, Any], *, with_state: bool) -> str:
+    """Format the launcher's processes as a table, followed by the URL of the web page if there is one."""
     from zkv.text.render import table
 
     rows = [*status.get("managers", [{"name": MANAGER, **status["manager"]}]), *status["nodes"]]

@@ -36,30 +36,30 @@ def exit_on_signal(remark: Callable[[], str] = str) -> Iterator[None]:
         yield
         return
 
-    def end(number: int, _: FrameType | None) -> NoReturn:
+    def on_signal(number: int, _: FrameType | None) -> NoReturn:
         for each in previous:
             signal.signal(each, signal.SIG_IGN)
         raise _Interrupted(number)
 
-    def swallowed(unraisable: sys.UnraisableHookArgs) -> None:
+    def on_unraisable(unraisable: sys.UnraisableHookArgs) -> None:
         """Resend a signal that arrived during a finalizer, because Python discards exceptions raised there."""
         if not isinstance(unraisable.exc_value, _Interrupted):
             hook(unraisable)
             return
         for each in previous:
-            signal.signal(each, end)
+            signal.signal(each, on_signal)
         timers.append(
             threading.Timer(_RESEND_DELAY_S, signal.pthread_kill, (threading.get_ident(), unraisable.exc_value.number))
         )
         timers[-1].start()
 
     timers: list[threading.Timer] = []
-    hook, sys.unraisablehook = sys.unraisablehook, swallowed
+    hook, sys.unraisablehook = sys.unraisablehook, on_unraisable
     # Signals that are ignored, for example by nohup, stay ignored.
     previous = {each: found for each in _EXIT_SIGNALS if (found := signal.getsignal(each)) is not signal.SIG_IGN}
     try:
         for each in previous:
-            signal.signal(each, end)
+            signal.signal(each, on_signal)
         yield
     except _Interrupted as interrupt:
         echo(": ".join(filter(None, ("interrupted", remark()))), err=True)
@@ -87,8 +87,8 @@ def stop_on_signal(remark: Callable[[], str] = str) -> Iterator[Callable[[], boo
         def stop(number: int, _: FrameType | None) -> None:
             nonlocal is_requested
             is_requested = True
-            for each, end in exit_handlers.items():
-                signal.signal(each, end)
+            for each, handler in exit_handlers.items():
+                signal.signal(each, handler)
 
         for each in exit_handlers:
             signal.signal(each, stop)

@@ -1,0 +1,121 @@
+"""The `zkv-admin` commands that act on shards: rebalance them, or reset lost ones."""
+
+from __future__ import annotations
+
+import re
+import sys
+from contextlib import nullcontext
+from typing import Final
+
+import click
+
+from zkv.cli.common.admin_context import admin_options, open_admin_link, reporting_change, slow_admin_options
+from zkv.cli.common.options import Command, confirm_or_exit, resolve_manager, yes_option
+from zkv.cli.common.output import echo
+from zkv.cli.common.partial_work import print_result
+from zkv.errors import UsageError
+from zkv.text.render import as_json, counted
+
+_SHARDS = re.compile(r"(\d{1,6})(?:-(\d{1,6}))?", re.ASCII)
+
+
+@click.command(
+    cls=Command,
+    epilog="""\
+The manager rebalances automatically when nodes join or leave. This command recomputes the placement from the
+current one, and does not wait for nodes that have recently returned to prove stable.
+
+Examples:
+
+  zkv-admin rebalance --dry-run          show which replicas would move, and their size
+  zkv-admin rebalance                    start moving them; follow with zkv-admin status --watch
+""",
+)
+@click.option("--dry-run", is_flag=True, help="Show what would move, without moving it.")
+@slow_admin_options
+def rebalance(manager: str | None, timeout: float, json_: bool, dry_run: bool) -> None:
+    """Move shards until each node has its share."""
+    with (
+        open_admin_link(manager, timeout) as link,
+        nullcontext() if dry_run else reporting_change(1, "rebalance", "started", json_),
+    ):
+        reply = link.plan() if dry_run else link.rebalance()
+    show = echo if dry_run else print_result
+    if json_:
+        show(as_json(reply))
+    else:
+        from zkv.text.cluster import rebalance_text
+
+        show(rebalance_text(reply, begun=not dry_run))
+
+
+@click.command(
+    "reset-shards",
+    cls=Command,
+    epilog="""\
+A shard is lost when none of its replicas is up. Requests for it fail while the manager waits, because a node that
+was only paused or partitioned may return with the data. The reset is refused until every node that had a complete
+replica is proven dead; the error names the node and says what to do. For this purpose, an unresponsive node counts
+as dead if a new process has its name and address. For a cache, --on-loss reset does the reset automatically.
+
+Examples:
+
+  zkv-admin reset-shards --all-lost      list the lost shards and ask for confirmation
+  zkv-admin reset-shards 17 20-23        reset only these shards
+  zkv-admin reset-shards --all-lost --yes
+""",
+)
+@click.argument("shards", nargs=-1, metavar="[SHARD...]")
+@click.option("--all-lost", is_flag=True, help="Reset all shards that are currently lost.")
+@yes_option
+@admin_options
+def reset_shards(
+    manager: str | None, timeout: float, json_: bool, shards: tuple[str, ...], all_lost: bool, yes: bool
+) -> None:
+    """Recreate lost shards as empty shards.
+
+    Their data is discarded permanently.
+    """
+    if bool(shards) == all_lost:
+        raise UsageError("pass either shard numbers (17 20-23) or --all-lost")
+    from zkv.text.cluster import loss_text, lost_shards, spans
+
+    manager = resolve_manager(manager)
+    where = f"the cluster at {manager}"
+    with open_admin_link(manager, timeout) as link:
+        current = link.map()
+        numbers = lost_shards(current) if all_lost else _parse_shards(shards)
+        out_of_range = [number for number in numbers if number >= len(current.shards)]
+        if out_of_range:
+            raise UsageError(f"shard {out_of_range[0]} does not exist: the cluster has 0 to {len(current.shards) - 1}")
+        if not numbers:
+            raise UsageError("no shard is lost")
+        served = sorted(set(numbers).difference(lost_shards(current)))
+        if served:
+            raise UsageError(f"shard {served[0]} is not lost")
+        if not json_:
+            echo(loss_text(current, numbers))
+        if not yes and (json_ or not sys.stdin.isatty()):
+            raise UsageError(f"cannot ask for confirmation: pass --yes to discard this data of {where}")
+        confirm_or_exit(f"Discard this data of {where}?", yes=yes)
+        # Reset only the shards that were shown, not any that have been lost since.
+        with reporting_change(len(numbers), "shard", "reset", json_):
+            done = link.reset(numbers)
+    if json_:
+        print_result(as_json({"reset": done}))
+    else:
+        print_result(f"{counted(len(done), 'shard')} reset to empty: {spans(done)}")
+
+
+def _parse_shards(words: tuple[str, ...]) -> list[int]:
+    """Parse shard numbers and ranges: `17 20-23` gives [17, 20, 21, 22, 23]. Raises UsageError."""
+    found: set[int] = set()
+    for word in words:
+        match = _SHARDS.fullmatch(word)
+        if match is None or int(match[1]) > int(match[2] or match[1]):
+            raise UsageError(f"invalid shard {word!r}: use a number, or a range such as 4-7")
+        found.update(range(int(match[1]), int(match[2] or match[1]) + 1))
+    return sorted(found)
+
+
+COMMANDS: Final[tuple[click.Command, ...]] = (rebalance, reset_shards)

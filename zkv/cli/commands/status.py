@@ -1,0 +1,312 @@
+"""The `zkv-admin` commands that inspect a cluster without changing it."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from zkv.cli.common.admin_context import admin_options, open_admin_link
+from zkv.cli.common.options import EXIT_UNAVAILABLE, Command
+from zkv.cli.common.output import echo
+from zkv.errors import ManagerUnreachable
+from zkv.text.render import as_json, table
+
+if TYPE_CHECKING:
+    from zkv.cli.common.live import Screen
+    from zkv.runtime.client.admin_link import AdminLink
+
+EVENTS_SHOWN: Final = 8
+"""Number of events that `status --watch` shows on a terminal."""
+FOLLOW_INTERVAL_S: Final = 0.5
+
+
+@click.command(
+    cls=Command,
+    epilog="""\
+Health is one of:
+
+  healthy       every shard is served and has all its replicas
+  healing       replicas or primaries are being replaced
+  degraded      replicas are missing and no node can take them, or a node's disk is full or has failed
+  unavailable   a shard has no replica that is up, or is withheld by the shard map file
+  forming       the cluster is waiting for its nodes to join
+
+The status lists the nodes that exceed their memory limit. If every node has a limit, it also says whether all
+replicas would still fit after the loss of the largest node ("fits_after_loss" in JSON; null if unknown).
+
+Examples:
+
+  zkv-admin status                       print the status once
+  zkv-admin status --watch               update it until Ctrl-C
+  zkv-admin status --watch --json        print one JSON object per second
+  zkv-admin status --json | jq .health
+  zkv-admin status --json | jq .memory   usage, limits, nodes over their limit, and fits_after_loss
+""",
+)
+@click.option("--watch", is_flag=True, help="Refresh the status until Ctrl-C.")
+@click.option(
+    "--interval",
+    "interval_s",
+    type=click.FloatRange(min=0.05),
+    default=1.0,
+    show_default=True,
+    metavar="SECONDS",
+    help="Refresh interval of --watch.",
+)
+@admin_options
+def status(manager: str | None, timeout: float, json_: bool, watch: bool, interval_s: float) -> None:
+    """Print the cluster's health and its nodes."""
+    with open_admin_link(manager, timeout) as link:
+        if watch:
+            _watch(link, interval_s, json_)
+            return
+        reply = link.status()
+        reply["standbys"] = link.standbys(reply)
+    if json_:
+        echo(as_json(reply))
+    else:
+        from zkv.text.cluster import status_text
+
+        echo(status_text(reply))
+
+
+def _watch(link: AdminLink, interval_s: float, json_: bool) -> None:
+    from zkv.cli.common.live import Screen, is_terminal
+
+    screen: AbstractContextManager[Screen | None] = nullcontext()
+    if is_terminal() and not json_:
+        screen = Screen()
+    try:
+        with screen as shown:
+            show = _status_printer(link, shown, json_)
+            while True:
+                try:
+                    show()
+                except ManagerUnreachable as error:  # the manager may be restarting
+                    echo(f"{error}; retrying", err=True)
+                time.sleep(interval_s)
+    except KeyboardInterrupt:
+        return
+
+
+def _status_printer(link: AdminLink, screen: Screen | None, json_: bool) -> Callable[[], None]:
+    """Return a function that fetches the status once and displays it."""
+    from zkv.cli.common.progress_bars import ProgressTracker
+    from zkv.text.cluster import local_time, status_text
+
+    tracker = ProgressTracker()
+    events: deque[dict[str, Any]] = deque(maxlen=EVENTS_SHOWN)
+
+    def show() -> None:
+        reply = link.status()
+        if json_:
+            echo(as_json(reply))
+        elif screen is None:
+            echo(f"{local_time(int(time.time() * 1000))}  {status_text(reply)}\n")
+        else:
+            last = link.events(limit=0)[1]
+            shown = events[-1]["number"] if events else 0
+            if last < shown:  # another cluster now uses this endpoint
+                events.clear()
+                shown = 0
+            events.extend(link.events(max(shown, last - EVENTS_SHOWN))[0])
+            screen.show(reply, tracker.update(reply), list(events))
+
+    return show
+
+
+@click.command(
+    cls=Command,
+    epilog="Example:\n\n  until zkv-admin ready server3; do sleep 1; done     wait before rebooting the next machine\n",
+)
+@admin_options
+@click.argument("name", required=False)
+@click.option("--ignore-disks", is_flag=True, help="Succeed if the only problem is a full or failed disk.")
+def ready(manager: str | None, timeout: float, json_: bool, name: str | None, ignore_disks: bool) -> None:
+    """Check that the cluster is healthy.
+
+    If NAME is given, also check that this node is up and not being drained. The exit status is 3 if a check fails, so
+    the command can serve as a readiness probe.
+    """
+    with open_admin_link(manager, timeout) as link:
+        found = link.status()
+    only_disks = found["health"] == "degraded" and not found["short_shards"]
+    why = "" if found["health"] == "healthy" or (ignore_disks and only_disks) else f"the cluster is {found['health']}"
+    if name and not any((one["name"], one["state"], one["draining"]) == (name, "up", False) for one in found["nodes"]):
+        why = f"{name} is not up, or is being drained"
+    echo(as_json({"ready": not why, "why": why}) if json_ else f"not ready: {why}" if why else "ready")
+    raise click.exceptions.Exit(EXIT_UNAVAILABLE if why else 0)
+
+
+@click.command(
+    cls=Command,
+    epilog="""\
+"waited ms" is the time that the request spent queued, or waiting for a takeover or for the disk. The rest of
+"took ms" is execution and, for a write, the commit.
+
+Examples:
+
+  zkv-admin slow
+  zkv-admin slow --json | jq '.[0].key'
+""",
+)
+@admin_options
+@click.option(
+    "--limit",
+    type=click.IntRange(min=1),
+    default=10,
+    show_default=True,
+    help="Number of requests to print. Each node keeps its ten slowest.",
+)
+def slow(manager: str | None, timeout: float, json_: bool, limit: int) -> None:
+    """Print the slowest recent requests.
+
+    The list covers the last five minutes, and times are measured at the nodes.
+    """
+    with open_admin_link(manager, timeout) as link:
+        found = link.status()
+        reports = link.timings(found)
+    names = {node["boot"]: node["name"] for node in found["nodes"] if node["state"] == "up"}
+    for boot in names.keys() - reports:
+        echo(f"Warning: {names[boot]} did not reply", err=True)
+    known = [{"node": names[boot], **one} for boot, report in reports.items() for one in report["slow"]]
+    slowest = sorted(known, key=lambda one: -one["took_ms"])[:limit]
+    rows = [
+        (
+            round(one["took_ms"], 1),
+            round(one["waited_ms"], 1),
+            round(one["ago_ms"] / 1000),
+            one["node"],
+            one["op"],
+            one["keys"],
+            one["key"],
+        )
+        for one in slowest
+    ]
+    text = table(("took ms", "waited ms", "s ago", "node", "op", "keys", "first key"), rows)
+    nothing = "no requests in the last five minutes" if reports else "no node replied"
+    echo(as_json(slowest) if json_ else text if rows else nothing)
+
+
+@click.command(
+    "map",
+    cls=Command,
+    epilog="""\
+Consecutive shards with the same replicas and epoch share a line. A node marked "backfilling" is not an in-sync
+replica yet. A withheld shard stays on its last replicas but is not served.
+
+Examples:
+
+  zkv-admin map
+  zkv-admin map --json | jq '.shards[] | select(.learners != [])'
+""",
+)
+@admin_options
+def map_(manager: str | None, timeout: float, json_: bool) -> None:
+    """Print the replicas of each shard, primary first."""
+    with open_admin_link(manager, timeout) as link:
+        current = link.map()
+    from zkv.text.cluster import map_json, map_text
+
+    echo(as_json(map_json(current)) if json_ else map_text(current))
+
+
+@click.command(
+    cls=Command,
+    epilog="""\
+The event log survives restarts of the manager. Events are numbered, so a script can resume where it stopped.
+Kinds: formed, join, suspect, down, back, death, takeover, fill, healed, drain, drained, move, handover, memory,
+reset, lost, layout, layout_refused, manager, doubt, isolated, pardoned, shunned.
+
+Examples:
+
+  zkv-admin events                       print the last 50 events
+  zkv-admin events --limit 1000          print the last 1000
+  zkv-admin events --after 120           start at event 121
+  zkv-admin events --follow              print recent events, then new ones until Ctrl-C
+  zkv-admin events --json | jq 'select(.kind == "takeover") | .duration_ms'
+""",
+)
+@click.option(
+    "--after", type=click.IntRange(min=0), metavar="NUMBER", help="Print the events after this one, oldest first."
+)
+@click.option(
+    "--limit",
+    type=click.IntRange(min=1),
+    default=50,
+    show_default=True,
+    metavar="N",
+    help="Maximum number of events to print; with --follow, of past events.",
+)
+@click.option("--follow", is_flag=True, help="Keep printing new events until Ctrl-C.")
+@admin_options
+def events(manager: str | None, timeout: float, json_: bool, after: int | None, limit: int, follow: bool) -> None:
+    """Print the cluster's event log.
+
+    It records joins, node failures with their evidence, takeovers, backfills and resets. With --json, each event is one
+    object on a line.
+    """
+    with open_admin_link(manager, timeout) as link:
+        try:
+            start = max(0, link.events(limit=0)[1] - limit) if after is None else after
+            newest = _print_events(link, start, limit, json_, follow=follow)
+            while follow:
+                time.sleep(FOLLOW_INTERVAL_S)
+                try:
+                    newest = _print_events(link, newest, sys.maxsize, json_, follow=True)
+                except ManagerUnreachable as error:  # the manager may be restarting
+                    echo(f"{error}; retrying", err=True)
+        except KeyboardInterrupt:
+            if not follow:
+                raise
+
+
+def _print_events(link: AdminLink, after: int, limit: int, json_: bool, *, follow: bool) -> int:
+    """Print up to `limit` events after number `after`, and return the number of the last one printed."""
+    from zkv.text.cluster import event_line
+
+    while limit > 0:
+        found, last = link.events(after, min(limit, 1000))
+        if last < after and follow:  # another cluster now uses this endpoint
+            after = 0
+            continue
+        for event in found:
+            echo(as_json(event) if json_ else event_line(event))
+        if not found:
+            break
+        after, limit = found[-1]["number"], limit - len(found)
+    return after
+
+
+@click.command(
+    cls=Command,
+    epilog="""\
+The advice is based on the load and memory use of the nodes. The command changes nothing. To act on the advice, use
+`zkv-launch add` or `zkv-admin drain`; `zkv-launch start --autoscale MIN:MAX` follows it automatically.
+
+Examples:
+
+  zkv-admin advise
+  zkv-admin advise --json | jq -r .advice      prints add, drain or none
+""",
+)
+@admin_options
+def advise(manager: str | None, timeout: float, json_: bool) -> None:
+    """Recommend whether to add or drain nodes."""
+    with open_admin_link(manager, timeout) as link:
+        reply = link.advise()
+    if json_:
+        echo(as_json(reply))
+    else:
+        from zkv.text.cluster import advice_text
+
+        echo(advice_text(reply))
+
+
+COMMANDS: Final[tuple[click.Command, ...]] = (status, ready, slow, map_, events, advise)
