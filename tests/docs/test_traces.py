@@ -30,7 +30,7 @@ SCRIPT = HERE.parent.parent / "launch" / "traces.py"
 
 
 def masked(output: str) -> str:
-    """The output without what differs in each run: pids, ports, the directory, column widths, servers after a kill."""
+    """Mask what differs between runs: pids, ports, the directory, column widths, and servers after a kill."""
     output = re.sub(r"127\.0\.0\.1:\d+", "127.0.0.1:PORT", output)
     output = re.sub(r"\(pid \d+\)", "(pid PID)", output)
     output = re.sub(r"^(\w+) +\d+ +(tcp:)", r"\1 PID \2", output, flags=re.MULTILINE)
@@ -42,7 +42,7 @@ def masked(output: str) -> str:
 
 @pytest.mark.process
 @pytest.mark.parametrize("name", TRACES)
-def test_trace(name: str) -> None:
+def test_trace_matches_golden_output(name: str) -> None:
     done = subprocess.run(
         [sys.executable, str(SCRIPT), name],
         env=environment(),

@@ -1,4 +1,4 @@
-"""`zkv-client` against a cluster: what it prints, what it says when something does not hold, and how it ends."""
+"""`zkv-client` against a real cluster: its output, errors and exit statuses."""
 
 from __future__ import annotations
 
@@ -26,11 +26,12 @@ from tests.process.support import (
     run,
     succeed,
 )
+from tests.support.wording import check_wording
 from zkv import Client, LocalCluster
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="looks for processes as Linux shows them"),
+    pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="needs Linux's pidfd and /proc"),
 ]
 
 LOCK_KEY = "zkv:lock:job"
@@ -38,14 +39,14 @@ LOCK_KEY = "zkv:lock:job"
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """One for all tests here; `kv` empties it after each."""
+    """One cluster for all tests of the module. The `kv` fixture empties it after each test."""
     with cluster_of_module(tmp_path_factory, nodes=3, replicas=2, shards=16) as cluster:
         yield cluster
 
 
 @pytest.fixture(autouse=True)
 def nothing_is_left(cluster: LocalCluster) -> Iterator[None]:
-    """Replaces the check of conftest.py after each test, which would find the processes of `cluster`."""
+    """Override the leftover-process check of conftest.py, which would report the processes of `cluster`."""
     before = set(marked_processes())
     yield
     left = {pid: line for pid, line in marked_processes().items() if pid not in before and not gone(pid, 5.0)}
@@ -63,17 +64,17 @@ def kv(cluster: LocalCluster) -> Iterator[Client]:
 
 
 class Shell:
-    """`zkv-client` for one cluster."""
+    """Runs `zkv-client` against one cluster."""
 
     def __init__(self, manager: str) -> None:
         self.manager = manager
 
     def __call__(self, *arguments: str) -> str:
-        """What it prints; it must succeed."""
+        """Run a command that must succeed, and return its stdout."""
         return succeed("client", *arguments, ZKV_MANAGER=self.manager, ZKV_TIMEOUT=str(WAIT_S))
 
     def listed(self, left_out: int, *arguments: str) -> str:
-        """What a listing prints; it must succeed, and say on stderr that it leaves out so many bytes keys."""
+        """Run a listing that must report `left_out` omitted bytes keys on stderr, and return its stdout."""
         done = run("client", *arguments, ZKV_MANAGER=self.manager, ZKV_TIMEOUT=str(WAIT_S))
         assert (done.returncode, done.stderr.split()[0], "--bytes" in done.stderr) == (0, str(left_out), True)
         return done.stdout
@@ -82,21 +83,27 @@ class Shell:
         return json.loads(self("--json", *arguments))
 
     def fails(self, status: int, *arguments: str) -> str:
-        """What it prints on stderr; it must end with `status`."""
+        """Run a command that must exit with `status`, and return its stderr."""
         done = run("client", *arguments, ZKV_MANAGER=self.manager, ZKV_TIMEOUT=str(WAIT_S))
         assert done.returncode == status, done.stderr
         assert done.stdout == ""
         return done.stderr
 
+    def explains(self, status: int, *arguments: str) -> str:
+        """Like `fails`, and also check the wording of the error. Return the last line; click writes the others."""
+        message = self.fails(status, *arguments).splitlines()[-1]
+        check_wording(message)
+        return message
+
     def json_of_failure(self, status: int, *arguments: str) -> Any:
-        """The JSON object that it prints on stdout. It must also print one line for people on stderr."""
+        """Run a command that must exit with `status` and one line on stderr, and return its JSON output."""
         done = run("client", "--json", *arguments, ZKV_MANAGER=self.manager, ZKV_TIMEOUT=str(WAIT_S))
         assert done.returncode == status, done.stderr
         assert done.stderr.count("\n") == 1
         return json.loads(done.stdout)
 
     def piped(self, *arguments: str, given: bytes = b"") -> tuple[bytes, int]:
-        """What it prints, to the byte, and its exit status, with `given` on its standard input."""
+        """Run a command with `given` on stdin, and return its stdout as bytes and its exit status."""
         done = subprocess.run(
             command("client", *arguments),
             env=environment(ZKV_MANAGER=self.manager, ZKV_TIMEOUT=str(WAIT_S)),
@@ -108,7 +115,7 @@ class Shell:
         return done.stdout, done.returncode
 
     def start(self, *arguments: str) -> subprocess.Popen[str]:
-        """Start it, with its output in pipes."""
+        """Start a command with its output in pipes."""
         extra = {"ZKV_MANAGER": self.manager, "ZKV_TIMEOUT": str(WAIT_S)}
         return subprocess.Popen(
             command("client", *arguments),
@@ -140,13 +147,13 @@ def shell(cluster: LocalCluster, kv: Client) -> Shell:
         ('{"name": "Ada", "tags": [1, null, true]}', "json", {"name": "Ada", "tags": [1, None, True]}),
     ],
 )
-def test_words_become_values(shell: Shell, kv: Client, text: str, kind: str, value: Any) -> None:
+def test_put_converts_argument_to_given_type(shell: Shell, kv: Client, text: str, kind: str, value: Any) -> None:
     assert re.fullmatch(r"OK, server[123]\n", shell("put", "key1", text, "--type", kind))
     stored = kv.get("key1")
     assert (type(stored), stored) == (type(value), value)
 
 
-def test_type_is_the_same_for_all_that_store(shell: Shell, kv: Client) -> None:
+def test_type_option_applies_to_mput_getset_and_cas(shell: Shell, kv: Client) -> None:
     shell("mput", "a=1", "b=-2", "--type", "int")
     assert kv.mget(["a", "b"]) == [1, -2]
     assert shell("getset", "a", "7", "--type", "int") == "a, 1\n"
@@ -155,7 +162,7 @@ def test_type_is_the_same_for_all_that_store(shell: Shell, kv: Client) -> None:
     assert kv.get("a") == 9.5
 
 
-def test_number_that_is_put_is_counted(shell: Shell) -> None:
+def test_incr_adds_positive_negative_and_float_amounts(shell: Shell) -> None:
     shell("put", "n", "5", "--type", "int")
     assert shell("incr", "n") == "n, 6\n"
     assert shell("incr", "n", "-10") == "n, -4\n"
@@ -164,7 +171,7 @@ def test_number_that_is_put_is_counted(shell: Shell) -> None:
     assert shell("incr", "new", "3") == "new, 3\n"
 
 
-def test_get_shows_types_and_versions_when_asked(shell: Shell, kv: Client) -> None:
+def test_get_with_verbose_or_json_shows_version(shell: Shell, kv: Client) -> None:
     put = kv.put("n", 5)
     assert shell("get", "n") == f"n, 5, {put.server}\n"
     assert shell("get", "n", "--verbose") == f"n, 5, {put.server}, int, version {put.version}\n"
@@ -174,34 +181,37 @@ def test_get_shows_types_and_versions_when_asked(shell: Shell, kv: Client) -> No
         assert shell("get", "n", "--read", read).startswith("n, 5, server")
 
 
-def test_mget_keeps_the_order_and_says_what_is_missing(shell: Shell, kv: Client) -> None:
+def test_mget_keeps_order_and_reports_missing_key(shell: Shell, kv: Client) -> None:
     kv.mput({"a": 1, "b": "two"})
     for read in ("primary", "any"):
         done = run("client", "mget", "b", "none", "a", "--read", read, ZKV_MANAGER=shell.manager)
         assert re.fullmatch(r"b, two, server[123]\na, 1, server[123]\n", done.stdout)
-        assert (done.returncode, done.stderr) == (1, "none: no such key\n")
+        assert (done.returncode, done.stderr.split(": ")[0]) == (1, "none")
+        check_wording(done.stderr)
 
 
-def test_append(shell: Shell, kv: Client) -> None:
+def test_append_extends_value_and_prints_length(shell: Shell, kv: Client) -> None:
     assert shell("append", "log", "one ") == "log, 4\n"
     assert shell.json("append", "log", "two") == {"key": "log", "ok": True, "length": 7}
     shell("append", "raw", "x", "--type", "bytes")
     assert kv.mget(["log", "raw"]) == ["one two", b"x"]
 
 
-def test_getset_where_there_was_nothing(shell: Shell, kv: Client) -> None:
+def test_getset_distinguishes_missing_key_from_none(shell: Shell, kv: Client) -> None:
     done = run("client", "getset", "shift", "day", ZKV_MANAGER=shell.manager)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "", "shift: there was no value\n")
-    kv.put("shift", None)  # a value too
+    assert (done.returncode, done.stdout, done.stderr.split(": ")[0]) == (0, "", "shift")
+    check_wording(done.stderr)
+    kv.put("shift", None)  # None is a value, unlike a missing key
     assert shell.json("getset", "shift", "night") == {"key": "shift", "ok": True, "found": True, "value": None}
 
 
-def test_mdelete(shell: Shell, kv: Client) -> None:
+def test_mdelete_deletes_keys_and_reports_missing_key(shell: Shell, kv: Client) -> None:
     kv.mput({"a": 1, "b": 2, "c": 3})
     assert re.fullmatch(r"a, OK, server[123]\nb, OK, server[123]\n", shell("mdelete", "a", "b"))
     done = run("client", "mdelete", "c", "none", ZKV_MANAGER=shell.manager)
     assert re.fullmatch(r"c, OK, server[123]\n", done.stdout)
-    assert (done.returncode, done.stderr) == (1, "none: no such key\n")
+    assert (done.returncode, done.stderr.split(": ")[0]) == (1, "none")
+    check_wording(done.stderr)
     assert kv.keys() == []
 
 
@@ -209,7 +219,7 @@ def test_mdelete(shell: Shell, kv: Client) -> None:
 
 
 @pytest.mark.parametrize("value", [bytes(range(256)), b"", b"text", "Zoë\n".encode(), b"\n"])
-def test_bytes_go_in_and_out_untouched(shell: Shell, kv: Client, value: bytes) -> None:
+def test_stdin_and_raw_round_trip_bytes_unchanged(shell: Shell, kv: Client, value: bytes) -> None:
     assert shell.piped("put", "key1", "-", given=value)[1] == 0
     stored = kv.get("key1")
     assert stored == (value if value[-1:] == b"\xff" else value.decode())
@@ -218,7 +228,7 @@ def test_bytes_go_in_and_out_untouched(shell: Shell, kv: Client, value: bytes) -
     assert kv.get("key1") == value
 
 
-def test_every_command_that_takes_a_value_takes_standard_input(shell: Shell, kv: Client) -> None:
+def test_value_commands_read_dash_from_stdin(shell: Shell, kv: Client) -> None:
     shell.piped("put", "n", "-", "--type", "int", given=b"5\n")
     assert shell.piped("incr", "n", "--raw") == (b"6", 0)
     assert shell.piped("getset", "n", "-", "--type", "json", "--raw", given=b'["a", null]') == (b"6", 0)
@@ -230,30 +240,30 @@ def test_every_command_that_takes_a_value_takes_standard_input(shell: Shell, kv:
     assert shell.piped("put", "n", "-", "--type", "int", given=b"five") == (b"", 2)
 
 
-def test_raw_tells_nothing_from_an_empty_value(shell: Shell, kv: Client) -> None:
+def test_raw_distinguishes_missing_key_from_empty_value(shell: Shell, kv: Client) -> None:
     assert shell.piped("get", "none", "--raw") == (b"", 1)
     kv.put("key1", "")
     assert shell.piped("get", "key1", "--raw") == (b"", 0)
     assert shell.piped("getset", "new", "x", "--raw") == (b"", 0)
-    assert "--raw and --json" in shell.fails(2, "getset", "key1", "x", "--raw", "--json")
+    assert "--json" in shell.explains(2, "getset", "key1", "x", "--raw", "--json")
     assert kv.get("key1") == ""
 
 
-# --- what does not hold -------------------------------------------------------------------------------------------
+# --- unmet conditions ---------------------------------------------------------------------------------------------
 
 
-def test_conditions(shell: Shell, kv: Client) -> None:
-    assert shell.fails(5, "put", "key1", "x", "--if-present") == "key1: no such key; nothing was changed\n"
+def test_unmet_condition_exits_5_and_changes_nothing(shell: Shell, kv: Client) -> None:
+    assert shell.explains(5, "put", "key1", "x", "--if-present").startswith("key1: ")
     version = shell.json("put", "key1", "first", "--if-absent")["version"]
-    assert "exists already" in shell.fails(5, "put", "key1", "x", "--if-absent")
-    assert "exists already" in shell.fails(5, "cas", "key1", "x", "--version", "0")
+    exists = shell.explains(5, "put", "key1", "x", "--if-absent")
+    assert shell.explains(5, "cas", "key1", "x", "--version", "0") == exists
     shell("put", "key1", "second", "--if-present")
     for arguments in (
         ["put", "key1", "x", "--if-version"],
         ["cas", "key1", "x", "--version"],
         ["delete", "key1", "--if-version"],
     ):
-        assert f"its version is not {version}; nothing was changed" in shell.fails(5, *arguments, str(version))
+        assert str(version) in shell.explains(5, *arguments, str(version))
     assert kv.get("key1") == "second"
     newest = str(shell.json("get", "key1")["version"])
     newest = str(shell.json("cas", "key1", "third", "--version", newest)["version"])
@@ -261,39 +271,44 @@ def test_conditions(shell: Shell, kv: Client) -> None:
     assert shell("delete", "key1", "--if-version", newest).startswith("OK, server")
 
 
-def test_conditions_for_programs(shell: Shell, kv: Client) -> None:
+def test_unmet_condition_is_named_in_json(shell: Shell, kv: Client) -> None:
     kv.put("key1", "value1")
-    said = shell.json_of_failure(5, "put", "key1", "x", "--if-absent")
-    assert said == {"key": "key1", "ok": False, "condition": "if_absent"}
-    said = shell.json_of_failure(5, "delete", "key1", "--if-version", "1")
-    assert said == {"key": "key1", "ok": False, "condition": "if_version"}
+    fields = shell.json_of_failure(5, "put", "key1", "x", "--if-absent")
+    assert fields == {"key": "key1", "ok": False, "condition": "if_absent"}
+    fields = shell.json_of_failure(5, "delete", "key1", "--if-version", "1")
+    assert fields == {"key": "key1", "ok": False, "condition": "if_version"}
     assert shell.json_of_failure(1, "get", "none") == {"key": "none", "found": False}
 
 
-def test_values_that_do_not_allow_it(shell: Shell, kv: Client) -> None:
+def test_wrong_type_or_overflow_exits_6(shell: Shell, kv: Client) -> None:
     kv.mput({"word": "five", "large": 2**64 - 1, "n": 5})
-    assert "'word' is no number" in shell.fails(6, "incr", "word")
-    assert "'n' is no str" in shell.fails(6, "append", "n", "x")
-    assert "'word' is no bytes" in shell.fails(6, "append", "word", "x", "--type", "bytes")
-    assert "'large' would become too large" in shell.fails(6, "incr", "large")
-    said = shell.json_of_failure(6, "incr", "word")
-    assert (said["key"], said["ok"], said["error"], said["outcome_unknown"]) == ("word", False, "WrongType", False)
+    assert "'word'" in shell.explains(6, "incr", "word")
+    assert "'n'" in shell.explains(6, "append", "n", "x")
+    assert "'word'" in shell.explains(6, "append", "word", "x", "--type", "bytes")
+    assert "'large'" in shell.explains(6, "incr", "large")
+    fields = shell.json_of_failure(6, "incr", "word")
+    assert (fields["key"], fields["ok"], fields["error"], fields["outcome_unknown"]) == (
+        "word",
+        False,
+        "WrongType",
+        False,
+    )
     assert kv.mget(["word", "n"]) == ["five", 5]
 
 
-def test_errors_for_programs(shell: Shell) -> None:
-    nobody = ("--manager", "tcp://127.0.0.1:1", "--timeout", "0.2")
+def test_json_error_names_exception_type(shell: Shell) -> None:
+    unreachable = ("--manager", "tcp://127.0.0.1:1", "--timeout", "0.2")
     for arguments in (["get", "key1"], ["put", "key1", "x"], ["mput", "key1=x"], ["mget", "key1"]):
-        said = shell.json_of_failure(3, *arguments, *nobody)
-        assert (said["ok"], said["error"], said["outcome_unknown"]) == (False, "ManagerUnreachable", False)
-    said = shell.json_of_failure(6, "get", "k" * 70_000)
-    assert (said["ok"], said["error"]) == (False, "TooLarge")
+        fields = shell.json_of_failure(3, *arguments, *unreachable)
+        assert (fields["ok"], fields["error"], fields["outcome_unknown"]) == (False, "ManagerUnreachable", False)
+    fields = shell.json_of_failure(6, "get", "k" * 70_000)
+    assert (fields["ok"], fields["error"]) == (False, "TooLarge")
 
 
 # --- listing and waiting ------------------------------------------------------------------------------------------
 
 
-def test_keys(shell: Shell, kv: Client) -> None:
+def test_keys_lists_and_counts_by_prefix(shell: Shell, kv: Client) -> None:
     stored: dict[str | bytes, int] = {"user:1": 1, "user:2": 2, "other": 3, b"user:3": 4}
     kv.mput(stored)
     assert sorted(shell.listed(1, "keys", "user:").split()) == ["user:1", "user:2"]
@@ -306,7 +321,7 @@ def test_keys(shell: Shell, kv: Client) -> None:
     assert sorted(json.loads(line)["key"] for line in lines) == ["user:1", "user:2"]
 
 
-def test_reader_of_many_keys_goes_away(shell: Shell, kv: Client) -> None:
+def test_keys_with_closed_pipe_exits_141_silently(shell: Shell, kv: Client) -> None:
     kv.mput({f"{number:05}{'x' * 100}": 1 for number in range(5000)})
     assert shell("keys", "--count") == "5000\n"
     with shell.start("keys") as process:
@@ -315,10 +330,10 @@ def test_reader_of_many_keys_goes_away(shell: Shell, kv: Client) -> None:
         assert process.stdout.readline().endswith("x\n")
         process.stdout.close()  # as `head` does
         assert process.stderr.read() == ""
-    assert process.returncode == 141  # that of SIGPIPE; 1 would mean that a key is missing
+    assert process.returncode == 141  # as for SIGPIPE; 1 would mean that a key is missing
 
 
-def test_wait(shell: Shell, kv: Client) -> None:
+def test_wait_returns_when_all_keys_exist(shell: Shell, kv: Client) -> None:
     kv.put("a", 1)
     with shell.start("wait", "a", "b", "--timeout", "inf") as process:
         kv.put("b", 2)
@@ -327,31 +342,32 @@ def test_wait(shell: Shell, kv: Client) -> None:
     assert shell.json("wait", "a", "b") == {"keys": ["a", "b"], "ok": True}
 
 
-def test_wait_in_vain(shell: Shell) -> None:
-    assert "may or may not" not in shell.fails(4, "wait", "none", "--timeout", "0.05")
-    said = shell.json_of_failure(4, "wait", "none", "--timeout", "0.05")
-    assert (said["keys"], said["ok"], said["error"]) == (["none"], False, "TimedOut")
+def test_wait_for_missing_key_times_out(shell: Shell) -> None:
+    shell.fails(4, "wait", "none", "--timeout", "0.05")
+    fields = shell.json_of_failure(4, "wait", "none", "--timeout", "0.05")
+    assert (fields["keys"], fields["ok"], fields["error"]) == (["none"], False, "TimedOut")
+    assert not fields["outcome_unknown"]
 
 
-# --- how long keys live -------------------------------------------------------------------------------------------
+# --- expiry -------------------------------------------------------------------------------------------------------
 
 
-def test_keys_that_expire(shell: Shell, kv: Client) -> None:
+def test_ttl_touch_and_persist_control_expiry(shell: Shell, kv: Client) -> None:
     shell("put", "key1", "value1", "--ttl", "3600")
     assert re.fullmatch(r"key1, 3(599\.\d{3}|600\.000) s\n", shell("ttl", "key1"))
     assert 3500 < shell.json("ttl", "key1")["ttl_s"] <= 3600
     assert re.fullmatch(r"OK, server[123]\n", shell("persist", "key1"))
-    assert shell("ttl", "key1") == "key1, never expires\n"
+    check_wording(shell("ttl", "key1"))
     assert shell.json("ttl", "key1") == {"key": "key1", "found": True, "ttl_s": None}
     touched = shell.json("touch", "key1", "--ttl", "0.001")
     assert (touched["key"], touched["ok"]) == ("key1", True)
     eventually(lambda: not kv.exists("key1"), "the key expires")
     for arguments in (["ttl", "key1"], ["touch", "key1", "--ttl", "5"], ["persist", "key1"]):
-        assert shell.fails(1, *arguments) == "key1: no such key\n"
+        assert shell.explains(1, *arguments).startswith("key1: ")
         assert shell.json_of_failure(1, *arguments) == {"key": "key1", "found": False}
 
 
-def test_every_command_that_takes_a_time_to_live(shell: Shell, kv: Client) -> None:
+def test_ttl_option_applies_to_all_write_commands(shell: Shell, kv: Client) -> None:
     shell("mput", "a=1", "b=2", "--ttl", "3600")
     shell("put", "c", "3", "--if-absent", "--ttl", "3600")
     version = str(kv.put("d", 4).version)
@@ -366,7 +382,7 @@ def test_every_command_that_takes_a_time_to_live(shell: Shell, kv: Client) -> No
 # --- everything with a prefix -------------------------------------------------------------------------------------
 
 
-def test_scan_and_count(shell: Shell, kv: Client) -> None:
+def test_scan_and_count_select_by_prefix_and_key_type(shell: Shell, kv: Client) -> None:
     stored: dict[str | bytes, Any] = {"user:1": "Ada", "user:2": [1, None], "other": 3, b"user:3": 4}
     kv.mput(stored)
     assert sorted(shell.listed(1, "scan", "user:").splitlines()) == ["user:1, Ada", "user:2, [1, None]"]
@@ -375,63 +391,70 @@ def test_scan_and_count(shell: Shell, kv: Client) -> None:
     assert len(shell.listed(1, "scan").splitlines()) == 3
     entry = kv.entry("other")
     assert entry is not None
-    said = {"key": "other", "value": 3, "version": entry.version, "server": entry.server}
-    assert shell.json("scan", "other") == said | {"version_str": str(entry.version)}
+    fields = {"key": "other", "value": 3, "version": entry.version, "server": entry.server}
+    assert shell.json("scan", "other") == fields | {"version_str": str(entry.version)}
     assert shell.json("scan", "other", "--keys-only") == {"key": "other"}
     assert (shell("count"), shell("count", "user:"), shell("count", "none:")) == ("3\n", "2\n", "0\n")
     assert shell.json("count", "user:", "--bytes") == {"prefix": {"base64": "dXNlcjo="}, "count": 1}
 
 
-def test_flush(shell: Shell, kv: Client) -> None:
+def test_flush_requires_confirmation_and_deletes_only_prefix(shell: Shell, kv: Client) -> None:
     stored: dict[str | bytes, Any] = {"tmp:1": 1, "tmp:2": 2, "other": 3, b"tmp:3": 4, b"other": 5}
     kv.mput(stored)
-    assert "repeat it with --yes to delete 2 keys" in shell.fails(2, "flush", "tmp:")
-    assert "--all" in shell.fails(2, "flush")
-    assert "not both" in shell.fails(2, "flush", "tmp:", "--all", "--yes")
-    assert shell("flush", "tmp:", "--yes") == f"2 keys deleted from the cluster at {shell.manager}\n"
+
+    def check_deleted_two(output: str) -> None:
+        assert (output.split()[0], output.split()[-1]) == ("2", shell.manager)
+        check_wording(output)
+
+    assert {"--yes", "2"} <= set(shell.explains(2, "flush", "tmp:").split())
+    assert "--all" in shell.explains(2, "flush")
+    assert "--all" in shell.explains(2, "flush", "tmp:", "--all", "--yes")
+    check_deleted_two(shell("flush", "tmp:", "--yes"))
     assert sorted(map(str, (*kv.keys(), *kv.keys(b"")))) == ["b'other'", "b'tmp:3'", "other"]
     assert shell.json("flush", "tmp:", "--bytes", "--yes") == {
         "prefix": {"base64": "dG1wOg=="},
         "ok": True,
         "deleted": 1,
     }
-    assert "delete 2 keys" in shell.fails(2, "flush", "--all")
-    assert shell("flush", "--all", "--yes") == f"2 keys deleted from the cluster at {shell.manager}\n"
+    assert "2" in shell.explains(2, "flush", "--all").split()
+    check_deleted_two(shell("flush", "--all", "--yes"))
     assert (kv.count(), kv.count(b"")) == (0, 0)
 
 
-@pytest.mark.parametrize(("answer", "said", "status"), [("y", "2 keys deleted", 0), ("n", "Nothing was done", 130)])
-def test_flush_asks_on_a_terminal(shell: Shell, kv: Client, answer: str, said: str, status: int) -> None:
+@pytest.mark.parametrize(("answer", "status"), [("y", 0), ("n", 130)])
+def test_flush_on_terminal_follows_confirmation(shell: Shell, kv: Client, answer: str, status: int) -> None:
     kv.mput({"tmp:1": 1, "tmp:2": 2})
     done = answering(answer, "client", "flush", "tmp:", ZKV_MANAGER=shell.manager)
-    assert f"Delete 2 keys that begin with tmp: from the cluster at {shell.manager}?" in done.stdout
-    assert said in done.stdout
+    question, _, outcome = done.stdout.partition(" [y/N]:")
+    assert {"2", "tmp:", f"{shell.manager}?"} <= set(question.split())
+    check_wording(question)
+    check_wording(outcome)
     assert done.returncode == status
     assert kv.count("tmp:") == (0 if status == 0 else 2)
 
 
-def begun(process: subprocess.Popen[str], what: str) -> None:
+def wait_until_watching(process: subprocess.Popen[str]) -> None:
     assert process.stderr is not None
-    assert process.stderr.readline() == f"watching {what}; Ctrl-C ends it\n"
+    check_wording(process.stderr.readline())
 
 
-def test_watch(shell: Shell, kv: Client) -> None:
+def test_watch_prints_events_until_interrupted(shell: Shell, kv: Client) -> None:
     with shell.start("watch", "user:") as process:
-        begun(process, "keys that begin with user:")
+        wait_until_watching(process)
         kv.put("user:1", {"a": 1})
         kv.put("other", 1)
         kv.delete("user:1")
         assert process.stdout is not None
-        assert process.stdout.readline() == "put, user:1, {'a': 1}\n"  # each line at once
+        assert process.stdout.readline() == "put, user:1, {'a': 1}\n"  # lines are not buffered
         assert process.stdout.readline() == "delete, user:1\n"
         process.send_signal(signal.SIGINT)
         assert process.communicate(timeout=WAIT_S) == ("", "")
     assert process.returncode == 0
 
 
-def test_watch_for_programs(shell: Shell, kv: Client) -> None:
+def test_watch_with_json_and_count_exits_after_events(shell: Shell, kv: Client) -> None:
     with shell.start("watch", "--json", "--count", "2", "--bytes") as process:
-        begun(process, "all keys")
+        wait_until_watching(process)
         put = kv.put(b"key", 5, ttl_s=0.05)
         out, err = process.communicate(timeout=WAIT_S)
     assert (process.returncode, err) == (0, "")
@@ -442,13 +465,13 @@ def test_watch_for_programs(shell: Shell, kv: Client) -> None:
     assert "value" not in second
 
 
-def test_reader_of_a_watch_goes_away(shell: Shell, kv: Client) -> None:
+def test_watch_with_closed_pipe_exits_silently(shell: Shell, kv: Client) -> None:
     with shell.start("watch") as process:
-        begun(process, "all keys")
+        wait_until_watching(process)
         assert process.stdout is not None
         assert process.stderr is not None
         process.stdout.close()
-        eventually(lambda: [kv.put("key", 1), process.poll() is not None][-1], "it notices")
+        eventually(lambda: [kv.put("key", 1), process.poll() is not None][-1], "the command notices the closed pipe")
         assert process.stderr.read() == ""
 
 
@@ -456,11 +479,11 @@ def test_reader_of_a_watch_goes_away(shell: Shell, kv: Client) -> None:
 
 PRINT_TOKEN = (sys.executable, "-c", "import os; print(os.environ['ZKV_LOCK_TOKEN'])")
 CAT = (sys.executable, "-c", "import sys; print('runs', flush=True); sys.stdin.read()")
-"""Says that it runs, and ends when its standard input does."""
+"""A program that prints "runs", and exits when its standard input is closed."""
 
 
 def hold(shell: Shell, *arguments: str) -> subprocess.Popen[str]:
-    """`zkv-client lock job` with a command that runs until its standard input ends."""
+    """Start `zkv-client lock job` with `CAT`, and return once it holds the lock."""
     process = subprocess.Popen(
         command("client", "lock", "job", *arguments, "--", *CAT),
         env=environment(ZKV_MANAGER=shell.manager, ZKV_TIMEOUT=str(WAIT_S)),
@@ -475,7 +498,7 @@ def hold(shell: Shell, *arguments: str) -> subprocess.Popen[str]:
     return process
 
 
-def test_command_under_a_lock(shell: Shell, kv: Client) -> None:
+def test_lock_passes_increasing_token_and_releases(shell: Shell, kv: Client) -> None:
     first, second = (int(shell("lock", "job", "--", *PRINT_TOKEN)) for _ in range(2))
     assert 0 < first < second
     assert not kv.exists(LOCK_KEY)
@@ -496,35 +519,34 @@ def test_command_under_a_lock(shell: Shell, kv: Client) -> None:
     [
         (["--", "sh", "-c", "exit 7"], 7),
         (["--", "sh", "-c", "kill -KILL $$"], 137),
-        (["true"], 0),  # without options of its own no -- is needed
+        (["true"], 0),  # a command without options needs no --
     ],
 )
-def test_exit_status_is_that_of_the_command(shell: Shell, kv: Client, arguments: list[str], status: int) -> None:
+def test_lock_exits_with_status_of_command(shell: Shell, kv: Client, arguments: list[str], status: int) -> None:
     assert shell.fails(status, "lock", "job", *arguments) == ""
     assert not kv.exists(LOCK_KEY)
 
 
-def test_command_that_cannot_be_run(shell: Shell, kv: Client, tmp_path: Path) -> None:
-    assert "cannot be run" in shell.fails(127, "lock", "job", "--", str(tmp_path / "none"))
-    assert "cannot be run" in shell.fails(126, "lock", "job", "--", str(tmp_path))
+def test_lock_with_unrunnable_command_exits_126_or_127(shell: Shell, kv: Client, tmp_path: Path) -> None:
+    assert str(tmp_path / "none") in shell.explains(127, "lock", "job", "--", str(tmp_path / "none"))
+    assert str(tmp_path) in shell.explains(126, "lock", "job", "--", str(tmp_path))
     assert not kv.exists(LOCK_KEY)
 
 
-def test_lock_that_somebody_holds(shell: Shell, kv: Client, tmp_path: Path) -> None:
+def test_lock_held_by_another_client_exits_75(shell: Shell, kv: Client, tmp_path: Path) -> None:
     trace = tmp_path / "trace"
     with kv.lock("job", ttl_s=600):
-        said = shell.fails(75, "lock", "job", "--wait", "0", "--", "touch", str(trace))
-        assert "'job' was not free within 0 s: the command was not run" in said
+        assert "'job'" in shell.explains(75, "lock", "job", "--wait", "0", "--", "touch", str(trace))
         fields = shell.json_of_failure(75, "lock", "job", "--wait", "0.01", "--", "touch", str(trace))
         assert (fields["lock"], fields["ok"], fields["error"]) == ("job", False, "TimedOut")
         assert not trace.exists()
     shell("lock", "job", "--wait", "0", "--", "touch", str(trace))
     assert trace.exists()
-    nobody = ("--manager", "tcp://127.0.0.1:1", "--timeout", "0.2")
-    assert "no manager answers" in shell.fails(75, "lock", "job", *nobody, "--", "true")
+    unreachable = ("--manager", "tcp://127.0.0.1:1", "--timeout", "0.2")
+    assert shell.json_of_failure(75, "lock", "job", *unreachable, "--", "true")["error"] == "ManagerUnreachable"
 
 
-def test_lock_is_waited_for(shell: Shell, kv: Client) -> None:
+def test_lock_waits_for_release(shell: Shell, kv: Client) -> None:
     with kv.lock("job", ttl_s=600) as lock:
         waiting = shell.start("lock", "job", "--wait", "inf", "--", *PRINT_TOKEN)
         token = lock.token
@@ -534,7 +556,7 @@ def test_lock_is_waited_for(shell: Shell, kv: Client) -> None:
     assert int(out) > token
 
 
-def test_lock_is_renewed(shell: Shell, kv: Client) -> None:
+def test_lock_is_renewed_while_command_runs(shell: Shell, kv: Client) -> None:
     with hold(shell, "--ttl", "6") as process:
         versions = set()
 
@@ -549,45 +571,47 @@ def test_lock_is_renewed(shell: Shell, kv: Client) -> None:
     assert not kv.exists(LOCK_KEY)
 
 
-def test_lock_that_is_lost(shell: Shell, kv: Client) -> None:
+def test_lock_lost_at_renewal_terminates_command(shell: Shell, kv: Client) -> None:
     with hold(shell, "--ttl", "1.5", "--json") as process:
-        kv.put(LOCK_KEY, ["somebody else", 600.0])
-        # Its standard input stays open: only the signal ends the command.
+        kv.put(LOCK_KEY, ["another holder", 600.0])
+        # Its standard input stays open, so only the signal can stop the command.
         assert process.wait(timeout=WAIT_S) == 76
         assert process.stdout is not None
         assert process.stderr is not None
-        said = json.loads(process.stdout.read())
-        assert "is not ours any more" in process.stderr.read()
-    assert (said["ok"], said["error"], said["status"]) == (False, "LockLost", 128 + signal.SIGTERM)
-    assert kv.get(LOCK_KEY) == ["somebody else", 600.0]
+        fields = json.loads(process.stdout.read())
+        check_wording(process.stderr.read())
+    assert (fields["ok"], fields["error"], fields["status"]) == (False, "LockLost", 128 + signal.SIGTERM)
+    assert kv.get(LOCK_KEY) == ["another holder", 600.0]
 
 
-def test_lock_whose_loss_shows_at_the_end(shell: Shell, kv: Client) -> None:
+def test_lock_lost_before_release_exits_76(shell: Shell, kv: Client) -> None:
     with hold(shell, "--ttl", "600") as process:
-        kv.put(LOCK_KEY, ["somebody else", 600.0])
-        _, said = process.communicate(timeout=WAIT_S)
+        kv.put(LOCK_KEY, ["another holder", 600.0])
+        _, stderr = process.communicate(timeout=WAIT_S)
     assert process.returncode == 76
-    assert "is not ours any more" in said
-    assert kv.get(LOCK_KEY) == ["somebody else", 600.0]
+    check_wording(stderr)
+    assert kv.get(LOCK_KEY) == ["another holder", 600.0]
 
 
-def test_lock_that_nobody_can_renew() -> None:
-    alone = LocalCluster(nodes=1, replicas=1, shards=16)
-    with alone, hold(Shell(alone.manager), "--ttl", "2") as process:
-        alone.kill("server1")
+def test_lock_with_unreachable_node_expires_and_exits_76() -> None:
+    single = LocalCluster(nodes=1, replicas=1, shards=16)
+    with single, hold(Shell(single.manager), "--ttl", "2") as process:
+        single.kill("server1")
         assert process.wait(timeout=WAIT_S) == 76
         assert process.stderr is not None
-        assert "could not be renewed within its 2 s" in process.stderr.read()
+        message = process.stderr.read().partition(": ")[0]  # the cause that follows depends on timing
+        assert "2" in message.split()
+        check_wording(message)
 
 
-def test_signals_reach_the_command(shell: Shell, kv: Client) -> None:
+def test_lock_forwards_sigterm_to_command(shell: Shell, kv: Client) -> None:
     with hold(shell) as process:
         process.terminate()
         assert process.wait(timeout=WAIT_S) == 128 + signal.SIGTERM
     assert not kv.exists(LOCK_KEY)
 
 
-def test_ctrl_c_ends_the_command_and_gives_the_lock_back(shell: Shell, kv: Client) -> None:
+def test_lock_is_released_after_ctrl_c(shell: Shell, kv: Client) -> None:
     with hold(shell) as process:
         os.killpg(process.pid, signal.SIGINT)  # as a terminal does
         assert process.wait(timeout=WAIT_S) == 128 + signal.SIGINT

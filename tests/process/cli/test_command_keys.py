@@ -15,7 +15,7 @@ from zkv.cli.common.options import describe_key_count
 # ruff: noqa: F811
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="looks for processes as Linux shows them"),
+    pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="needs Linux's pidfd and /proc"),
 ]
 
 ODD_KEYS = [f"tmp:x{separator}account" for separator in ("\n", "\r", "\x85", "\u2028", " ", "\0", "\\n", "'")]
@@ -84,7 +84,7 @@ def test_cas_with_version_str_succeeds(shell):
     assert shell.json("cas", "k", "b", "--version", put["version_str"])["ok"]
 
 
-def test_incr_with_ttl_or_if_present_creates_only_as_told(shell, kv):
+def test_incr_respects_ttl_and_if_present(shell, kv):
     assert shell.json_of_failure(5, "incr", "n", "--if-present")["condition"] == "if_present"
     assert not kv.exists("n")
     assert shell("incr", "n", "--ttl", "600") == "n, 1\n"
@@ -130,7 +130,7 @@ def test_bench_with_a_namespace_writes_only_there(cluster, kv, shop):
     assert (kv.count(), shop.count()) == (0, 5)
 
 
-def test_held_by_counts_the_keys_of_namespaces(cluster, kv, shop):
+def test_describe_key_count_includes_namespaces(cluster, kv, shop):
     kv.put("a", 1)
     shop.put("b", 2)
-    assert describe_key_count(cluster.manager) == "2 keys"
+    assert describe_key_count(cluster.manager).split()[0] == "2"

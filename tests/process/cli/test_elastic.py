@@ -1,4 +1,4 @@
-"""Clusters of real processes that heal, grow, shrink, lose shards, and follow the operator's file."""
+"""Clusters of real processes that heal, grow, shrink, lose shards, and follow a shard map file."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from tests.process.support import WAIT_S, command, environment, eventually, gone, run, succeed
+from tests.support.wording import check_wording, raises
 from zkv import LocalCluster
 from zkv.core.shardmap import UP
 from zkv.errors import LaunchError, ShardUnavailable, UsageError
@@ -24,22 +25,27 @@ from zkv.runtime.client.admin_link import AdminLink, AdminRefused
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="looks for processes as Linux shows them"),
+    pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="needs Linux's pidfd and /proc"),
 ]
 
 Make = Callable[..., LocalCluster]
 KEYS: dict[str | bytes, Any] = {f"key{number}": f"value{number}" for number in range(300)}
 
 
-def copies(cluster: LocalCluster) -> set[int]:
-    """How many living in-sync copies the shards have."""
+def replica_counts(cluster: LocalCluster) -> set[int]:
+    """Return the distinct numbers of in-sync replicas that are up, over all shards."""
     with AdminLink(cluster.manager) as link:
         map = link.map()
     return {sum(map.members[boot].state == UP for boot in shard.replicas) for shard in map.shards}
 
 
-def kinds(cluster: LocalCluster) -> dict[str, list[dict[str, Any]]]:
-    """The events so far, by kind."""
+def words(text: str) -> set[str]:
+    """Return the names and numbers in a message."""
+    return set(re.findall(r"\w+", text))
+
+
+def events_by_kind(cluster: LocalCluster) -> dict[str, list[dict[str, Any]]]:
+    """Return the events so far, by kind."""
     found: dict[str, list[dict[str, Any]]] = {}
     for event in cluster.events():
         found.setdefault(event["kind"], []).append(event)
@@ -49,43 +55,44 @@ def kinds(cluster: LocalCluster) -> dict[str, list[dict[str, Any]]]:
 # --- healing ------------------------------------------------------------------------------------------------------
 
 
-def test_it_heals_after_each_death_until_there_are_too_few_nodes(local_cluster: Make) -> None:
+def test_cluster_heals_after_each_crash_until_too_few_nodes_remain(local_cluster: Make) -> None:
     cluster = local_cluster(nodes=5, replicas=3, shards=64)
     with cluster.client() as kv:
         kv.mput(KEYS)
         for victim in ("server2", "server4"):
             cluster.kill(victim)
             status = cluster.wait_healthy()
-            assert (status["short_shards"], status["moving"]["shards"], copies(cluster)) == (0, 0, {3})
+            assert (status["short_shards"], status["moving"]["shards"], replica_counts(cluster)) == (0, 0, {3})
             assert status["balance"]["copies"] < 1
             assert kv.mget(list(KEYS)) == list(KEYS.values())
         cluster.kill("server1")
-        eventually(lambda: cluster.health()["health"] == "degraded", "two nodes cannot hold three copies")
+        eventually(lambda: cluster.health()["health"] == "degraded", "two nodes cannot hold three replicas")
         assert kv.mget(list(KEYS)) == list(KEYS.values())
-        cluster.add()  # returns when all copies are made
-        assert copies(cluster) == {3}
+        cluster.add()  # returns when all replicas are restored
+        assert replica_counts(cluster) == {3}
         assert kv.mget(list(KEYS)) == list(KEYS.values())
-    events = kinds(cluster)
+    events = events_by_kind(cluster)
     assert [event["node"] for event in events["death"]] == ["server2", "server4", "server1"]
-    assert all("reaped" in event["evidence"] for event in events["death"])
+    for event in events["death"]:
+        check_wording(event["evidence"])
     assert all(event["duration_ms"] >= 0 for kind in ("takeover", "fill") for event in events[kind])
 
 
-def test_a_dead_node_is_replaced_under_its_name(local_cluster: Make) -> None:
+def test_respawn_replaces_crashed_node_under_same_name(local_cluster: Make) -> None:
     cluster = local_cluster(nodes=3, replicas=3, shards=32, respawn=True)
     before = cluster.status()["nodes"]
     with cluster.client() as kv:
         kv.mput(KEYS)
         cluster.kill("server1", "server2")
         status = cluster.wait_healthy()
-        assert copies(cluster) == {3}
+        assert replica_counts(cluster) == {3}
         assert all(node["primaries"] for node in status["nodes"])
         assert kv.mget(list(KEYS)) == list(KEYS.values())
     after = cluster.status()["nodes"]
     assert [node["name"] for node in after] == ["server1", "server2", "server3"]
     assert [one["boot"] == other["boot"] for one, other in zip(before, after, strict=True)] == [False, False, True]
     assert [node["state"] for node in after] == ["up"] * 3
-    cluster.kill("server3", signal="TERM")  # a node that is asked to end leaves, which is no death
+    cluster.kill("server3", signal="TERM")  # a node that gets SIGTERM leaves, and is not respawned
     eventually(lambda: cluster.status()["nodes"][2]["state"] == "left", "server3 leaves")
 
 
@@ -94,7 +101,7 @@ def test_a_dead_node_is_replaced_under_its_name(local_cluster: Make) -> None:
 
 @contextmanager
 def load(cluster: LocalCluster) -> Iterator[dict[str, int]]:
-    """Write and read during the block; yields the last acknowledged values. Any error fails the test at the end."""
+    """Write and read during the block, and yield the last acknowledged values. Any error fails the test on exit."""
     stop = threading.Event()
     newest: dict[str, int] = {}
     wrong: list[object] = []
@@ -109,7 +116,7 @@ def load(cluster: LocalCluster) -> Iterator[dict[str, int]]:
                     newest[key] = count
                     if kv.get(key) != count:
                         wrong.append(f"{key} is not {count}")
-                except Exception as error:  # noqa: BLE001  # whatever it is, no client is to see it
+                except Exception as error:  # noqa: BLE001  # any error is a test failure
                     wrong.append(error)
                 count += 1
 
@@ -126,7 +133,7 @@ def load(cluster: LocalCluster) -> Iterator[dict[str, int]]:
     assert wrong == []
 
 
-def test_add_and_drain_under_load(local_cluster: Make) -> None:
+def test_add_and_drain_under_load_cause_no_errors(local_cluster: Make) -> None:
     cluster = local_cluster(nodes=3, replicas=2, shards=64)
     with load(cluster) as newest:
         assert cluster.add() == "server4"
@@ -134,7 +141,7 @@ def test_add_and_drain_under_load(local_cluster: Make) -> None:
         cluster.wait_healthy()
         held = {node["name"]: node["primaries"] + node["backups"] for node in cluster.health()["nodes"]}
         assert sorted(held) == cluster.names == [f"server{number}" for number in range(1, 7)]
-        assert all(21 <= count <= 22 for count in held.values())  # 128 copies on six nodes
+        assert all(21 <= count <= 22 for count in held.values())  # 128 replicas on six nodes
         cluster.drain("server1")
         assert cluster.status()["nodes"][0]["state"] == "left"
         cluster.drain("server2")
@@ -142,48 +149,53 @@ def test_add_and_drain_under_load(local_cluster: Make) -> None:
     with cluster.client() as kv:
         assert kv.mget(list(newest)) == list(newest.values())
     assert [node["name"] for node in cluster.health()["nodes"]] == ["server3", "server4", "server5", "server6"]
-    events = kinds(cluster)
+    events = events_by_kind(cluster)
     assert "death" not in events
     assert [event["node"] for event in events["drained"]] == ["server1", "server2"]
 
 
-def test_drains_that_are_refused_forced_or_taken_back(local_cluster: Make) -> None:
+def test_invalid_drain_is_refused_and_forced_drain_completes(local_cluster: Make) -> None:
     cluster = local_cluster(nodes=3, replicas=3, shards=16)
     manager = {"ZKV_MANAGER": cluster.manager}
-    for arguments, complaint in (
-        (("drain", "server9"), "no node is called server9: there are server1, server2, server3"),
-        (("drain", "server1"), "2 nodes would remain, and each shard is to have 3 copies: add a node first"),
-        (("join", "server1"), "server1 is not being drained"),
+    for arguments, values in (
+        (("drain", "server9"), {"server9", "server1", "server2", "server3"}),
+        (("drain", "server1"), {"2", "3"}),
+        (("join", "server1"), {"server1"}),
     ):
         done = run("admin", *arguments, **manager)
         assert (done.returncode, done.stdout, done.stderr.count("\n")) == (2, "", 1)
-        assert complaint in done.stderr
-    with pytest.raises(AdminRefused, match="no node is called"):
+        assert values <= words(done.stderr)
+        check_wording(done.stderr)
+    with raises(AdminRefused):
         cluster.drain("server9")
 
-    answer = json.loads(succeed("admin", "drain", "server1", "--force", "--no-wait", "--json", **manager))
-    assert (answer["name"], answer["drained"]) == ("server1", False)
-    eventually(lambda: len(cluster.health()["nodes"]) == 2, "it leaves although copies are lost with it")
-    assert copies(cluster) == {2}
+    reply = json.loads(succeed("admin", "drain", "server1", "--force", "--no-wait", "--json", **manager))
+    assert (reply["name"], reply["drained"]) == ("server1", False)
+    eventually(
+        lambda: len(cluster.health()["nodes"]) == 2, "the node leaves although no other node can take its replicas"
+    )
+    assert replica_counts(cluster) == {2}
 
 
-def test_a_drain_is_taken_back(local_cluster: Make) -> None:
+def test_join_cancels_drain(local_cluster: Make) -> None:
     cluster = local_cluster(nodes=4, replicas=3, shards=16, fill_bytes_per_s=64 * 1024)
     manager = {"ZKV_MANAGER": cluster.manager}
     values: dict[str | bytes, Any] = {f"key{number}": bytes(64 * 1024) for number in range(48)}
     with cluster.client() as kv:
         kv.mput(values)
-        said = succeed("admin", "drain", "server1", "--no-wait", **manager)  # takes many seconds
-        assert f"server1 of the cluster at {cluster.manager} is being drained: it holds 12 copies" in said
-        assert "server1 is being drained already" in run("admin", "drain", "server1", **manager).stderr
+        output = succeed("admin", "drain", "server1", "--no-wait", **manager)  # takes many seconds
+        assert cluster.manager in output
+        assert {"server1", "12"} <= words(output)
+        check_wording(output.rpartition(",")[0])  # the size that follows depends on the node's last report
+        check_wording(run("admin", "drain", "server1", **manager).stderr)
         assert re.search(r"^server1 +draining ", succeed("admin", "status", **manager), re.MULTILINE)
-        assert succeed("admin", "join", "server1", **manager) == "server1 stays\n"
+        check_wording(succeed("admin", "join", "server1", **manager))
         status = cluster.health()
         assert (status["draining"], len(status["nodes"])) == ([], 4)
         assert kv.mget(list(values)) == list(values.values())
 
 
-def test_a_node_that_dies_while_it_is_drained_is_a_dead_node(local_cluster: Make) -> None:
+def test_cluster_heals_when_draining_node_crashes(local_cluster: Make) -> None:
     cluster = local_cluster(nodes=4, replicas=2, shards=16, fill_bytes_per_s=64 * 1024)
     with cluster.client() as kv:
         kv.mput({f"key{number}": bytes(16 * 1024) for number in range(32)})
@@ -193,20 +205,20 @@ def test_a_node_that_dies_while_it_is_drained_is_a_dead_node(local_cluster: Make
         assert None not in kv.mget([f"key{number}" for number in range(32)])
 
 
-def test_what_a_local_cluster_cannot_do(local_cluster: Make) -> None:
+def test_local_cluster_rejects_invalid_add_and_use_after_close(local_cluster: Make) -> None:
     cluster = local_cluster(nodes=1, replicas=1, shards=4)
     for count in (0, -1):
-        with pytest.raises(UsageError, match="number of nodes"):
+        with raises(UsageError):
             cluster.add(count)
-    with pytest.raises(LaunchError, match="one word"):
+    with raises(LaunchError):
         cluster.add(zone="two words")
     cluster.close()
     for call in (cluster.wait_healthy, cluster.events, cluster.health, cluster.add):
-        with pytest.raises(LaunchError, match="closed"):
+        with raises(LaunchError):
             call()
 
 
-def test_a_node_started_by_hand_joins_and_is_drained(local_cluster: Make) -> None:
+def test_manually_started_node_joins_and_exits_after_drain(local_cluster: Make) -> None:
     cluster = local_cluster(nodes=2, replicas=2, shards=16)
     found = environment(ZKV_RUN_DIR=str(cluster.run_dir))
     node = subprocess.Popen(command("node", "--name", "extra", "--weight", "2"), env=found, stderr=subprocess.DEVNULL)
@@ -218,50 +230,58 @@ def test_a_node_started_by_hand_joins_and_is_drained(local_cluster: Make) -> Non
             return held == {"server1": 8, "server2": 8, "extra": 16} and not status["moving"]["shards"]
 
         eventually(share, "extra is given twice the share of the others")
-        said = succeed("admin", "drain", "extra", ZKV_MANAGER=cluster.manager)
-        assert said.startswith(f"extra of the cluster at {cluster.manager} is being drained: it holds 16 copies, ")
-        assert said.endswith("extra has left\n")
+        output = succeed("admin", "drain", "extra", ZKV_MANAGER=cluster.manager)
+        first, *_, last = output.splitlines()
+        assert cluster.manager in first
+        assert {"extra", "16"} <= words(first)
+        check_wording(last)
         assert node.wait(WAIT_S) == 0
     finally:
         node.kill()
         node.wait()
 
 
-def test_nodes_come_and_go_with_the_load(local_cluster: Make) -> None:
-    """Idle nodes are drained down to the minimum. If a death leaves fewer, a node is added."""
+def test_autoscale_keeps_idle_cluster_at_minimum(local_cluster: Make) -> None:
+    """Idle nodes are drained down to the minimum. If a crash leaves fewer, a node is added."""
     cluster = local_cluster(nodes=4, replicas=2, shards=16, autoscale=Autoscale(3, 4, hold_s=0.2, cooldown_s=0.2))
 
     def states() -> list[str]:
         return sorted(node["state"] for node in cluster.status()["nodes"])
 
-    eventually(lambda: states() == ["left", "up", "up", "up"], "one is let go")
+    eventually(lambda: states() == ["left", "up", "up", "up"], "one node is drained")
     cluster.kill(next(node["name"] for node in cluster.status()["nodes"] if node["up"]))
     eventually(lambda: states() == ["dead", "left", "up", "up", "up"], "another one is added")
     cluster.wait_healthy()
     log = (cluster.run_dir / "launcher.log").read_text()
-    assert re.search(r"autoscale drains server\d: busy for .*at least 3 nodes", log)
-    assert "autoscale adds server5: there are fewer than 3 nodes" in log
+    decisions = re.findall(r"autoscale.*server\d.*", log)
+    drained, added = decisions[0], next(line for line in decisions if "server5" in line)
+    assert "3" in words(drained)
+    assert "3" in words(added)
+    check_wording(drained)
+    check_wording(added)
 
 
-def test_the_launcher_adds_nodes_in_zones(tmp_path: Path) -> None:
+def test_launch_add_applies_zone_weight_and_memory_limit(tmp_path: Path) -> None:
     run_dir = {"ZKV_RUN_DIR": str(tmp_path / "run")}
     size = ("--nodes", "4", "--rep", "2", "--shards", "32", "--zones", "A,B", "--memory-limit", "32MiB")
     succeed("launch", "start", *size, "--port", "0", "--detach", **run_dir)
     try:
         status = json.loads(succeed("launch", "status", "--json", **run_dir))
-        said = succeed("launch", "add", "--wait", **run_dir)
-        assert said.startswith("server5 listens on tcp://127.0.0.1:")
-        assert said.endswith("Everything is where it should be; the cluster is healthy.\n")
+        output = succeed("launch", "add", "--wait", **run_dir)
+        first, *_, last = output.splitlines()
+        assert first.startswith("server5 ")
+        check_wording(first)
+        check_wording(last)
         flags = ("--zone", "B", "--weight", "2", "--memory-limit", "64MiB", "--json", "--wait")
-        answer = json.loads(succeed("launch", "add", "1", *flags, **run_dir))
-        assert [node["name"] for node in answer["nodes"]] == ["server6"]
+        reply = json.loads(succeed("launch", "add", "1", *flags, **run_dir))
+        assert [node["name"] for node in reply["nodes"]] == ["server6"]
         with AdminLink(status["manager"]["endpoint"]) as link:
-            told = link.status()
+            health = link.status()
             map = link.map()
-        nodes = {node["name"]: (node["zone"], node["weight"]) for node in told["nodes"]}
-        limits = {node["name"]: node["limit_bytes"] for node in told["nodes"]}
+        nodes = {node["name"]: (node["zone"], node["weight"]) for node in health["nodes"]}
+        limits = {node["name"]: node["limit_bytes"] for node in health["nodes"]}
         assert limits == {**dict.fromkeys(limits, 32 * 2**20), "server6": 64 * 2**20}
-        assert told["memory"]["fits_after_loss"] is True
+        assert health["memory"]["fits_after_loss"] is True
         zones = [(name, zone) for name, (zone, _) in nodes.items()]
         assert [zone for _, zone in sorted(zones)] == ["A", "B", "A", "B", "A", "B"]
         assert nodes["server6"] == ("B", 2.0)
@@ -275,43 +295,44 @@ def test_the_launcher_adds_nodes_in_zones(tmp_path: Path) -> None:
 # --- loss ---------------------------------------------------------------------------------------------------------
 
 
-def test_lost_shards_wait_for_who_may_return_and_are_reset_when_nobody_can(local_cluster: Make) -> None:
+def test_reset_shards_is_refused_until_replicas_are_proven_dead(local_cluster: Make) -> None:
     cluster = local_cluster(nodes=2, replicas=1, shards=8)
     manager = {"ZKV_MANAGER": cluster.manager}
     with cluster.client() as kv:
         kv.mput(KEYS)
         key = next(key for key in KEYS if kv.locate(key) == "server1")
-        assert "no shard is lost" in run("admin", "reset-shards", "--all-lost", "--yes", **manager).stderr
+        check_wording(run("admin", "reset-shards", "--all-lost", "--yes", **manager).stderr)
 
         cluster.pause("server1")
         eventually(lambda: cluster.health()["lost_shards"], "its shards count as lost")
         refused = run("admin", "reset-shards", "--all-lost", "--yes", **manager)
         assert (refused.returncode, refused.stderr.count("\n")) == (2, 1)
         assert "server1" in refused.stderr
-        assert "proven dead" in refused.stderr
+        check_wording(refused.stderr)
         cluster.resume("server1")
         cluster.wait_healthy()
         assert kv.mget(list(KEYS)) == list(KEYS.values())
 
-        eventually(lambda: "healed" in kinds(cluster), "the log says so")
+        eventually(lambda: "healed" in events_by_kind(cluster), "the healed event is logged")
         cluster.kill("server1")
         lost = eventually(lambda: cluster.health()["lost_shards"], "its shards are lost")
         with pytest.raises(ShardUnavailable):
             kv.get(key)
-        unsure = run("admin", "reset-shards", "--all-lost", **manager)  # no terminal on which to ask
-        assert (unsure.returncode, "--yes" in unsure.stderr) == (2, True)
-        assert f"All keys of {lost} shard" in unsure.stdout
+        unconfirmed = run("admin", "reset-shards", "--all-lost", **manager)  # no terminal to confirm on
+        assert (unconfirmed.returncode, "--yes" in unconfirmed.stderr) == (2, True)
+        assert str(lost) in words(unconfirmed.stdout.splitlines()[0])
+        check_wording(unconfirmed.stdout.splitlines()[0])
         assert cluster.health()["lost_shards"] == lost
-        answer = json.loads(succeed("admin", "reset-shards", "--all-lost", "--yes", "--json", **manager))
-        assert len(answer["reset"]) == lost
+        reply = json.loads(succeed("admin", "reset-shards", "--all-lost", "--yes", "--json", **manager))
+        assert len(reply["reset"]) == lost
         status = cluster.wait_healthy()
         assert (status["resets"], status["lost_shards"]) == (lost, 0)
         assert kv.get(key) is None
         assert kv.put(key, "again").server == "server2"
-    assert {"lost", "reset"} <= set(kinds(cluster))
+    assert {"lost", "reset"} <= set(events_by_kind(cluster))
 
 
-def test_a_cache_resets_what_it_has_lost_by_itself(local_cluster: Make) -> None:
+def test_on_loss_reset_recreates_lost_shards_automatically(local_cluster: Make) -> None:
     cluster = local_cluster(nodes=2, replicas=1, shards=8, on_loss="reset", loss_grace_s=0.0)
     with cluster.client(timeout_s=WAIT_S) as kv:
         kv.mput(KEYS)
@@ -321,13 +342,13 @@ def test_a_cache_resets_what_it_has_lost_by_itself(local_cluster: Make) -> None:
         values = kv.mget(list(KEYS))
     assert None in values
     assert {value for value in values if value is not None} <= set(KEYS.values())
-    assert "reset" in kinds(cluster)
+    assert "reset" in events_by_kind(cluster)
 
 
-# --- the operator's file ------------------------------------------------------------------------------------------
+# --- the shard map file -------------------------------------------------------------------------------------------
 
 
-def test_the_cluster_follows_the_operators_file(local_cluster: Make, tmp_path: Path) -> None:
+def test_cluster_follows_edits_of_shard_map_file(local_cluster: Make, tmp_path: Path) -> None:
     file = tmp_path / "map.json"
 
     def write(**shards: list[str]) -> None:
@@ -348,26 +369,27 @@ def test_the_cluster_follows_the_operators_file(local_cluster: Make, tmp_path: P
     with cluster.client() as kv:
         kv.mput(KEYS)
         write(s0_3=["server3", "server2"], s4_7=["server2", "server1"])
-        eventually(lambda: held() == [["server3", "server2"]] * 4 + [["server2", "server1"]] * 4, "it is followed")
+        eventually(lambda: held() == [["server3", "server2"]] * 4 + [["server2", "server1"]] * 4, "the edit is applied")
         assert kv.mget(list(KEYS)) == list(KEYS.values())
 
         write(s0_3=[], s4_7=["server2", "server1"])
         eventually(lambda: cluster.health()["withheld_shards"] == 4, "four are withheld")
         assert cluster.health()["health"] == "unavailable"
         shown = succeed("admin", "map", ZKV_MANAGER=cluster.manager)
-        assert re.search(r"^0-3 .*nobody \(withheld; kept by server3, server2\)$", shown, re.MULTILINE)
-        with pytest.raises(ShardUnavailable, match="names no holder"):
+        assert re.search(r"^0-3 .*\(withheld.* server3, server2\)$", shown, re.MULTILINE)
+        with pytest.raises(ShardUnavailable) as refused:
             kv.mget(list(KEYS))
+        check_wording(str(refused.value).partition(" (shard ")[0])  # the details that follow depend on timing
 
         write(s0_3=["server7"], s4_7=["server2", "server1"])
-        eventually(lambda: cluster.health()["layout"]["refused"], "nonsense is refused")
+        eventually(lambda: cluster.health()["layout"]["refused"], "the invalid edit is refused")
         assert cluster.health()["withheld_shards"] == 4  # the whole file is refused: nothing has changed
 
         write(s0_3=["server1", "server3"], s4_7=["server2", "server3"])
         eventually(lambda: held() == [["server1", "server3"]] * 4 + [["server2", "server3"]] * 4, "they are put back")
         assert kv.mget(list(KEYS)) == list(KEYS.values())
-    assert {"layout", "layout_refused"} <= set(kinds(cluster))
-    with pytest.raises(AdminRefused, match="the operator's file places the shards"):
+    assert {"layout", "layout_refused"} <= set(events_by_kind(cluster))
+    with raises(AdminRefused):
         cluster.drain("server1")
 
 
@@ -377,7 +399,7 @@ def test_the_cluster_follows_the_operators_file(local_cluster: Make, tmp_path: P
 @pytest.mark.parametrize(
     "arguments", [("status", "--watch", "--interval", "0.05", "--json"), ("events", "--follow", "--json")]
 )
-def test_watching_ends_with_ctrl_c(local_cluster: Make, arguments: tuple[str, ...]) -> None:
+def test_watch_and_follow_exit_cleanly_on_ctrl_c(local_cluster: Make, arguments: tuple[str, ...]) -> None:
     cluster = local_cluster(nodes=2, replicas=2, shards=16)
     process = subprocess.Popen(
         command("admin", *arguments),
@@ -397,13 +419,13 @@ def test_watching_ends_with_ctrl_c(local_cluster: Make, arguments: tuple[str, ..
     assert (process.returncode, errors) == (0, "")
 
 
-def test_what_an_operator_sees(local_cluster: Make) -> None:
+def test_admin_inspection_commands_report_cluster_state(local_cluster: Make) -> None:
     cluster = local_cluster(nodes=3, replicas=2, shards=16)
     manager = {"ZKV_MANAGER": cluster.manager}
     assert json.loads(succeed("admin", "rebalance", "--dry-run", "--json", **manager))["balanced"] is True
-    assert succeed("admin", "rebalance", **manager) == "Nothing to move: every copy is where it should be.\n"
+    check_wording(succeed("admin", "rebalance", **manager))
     assert json.loads(succeed("admin", "advise", "--json", **manager))["advice"] in ("none", "drain", "add")
-    assert succeed("admin", "events", **manager).count(" joins from ") == 3
+    assert [line.split()[3] for line in succeed("admin", "events", **manager).splitlines()].count("join") == 3
     events = [json.loads(line) for line in succeed("admin", "events", "--json", **manager).splitlines()]
     assert [event["number"] for event in events] == list(range(1, len(events) + 1))
     later = succeed("admin", "events", "--json", "--after", "1", "--limit", "2", **manager).splitlines()

@@ -1,4 +1,4 @@
-"""Commands that end early report what they have done, and admin commands survive a slow manager and lost replies."""
+"""Commands that stop early report what they did, and admin commands tolerate a slow manager and lost replies."""
 
 import json
 import os
@@ -10,6 +10,7 @@ import pytest
 
 from tests.process.dump.test_dump import made
 from tests.process.support import WAIT_S, command, environment, eventually, run
+from tests.support.wording import check_wording
 from zkv import Client, ManagerUnreachable, Unavailable
 from zkv.core.protocol import wire
 from zkv.dump import loading
@@ -24,7 +25,8 @@ pytestmark = pytest.mark.process
 KEYS = [f"k{number}" for number in range(400)]
 
 
-def ask(cluster, name, *words):
+def run_json(cluster, name, *words):
+    """Run a command with --json, and return its exit status, its JSON objects and its stderr."""
     done = run(name, *words, "--json", ZKV_MANAGER=cluster.manager, ZKV_RUN_DIR=str(cluster.run_dir))
     return done.returncode, [json.loads(line) for line in done.stdout.splitlines()], done.stderr
 
@@ -56,7 +58,7 @@ def paused(pid):
 
 @pytest.fixture
 def lose_reply(monkeypatch):
-    """Returns a function after which the next `number` replies to the admin request `verb` are dropped."""
+    """Return a function that makes the link drop the next `number` replies to the admin request `verb`."""
     state = {"verb": None, "left": 0, "asked": None}
     real_ask, real_drain = AdminLink.ask, Links.drain
 
@@ -81,23 +83,26 @@ def test_load_with_oversized_entry_writes_nothing(local_cluster, tmp_path):
     cluster = local_cluster(nodes=1, replicas=1, shards=4, key_limit_bytes=16, value_limit_bytes=2048)
     for key, value in (("é" * 9, 1), ("big", bytes(2049))):
         file = str(made(tmp_path / "file", keys=["a", key], values=[1, value]))
-        status, [line], _ = ask(cluster, "admin", "load", file)
+        status, [line], _ = run_json(cluster, "admin", "load", file)
         assert (status, line["error"], counts(line)) == (6, "TooLarge", (0, 2, 0))
     with cluster.client() as kv:
         assert kv.count() == 0
-    assert ask(cluster, "admin", "load", file, "--prefix", "a")[0] == 0
-    assert ask(cluster, "admin", "load", str(made(tmp_path / "fits", keys=["é" * 8], values=[bytes(2048)])))[0] == 0
+    assert run_json(cluster, "admin", "load", file, "--prefix", "a")[0] == 0
+    assert (
+        run_json(cluster, "admin", "load", str(made(tmp_path / "fits", keys=["é" * 8], values=[bytes(2048)])))[0] == 0
+    )
 
 
 def test_load_out_of_memory_counts_stored_keys_exactly(local_cluster, tmp_path, monkeypatch):
     monkeypatch.setattr(loading, "BATCH_KEYS", 20)
     cluster = local_cluster(nodes=1, replicas=1, shards=4, memory_limit="2MiB")
-    status, [line], said = ask(cluster, "admin", "load", dump_in_blocks(tmp_path / "file", bytes(10_000)))
+    status, [line], stderr = run_json(cluster, "admin", "load", dump_in_blocks(tmp_path / "file", bytes(10_000)))
     with cluster.client() as kv:
         stored = kv.count()
     assert 0 < stored < len(KEYS)
     assert (status, line["error"], counts(line)) == (3, "OutOfMemory", (stored, len(KEYS) - stored, 0))
-    assert "nothing was changed" not in said
+    assert str(stored) in stderr.split()
+    check_wording(stderr.partition(f"; {stored} ")[2])
 
 
 def test_load_interrupted_counts_calls_in_flight_as_unknown(local_cluster, tmp_path, monkeypatch):
@@ -107,7 +112,7 @@ def test_load_interrupted_counts_calls_in_flight_as_unknown(local_cluster, tmp_p
         loading, "load", lambda *a, **k: real(*a, **k | {"show": lambda *_: signal.raise_signal(signal.SIGTERM)})
     )
     cluster = local_cluster(nodes=1, replicas=1, shards=4)
-    status, [line], _ = ask(cluster, "admin", "load", dump_in_blocks(tmp_path / "file", 1))
+    status, [line], _ = run_json(cluster, "admin", "load", dump_in_blocks(tmp_path / "file", 1))
     assert (status, line["error"], counts(line)) == (143, "Interrupted", (20, 340, 40))
     with cluster.client() as kv:
         assert 20 <= kv.count() <= 60
@@ -115,9 +120,9 @@ def test_load_interrupted_counts_calls_in_flight_as_unknown(local_cluster, tmp_p
 
 def test_mput_with_refused_key_reports_stored_keys(local_cluster):
     cluster = local_cluster(nodes=1, replicas=1, shards=4, key_limit_bytes=16)
-    status, lines, said = ask(cluster, "client", "mput", "a=1", "k" * 17 + "=2", "b=3")
+    status, lines, stderr = run_json(cluster, "client", "mput", "a=1", "k" * 17 + "=2", "b=3")
     assert (status, [line["ok"] for line in lines], counts(lines[1])) == (6, [True, False, True], (2, 1, 0))
-    assert "nothing was changed" not in said
+    check_wording(stderr)
 
 
 def test_mput_with_closed_output_reports_stored_keys_on_stderr(local_cluster):
@@ -128,7 +133,8 @@ def test_mput_with_closed_output_reports_stored_keys_on_stderr(local_cluster):
     done = subprocess.run(words, env=environment(), stdout=writer, stderr=subprocess.PIPE, text=True, timeout=WAIT_S)
     os.close(writer)
     assert done.returncode == 141
-    assert "2 keys stored" in done.stderr
+    assert "2" in done.stderr.split()
+    check_wording(done.stderr)
 
 
 @pytest.mark.parametrize("words", [("flush", "k", "--yes"), ("mdelete", *KEYS)], ids=["flush", "mdelete"])
@@ -146,7 +152,7 @@ def test_deletes_with_paused_node_report_done_and_unknown(local_cluster, monkeyp
             return real(self, keys, timeout_s=1, **options)
 
     monkeypatch.setattr(Client, "mdelete", mdelete)
-    status, lines, _ = ask(cluster, "client", *words)
+    status, lines, _ = run_json(cluster, "client", *words)
     line = next(line for line in lines if not line["ok"])
     assert status in (3, 4)
     assert (line["done"], line["unknown"], line["outcome_unknown"]) == (len(KEYS) - silent, silent, True)
@@ -161,17 +167,19 @@ def test_lock_reports_whether_command_ran_and_lock_was_released(local_cluster):
 
 
 def test_drill_with_failing_fault_command_reports_unknown_fault(local_cluster):
-    status, [line], _ = ask(local_cluster(nodes=2, replicas=2, shards=4), "admin", "drill", "--yes", "--by", "false")
+    status, [line], _ = run_json(
+        local_cluster(nodes=2, replicas=2, shards=4), "admin", "drill", "--yes", "--by", "false"
+    )
     assert (status, line["struck"], line["restored"], line["outcome_unknown"]) == (2, None, False, True)
 
 
 def test_drain_with_lost_reply_succeeds(local_cluster, lose_reply):
     cluster = local_cluster(nodes=2, replicas=1, shards=4)
     lose_reply("drain")
-    status, [line], _ = ask(cluster, "admin", "drain", "server2")
+    status, [line], _ = run_json(cluster, "admin", "drain", "server2")
     assert (status, line["drained"], line["shards"]) == (0, True, 2)
     lose_reply("drain")
-    status, [line], _ = ask(cluster, "admin", "drain", "server1")  # the last node: a real refusal
+    status, [line], _ = run_json(cluster, "admin", "drain", "server1")  # the last node: a real refusal
     assert (status, counts(line)) == (2, (0, 1, 0))
 
 
@@ -179,7 +187,7 @@ def test_drain_without_any_reply_reports_unknown_outcome(local_cluster, lose_rep
     monkeypatch.setattr(admin_link, "GRACE_S", 0.0)
     cluster = local_cluster(nodes=2, replicas=1, shards=4)
     lose_reply("drain", 1000)
-    status, [line], _ = ask(cluster, "admin", "drain", "server2", "--timeout", "1")
+    status, [line], _ = run_json(cluster, "admin", "drain", "server2", "--timeout", "1")
     assert (status, counts(line)) == (3, (0, 0, 1))
 
 
@@ -203,7 +211,7 @@ def test_reset_with_lost_reply_succeeds(local_cluster, lose_reply):
     cluster.kill("server2")
     eventually(lambda: any(node["state"] == "dead" for node in cluster.health()["nodes"]), "the death is known")
     lose_reply("reset")
-    status, [line], _ = ask(cluster, "admin", "reset-shards", "--all-lost", "--yes")
+    status, [line], _ = run_json(cluster, "admin", "reset-shards", "--all-lost", "--yes")
     assert (status, len(line["reset"])) == (0, 2)
 
 

@@ -1,4 +1,4 @@
-"""The page in a real browser, the metrics, and the commands that look into a cluster."""
+"""The web page in a real browser, the metrics, and `zkv-admin drill` and `slow`."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.docs.pages import ROOT
 from tests.process.support import WAIT_S, eventually, run, succeed
 from tests.support.browser import CHROMIUM, MISSING, browsing
+from tests.support.wording import check_wording
 from zkv import CallReport, LocalCluster, TimedOut, WrongType
 from zkv.monitor.canary import PREFIX, Canary
 from zkv.monitor.fault_guards import fault_lock
 
 pytestmark = pytest.mark.process
 in_browser = pytest.mark.skipif(CHROMIUM is None, reason=MISSING)
-WELL = "healthy: two copies of everything"
 
 
 def fetch(cluster: LocalCluster, path: str, **headers: str) -> tuple[HTTPResponse, str]:
@@ -35,8 +35,12 @@ def fetch(cluster: LocalCluster, path: str, **headers: str) -> tuple[HTTPRespons
         connection.close()
 
 
+def wait_for_health(page: Any, health: str) -> None:
+    page.wait_for_function("health => document.title.startsWith(health)", arg=health)
+
+
 @in_browser
-def test_the_page_through_a_kill_with_its_keys_and_on_a_phone() -> None:
+def test_page_shows_failover_edits_keys_and_fits_small_screen() -> None:
     with (
         LocalCluster(2, 2, shards=16, secure=True, allow_faults=True, allow_changes=True) as cluster,
         cluster.client(timeout_s=WAIT_S) as kv,
@@ -46,38 +50,43 @@ def test_the_page_through_a_kill_with_its_keys_and_on_a_phone() -> None:
         def press(name: str) -> None:
             page.get_by_role("button", name=name, exact=True).press("Enter")
 
-        def sees(text: Any) -> None:
-            page.get_by_text(text).first.wait_for()
+        def check_text(locator: Any) -> None:
+            check_wording(locator.first.inner_text())
 
-        sees(WELL)
+        headline, notifications = page.locator(".headline span").last, page.locator(".q-notification__message")
+        wait_for_health(page, "healthy")
+        check_text(headline)
         press("Kill")
-        sees(re.compile("server1 died .* ago; its keys are served; 16 shards lack a copy"))
-        sees(re.compile(r"writes interrupted for about \d"))
+        page.locator(".timeline .felt").first.wait_for()
+        check_text(page.locator(".timeline .felt"))
+        wait_for_health(page, "degraded")
+        check_text(headline.filter(has_text=re.compile(r"^server1 .*\b16\b")))
         press("Pause")
-        sees("Without server2 some keys would have no copy")
-        press("Bring all back")
-        for text in (WELL, "the cluster is healthy again", re.compile("^0 lost")):
-            sees(text)
+        check_text(notifications.filter(has_text="server2"))
+        press("Restore all")
+        wait_for_health(page, "healthy")
+        page.locator(".timeline li", has_text="✓").nth(1).wait_for()  # the events `formed` and `healed`
+        check_text(page.locator(".receipt b", has_text=re.compile("^0 ")))
         page.locator(".chart").get_by_text("incr").wait_for()
         press("Stop the load")
 
         evil = "user:<img src=x onerror=alert(1)>"
         kv.mput({f"user:{number:02}": number for number in range(20)} | {evil: 1, "other": 0}, ttl_s=600)
-        page.get_by_label("Keys that begin with").fill("user:")
+        page.get_by_label("Key prefix").fill("user:")
         press("List")
-        sees("keys 1 to 18")
+        check_text(page.locator("small.grow", has_text=re.compile(r"\b1\D+18$")))
         press("Next")
         press(evil)
-        sees(re.compile(r"int · 1 B · version \d+ · expires in \d+ min · shard \d+ on server\d, copies on server"))
+        check_text(page.get_by_text(f"{evil}: int · 1 B · "))
         press("Edit")
         kv.put(evil, {"a": evil}, ttl_s=600)
-        sees("before: 1")
+        check_text(page.locator(".value", has_text=re.compile(": 1$")))
         press("Save")
-        sees("Somebody has changed it meanwhile")
+        check_text(page.locator(".bg-warning .q-notification__message"))
         press("Cancel")
         page.get_by_role("dialog").wait_for(state="detached")
         press("Edit")
-        page.get_by_label("Value, as in Python").fill("(1, 'two')")
+        page.get_by_label("Value (Python literal)").fill("(1, 'two')")
         press("Save")
         eventually(lambda: kv.get(evil) == (1, "two"), "it is saved")
         assert 0 < (kv.ttl(evil) or 0) <= 600
@@ -85,14 +94,14 @@ def test_the_page_through_a_kill_with_its_keys_and_on_a_phone() -> None:
 
         kv.put("user:19", 10**1_000_000)
         press("user:19")
-        sees("user:19: not shown")
+        check_text(page.get_by_text(re.compile("^user:19: .* KiB")))
 
         with cluster.client(namespace="shop", timeout_s=WAIT_S) as shop:
             shop.put("other", "in the shop")
-            page.get_by_label("Keys that begin with").fill("oth")
+            page.get_by_label("Key prefix").fill("oth")
             press("List")
             press("[shop] other")
-            sees("'in the shop'")
+            page.get_by_text("'in the shop'").wait_for()
             press("Edit")
             press("Delete")
             eventually(lambda: not shop.exists("other"), "it is deleted")
@@ -106,26 +115,28 @@ def test_the_page_through_a_kill_with_its_keys_and_on_a_phone() -> None:
 
 @in_browser
 @pytest.mark.slow
-def test_the_page_goes_on_after_restarts_and_allows_nothing_unasked() -> None:
+def test_page_survives_restarts_and_is_read_only_by_default() -> None:
     with (
         LocalCluster(2, 2, shards=16, web=True, manager_restart=False) as cluster,
         browsing(cluster.dashboard) as (page, _),
     ):
-        page.get_by_text(WELL).wait_for()
+        wait_for_health(page, "healthy")
         os.kill(cluster.status()["web"]["pid"], signal.SIGSTOP)
-        page.get_by_text("zkv-web does not answer").wait_for()
+        page.locator(".silence").wait_for()
         os.kill(cluster.status()["web"]["pid"], signal.SIGCONT)
-        page.get_by_text("zkv-web does not answer").wait_for(state="hidden")
+        page.locator(".silence").wait_for(state="hidden")
         cluster.kill("manager")
-        page.get_by_text("no manager answers").wait_for()
+        page.locator(".old").wait_for()
+        assert cluster.manager in page.locator(".headline").inner_text()
         os.kill(cluster.status()["web"]["pid"], signal.SIGKILL)
         cluster.restart_manager()
-        page.get_by_text(WELL).wait_for()
+        wait_for_health(page, "healthy")
+        page.locator(".old").wait_for(state="detached")
         assert page.get_by_role("button", name=re.compile("Kill|Edit"), include_hidden=True).count() == 0
         assert fetch(cluster, "/", Host="evil.example")[0].status == 403
 
 
-def test_metrics_and_who_may_see_more() -> None:
+def test_metrics_are_public_and_page_requires_token() -> None:
     with LocalCluster(2, 2, shards=16, web=True, secure=True, memory_limit="1MiB") as cluster, cluster.client() as kv:
 
         def samples() -> list[Any]:
@@ -141,7 +152,7 @@ def test_metrics_and_who_may_see_more() -> None:
         with kv.watch("key") as events:
 
             def backlog() -> float:
-                kv.put("key0", 0)  # again each time, because a node keeps the events of an idle shard only for seconds
+                kv.put("key0", 0)  # a node keeps the events of an idle shard only for a few seconds
                 next(events)
                 return total("zkv_watch_backlog_events")
 
@@ -156,7 +167,8 @@ def test_metrics_and_who_may_see_more() -> None:
         }
         cluster.kill("server1")
         eventually(
-            lambda: (total("zkv_takeovers_total"), total("zkv_shards", state="short")) >= (1, 16), "it is missed"
+            lambda: (total("zkv_takeovers_total"), total("zkv_shards", state="short")) >= (1, 16),
+            "the failure is counted",
         )
 
         assert str(cluster.dashboard) in cluster._repr_html_()
@@ -169,45 +181,57 @@ def test_metrics_and_who_may_see_more() -> None:
         assert fetch(cluster, "/", Cookie=cookie, Sec_Fetch_Site="cross-site", Sec_Fetch_Dest="image")[0].status == 403
 
 
-def test_a_drill_and_the_requests_that_it_has_made_slow() -> None:
+def refused_drill(*arguments: str, **variables: str) -> str:
+    """Run a drill that must be refused, check the wording of the error, and return it."""
+    done = run("admin", "drill", *arguments, **variables)
+    assert done.returncode == 2
+    message = done.stderr.splitlines()[-1]
+    check_wording(message)
+    return message
+
+
+def test_drill_checks_preconditions_and_loses_no_writes() -> None:
     with LocalCluster(3, 2, shards=16, memory_limit="1MiB", eviction="lru") as cluster, cluster.client() as kv:
-        assert "--by" in run("admin", "drill", "--yes", ZKV_MANAGER=cluster.manager).stderr
-        there = {"ZKV_RUN_DIR": str(cluster.run_dir)}
-        assert "say --yes" in run("admin", "drill", **there).stderr
-        assert "not {node}" in run("admin", "drill", "--yes", "--by=echo {node}", **there).stderr
+        assert "--by" in refused_drill("--yes", ZKV_MANAGER=cluster.manager)
+        variables = {"ZKV_RUN_DIR": str(cluster.run_dir)}
+        assert "--yes" in refused_drill(**variables)
+        assert "{node}" in refused_drill("--yes", "--by=echo {node}", **variables)
         with fault_lock(kv):
-            assert "another drill" in run("admin", "drill", "--yes", **there).stderr
-        receipt = json.loads(succeed("admin", "drill", "--yes", "--fault=pause", "--json", **there))
-        assert (receipt["lost"], receipt["errors"], receipt["needed_the_node"]) == (0, 0, False)
+            refused_drill("--yes", **variables)
+        result = json.loads(succeed("admin", "drill", "--yes", "--fault=pause", "--json", **variables))
+        assert (result["lost"], result["errors"], result["needed_the_node"]) == (0, 0, False)
         assert [node["state"] for node in cluster.wait_healthy()["nodes"]] == ["up"] * 3
         assert kv.count() == 0
-        assert any(one["key"].startswith(PREFIX) for one in json.loads(succeed("admin", "slow", "--json", **there)))
+        assert any(one["key"].startswith(PREFIX) for one in json.loads(succeed("admin", "slow", "--json", **variables)))
         for number in range(1500):
             kv.put(f"key{number}", bytes(1000))
-        eventually(lambda: "NOT all copies would fit" in succeed("admin", "status", **there), "it is full")
-        assert "keys would be evicted" in run("admin", "drill", "--yes", **there).stderr
+        eventually(lambda: cluster.health()["memory"]["fits_after_loss"] is False, "the cluster is nearly full")
+        refused_drill("--yes", **variables)
 
 
-def test_the_canary_notices_what_is_lost_and_a_client_reports_its_calls() -> None:
+def test_canary_detects_lost_duplicated_and_missing_writes() -> None:
     with LocalCluster(1, 1, shards=4) as cluster, cluster.client() as kv:
-        assert "the only copy" in run("admin", "drill", "--yes", ZKV_RUN_DIR=str(cluster.run_dir)).stderr
+        assert "server1" in refused_drill("--yes", ZKV_RUN_DIR=str(cluster.run_dir))
         canary = Canary(kv, 60)
         for key, by in zip(kv.keys(PREFIX), (-3, 2), strict=True):
             kv.incr(key, by)
-        eventually(lambda: (canary.lost, canary.doubled) == (3, 2), "it has noticed")
+        eventually(lambda: (canary.lost, canary.doubled) == (3, 2), "the canary detects it")
         kv.mdelete([*kv.keys(PREFIX)])
-        eventually(lambda: canary.vanished == 2, "it has noticed")
+        eventually(lambda: canary.vanished == 2, "the canary detects it")
         canary.stop()
         assert canary.lost == 3
 
+
+def test_on_call_receives_errors_and_cannot_fail_a_call() -> None:
+    with LocalCluster(1, 1, shards=4) as cluster, cluster.client() as kv:
         with cluster.client(on_call=lambda _: 1 / 0) as broken, pytest.warns(RuntimeWarning, match="ZeroDivision"):
-            assert broken.incr("done all the same") == 1
+            assert broken.incr("counter") == 1
         reports: list[CallReport] = []
         kv.put("text", "a")
-        with cluster.client(on_call=reports.append) as told, pytest.raises(WrongType):
-            told.incr("text")
+        with cluster.client(on_call=reports.append) as reporting, pytest.raises(WrongType):
+            reporting.incr("text")
         assert reports.pop().error == "wrong_type"
         cluster.pause("server1")
-        with cluster.client(on_call=reports.append) as told, pytest.raises(TimedOut):
-            told.put("key", 1, if_absent=True, timeout_s=0.05)
+        with cluster.client(on_call=reports.append) as reporting, pytest.raises(TimedOut):
+            reporting.put("key", 1, if_absent=True, timeout_s=0.05)
         assert [(one.op, one.keys, one.error) for one in reports] == [("put_if_absent", 1, "timed_out")]

@@ -1,4 +1,4 @@
-"""Text on its way into and out of the commands: escapes, encodings, saved files, paths and input limits."""
+"""Text input and output of the commands: escapes, encodings, saved files, paths and input limits."""
 
 import io
 import json
@@ -166,7 +166,7 @@ def test_hosts_and_secret_as_saved_on_windows_are_read(tmp_path, encoding):
     assert read_secrets(str(file)) == secrets
 
 
-def test_hosts_file_without_end_is_refused():
+def test_endless_hosts_file_is_refused():
     with pytest.raises(SettingError):
         read_hosts("/dev/zero")
 
@@ -181,7 +181,7 @@ def test_stdin_as_saved_on_windows_is_parsed_but_text_is_untouched(monkeypatch, 
     assert read_value("-", "str") == "\ufeffa\r\n"
 
 
-def test_stdin_without_end_is_refused_at_the_limit(monkeypatch):
+def test_endless_stdin_is_refused_at_the_limit(monkeypatch):
     class Endless(io.RawIOBase):
         given = 0
 
@@ -223,7 +223,7 @@ def test_file_argument_with_a_tilde_is_in_the_home_directory(tmp_path):
 
 
 @pytest.mark.parametrize(("name", "instead"), [("set", "zkv-client put"), ("EXPIRE", "zkv-client touch")])
-def test_client_with_a_redis_command_points_to_its_own(name, instead):
+def test_client_with_a_redis_command_suggests_equivalent(name, instead):
     result = CliRunner().invoke(command("client"), [name, "k", "1"])
     assert result.exit_code == 2
     assert instead in result.stderr

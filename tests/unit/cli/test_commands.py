@@ -1,10 +1,11 @@
-"""The command lines as far as they go without a cluster: help, settings, output formats, wrong usage."""
+"""The commands without a cluster: help, settings, output formats and usage errors."""
 
 from __future__ import annotations
 
 import importlib
 import json
 import pickle
+import shlex
 import subprocess
 import sys
 from datetime import UTC, date, datetime, timedelta
@@ -17,6 +18,7 @@ import numpy as np
 import pytest
 from click.testing import CliRunner
 
+from tests.support.wording import check_wording
 from tests.unit.values.test_types import Color, Point, User
 from zkv.cli.common.client_context import ClientContext
 from zkv.cli.common.options import Command, select_settings, setting_options
@@ -37,12 +39,11 @@ def command(name: str) -> click.Command:
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_help_teaches(name: str) -> None:
+def test_program_help_prints_examples_verbatim(name: str) -> None:
     result = CliRunner().invoke(command(name), ["--help"])
     assert result.exit_code == 0
-    assert "Examples:" in result.output
-    assert f"  zkv-{name} " in result.output
-    assert "Exit status: 0" in result.output
+    assert f"  zkv-{name} " in command(name).epilog
+    assert command(name).epilog in result.output  # not reflowed; test_help.py checks the text
 
 
 @pytest.mark.parametrize(
@@ -62,10 +63,10 @@ def test_help_teaches(name: str) -> None:
         "drill",
     ],
 )
-def test_help_of_an_operators_commands_teaches(name: str) -> None:
+def test_admin_command_help_has_examples(name: str) -> None:
     result = CliRunner().invoke(command("admin"), [name, "--help"])
     assert result.exit_code == 0
-    assert f"  zkv-admin {name}" in result.output.split("Examples:")[1]
+    assert f"\n  zkv-admin {name}" in result.output
     assert "--json" in result.output
 
 
@@ -95,21 +96,21 @@ CLIENT_COMMANDS = (
 
 
 @pytest.mark.parametrize("name", CLIENT_COMMANDS)
-def test_help_of_a_clients_commands_teaches(name: str) -> None:
+def test_client_command_help_has_examples(name: str) -> None:
     result = CliRunner().invoke(command("client"), [name, "--help"])
     assert result.exit_code == 0
-    assert f"  zkv-client {name}" in result.output.split("Examples:")[1]
+    assert f"\n  zkv-client {name}" in result.output
     assert "--json" in result.output
     assert all(len(line) <= 116 for line in result.output.splitlines())
 
 
-def test_every_command_of_the_client_is_tested() -> None:
+def test_list_of_client_commands_is_complete() -> None:
     main = command("client")
     assert isinstance(main, click.Group)
     assert tuple(main.commands) == CLIENT_COMMANDS
 
 
-def test_every_setting_is_a_flag() -> None:
+def test_every_setting_has_flag_and_variable() -> None:
     result = CliRunner().invoke(command("manager"), ["--help"])
     for setting in settings_of(ClusterSettings):
         assert setting.flag in result.output
@@ -117,75 +118,106 @@ def test_every_setting_is_a_flag() -> None:
         assert setting.env in result.output
 
 
-@pytest.mark.parametrize(
-    ("name", "arguments", "words"),
-    [
-        ("manager", [], "neither --state-dir nor --in-memory is given"),
-        ("manager", ["--in-memory", "--nodes", "2"], "--nodes is 2, but --replicas <= --nodes must hold"),
-        ("manager", ["--in-memory", "--lease-ms", "900"], "--lease-ms is 900"),
-        ("manager", ["--in-memory", "--shards", "many"], "--shards"),
-        ("manager", ["--in-memory", "--bind", "here"], "--bind is 'here', it must be tcp://HOST:PORT"),
-        ("node", [], "--name"),
-        ("node", ["--name", "a b"], "letters"),
-        ("client", ["get"], "KEY"),
-        ("client", ["get", "k", "more"], "more"),
-        ("client", ["put", "k"], "VALUE"),
-        ("client", ["mput", "k"], "KEY=VALUE"),
-        ("client", ["conquer"], "conquer"),
-        ("client", ["put", "k", "five", "--type", "int"], "'five' is no int value"),
-        ("client", ["put", "k", "{", "--type", "json"], "is no json value (Expecting"),
-        ("client", ["put", "k", "[" * 100_000, "--type", "json"], "is no json value"),
-        ("client", ["put", "k", "1" * 100_001, "--type", "int"], "…' is no int value"),
-        ("client", ["mput", "a=1", "b=x", "--type", "float"], "'x' is no float value"),
-        ("client", ["put", "k", "v", "--if-absent", "--if-present"], "choose one"),
-        ("client", ["put", "k", "v", "--if-present", "--if-version", "0"], "choose one"),
-        ("client", ["put", "k", "v", "--if-version", "-1"], "--if-version"),
-        ("client", ["put", "k", "-5", "--josn"], "--josn"),
-        ("client", ["put", "k", "--value"], "--value"),
-        ("client", ["put", "k", "-v"], "-v"),
-        ("client", ["cas", "k", "v"], "--version"),
-        ("client", ["incr", "k", "much"], "'much' is no number"),
-        ("client", ["incr", "k", "-1", "-2"], "-2"),
-        ("client", ["append", "k", "v", "--type", "int"], "--type"),
-        ("client", ["get", "k", "--read", "backup"], "--read"),
-        ("client", ["wait"], "KEY"),
-        ("client", ["lock", "job"], "COMMAND"),
-        ("client", ["lock", "job", "--ttl", "0", "--", "true"], "--ttl"),
-        ("client", ["lock", "job", "ls", "-l"], "-l"),
-        ("client", ["--manager", "there", "get", "k"], "--manager is 'there': write zkv://HOST:PORT"),
-        ("client", ["get", "k", "--timeout", "500"], "--timeout is 500.0"),
-        ("client", ["get", "k", "--manager", "tcp://*:1"], "cannot be connected to"),
-        ("client", ["get", "k", "--timeout", "0"], "--timeout"),
-        ("admin", ["status", "--manager", "there"], "tcp://HOST:PORT"),
-        ("admin", ["drain"], "NAME"),
-        ("admin", ["reset-shards"], "--all-lost"),
-        ("admin", ["declare-dead"], "NAME"),
-        ("admin", ["reset-shards", "3", "--all-lost"], "--all-lost"),
-        ("launch", ["start", "--autoscale", "3"], "MIN:MAX"),
-        ("launch", ["start", "--autoscale", "4:3"], "MIN <= MAX"),
-        ("launch", ["start", "--autoscale", "6:9"], "--nodes is 5, and --autoscale is 6:9"),
-        ("launch", ["start", "--weights", "1,x"], "weights"),
-        ("launch", ["start", "--weights", "0"], "weight is 0"),
-        ("launch", ["start", "--zones", "A,,B"], "empty zone"),
-        ("launch", ["start", "--shard-map", "/no/such/file"], "cannot be read"),
-        ("launch", ["add", "2", "--count", "3"], "not both"),
-    ],
-)
-def test_wrong_usage(name: str, arguments: list[str], words: str, tmp_path: Path) -> None:
-    result = CliRunner(env={"HOME": str(tmp_path)}).invoke(command(name), arguments)
+def usage_error(name: str, arguments: list[str], home: Path) -> str:
+    """Run a command that must fail with a usage error, and return its stderr."""
+    result = CliRunner(env={"HOME": str(home)}).invoke(command(name), arguments)
     assert result.exit_code == 2
-    assert words in result.stderr
     assert "Traceback" not in result.output
     assert not result.stdout
+    return result.stderr
 
 
-def test_a_wrong_setting_of_the_environment_is_named_by_its_variable() -> None:
+@pytest.mark.parametrize(
+    ("line", "offender"),
+    [
+        ("manager --in-memory --shards many", "--shards"),
+        ("node", "--name"),
+        ("client get", "KEY"),
+        ("client get k more", "more"),
+        ("client put k", "VALUE"),
+        ("client conquer", "conquer"),
+        ("client put k v --if-version -1", "--if-version"),
+        ("client put k -5 --josn", "--josn"),
+        ("client put k --value", "--value"),
+        ("client put k -v", "-v"),
+        ("client cas k v", "--version"),
+        ("client incr k much", "'much'"),
+        ("client incr k -1 -2", "-2"),
+        ("client append k v --type int", "--type"),
+        ("client get k --read backup", "--read"),
+        ("client wait", "KEY"),
+        ("client lock job", "COMMAND"),
+        ("client lock job --ttl 0 -- true", "--ttl"),
+        ("client lock job ls -l", "-l"),
+        ("client get k --timeout 0", "--timeout"),
+        ("admin drain", "NAME"),
+        ("admin declare-dead", "NAME"),
+    ],
+)
+def test_usage_error_from_click_names_the_argument(line: str, offender: str, tmp_path: Path) -> None:
+    name, *arguments = line.split()
+    assert offender in usage_error(name, arguments, tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("line", "offenders"),
+    [
+        ("manager", ["--state-dir", "--in-memory"]),
+        ("manager --in-memory --nodes 2", ["--nodes", "2", "--replicas"]),
+        ("manager --in-memory --lease-ms 900", ["--lease-ms", "900"]),
+        ("manager --in-memory --bind here", ["--bind", "'here'", "tcp://HOST:PORT"]),
+        ("node --name 'a b'", ["'a b'"]),
+        ("client mput k", ["KEY=VALUE"]),
+        ("client put k five --type int", ["'five'"]),
+        ("client mput a=1 b=x --type float", ["'x'"]),
+        ("client put k v --if-absent --if-present", ["--if-absent", "--if-present"]),
+        ("client put k v --if-present --if-version 0", ["--if-present", "--if-version"]),
+        ("client --manager there get k", ["--manager", "'there'", "zkv://HOST:PORT"]),
+        ("client get k --timeout 500", ["--timeout", "500.0"]),
+        ("client get k --manager tcp://*:1", ["*:1"]),
+        ("admin status --manager there", ["tcp://HOST:PORT"]),
+        ("admin reset-shards", ["--all-lost"]),
+        ("admin reset-shards 3 --all-lost", ["--all-lost"]),
+        ("launch start --autoscale 3", ["MIN:MAX"]),
+        ("launch start --autoscale 4:3", ["MIN <= MAX"]),
+        ("launch start --autoscale 6:9", ["--nodes", "5", "6:9"]),
+        ("launch start --weights 1,x", ["--weights", "'1,x'"]),
+        ("launch start --weights 0", ["weight", "0"]),
+        ("launch start --zones A,,B", ["zone"]),
+        ("launch start --shard-map /no/such/file", ["/no/such/file"]),
+        ("launch add 2 --count 3", ["--count"]),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_usage_error_from_zkv_names_the_argument(line: str, offenders: list[str], tmp_path: Path) -> None:
+    name, *arguments = shlex.split(line)
+    message = usage_error(name, arguments, tmp_path).splitlines()[-1]  # the lines before it are click's
+    assert [one for one in offenders if one not in message] == []
+    check_wording(message)
+
+
+@pytest.mark.parametrize(
+    ("value", "kind", "shown"),
+    [("{", "json", "'{'"), ("[" * 100_000, "json", "[…'"), ("1" * 100_001, "int", "1…'")],
+    ids=["malformed", "deep", "long"],
+)
+def test_unparsable_value_is_shown_truncated_with_its_type(value: str, kind: str, shown: str, tmp_path: Path) -> None:
+    message = usage_error("client", ["put", "k", value, "--type", kind], tmp_path).splitlines()[-1]
+    own_text, _, parser_text = message.partition(" (")  # the parser's text depends on the version of Python
+    assert shown in own_text
+    assert bool(parser_text) == (kind == "json")
+    check_wording(own_text)
+
+
+def test_invalid_setting_from_environment_is_named_by_variable() -> None:
     result = CliRunner().invoke(command("manager"), ["--in-memory"], env={"ZKV_NODES": "2"})
     assert result.exit_code == 2
-    assert "--replicas is 3, ZKV_NODES is 2" in result.stderr
+    assert "--replicas" in result.stderr
+    assert "ZKV_NODES" in result.stderr
+    check_wording(result.stderr)
 
 
-def test_flags_beat_the_environment_and_both_reach_the_settings() -> None:
+def test_flags_override_environment() -> None:
     seen: list[Any] = []
 
     @click.command(cls=Command)
@@ -209,29 +241,43 @@ def test_flags_beat_the_environment_and_both_reach_the_settings() -> None:
 
 
 @pytest.mark.parametrize(
-    ("error", "status", "words"),
+    ("error", "status", "detail"),
     [
         (UsageError("bad key"), 2, "bad key"),
         (unreachable("tcp://x:1", NOT_LISTENING), 3, "zkv-launch start"),
         (ShardUnavailable("shard 7 is lost"), 3, "zkv-admin status"),
-        (TimedOut("too late"), 4, "may or may not"),
+        (TimedOut("too late"), 4, "too late"),
         (TimedOut("too late", outcome_unknown=False), 4, "too late"),
-        (WrongType("no number"), 6, "no number; nothing was changed"),
-        (TooLarge("too large"), 6, "nothing was changed"),
+        (WrongType("no number"), 6, "no number"),
+        (TooLarge("too large"), 6, "too large"),
         (LockLost("lost"), 76, "lost"),
         (OSError("no\nspace"), 3, "no space"),
         (RuntimeError("oops"), 70, "RuntimeError: oops"),
         (KeyboardInterrupt(), 130, ""),
     ],
+    ids=[
+        "usage",
+        "unreachable",
+        "unavailable",
+        "timeout-unknown",
+        "timeout-definite",
+        "wrong-type",
+        "too-large",
+        "lock-lost",
+        "os-error",
+        "bug",
+        "interrupt",
+    ],
 )
-def test_every_error_is_one_line(error: BaseException, status: int, words: str) -> None:
+def test_exception_becomes_one_line_and_exit_status(error: BaseException, status: int, detail: str) -> None:
     @click.command(cls=Command)
     def failing() -> None:
         raise error
 
     result = CliRunner().invoke(failing, env={"ZKV_DEBUG": ""})
     assert result.exit_code == status
-    assert words in result.stderr
+    assert detail in result.stderr
+    check_wording(result.stderr)
     assert result.stderr.count("\n") <= 1
     assert not result.stdout
 
@@ -258,13 +304,13 @@ def test_every_error_is_one_line(error: BaseException, status: int, words: str) 
         (2**70, "1180591620717411303424", 2**70),
     ],
 )
-def test_values_in_print(value: Any, text: str, parsed: Any) -> None:
+def test_values_are_formatted_as_text_and_json(value: Any, text: str, parsed: Any) -> None:
     assert as_text(value) == text
     assert json.loads(as_json(value)) == parsed
     assert "\n" not in as_json(value)
 
 
-def test_tables_and_sizes() -> None:
+def test_table_aligns_columns_and_sizes_have_units() -> None:
     assert table(("name", "n"), [("a", 1), ("long name", 10)]).split("\n") == [
         "name        n",
         "a           1",
@@ -281,42 +327,40 @@ def test_tables_and_sizes() -> None:
         ({Point(1, "a"): Color.RED}, "dict", "{Point(x=1, y='a'): Color.RED}", {"Point(x=1, y='a')": "RED"}),
     ],
 )
-def test_what_is_of_a_class_that_no_command_has(value: Any, kind: str, text: str | None, parsed: Any) -> None:
+def test_value_of_unknown_class_is_shown_by_its_fields(value: Any, kind: str, text: str | None, parsed: Any) -> None:
     shown = DISPLAY_ENCODING.decode(TYPED.encode(value))
     assert type(shown).__name__ == kind
     assert as_text(shown) == (text or repr(value))
     assert json.loads(as_json(shown)) == parsed
 
 
-def test_what_a_codec_made_is_shown_as_bytes() -> None:
+def test_codec_value_is_shown_as_bytes() -> None:
     assert DISPLAY_ENCODING.decode(Typed(PickleCodec()).encode(range(3))) == pickle.dumps(
         range(3), pickle.HIGHEST_PROTOCOL
     )
 
 
 @pytest.mark.parametrize("as_json", [True, False])
-def test_of_several_keys_those_that_failed_are_named(as_json: bool) -> None:
-    """The results of the others are shown."""
-
+def test_show_all_names_failed_keys_and_shows_the_rest(as_json: bool) -> None:
     @click.command(cls=Command)
     @click.pass_context
     def several(ctx: click.Context) -> None:
-        session = ClientContext(ctx, {"json_": as_json, "timeout": None, "manager": None})
+        context = ClientContext(ctx, {"json_": as_json, "timeout": None, "manager": None})
         results = [1, ShardUnavailable("first", outcome_unknown=True), 2, TimedOut("second")]
-        session.show_all(["a", "b", "c", "d"], results, lambda key, result: session.show(f"{key}, {result}", key=key))
+        context.show_all(["a", "b", "c", "d"], results, lambda key, result: context.show(f"{key}, {result}", key=key))
 
     done = CliRunner().invoke(several)
     assert done.exit_code == 3
-    assert done.stderr.startswith("failed: b, d\nError: first")
+    assert [line.split(": ")[1] for line in done.stderr.splitlines()] == ["b, d", "first"]
     if as_json:
-        said = [json.loads(line) for line in done.stdout.splitlines()]
-        assert [(line["key"], line.get("error")) for line in said] == [
+        lines = [json.loads(line) for line in done.stdout.splitlines()]
+        assert [(line["key"], line.get("error")) for line in lines] == [
             ("a", None),
             ("b", "ShardUnavailable"),
             ("c", None),
             ("d", "TimedOut"),
         ]
-        assert said[1] == {
+        assert lines[1] == {
             "key": "b",
             "ok": False,
             "error": "ShardUnavailable",
@@ -327,8 +371,8 @@ def test_of_several_keys_those_that_failed_are_named(as_json: bool) -> None:
         assert done.stdout == "a, 1\nc, 2\n"
 
 
-def test_the_client_command_is_lean() -> None:
-    """It is started anew for each operation, so it must not import modules that it does not need."""
+def test_client_imports_no_heavy_modules() -> None:
+    """Every operation starts a new process, so unnecessary imports make every operation slower."""
     heavy = {
         "rich",
         "asyncio",

@@ -1,4 +1,4 @@
-"""Commands that a signal ends."""
+"""Signal handling of the commands."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from zkv.cli.common.signals import exit_on_signal
 
 
-def test_a_signal_that_meets_a_finalizer_is_not_lost() -> None:
+def test_signal_during_finalizer_is_not_lost() -> None:
     class Garbage:
         def __del__(self) -> None:
             signal.raise_signal(signal.SIGTERM)

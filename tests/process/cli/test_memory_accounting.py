@@ -1,4 +1,4 @@
-"""The account of a node's memory (`zkv.core.node.storage.sizes`) against what its process takes."""
+"""A node's memory accounting (`zkv.core.node.storage.sizes`), compared with its resident memory."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from zkv.core.node.storage.sizes import ENTRY_BYTES, EXPIRY_BYTES, size_of
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.skipif(not sys.platform.startswith("linux"), reason="looks at memory as Linux shows it"),
+    pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs Linux's /proc"),
 ]
 
 Make = Callable[..., LocalCluster]
@@ -33,7 +33,7 @@ def rss_bytes(pid: int) -> int:
 @pytest.mark.parametrize(
     ("keys", "value_bytes", "ttl_s"), [(200_000, 16, None), (200_000, 100, FAR_S), (50_000, 1000, None)]
 )
-def test_account_is_what_the_process_takes(
+def test_accounted_memory_matches_resident_memory(
     local_cluster: Make, keys: int, value_bytes: int, ttl_s: float | None
 ) -> None:
     cluster = local_cluster(nodes=1, replicas=1)
@@ -50,10 +50,10 @@ def test_account_is_what_the_process_takes(
             numbers = range(first, first + STEP)
             kv.mput({names[number]: (value % number).ljust(value_bytes, b"x") for number in numbers}, **options)
 
-        def account() -> int:
+        def accounted_bytes() -> int:
             number: int = cluster.health()["nodes"][0]["bytes"]
             return number
 
-        eventually(lambda: account() == expected, "the account is that of the entries")
+        eventually(lambda: accounted_bytes() == expected, "all entries are accounted for")
         grown = rss_bytes(pid) - before
         assert RATIO[0] <= expected / grown <= RATIO[1]
