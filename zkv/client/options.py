@@ -59,7 +59,7 @@ class ClientBase:
             reads add at most 5 % to the number of reads.
         sticky: in the modes "any" and "stale", always read a key from the same replica while that replica responds.
         ack: when a write is acknowledged. With "all", every in-sync replica must have it. With "primary", only the
-            primary must have it: a crash of the primary may then lose the write, and it is not visible to reads until
+            primary must have it. A crash of the primary may then lose the write, and it is not visible to reads until
             all in-sync replicas have it. If None, the cluster's default applies.
         raw: accept only bytes-like values and return them unchanged as bytes, for programs with their own encoding.
         codec: an object with the methods `encode(value) -> bytes` and `decode(data) -> value`, which is used for types
