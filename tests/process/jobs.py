@@ -1,4 +1,4 @@
-"""Runs programs of docs/RECIPES.md in the background, so that a test can kill something meanwhile."""
+"""Runs the programs of docs/RECIPES.md in the background, so that a test can inject faults while they run."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.process.support import WAIT_S, environment, gone, marked_processes
 
 
 def write_recipe(name: str, directory: Path) -> str:
-    """Write the page's file of that name; returns the page's command that runs it."""
+    """Write the page's file with this name, and return the page's command that runs it."""
     blocks = blocks_of("docs/RECIPES.md")
     (directory / name).write_text(next(block.text for block in blocks if block.file == name), encoding="utf-8")
     return next(command for block in blocks for _, command, _ in block.commands if name in command)
@@ -23,8 +23,8 @@ def write_recipe(name: str, directory: Path) -> str:
 
 @contextmanager
 def python(directory: Path, *arguments: str, **extra: str) -> Iterator[subprocess.Popen[str]]:
-    """A Python that is gone at the end, however the test goes."""
-    variables = environment(TMPDIR=str(directory), **extra)  # torchrun leaves directories of logs
+    """Run a Python process, and kill it when the block exits."""
+    variables = environment(TMPDIR=str(directory), **extra)  # torchrun leaves log directories behind
     command = [sys.executable, *arguments]
     with subprocess.Popen(command, cwd=directory, env=variables, stdout=subprocess.PIPE, text=True) as process:
         try:
@@ -34,14 +34,14 @@ def python(directory: Path, *arguments: str, **extra: str) -> Iterator[subproces
 
 
 def wait_for_output(process: subprocess.Popen[str]) -> str:
-    """Wait until it has succeeded."""
+    """Wait for the process to succeed, and return its output."""
     printed, _ = process.communicate(timeout=3 * WAIT_S)
     assert process.returncode == 0
     return printed
 
 
 def no_new_process() -> Iterator[None]:
-    """For a fixture: check that the test leaves no process of its own."""
+    """Check that a test leaves no process running. Use it as the body of a fixture."""
     before = marked_processes()
     yield
     left = {pid: line for pid, line in marked_processes().items() if pid not in before and not gone(pid, 5.0)}

@@ -1,4 +1,4 @@
-"""Every lower bound in setup.cfg that users can meet is a version that `make test-lowest` installs."""
+"""Every lower bound in setup.cfg that affects users is a version that `make test-lowest` installs."""
 
 from configparser import ConfigParser
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The installed package, found from wherever a user's script lies."""
+"""The installed package is importable from any directory."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 
-def test_script_beside_a_clone(tmp_path: Path) -> None:
-    """`git clone …/zkv; pip install -e zkv; python app.py`: the clone's directory is not taken for the package."""
+def test_clone_next_to_script_does_not_shadow_installed_package(tmp_path: Path) -> None:
+    """The scenario is `git clone …/zkv; pip install -e zkv; python app.py`."""
     try:
         distribution("zkv")
     except PackageNotFoundError:

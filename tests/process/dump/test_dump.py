@@ -1,4 +1,4 @@
-"""`zkv-admin dump` and `load`: what is in a cluster comes into another one, whatever happens meanwhile."""
+"""`zkv-admin dump` and `load` on real clusters: round trips, concurrent writes, failures and interruptions."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import io
 import json
 import math
 import os
+import re
 import signal
 import subprocess
 import threading
@@ -31,6 +32,7 @@ from tests.process.support import (
     run,
     succeed,
 )
+from tests.support.wording import check_wording
 from zkv import Client, LocalCluster, Unavailable
 from zkv.core.protocol import wire
 from zkv.core.shardmap import shard_of
@@ -72,14 +74,14 @@ OF_ALL_TYPES: list[Any] = [
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """One for all tests here that do not disturb it: each begins with an empty cluster."""
+    """The cluster for all tests that inject no faults. Each test starts with it empty."""
     with cluster_of_module(tmp_path_factory, nodes=3, replicas=2, shards=SHARDS) as cluster:
         yield cluster
 
 
 @pytest.fixture(autouse=True)
 def nothing_is_left(cluster: LocalCluster, tmp_path: Path) -> Iterator[None]:
-    """Replaces the check of conftest.py after each test, which would find the processes of `cluster`."""
+    """Replace the leak check of conftest.py, which would report the processes of `cluster`."""
     before = set(marked_processes())
     yield
     left = {pid: line for pid, line in marked_processes().items() if pid not in before and not gone(pid, 5.0)}
@@ -101,15 +103,15 @@ def empty(kv: Client) -> None:
         kv.flush(start)
 
 
-def dumped(cluster: LocalCluster, file: Path | str, *options: str) -> Any:
+def run_dump(cluster: LocalCluster, file: Path | str, *options: str) -> Any:
     return json.loads(succeed("admin", "dump", str(file), "--json", "--manager", cluster.manager, *options))
 
 
-def loaded(cluster: LocalCluster, file: Path | str, *options: str) -> Any:
+def run_load(cluster: LocalCluster, file: Path | str, *options: str) -> Any:
     return json.loads(succeed("admin", "load", str(file), "--json", "--manager", cluster.manager, *options))
 
 
-def refused(status: int, *arguments: str) -> str:
+def run_failing(status: int, *arguments: str) -> str:
     done = run("admin", *arguments)
     assert (done.returncode, done.stdout) == (status, ""), done.stderr
     assert done.stderr.count("\n") == 1
@@ -117,7 +119,7 @@ def refused(status: int, *arguments: str) -> str:
 
 
 def entries_of(dump: bytes) -> dict[str | bytes, Any]:
-    """The valid entries of a dump: those of each shard's last attempt. No key may be there twice."""
+    """Return the entries of each shard's final attempt, and check that no key occurs twice."""
     attempts = verify(io.BytesIO(dump)).attempts
     found: dict[str | bytes, Any] = {}
     for _, content in Reader(io.BytesIO(dump)):
@@ -127,8 +129,8 @@ def entries_of(dump: bytes) -> dict[str | bytes, Any]:
     return found
 
 
-def made(path: Path, *, keys: list[Any], values: list[Any] | None = None, expires: int = 0) -> Path:
-    """A dump file with these entries, written without a cluster."""
+def write_dump(path: Path, *, keys: list[Any], values: list[Any] | None = None, expires: int = 0) -> Path:
+    """Write a dump file with these entries, without a cluster."""
     with path.open("wb") as file:
         writer = Writer(file)
         writer.head(Head(1, 1, 0, "a test"))
@@ -140,16 +142,18 @@ def made(path: Path, *, keys: list[Any], values: list[Any] | None = None, expire
 
 
 def keys_of_shard(shard: int, count: int, shards: int = SHARDS) -> list[str]:
-    """Keys of one shard, in the order of their hashes, which is also that of a dump."""
+    """Return keys of one shard in hash order, which is their order in a dump."""
     keys = [key for number in range(2 * shards * count) if shard_of(key := f"s{shard}:{number}", shards) == shard]
     assert len(keys) >= count
     return sorted(keys[:count], key=lambda key: xxhash.xxh3_64_intdigest(key.encode()))
 
 
-# --- there and back -----------------------------------------------------------------------------------------------
+# --- --- round trips --- ----------------------------------------------------------------------------------------------
 
 
-def test_everything_comes_back_in_a_cluster_of_another_size(cluster: LocalCluster, kv: Client, tmp_path: Path) -> None:
+def test_round_trip_through_larger_cluster_preserves_all_entries(
+    cluster: LocalCluster, kv: Client, tmp_path: Path
+) -> None:
     file = tmp_path / "all.zkv"
     typed: dict[str, Any] = {f"typed {place}": value for place, value in enumerate(OF_ALL_TYPES)}
     kv.mput(typed)
@@ -161,55 +165,55 @@ def test_everything_comes_back_in_a_cluster_of_another_size(cluster: LocalCluste
     kv.mput({f"key {number}": number for number in range(5000)})
     kv.delete("key 17")
     count = kv.count() + kv.count(b"")
-    assert dumped(cluster, file)["keys"] == count
-    with LocalCluster(nodes=5, replicas=3, shards=64) as other, other.client(timeout_s=WAIT_S) as there:
-        done = loaded(other, file)
+    assert run_dump(cluster, file)["keys"] == count
+    with LocalCluster(nodes=5, replicas=3, shards=64) as other, other.client(timeout_s=WAIT_S) as other_kv:
+        done = run_load(other, file)
         assert (done["keys"], done["expired"], done["kept"], done["left_out"]) == (count, 0, 0, 0)
-        assert there.count() + there.count(b"") == count
+        assert other_kv.count() + other_kv.count(b"") == count
         for key, value in typed.items():
-            assert (type(there.get(key)), there.get(key)) == (type(value), value)
-        assert there.mget([b"typed 1", b"\xff\x00", "", b""]) == ["of a bytes key", 1, "empty", b"empty"]
-        assert there.get("large 3") == b"\x03" * 2**20
-        assert there.get("array").dtype == numpy.dtype("<f4")
-        assert (there.get("array") == kv.get("array")).all()
-        left_s = there.ttl("session")
+            assert (type(other_kv.get(key)), other_kv.get(key)) == (type(value), value)
+        assert other_kv.mget([b"typed 1", b"\xff\x00", "", b""]) == ["of a bytes key", 1, "empty", b"empty"]
+        assert other_kv.get("large 3") == b"\x03" * 2**20
+        assert other_kv.get("array").dtype == numpy.dtype("<f4")
+        assert (other_kv.get("array") == kv.get("array")).all()
+        left_s = other_kv.ttl("session")
         assert left_s is not None
         assert 0 < left_s <= 1000
-        assert there.ttl("array") == math.inf
-        assert there.get("key 17") is None
-        assert there.mget([f"key {number}" for number in range(18, 5000)]) == list(range(18, 5000))
-        # And back: versions and shards differ, all else is the same.
+        assert other_kv.ttl("array") == math.inf
+        assert other_kv.get("key 17") is None
+        assert other_kv.mget([f"key {number}" for number in range(18, 5000)]) == list(range(18, 5000))
+        # Dump it again: only versions and shards may differ.
         back = tmp_path / "back.zkv"
-        dumped(other, back)
+        run_dump(other, back)
         assert entries_of(back.read_bytes()).keys() == entries_of(file.read_bytes()).keys()
     empty(kv)
-    loaded(cluster, back)
+    run_load(cluster, back)
     assert kv.get("large 4") == b"\x04" * 2**20
     assert kv.count() + kv.count(b"") == count
 
 
-def test_an_empty_cluster_can_be_dumped_and_loaded(cluster: LocalCluster, kv: Client, tmp_path: Path) -> None:
+def test_empty_cluster_can_be_dumped_and_loaded(cluster: LocalCluster, kv: Client, tmp_path: Path) -> None:
     file = tmp_path / "none.zkv"
-    assert dumped(cluster, file)["keys"] == 0
+    assert run_dump(cluster, file)["keys"] == 0
     kv.put("stays", 1)
-    assert loaded(cluster, file)["keys"] == 0
+    assert run_load(cluster, file)["keys"] == 0
     assert kv.keys() == ["stays"]
 
 
-def test_people_read_a_line(cluster: LocalCluster, kv: Client, tmp_path: Path) -> None:
+def test_dump_and_load_print_text_summaries(cluster: LocalCluster, kv: Client, tmp_path: Path) -> None:
     file = tmp_path / "some.zkv"
     kv.mput({"a": 1, "b": 2})
-    said = succeed("admin", "dump", str(file), "--manager", cluster.manager)
-    assert said.startswith(f"2 keys of {SHARDS} shards dumped to {file}: ")
-    said = succeed("admin", "load", str(file), "--if-absent", "--prefix", "a", "--manager", cluster.manager)
-    assert said.startswith(f"0 keys loaded from {file} (")
-    assert said.endswith("; of the others 1 were there already, 1 have other prefixes\n")
-    said = succeed("admin", "load", str(file), "--dry-run")
-    assert said.startswith(f"{file} is whole: 2 keys of {SHARDS} shards, 0 with a time to live, ")
-    assert said.endswith("\n2 keys would be loaded\n")
+    dump_text = succeed("admin", "dump", str(file), "--manager", cluster.manager)
+    load_text = succeed("admin", "load", str(file), "--if-absent", "--prefix", "a", "--manager", cluster.manager)
+    dry_run_text = succeed("admin", "load", str(file), "--dry-run")
+    path = re.escape(str(file))
+    assert re.match(rf"2\D+{SHARDS}\D+{path}: ", dump_text)
+    assert re.fullmatch(rf"0\D+{path} .*;\D+1\D+1\D+", load_text)
+    assert re.fullmatch(rf"{path}\D+2\D+{SHARDS}\D+0 .*\n2\D+", dry_run_text)
+    check_wording(dump_text + load_text + re.sub(r"\d{4}-\d\d-\d\d[^,]*", "<time>", dry_run_text))
 
 
-def test_dumps_go_through_pipes(cluster: LocalCluster, kv: Client, tmp_path: Path) -> None:
+def test_dump_and_load_work_through_pipes(cluster: LocalCluster, kv: Client, tmp_path: Path) -> None:
     kv.mput({f"key {number}": number for number in range(100)})
 
     def piped(given: bytes, *arguments: str) -> subprocess.CompletedProcess[bytes]:
@@ -228,77 +232,79 @@ def test_dumps_go_through_pipes(cluster: LocalCluster, kv: Client, tmp_path: Pat
     empty(kv)
     assert json.loads(piped(out.stdout, "load", "-", "--json").stdout)["keys"] == 100
     assert kv.get("key 77") == 77
-    # Nothing of a pipe that ends early is loaded.
+    # Nothing is loaded from a truncated pipe.
     empty(kv)
     failed = piped(out.stdout[:-1], "load", "-")
     assert failed.returncode == 2
-    assert b"cut short" in failed.stderr
+    check_wording(failed.stderr.decode())
     assert kv.keys() == []
 
 
 # --- loading ------------------------------------------------------------------------------------------------------
 
 
-def test_a_load_can_be_repeated_and_limited(cluster: LocalCluster, kv: Client, tmp_path: Path) -> None:
-    file = made(tmp_path / "file", keys=["a1", "a2", b"a3", "b1"], values=[1, 2, 3, 4])
-    assert loaded(cluster, file, "--dry-run")["keys"] == 4
+def test_load_is_idempotent_and_honours_prefix_and_if_absent(cluster: LocalCluster, kv: Client, tmp_path: Path) -> None:
+    file = write_dump(tmp_path / "file", keys=["a1", "a2", b"a3", "b1"], values=[1, 2, 3, 4])
+    assert run_load(cluster, file, "--dry-run")["keys"] == 4
     assert kv.keys() == []
-    assert loaded(cluster, file, "--prefix", "a")["left_out"] == 1
+    assert run_load(cluster, file, "--prefix", "a")["left_out"] == 1
     assert kv.mget(["a1", "a2", b"a3", "b1"]) == [1, 2, 3, None]
     kv.put("a1", "mine")
     kv.delete("a2")
-    done = loaded(cluster, file, "--if-absent")
+    done = run_load(cluster, file, "--if-absent")
     assert (done["keys"], done["kept"]) == (2, 2)
     assert kv.mget(["a1", "a2", b"a3", "b1"]) == ["mine", 2, 3, 4]
     for _ in range(2):
-        assert loaded(cluster, file)["keys"] == 4
+        assert run_load(cluster, file)["keys"] == 4
         assert kv.mget(["a1", "a2", b"a3", "b1"]) == [1, 2, 3, 4]
-    assert loaded(cluster, file, "--prefix", os.fsdecode(b"\xff"))["left_out"] == 4
+    assert run_load(cluster, file, "--prefix", os.fsdecode(b"\xff"))["left_out"] == 4
 
 
-def test_a_load_that_may_overwrite_asks_on_a_terminal(cluster: LocalCluster, kv: Client, tmp_path: Path) -> None:
+def test_load_into_non_empty_cluster_prompts_on_terminal(cluster: LocalCluster, kv: Client, tmp_path: Path) -> None:
     kv.put("key", "old")
     manager = {"ZKV_MANAGER": cluster.manager}
     succeed("admin", "dump", str(tmp_path / "dump"), **manager)
     kv.put("key", "new")
     done = answering("n", "admin", "load", str(tmp_path / "dump"), **manager)
-    assert f"Load 1 key into the cluster at {cluster.manager}, which holds 1 key?" in done.stdout
+    assert re.search(rf"\b1\b.*{re.escape(cluster.manager)}.*\b1\b", done.stdout)
+    check_wording(done.stdout)
     assert (done.returncode, kv.get("key")) == (130, "new")
     kv.delete("key")
     assert "?" not in answering("n", "admin", "load", str(tmp_path / "dump"), **manager).stdout
     assert kv.get("key") == "old"
 
 
-def test_what_has_expired_is_not_loaded(cluster: LocalCluster, kv: Client, tmp_path: Path) -> None:
+def test_load_skips_expired_entries_and_keeps_remaining_ttl(cluster: LocalCluster, kv: Client, tmp_path: Path) -> None:
     kv.put("a", "stays as it is")
-    done = loaded(cluster, made(tmp_path / "file", keys=["a", "b"], expires=5))
+    done = run_load(cluster, write_dump(tmp_path / "file", keys=["a", "b"], expires=5))
     assert (done["keys"], done["expired"]) == (0, 2)
     assert kv.mget(["a", "b"]) == ["stays as it is", None]
     with AdminLink(cluster.manager, timeout_s=WAIT_S) as link:
         later = link.cluster_ms() + 500_000
-    assert loaded(cluster, made(tmp_path / "file", keys=["a", "b"], expires=later))["keys"] == 2
+    assert run_load(cluster, write_dump(tmp_path / "file", keys=["a", "b"], expires=later))["keys"] == 2
     for left_s in (kv.ttl("a"), kv.ttl("b")):
         assert left_s is not None
         assert 0 < left_s <= 500
-    loaded(cluster, made(tmp_path / "file", keys=["a"]))
+    run_load(cluster, write_dump(tmp_path / "file", keys=["a"]))
     assert kv.ttl("a") == math.inf
 
 
-def test_nothing_is_loaded_of_a_damaged_file(cluster: LocalCluster, kv: Client, tmp_path: Path) -> None:
+def test_load_of_damaged_file_writes_nothing(cluster: LocalCluster, kv: Client, tmp_path: Path) -> None:
     to = "--manager", cluster.manager
-    file = made(tmp_path / "file", keys=[f"key {number}" for number in range(1000)])
+    file = write_dump(tmp_path / "file", keys=[f"key {number}" for number in range(1000)])
     whole = file.read_bytes()
     file.write_bytes(whole[:-1])
-    assert "cut short" in refused(2, "load", str(file), *to)
+    errors = run_failing(2, "load", str(file), *to)
     file.write_bytes(whole[:-1] + bytes([whole[-1] ^ 1]))
-    assert "damaged: the block at byte " in refused(2, "load", str(file), *to)
+    errors += run_failing(2, "load", str(file), *to)
     file.write_bytes(b"something else")
-    assert "no dump of zkv" in refused(2, "load", str(file), *to)
-    assert "cannot be read" in refused(2, "load", str(tmp_path / "none"), *to)
+    errors += run_failing(2, "load", str(file), *to)
+    errors += run_failing(2, "load", str(tmp_path / "none"), *to)
+    check_wording(errors)
     assert kv.keys() == []
 
 
-def test_a_load_goes_on_when_a_node_dies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_load_completes_when_node_dies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(loading, "BATCH_KEYS", 100)
     keys = [f"key {number}" for number in range(3000)]
     file = tmp_path / "file"
@@ -310,32 +316,32 @@ def test_a_load_goes_on_when_a_node_dies(tmp_path: Path, monkeypatch: pytest.Mon
             writer.entries(Entries(0, 1, list(some), wire.pack_u64([1] * 100), list(some), wire.pack_u64([0] * 100)))
         writer.end(0, 1, 1)
         writer.foot()
-    with LocalCluster(nodes=3, replicas=2, shards=16) as other, other.client(timeout_s=WAIT_S) as there:
+    with LocalCluster(nodes=3, replicas=2, shards=16) as other, other.client(timeout_s=WAIT_S) as other_kv:
         killed: list[str] = []
 
         def show(done: int, total: int) -> None:
             if not killed:
-                killed.append(there.locate(keys[0]))
+                killed.append(other_kv.locate(keys[0]))
                 other.kill(*killed)
 
         with file.open("rb") as stream:
             contents = verify(stream)
             stream.seek(0)
-            done = load(there, stream, contents, ClusterTime(0).now_ms, show=show)
+            done = load(other_kv, stream, contents, ClusterTime(0).now_ms, show=show)
         assert killed
         assert done.keys == 3000
-        assert there.mget(keys) == keys
+        assert other_kv.mget(keys) == keys
 
 
-# --- one moment ---------------------------------------------------------------------------------------------------
+# --- --- snapshot consistency --- -------------------------------------------------------------------------------------
 
 
 class Writers:
-    """Writes growing numbers in a thread: in each shard first to one key, then to another."""
+    """Writes increasing numbers from a thread: in each shard first to one key, then to another."""
 
     def __init__(self, kv: Client) -> None:
         self._kv = kv
-        # The first and the last key in the order of a dump; the latter as bytes, which have the same hash as the str.
+        # The first and the last key in dump order. The last is a bytes key, which has the same hash as the str.
         self.pairs = []
         for shard in range(SHARDS):
             keys = keys_of_shard(shard, 1500)
@@ -367,8 +373,8 @@ class Writers:
         self._thread.join()
 
 
-class Patient(io.BytesIO):
-    """The output of a slow dump: keys are written to the cluster between any two of its pages."""
+class SlowOutput(io.BytesIO):
+    """A dump output that waits for further writes to the cluster after each page."""
 
     def __init__(self, writers: Writers) -> None:
         super().__init__()
@@ -380,10 +386,10 @@ class Patient(io.BytesIO):
         return super().write(data)
 
 
-def test_each_shard_is_as_it_was_at_one_moment(cluster: LocalCluster, kv: Client) -> None:
+def test_shard_snapshots_are_consistent_under_concurrent_writes(cluster: LocalCluster, kv: Client) -> None:
     with Writers(kv) as writers:
         writers.await_more()
-        out = Patient(writers)
+        out = SlowOutput(writers)
         done = dump(kv, out)
         assert done.restarts == 0
     found = entries_of(out.getvalue())
@@ -394,7 +400,7 @@ def test_each_shard_is_as_it_was_at_one_moment(cluster: LocalCluster, kv: Client
 
 
 @pytest.mark.parametrize("attempts", [10, 1])
-def test_a_shard_that_changes_hands_is_begun_anew(monkeypatch: pytest.MonkeyPatch, attempts: int) -> None:
+def test_snapshot_restarts_when_primary_changes(monkeypatch: pytest.MonkeyPatch, attempts: int) -> None:
     monkeypatch.setattr(dumping, "ATTEMPTS", attempts)
     with LocalCluster(nodes=3, replicas=3, shards=SHARDS) as cluster, cluster.client(timeout_s=WAIT_S) as kv:
         keys = [key for shard in range(SHARDS) for key in keys_of_shard(shard, 1500)]
@@ -404,15 +410,15 @@ def test_a_shard_that_changes_hands_is_begun_anew(monkeypatch: pytest.MonkeyPatc
 
         def show(state: Dumped) -> None:
             nonlocal killed
-            if not killed and state.bytes > 10_000:  # a page of some shard is there, and no shard is done
+            if not killed and state.bytes > 10_000:  # a page has been written, and no shard is complete
                 assert not state.shards
                 killed = True
                 cluster.kill("server1")
-                kv.mput(dict.fromkeys(keys, "after"))  # when this is done all shards have a new epoch
+                kv.mput(dict.fromkeys(keys, "after"))  # when this returns, all shards have a new epoch
 
         out = io.BytesIO()
         if attempts == 1:
-            with pytest.raises(Unavailable, match="no picture of one moment in 1 tries"):
+            with pytest.raises(Unavailable, match=r"shard \d+\D+1 "):
                 dump(kv, out, show=show)
             return
         done = dump(kv, out, show=show)
@@ -420,15 +426,15 @@ def test_a_shard_that_changes_hands_is_begun_anew(monkeypatch: pytest.MonkeyPatc
     assert done.restarts >= 1
     found = entries_of(out.getvalue())
     assert found.keys() == {*keys, b"\xff"}
-    for shard in range(SHARDS):  # all keys of a shard are from before, or all from after
+    for shard in range(SHARDS):  # a shard's values are all "before" or all "after"
         assert len({found[key] for key in keys_of_shard(shard, 1500)}) == 1
 
 
-# --- ends ---------------------------------------------------------------------------------------------------------
+# --- --- interruptions and failures --- -------------------------------------------------------------------------------
 
 
-def interrupted(number: signal.Signals, begun: Callable[[], Any], *arguments: str) -> str:
-    """What `zkv-admin` says when it is sent a signal once it has begun."""
+def run_interrupted(number: signal.Signals, begun: Callable[[], Any], *arguments: str) -> str:
+    """Send `zkv-admin` a signal once it has begun, and return its standard error."""
     with subprocess.Popen(
         command("admin", *arguments),
         env=environment(),
@@ -445,32 +451,31 @@ def interrupted(number: signal.Signals, begun: Callable[[], Any], *arguments: st
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_dump_that_is_interrupted_leaves_nothing(tmp_path: Path, number: signal.Signals) -> None:
+def test_interrupted_dump_removes_partial_file_and_keeps_old_file(tmp_path: Path, number: signal.Signals) -> None:
     file = tmp_path / "file.zkv"
     with LocalCluster(nodes=1, replicas=1, shards=SHARDS) as one, one.client(timeout_s=WAIT_S) as kv:
         kv.put("a", 1)
-        one.pause("server1")  # so the dump does not end by itself
+        one.pause("server1")  # so that the dump cannot finish
         begun = (tmp_path / "file.zkv.partial").exists
-        err = interrupted(number, begun, "dump", str(file), "--manager", one.manager)
-        assert err == f"interrupted: nothing is left of {file}\n"
+        err = run_interrupted(number, begun, "dump", str(file), "--manager", one.manager)
+        assert str(file) in err
         assert not [*tmp_path.glob("file*")]
         one.resume("server1")
-        assert dumped(one, file)["keys"] == 1
+        assert run_dump(one, file)["keys"] == 1
         assert [path.name for path in tmp_path.glob("file*")] == ["file.zkv"]
 
-        former = file.read_bytes()
+        old = file.read_bytes()
         one.pause("server1")
-        err = interrupted(number, begun, "dump", str(file), "--manager", one.manager)
-        assert err == f"interrupted: the former {file} is untouched\n"
-        assert file.read_bytes() == former
+        check_wording(err + run_interrupted(number, begun, "dump", str(file), "--manager", one.manager))
+        assert file.read_bytes() == old
 
 
-def test_a_load_that_is_interrupted_can_be_repeated(tmp_path: Path) -> None:
+def test_interrupted_load_can_be_repeated(tmp_path: Path) -> None:
     keys = [f"key {number}" for number in range(1000)]
     os.mkfifo(tmp_path / "pipe")
-    made(tmp_path / "file", keys=keys)
+    write_dump(tmp_path / "file", keys=keys)
     with LocalCluster(nodes=1, replicas=1, shards=SHARDS) as one:
-        # The whole dump is in the pipe, which stays open: so the load waits for more.
+        # The pipe holds the whole dump but stays open, so the load waits for more.
         fed: list[Any] = []
 
         def feed() -> bool:
@@ -479,30 +484,31 @@ def test_a_load_that_is_interrupted_can_be_repeated(tmp_path: Path) -> None:
                 fed[0].write((tmp_path / "file").read_bytes())
             return True
 
-        err = interrupted(signal.SIGINT, feed, "load", str(tmp_path / "pipe"), "--manager", one.manager)
+        err = run_interrupted(signal.SIGINT, feed, "load", str(tmp_path / "pipe"), "--manager", one.manager)
         fed[0].close()
-        assert err == "interrupted: nothing was changed\n"
-        assert loaded(one, tmp_path / "file")["keys"] == 1000
+        check_wording(err)
+        assert run_load(one, tmp_path / "file")["keys"] == 1000
         with one.client(timeout_s=WAIT_S) as kv:
             assert kv.count() == 1000
 
 
-def test_a_cluster_without_room_says_so(tmp_path: Path) -> None:
+def test_load_into_full_cluster_reports_lack_of_memory(tmp_path: Path) -> None:
     keys = [f"key {number}" for number in range(4000)]
-    file = made(tmp_path / "file", keys=keys, values=[bytes(1000)] * 4000)
+    file = write_dump(tmp_path / "file", keys=keys, values=[bytes(1000)] * 4000)
     with LocalCluster(nodes=1, replicas=1, shards=SHARDS, memory_limit="2MiB") as one:
-        assert "has no room" in refused(3, "load", str(file), "--manager", one.manager)
+        assert "--memory-limit" in run_failing(3, "load", str(file), "--manager", one.manager)
 
 
-def test_a_dump_that_fails_leaves_the_former_one(tmp_path: Path) -> None:
+def test_failed_dump_keeps_old_file(tmp_path: Path) -> None:
     file = tmp_path / "file.zkv"
-    file.write_bytes(b"the former")
-    said = refused(3, "dump", str(file), "--manager", "tcp://127.0.0.1:1", "--timeout", "0.2")
-    assert "no manager answers" in said
-    assert file.read_bytes() == b"the former"
+    file.write_bytes(b"old")
+    error = run_failing(3, "dump", str(file), "--manager", "tcp://127.0.0.1:1", "--timeout", "0.2")
+    assert re.search(r"tcp://127\.0\.0\.1:1\b.*--manager", error)
+    assert file.read_bytes() == b"old"
     assert [one.name for one in tmp_path.glob("file*")] == ["file.zkv"]
 
 
-def test_a_dump_needs_a_place(cluster: LocalCluster, kv: Client, tmp_path: Path) -> None:
-    assert "no plain file" in refused(2, "dump", str(tmp_path), "--manager", cluster.manager)
-    assert "cannot be written" in refused(2, "dump", str(tmp_path / "no" / "file"), "--manager", cluster.manager)
+def test_dump_to_unusable_path_is_refused(cluster: LocalCluster, kv: Client, tmp_path: Path) -> None:
+    errors = run_failing(2, "dump", str(tmp_path), "--manager", cluster.manager)
+    errors += run_failing(2, "dump", str(tmp_path / "no" / "file"), "--manager", cluster.manager)
+    check_wording(errors)

@@ -1,7 +1,7 @@
-"""The manifests of launch/kubernetes: against Kubernetes' schemas, and carried out with processes.
+"""The manifests in launch/kubernetes: validated against Kubernetes' schemas, and run with real processes.
 
-Each pod is a network namespace with a new address at each start, and a shared /etc/hosts is the cluster's DNS.
-Commands, variables, probes and hooks are those of the manifests.
+Each pod is a network namespace that gets a new address at each start, and a shared /etc/hosts replaces the cluster's
+DNS. Commands, variables, probes and hooks come from the manifests.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ NODES, MORE_NODES = _ALL_NODES[:4], _ALL_NODES[4:]
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("version", ["1.33", pytest.param("1.27", marks=pytest.mark.slow)])
-def test_the_manifests_fit_the_schemas(version: str) -> None:
+def test_manifests_match_kubernetes_schemas(version: str) -> None:
     for one in OBJECTS:
         validate(one, version, strict=True)
     with pytest.raises(Exception, match="sepc"):
@@ -181,7 +181,7 @@ def contents(kubelet: Kubelet) -> dict[Any, Any]:
 
 @pytest.mark.process
 @pytest.mark.slow
-def test_a_rolling_upgrade_and_a_power_cut_lose_nothing(kubelet: Kubelet) -> None:
+def test_rolling_upgrade_and_crash_of_all_pods_lose_no_data(kubelet: Kubelet) -> None:
     with writing(kubelet):
         for pod in reversed(MANAGERS + NODES):
             assert kubelet.delete(pod) == [0]

@@ -1,4 +1,4 @@
-"""`zkv-launch`, run as users do: starting and ending clusters. However one ends, no process may be left."""
+"""`zkv-launch` as a command: starting and stopping clusters. However a cluster stops, no process may remain."""
 
 from __future__ import annotations
 
@@ -30,6 +30,7 @@ from tests.process.support import (
     run,
     succeed,
 )
+from tests.support.wording import check_wording
 from zkv import Client
 from zkv.runtime.client.admin_link import AdminLink
 from zkv.runtime.system import start_time_of
@@ -40,12 +41,12 @@ pytestmark = [
 ]
 
 SMALL = ("--nodes", "3", "--rep", "2", "--shards", "64", "--port", "0")
-# With these no node is taken for dead because of its silence while a test runs.
-PATIENT = ("--suspect-ms", "300000", "--dead-ms", "600000")
+# With these flags, no node is declared dead by a timeout during a test.
+NO_TIMEOUTS = ("--suspect-ms", "300000", "--dead-ms", "600000")
 
 
 class Launched:
-    """A launcher in the foreground, as in a terminal of its own."""
+    """A launcher running in the foreground, as if in its own terminal."""
 
     def __init__(self, run_dir: Path, *arguments: str) -> None:
         self.run_dir = run_dir
@@ -59,20 +60,20 @@ class Launched:
             process_group=0,
         )
         assert self.process.stdout is not None
-        self.said = ""
+        self.output = ""
         for line in self.process.stdout:
-            self.said += line
-            if line.startswith("Logs are in"):
+            self.output += line
+            if line.startswith("  zkv-launch stop"):  # the last of the example commands, printed when ready
                 break
-        if "is ready" not in self.said:
+        else:
             self.end()
-            pytest.fail(self.said)
+            pytest.fail(self.output)
 
-    def ask(self, what: str, *arguments: str) -> str:
+    def command(self, what: str, *arguments: str) -> str:
         return succeed("launch", what, *arguments, "--run-dir", str(self.run_dir))
 
     def status(self) -> dict[str, Any]:
-        status: dict[str, Any] = json.loads(self.ask("status", "--json"))
+        status: dict[str, Any] = json.loads(self.command("status", "--json"))
         return status
 
     @property
@@ -87,6 +88,10 @@ class Launched:
         status = self.status()
         return [entry["pid"] for entry in [status["manager"], *status["nodes"]] if entry["up"]]
 
+    def clean_exits(self) -> list[str]:
+        """Return the processes that the launcher's log shows with exit status 0, in order."""
+        return re.findall(r"launcher: (\w+) [a-z ]+ 0$", (self.run_dir / "launcher.log").read_text(), re.MULTILINE)
+
     def end(self) -> None:
         if self.process.poll() is None:
             self.process.terminate()
@@ -98,7 +103,7 @@ Launch = Callable[..., Launched]
 
 @pytest.fixture
 def launch(tmp_path: Path) -> Iterator[Launch]:
-    """Starts launchers in the foreground, and ends those that are left."""
+    """Return a function that starts a foreground launcher. All of them are stopped after the test."""
     with ExitStack() as stack:
 
         def launch(*arguments: str, run_dir: Path = tmp_path / "run") -> Launched:
@@ -114,7 +119,7 @@ def launch(tmp_path: Path) -> Iterator[Launch]:
 
 def test_detached_cluster_from_start_to_stop(tmp_path: Path) -> None:
     run_dir = str(tmp_path / "run")
-    said = succeed("launch", "start", *SMALL, "--detach", "--run-dir", run_dir)
+    output = succeed("launch", "start", *SMALL, "--detach", "--run-dir", run_dir)
     status = json.loads(succeed("launch", "status", "--json", "--run-dir", run_dir))
 
     assert set(status) == {"manager", "nodes"}
@@ -125,13 +130,13 @@ def test_detached_cluster_from_start_to_stop(tmp_path: Path) -> None:
         assert entry["up"] is True
         assert is_up(entry["pid"])
         assert re.fullmatch(r"tcp://127\.0\.0\.1:\d+", entry["endpoint"])
-        assert re.search(rf"\b{entry['pid']} +{re.escape(entry['endpoint'])}$", said, re.MULTILINE)
+        assert re.search(rf"\b{entry['pid']} +{re.escape(entry['endpoint'])}$", output, re.MULTILINE)
 
     manager = status["manager"]["endpoint"]
-    assert f"export ZKV_RUN_DIR={run_dir}\n" in said
+    assert f"export ZKV_RUN_DIR={run_dir}\n" in output
     with AdminLink(manager) as link:
         cluster = link.status()
-    assert cluster["inactive_shards"] == 0  # start returned: every shard is served
+    assert cluster["inactive_shards"] == 0  # start returns only when every shard is served
     assert (cluster["shards"], cluster["replicas"]) == (64, 2)
     assert re.fullmatch(r"OK, server[123]\n", succeed("client", "put", "key1", "value1", ZKV_MANAGER=manager))
 
@@ -142,9 +147,9 @@ def test_detached_cluster_from_start_to_stop(tmp_path: Path) -> None:
     assert [node["pid"] for node in record["nodes"]] == [node["pid"] for node in status["nodes"]]
     assert all(re.fullmatch(r"[0-9a-f]{16}", node["boot"]) for node in record["nodes"])
 
-    assert succeed("launch", "stop", "--run-dir", run_dir) == (
-        f"the cluster in {run_dir} is stopped; zkv-launch start gives it back, with its data\n"
-    )
+    stopped = succeed("launch", "stop", "--run-dir", run_dir)
+    assert run_dir in stopped
+    check_wording(stopped)
     assert all(not is_up(entry["pid"]) for entry in [status["manager"], *status["nodes"]])
     assert gone(launcher)
     assert sorted(path.name for path in (tmp_path / "run").iterdir()) == [
@@ -158,98 +163,103 @@ def test_detached_cluster_from_start_to_stop(tmp_path: Path) -> None:
     ]
 
 
-def test_everybody_finds_the_cluster_of_the_run_directory(launch: Launch, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_commands_and_client_find_cluster_through_run_directory(
+    launch: Launch, monkeypatch: pytest.MonkeyPatch
+) -> None:
     cluster = launch()
     run_dir = {"ZKV_RUN_DIR": str(cluster.run_dir)}
-    nobody = "tcp://127.0.0.1:1"
+    closed_port = "tcp://127.0.0.1:1"
     assert "OK" in succeed("client", "put", "key1", "value1", **run_dir)
     assert "server3" in succeed("admin", "status", **run_dir)
-    assert "10 keys" in succeed("bench", "--operations", "10", "--keys", "10", **run_dir)
+    assert json.loads(succeed("bench", "--operations", "10", "--keys", "10", "--json", **run_dir))
     assert "server3" in succeed("launch", "status", **run_dir)
     monkeypatch.setenv("ZKV_RUN_DIR", str(cluster.run_dir))
     with Client() as kv:
         assert kv.get("key1") == "value1"
 
     # ZKV_MANAGER overrides ZKV_RUN_DIR, and --manager overrides both.
-    assert nobody in run("client", "get", "key1", "--timeout", "0.2", **run_dir, ZKV_MANAGER=nobody).stderr
-    assert "value1" in succeed("client", "get", "key1", "--manager", cluster.manager, **run_dir, ZKV_MANAGER=nobody)
+    assert closed_port in run("client", "get", "key1", "--timeout", "0.2", **run_dir, ZKV_MANAGER=closed_port).stderr
+    assert "value1" in succeed(
+        "client", "get", "key1", "--manager", cluster.manager, **run_dir, ZKV_MANAGER=closed_port
+    )
 
-    # If the cluster of ZKV_RUN_DIR is gone, commands do not turn to one at the default port.
+    # If the cluster of ZKV_RUN_DIR has exited, commands do not fall back to the default port.
     record = cluster.run_dir / "cluster.json"
     left = record.read_text()
     cluster.end()
-    record.write_text(left)  # as a killed launcher leaves it
+    record.write_text(left)  # as a killed launcher would leave it
     done = run("client", "flush", "--all", "--yes", **run_dir)
     assert (done.returncode, done.stdout) == (3, "")
-    assert f"no cluster runs in {cluster.run_dir}, which ZKV_RUN_DIR names" in done.stderr
-    with Client() as kv:  # no error: its cluster may be started later
+    assert str(cluster.run_dir) in done.stderr
+    check_wording(done.stderr)
+    with Client() as kv:  # no error, because the cluster may be started later
         assert kv.manager == "tcp://127.0.0.1:5550"
     record.unlink()
 
 
 @pytest.mark.parametrize("request_", [["status"], ["stop"], ["kill", "server1"], ["restart", "manager"]])
-def test_without_a_cluster(tmp_path: Path, request_: list[str]) -> None:
+def test_request_without_cluster_exits_with_status_3(tmp_path: Path, request_: list[str]) -> None:
     done = run("launch", *request_, "--run-dir", str(tmp_path / "run"))
     assert done.returncode == 3
-    assert done.stderr == (
-        f"Error: no cluster runs in {tmp_path}/run: start one with `zkv-launch start`, "
-        "or name its directory with --run-dir\n"
-    )
+    assert str(tmp_path / "run") in done.stderr
+    check_wording(done.stderr)
     assert not (tmp_path / "run").exists()
 
 
-def test_status_says_what_is_dead(launch: Launch) -> None:
+def test_status_shows_killed_node_as_dead(launch: Launch) -> None:
     cluster = launch()
     pid = cluster.node("server2")["pid"]
-    assert cluster.ask("kill", "server2") == (
-        f"server2 (pid {pid}) of the cluster in {cluster.run_dir} was sent SIGKILL\n"
-    )
+    output = cluster.command("kill", "server2")
+    assert re.search(rf"server2 .*\b{pid}\b.*{re.escape(str(cluster.run_dir))}", output)
+    check_wording(output)
     assert cluster.node("server2").items() >= {"pid": None, "up": False, "state": "dead"}.items()
-    assert re.search(r"^server2 +- +dead +tcp://", cluster.ask("status"), re.MULTILINE)
+    assert re.search(r"^server2 +- +dead +tcp://", cluster.command("status"), re.MULTILINE)
     done = run("launch", "kill", "server2", "--run-dir", str(cluster.run_dir))
-    assert (done.returncode, done.stderr) == (3, "Error: server2 is not running\n")
+    assert (done.returncode, "server2" in done.stderr) == (3, True)
+    check_wording(done.stderr)
 
 
-def test_run_directory_too_long_for_a_socket_address(tmp_path: Path) -> None:
+def test_run_directory_may_be_longer_than_socket_address(tmp_path: Path) -> None:
     run_dir = str(tmp_path / ("long" * 30))
     succeed("launch", "start", *SMALL, "--detach", "--run-dir", run_dir)
     assert "server3" in succeed("launch", "status", "--run-dir", run_dir)
     succeed("launch", "stop", "--run-dir", run_dir)
 
 
-def test_who_is_about_to_lose_keys_is_asked(launch: Launch) -> None:
-    """On a terminal. The other tests here run commands without one, which do not ask."""
+def test_kill_and_stop_prompt_on_terminal_before_losing_keys(launch: Launch) -> None:
+    """The other tests run these commands without a terminal, where they do not prompt."""
     cluster = launch(*SMALL, "--durability", "none")
     run_dir = {"ZKV_RUN_DIR": str(cluster.run_dir)}
     succeed("client", "put", "key1", "value1", **run_dir)
     done = answering("n", "launch", "kill", "server1", "server2", **run_dir)
-    assert f"Kill 2 nodes of the cluster in {cluster.run_dir}? It has 2 copies of each key" in done.stdout
+    assert re.search(rf"\b2\b.*{re.escape(str(cluster.run_dir))}.*\b2\b", done.stdout)
+    check_wording(done.stdout)
     done = answering("n", "launch", "stop", **run_dir)
-    assert f"Stop the cluster in {cluster.run_dir}, which holds 1 key?" in done.stdout
+    assert re.search(rf"{re.escape(str(cluster.run_dir))}.*\b1\b", done.stdout)
+    check_wording(done.stdout)
     assert done.returncode == 130
     assert "value1" in succeed("client", "get", "key1", **run_dir)
     assert "?" not in answering("n", "launch", "stop", "--yes", **run_dir).stdout
     assert cluster.process.wait(WAIT_S) == 0
 
 
-# --- no orphan ----------------------------------------------------------------------------------------------------
+# --- --- no orphaned processes --- ------------------------------------------------------------------------------------
 
 
-def test_ctrl_c_stops_all_in_order(launch: Launch) -> None:
+def test_ctrl_c_stops_nodes_then_manager(launch: Launch) -> None:
     cluster = launch()
     pids = cluster.pids()
     group = os.getpgid(cluster.process.pid)
-    assert all(os.getpgid(pid) != group for pid in pids)  # Ctrl-C in a terminal reaches the launcher alone
+    assert all(os.getpgid(pid) != group for pid in pids)  # so Ctrl-C reaches only the launcher
     os.killpg(group, signal.SIGINT)
     assert cluster.process.wait(WAIT_S) == 0
     assert not any(is_up(pid) for pid in pids)
-    log = (cluster.run_dir / "launcher.log").read_text()
-    ends = re.findall(r"launcher: (\w+) ended with status 0$", log, re.MULTILINE)
-    assert sorted(ends[:3]) == ["server1", "server2", "server3"]
-    assert ends[3:] == ["manager"]
+    exits = cluster.clean_exits()
+    assert sorted(exits[:3]) == ["server1", "server2", "server3"]
+    assert exits[3:] == ["manager"]
 
 
-def test_ctrl_c_during_the_start(tmp_path: Path) -> None:
+def test_ctrl_c_during_start_cleans_up(tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     process = subprocess.Popen(
         command("launch", "start", *SMALL, "--run-dir", str(run_dir)),
@@ -267,27 +277,25 @@ def test_ctrl_c_during_the_start(tmp_path: Path) -> None:
     assert not (run_dir / "cluster.json").exists()
 
 
-def test_stop_does_not_wait_for_a_stopped_process(launch: Launch) -> None:
+def test_stop_shuts_down_paused_processes_cleanly(launch: Launch) -> None:
     cluster = launch()
     pids = cluster.pids()
-    cluster.ask("kill", "server1", "manager", "--signal", "STOP")
-    cluster.ask("stop")
+    cluster.command("kill", "server1", "manager", "--signal", "STOP")
+    cluster.command("stop")
     assert not any(is_up(pid) for pid in pids)
     assert cluster.process.wait(WAIT_S) == 0
-    log = (cluster.run_dir / "launcher.log").read_text()
-    assert "server1 ended with status 0" in log  # and not by SIGKILL after a timeout
-    assert "manager ended with status 0" in log
+    assert {"server1", "manager"} <= set(cluster.clean_exits())  # not killed after a timeout
 
 
-def test_sigkill_of_the_launcher_leaves_nothing_and_hinders_nobody(launch: Launch) -> None:
+def test_killed_launcher_leaves_no_process_and_allows_new_start(launch: Launch) -> None:
     cluster = launch()
     pids = cluster.pids()
     port = cluster.manager.rpartition(":")[2]
-    cluster.ask("kill", "server2", "--signal", "STOP")  # so it would not react to SIGTERM
+    cluster.command("kill", "server2", "--signal", "STOP")  # so that it cannot handle SIGTERM
     cluster.process.kill()
     assert all(gone(pid) for pid in pids)
     cluster.process.wait(WAIT_S)
-    assert (cluster.run_dir / "cluster.json").exists()  # nobody was left to remove it
+    assert (cluster.run_dir / "cluster.json").exists()  # the killed launcher could not remove it
     assert (cluster.run_dir / "control.sock").exists()
     assert run("launch", "status", "--run-dir", str(cluster.run_dir)).returncode == 3
 
@@ -301,7 +309,7 @@ def test_sigkill_of_the_launcher_leaves_nothing_and_hinders_nobody(launch: Launc
 def test_start_kills_a_recorded_process_only_if_it_is_a_server_of_this_directory(
     launch: Launch, tmp_path: Path, differs: str
 ) -> None:
-    """Another directory or program with the same pid and start time is what a copy or a reboot leads to."""
+    """After a copy or a reboot, the same pid and start time may belong to another directory or program."""
     run_dir = tmp_path / "run"
     run_dir.mkdir()
     (run_dir / "lock").touch()
@@ -315,141 +323,142 @@ def test_start_kills_a_recorded_process_only_if_it_is_a_server_of_this_directory
         left.kill()
 
 
-# --- what cannot be -----------------------------------------------------------------------------------------------
+# --- --- refused requests --- -----------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("detach", [["--detach"], []])
-def test_second_start_in_the_same_run_directory(launch: Launch, detach: list[str]) -> None:
+def test_second_start_in_same_run_directory_is_refused(launch: Launch, detach: list[str]) -> None:
     cluster = launch()
     pids = cluster.pids()
     done = run("launch", "start", *SMALL, *detach, "--run-dir", str(cluster.run_dir))
     assert done.returncode == 2
-    assert done.stderr == (
-        f"Error: a cluster already runs in {cluster.run_dir} (launcher pid {cluster.process.pid}): end it with "
-        f"`zkv-launch stop --run-dir {cluster.run_dir}`, or start this one beside it with --run-dir OTHER --port 0\n"
-    )
+    assert str(cluster.process.pid) in done.stderr
+    assert f"zkv-launch stop --run-dir {cluster.run_dir}" in done.stderr
+    check_wording(done.stderr)
     assert cluster.pids() == pids
 
 
 @pytest.mark.parametrize("detach", [["--detach"], []])
-def test_port_taken(tmp_path: Path, detach: list[str]) -> None:
+def test_start_on_port_in_use_is_refused(tmp_path: Path, detach: list[str]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         done = run("launch", "start", "--port", str(port), *detach, "--run-dir", str(tmp_path / "run"))
     assert done.returncode == 2
-    assert done.stderr == (
-        f"Error: port {port} cannot be used (address already in use): "
-        "name another with --port, or --port 0 for any free one\n"
-    )
+    assert str(port) in done.stderr
+    check_wording(done.stderr)
     assert not marked_processes()
 
 
-def test_second_cluster_on_the_same_port(launch: Launch, tmp_path: Path) -> None:
+def test_second_cluster_on_same_port_is_refused(launch: Launch, tmp_path: Path) -> None:
     cluster = launch()
     port = cluster.manager.rpartition(":")[2]
     done = run("launch", "start", "--port", port, "--detach", "--run-dir", str(tmp_path / "second"))
     assert done.returncode == 2
-    assert f"port {port} cannot be used" in done.stderr
+    assert re.search(rf"\b{port}\b.*--port", done.stderr)
     assert done.stderr.count("\n") == 1
 
 
-def test_directory_that_is_not_ours(tmp_path: Path) -> None:
+def test_start_in_foreign_directory_is_refused(tmp_path: Path) -> None:
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine" / "state").write_text("precious")
     done = run("launch", "start", *SMALL, "--run-dir", str(tmp_path / "mine"))
     assert done.returncode == 2
-    assert "is not empty and no run directory of zkv" in done.stderr
+    check_wording(done.stderr)
     assert (tmp_path / "mine" / "state").read_text() == "precious"
     (tmp_path / "mine" / "state").unlink()
 
 
 @pytest.mark.parametrize(
-    ("arguments", "complaint"),
+    ("arguments", "named"),
     [
-        (["start", "--nodes", "2", "--rep", "3"], "--replicas <= --nodes"),
-        (["start", "--nodes", "0"], "--nodes is 0"),
-        (["start", "--lease-ms", "100000"], "--lease-ms is 100000"),
+        (["start", "--nodes", "2", "--rep", "3"], "--replicas.*--nodes"),
+        (["start", "--nodes", "0"], r"--nodes\b.*\b0\b"),
+        (["start", "--lease-ms", "100000"], "--lease-ms.*100000"),
         (["start", "--port", "70000"], "70000"),
         (["kill"], "NAME"),
         (["kill", "server1", "--after", "-1"], "--after"),
         (["kill", "server1", "--signal", "HUP"], "HUP"),
-        (["restart"], "manager|NAME"),
+        (["restart"], r"manager\|NAME"),
     ],
 )
-def test_wrong_usage(tmp_path: Path, arguments: list[str], complaint: str) -> None:
+def test_invalid_arguments_exit_with_status_2(tmp_path: Path, arguments: list[str], named: str) -> None:
     done = run("launch", *arguments, "--run-dir", str(tmp_path / "run"))
     assert done.returncode == 2
-    assert complaint in done.stderr
+    assert re.search(named, done.stderr)
     assert not (tmp_path / "run").exists()
 
 
-def test_kill_of_an_unknown_name(launch: Launch) -> None:
+def test_kill_of_unknown_name_lists_known_names(launch: Launch) -> None:
     done = run("launch", "kill", "server4", "--run-dir", str(launch().run_dir))
     assert done.returncode == 2
-    assert done.stderr == "Error: there is no 'server4' here: there are server1, server2, server3, manager\n"
+    assert re.fullmatch(r"Error: .*'server4'.* server1, server2, server3, manager\n", done.stderr)
 
 
 # --- deaths -------------------------------------------------------------------------------------------------------
 
 
-def reaped(cluster: Launched, name: str) -> bool:
-    """Whether the manager has logged a report from the launcher that it reaped `name`."""
-    record = json.loads((cluster.run_dir / "cluster.json").read_text())
-    boot = next(node["boot"] for node in record["nodes"] if node["name"] == name)
-    return f"{name} ({boot}) is dead: its process was reaped" in (cluster.run_dir / "manager.log").read_text()
+def assert_reported(cluster: Launched, name: str) -> None:
+    """Wait for the manager's event about the death of `name`, and check that its evidence is the launcher's report."""
+    boot = cluster.node(name)["boot"]
+    with AdminLink(cluster.manager, timeout_s=WAIT_S) as link:
+        (death,) = eventually(
+            lambda: [event for event in link.events()[0] if event["kind"] == "death" and event["boot"] == boot],
+            "the death is reported",
+        )
+    check_wording(death["evidence"])
 
 
-def test_reaped_child_is_reported(launch: Launch) -> None:
-    cluster = launch(*SMALL, *PATIENT)
-    os.kill(cluster.node("server2")["pid"], signal.SIGKILL)  # without the launcher
-    eventually(lambda: reaped(cluster, "server2"), "the manager is told")
+def test_reaped_node_is_reported_to_manager(launch: Launch) -> None:
+    cluster = launch(*SMALL, *NO_TIMEOUTS)
+    os.kill(cluster.node("server2")["pid"], signal.SIGKILL)  # bypassing the launcher
+    assert_reported(cluster, "server2")
     with AdminLink(cluster.manager) as link:
         states = {node["name"]: node["state"] for node in link.status()["nodes"]}
     assert states == {"server1": "up", "server2": "dead", "server3": "up"}
 
 
 def test_death_is_reported_to_a_manager_that_was_down(launch: Launch) -> None:
-    cluster = launch(*SMALL, *PATIENT, "--no-manager-restart")
-    cluster.ask("kill", "manager")
-    cluster.ask("kill", "server2")
-    assert cluster.status()["manager"]["up"] is False  # and the launcher answers meanwhile
-    cluster.ask("restart", "manager")
-    eventually(lambda: reaped(cluster, "server2"), "the manager is told")
+    cluster = launch(*SMALL, *NO_TIMEOUTS, "--no-manager-restart")
+    cluster.command("kill", "manager")
+    cluster.command("kill", "server2")
+    assert cluster.status()["manager"]["up"] is False  # the launcher still replies
+    cluster.command("restart", "manager")
+    assert_reported(cluster, "server2")
 
 
 def test_death_is_reported_to_a_manager_that_was_paused(launch: Launch) -> None:
-    cluster = launch(*SMALL, *PATIENT)
-    cluster.ask("kill", "manager", "--signal", "STOP")
-    cluster.ask("kill", "server2")
-    cluster.ask("status")
-    cluster.ask("kill", "manager", "--signal", "CONT")
-    eventually(lambda: reaped(cluster, "server2"), "the manager is told")
+    cluster = launch(*SMALL, *NO_TIMEOUTS)
+    cluster.command("kill", "manager", "--signal", "STOP")
+    cluster.command("kill", "server2")
+    cluster.command("status")
+    cluster.command("kill", "manager", "--signal", "CONT")
+    assert_reported(cluster, "server2")
 
 
-def test_kill_after(launch: Launch) -> None:
+def test_kill_with_after_delays_the_signal(launch: Launch) -> None:
     cluster = launch()
     pids = {name: cluster.node(name)["pid"] for name in ("server1", "server2", "server3")}
-    assert cluster.ask("kill", "server3", "--after", "3600") == (
-        f"server3 (pid {pids['server3']}) of the cluster in {cluster.run_dir} will be sent SIGKILL in 3600 s\n"
-    )
-    cluster.ask("kill", "server1", "--after", "0.05")
+    output = cluster.command("kill", "server3", "--after", "3600")
+    assert re.search(rf"server3 .*\b{pids['server3']}\b.*SIGKILL.*3600", output)
+    check_wording(output)
+    cluster.command("kill", "server1", "--after", "0.05")
     assert gone(pids["server1"])
     eventually(lambda: not cluster.node("server1")["up"], "server1 is reaped")
     assert is_up(pids["server3"])
 
 
-def test_pause_and_resume(launch: Launch) -> None:
+def test_stop_and_cont_signals_pause_and_resume_node(launch: Launch) -> None:
     cluster = launch()
     pid = cluster.node("server1")["pid"]
 
     def state() -> str:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
 
-    assert "was sent SIGSTOP" in cluster.ask("kill", "server1", "--signal", "stop")
+    assert "SIGSTOP" in cluster.command("kill", "server1", "--signal", "stop")
     eventually(lambda: state() == "T", "server1 is stopped")
     assert cluster.node("server1")["up"] is True
-    cluster.ask("kill", "server1", "--signal", "CONT")
-    eventually(lambda: state() != "T", "server1 goes on")
+    cluster.command("kill", "server1", "--signal", "CONT")
+    eventually(lambda: state() != "T", "server1 resumes")
 
 
 # --- the manager --------------------------------------------------------------------------------------------------
@@ -460,7 +469,7 @@ def test_manager_that_dies_is_restarted_on_its_port_with_its_state(launch: Launc
     before = cluster.status()["manager"]
     with AdminLink(before["endpoint"]) as link:
         map_before = link.status()
-    cluster.ask("kill", "manager")
+    cluster.command("kill", "manager")
     eventually(lambda: cluster.status()["manager"]["up"], "the manager is up again")
     after = cluster.status()["manager"]
     assert after["endpoint"] == before["endpoint"]
@@ -471,65 +480,67 @@ def test_manager_that_dies_is_restarted_on_its_port_with_its_state(launch: Launc
     assert map_after["map_version"] >= map_before["map_version"]
 
 
-def test_manager_that_dies_again_and_again(launch: Launch) -> None:
+def test_manager_is_restarted_after_repeated_kills(launch: Launch) -> None:
     cluster = launch()
     for _ in range(3):
         pid = eventually(lambda: cluster.status()["manager"]["pid"], "the manager is up")
-        cluster.ask("kill", "manager")
+        cluster.command("kill", "manager")
         assert not is_up(pid)
     eventually(lambda: cluster.status()["manager"]["up"], "the manager is up again")
     succeed("client", "put", "key1", "value1", "--timeout", "20", ZKV_MANAGER=cluster.manager)
 
 
-def test_restart_of_a_manager_that_runs(launch: Launch) -> None:
+def test_restart_replaces_running_manager_on_same_port(launch: Launch) -> None:
     cluster = launch()
     before = cluster.status()["manager"]
-    said = cluster.ask("restart", "manager")
+    output = cluster.command("restart", "manager")
     after = cluster.status()["manager"]
-    assert said == f"manager listens on {after['endpoint']} (pid {after['pid']})\n"
+    assert re.search(rf"{re.escape(after['endpoint'])} .*\b{after['pid']}\b", output)
+    check_wording(output)
     assert (after["endpoint"], after["pid"] != before["pid"]) == (before["endpoint"], True)
 
 
-def test_manager_restart_switched_off(launch: Launch) -> None:
+def test_manager_stays_down_with_no_manager_restart(launch: Launch) -> None:
     cluster = launch(*SMALL, "--no-manager-restart")
     endpoint = cluster.manager
-    cluster.ask("kill", "manager")
+    cluster.command("kill", "manager")
     assert cluster.status()["manager"] == {"endpoint": endpoint, "pid": None, "up": False}
-    assert re.search(r"^manager +- +dead +tcp://", cluster.ask("status"), re.MULTILINE)
+    assert re.search(r"^manager +- +dead +tcp://", cluster.command("status"), re.MULTILINE)
     done = run("client", "get", "key1", "--timeout", "0.3", ZKV_MANAGER=endpoint)
     assert done.returncode == 3
     assert done.stderr.count("\n") == 1
-    cluster.ask("restart", "manager")
+    cluster.command("restart", "manager")
     assert cluster.status()["manager"]["up"] is True
     assert run("client", "get", "key1", ZKV_MANAGER=endpoint).returncode == 1
 
 
-def test_the_port_of_a_manager_that_stays_away_is_free(launch: Launch) -> None:
-    """Connections are refused at once, and a manager that is started there by hand finds its cluster."""
+def test_port_of_dead_manager_is_released_with_no_manager_restart(launch: Launch) -> None:
+    """Connections are refused immediately, and a manager started manually on that port finds its cluster."""
     cluster = launch(*SMALL, "--no-manager-restart")
     endpoint = cluster.manager
     port = int(endpoint.rpartition(":")[2])
     succeed("client", "put", "key1", "value1", ZKV_MANAGER=endpoint)
-    cluster.ask("kill", "manager")
+    cluster.command("kill", "manager")
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.1", port))
-    by_hand = command("manager", "--state-dir", str(cluster.run_dir / "state"), "--bind", endpoint)
-    with subprocess.Popen(by_hand, env=environment(), stderr=subprocess.DEVNULL) as manager:
+    manual = command("manager", "--state-dir", str(cluster.run_dir / "state"), "--bind", endpoint)
+    with subprocess.Popen(manual, env=environment(), stderr=subprocess.DEVNULL) as manager:
         try:
-            eventually(lambda: run("client", "get", "key1", ZKV_MANAGER=endpoint).returncode == 0, "it has its cluster")
+            eventually(lambda: run("client", "get", "key1", ZKV_MANAGER=endpoint).returncode == 0, "the manager serves")
             refused = run("launch", "restart", "manager", "--run-dir", str(cluster.run_dir))
             assert refused.returncode == 2
-            assert f"port {port} cannot be used (address already in use): if that is a manager" in refused.stderr
+            assert str(port) in refused.stderr
+            check_wording(refused.stderr)
         finally:
             manager.terminate()
-    cluster.ask("restart", "manager")
+    cluster.command("restart", "manager")
     assert succeed("client", "get", "key1", "--raw", ZKV_MANAGER=endpoint).strip() == "value1"
 
 
-def test_lock_is_not_inherited(launch: Launch) -> None:
+def test_children_do_not_inherit_run_directory_lock(launch: Launch) -> None:
     """Otherwise a child that outlives its launcher for a moment would prevent the next start."""
     cluster = launch()
-    cluster.ask("kill", "server1", "--signal", "STOP")
+    cluster.command("kill", "server1", "--signal", "STOP")
     os.kill(cluster.process.pid, signal.SIGSTOP)
     for pid in marked_processes():
         links = [os.readlink(fd) for fd in Path(f"/proc/{pid}/fd").iterdir()] if pid != cluster.process.pid else []
@@ -539,14 +550,14 @@ def test_lock_is_not_inherited(launch: Launch) -> None:
     os.kill(cluster.process.pid, signal.SIGCONT)
 
 
-def test_launcher_sleeps_while_nothing_happens(launch: Launch) -> None:
+def test_idle_launcher_does_not_busy_poll(launch: Launch) -> None:
     cluster = launch()
 
     def switches() -> int:
         text = Path(f"/proc/{cluster.process.pid}/status").read_text()
         return int(re.findall(r"^voluntary_ctxt_switches:\s+(\d+)", text, re.MULTILINE)[0])
 
-    cluster.ask("status")  # when it answers the start is complete
+    cluster.command("status")  # once it replies, the start is complete
     before = switches()
-    time.sleep(0.5)  # not to wait for something: this is the time in which nothing may happen
+    time.sleep(0.5)  # the measurement interval
     assert switches() - before <= 5

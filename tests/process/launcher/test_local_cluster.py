@@ -1,8 +1,9 @@
-"""`LocalCluster`, and with it what a cluster of real processes does when its members die, pause and return."""
+"""`LocalCluster`, and how a cluster of real processes behaves when its members die, pause and resume."""
 
 from __future__ import annotations
 
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -15,8 +16,9 @@ from pathlib import Path
 import pytest
 
 from tests.process.support import WAIT_S, environment, eventually, gone, is_up, succeed
+from tests.support.wording import check_wording, raises
 from zkv import LocalCluster
-from zkv.errors import LaunchError, SettingError
+from zkv.errors import LaunchError, NotRunning, SettingError
 
 pytestmark = [
     pytest.mark.process,
@@ -25,7 +27,7 @@ pytestmark = [
 
 Make = Callable[..., LocalCluster]
 RECONNECTED_S = 1.5
-"""Within this time ZeroMQ tries again to connect."""
+"""ZeroMQ retries a connection within this time."""
 
 
 def pids_of(cluster: LocalCluster) -> dict[str, int]:
@@ -33,7 +35,7 @@ def pids_of(cluster: LocalCluster) -> dict[str, int]:
     return {entry.get("name", "manager"): entry["pid"] for entry in [status["manager"], *status["nodes"]]}
 
 
-def test_from_start_to_close(tmp_path: Path) -> None:
+def test_cluster_serves_until_close_and_then_leaves_nothing(tmp_path: Path) -> None:
     with LocalCluster(nodes=3, replicas=2, shards=64) as cluster, cluster.client() as kv:
         assert cluster.names == ["server1", "server2", "server3"]
         assert cluster.health()["inactive_shards"] == 0
@@ -43,29 +45,29 @@ def test_from_start_to_close(tmp_path: Path) -> None:
         pids = [*pids_of(cluster).values(), cluster.launcher_pid]
         run_dir = cluster.run_dir
         assert (run_dir / "server1.log").exists()
-        assert repr(cluster) == f"<LocalCluster of 3 nodes, {cluster.manager}>"
+        assert re.fullmatch(rf"<LocalCluster\D+3\D+{re.escape(cluster.manager)}>", repr(cluster))
     assert not any(is_up(pid) for pid in pids)
     assert not run_dir.exists()
     cluster.close()
-    with pytest.raises(LaunchError, match="closed"):
+    with raises(LaunchError):
         cluster.status()
 
 
-def test_two_clusters_at_once(local_cluster: Make) -> None:
+def test_two_clusters_are_independent(local_cluster: Make) -> None:
     first, second = (local_cluster(nodes=1, replicas=1, shards=16) for _ in range(2))
     with first.client() as one, second.client() as two:
         one.put("key", "first")
         assert two.get("key") is None
 
 
-def test_run_directory_of_ones_own_is_kept(tmp_path: Path) -> None:
+def test_explicit_run_directory_is_kept(tmp_path: Path) -> None:
     with LocalCluster(nodes=1, replicas=1, shards=16, run_dir=tmp_path / "mine") as cluster:
-        # The commands see it too.
+        # The commands can use it too.
         assert "server1" in succeed("launch", "status", "--run-dir", str(cluster.run_dir))
     assert (tmp_path / "mine" / "server1.log").exists()
 
 
-def test_settings_reach_the_cluster(local_cluster: Make) -> None:
+def test_settings_are_passed_to_manager(local_cluster: Make) -> None:
     cluster = local_cluster(nodes=1, replicas=1, shards=16, lease_ms=700, drift_margin=0.125)
     assert cluster.health()["shards"] == 16
     manager = Path(f"/proc/{pids_of(cluster)['manager']}/cmdline").read_text().split("\0")
@@ -74,36 +76,31 @@ def test_settings_reach_the_cluster(local_cluster: Make) -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "complaint"),
-    [
-        ({"replicas": 4, "nodes": 3}, "replicas <= nodes"),
-        ({"lease": 3}, "no cluster setting lease"),
-        ({"port": -1}, "port is -1"),
-    ],
+    ("options", "named"),
+    [({"replicas": 4, "nodes": 3}, "replicas.*nodes"), ({"lease": 3}, r"\blease\b"), ({"port": -1}, "port.*-1")],
 )
-def test_settings_that_cannot_be(options: dict[str, int], complaint: str) -> None:
-    with pytest.raises(SettingError, match=complaint):
+def test_invalid_settings_raise_setting_error(options: dict[str, int], named: str) -> None:
+    with pytest.raises(SettingError, match=named):
         LocalCluster(**options)  # type: ignore[arg-type]
 
 
-def test_port_taken() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(LaunchError, match="cannot be used"):
+def test_port_in_use_raises_launch_error() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(LaunchError, match="--port"):
         LocalCluster(port=taken.getsockname()[1])
 
 
-def test_a_start_that_fails_leaves_its_logs_and_says_where(tmp_path: Path) -> None:
-    with pytest.raises(
-        LaunchError, match=r"not every shard was served within 0\.01 s( \(.+\))?; the logs are in "
-    ) as failed:
+def test_failed_start_keeps_logs_and_names_their_directory(tmp_path: Path) -> None:
+    with raises(LaunchError) as failed:
         LocalCluster(nodes=2, replicas=2, start_timeout_s=0.01)
-    run_dir = Path(str(failed.value).rpartition("the logs are in ")[2])
+    run_dir = Path(str(failed.value).split()[-1])
+    check_wording(re.sub(r" \(.*\)", "", str(failed.value)))  # without the manager's last log line, which varies
     assert (run_dir / "manager.log").exists()
     for log in run_dir.iterdir():
         log.unlink()
     run_dir.rmdir()
 
 
-# --- it ends with the process that made it ------------------------------------------------------------------------
+# --- --- the cluster stops with its owner process --- -----------------------------------------------------------------
 
 SCRIPT = """
 import os, sys, threading
@@ -131,8 +128,8 @@ def script(rest: str) -> tuple[subprocess.Popen[str], list[int], Path]:
 
 
 @pytest.mark.parametrize("forked", [False, True])
-def test_its_process_is_killed(forked: bool) -> None:
-    """The cluster ends with it, even if a forked copy of the process holds the same pipes and lives on."""
+def test_cluster_stops_when_owner_is_killed(forked: bool) -> None:
+    """This holds even if a forked child of the owner survives and keeps the pipes open."""
     fork = "if os.fork() == 0: import time; time.sleep(1000)\nsys.stdin.read()\n"
     process, pids, run_dir = script("make()\n" + (fork if forked else "sys.stdin.read()\n"))
     with process:
@@ -147,7 +144,7 @@ def test_its_process_is_killed(forked: bool) -> None:
             os.kill(pid, signal.SIGKILL)
 
 
-def test_its_process_ends_without_close() -> None:
+def test_cluster_stops_when_owner_exits_without_close() -> None:
     process, pids, run_dir = script("make()\n")
     with process:
         assert process.wait(WAIT_S) == 0
@@ -155,7 +152,7 @@ def test_its_process_ends_without_close() -> None:
     assert not run_dir.exists()
 
 
-def test_the_end_of_a_forked_copy_ends_nothing() -> None:
+def test_cluster_survives_exit_of_forked_child() -> None:
     process, pids, _ = script(
         "make()\nif os.fork() == 0: sys.exit()\nos.wait()\nprint('waited', flush=True)\nsys.stdin.read()\n"
     )
@@ -166,7 +163,7 @@ def test_the_end_of_a_forked_copy_ends_nothing() -> None:
         process.communicate("")
 
 
-def test_the_thread_that_made_it_ends() -> None:
+def test_cluster_survives_exit_of_creating_thread() -> None:
     process, pids, _ = script(
         "thread = threading.Thread(target=make)\n"
         "thread.start()\n"
@@ -177,30 +174,30 @@ def test_the_thread_that_made_it_ends() -> None:
     with process:
         assert process.stdout is not None
         assert process.stdout.readline() == "joined\n"
-        assert all_live_on(pids)
+        assert all_survive(pids)
         process.communicate("")
 
 
-def all_live_on(pids: list[int]) -> bool:
-    """Whether none of them ends soon. (If the kernel took the thread for their parent, it would kill them at once.)"""
+def all_survive(pids: list[int]) -> bool:
+    """Return whether none exits soon. If the kernel treated the thread as their parent, it would kill them at once."""
     return not any(gone(pid, 0.05) for pid in pids)
 
 
-def test_its_launcher_is_killed(local_cluster: Make) -> None:
+def test_cluster_stops_when_launcher_is_killed(local_cluster: Make) -> None:
     cluster = local_cluster(nodes=2, replicas=2, shards=16)
     pids = pids_of(cluster)
     os.kill(cluster.launcher_pid, signal.SIGKILL)
     assert all(gone(pid) for pid in pids.values())
-    with pytest.raises(LaunchError, match="no cluster runs"):
+    with pytest.raises(NotRunning):
         cluster.status()
     cluster.close()
     assert not cluster.run_dir.exists()
 
 
-# --- members die, pause, return -----------------------------------------------------------------------------------
+# --- --- members die, pause and resume --- ----------------------------------------------------------------------------
 
 
-def test_kill_returns_when_they_are_dead(local_cluster: Make) -> None:
+def test_kill_waits_for_death_and_rejects_invalid_requests(local_cluster: Make) -> None:
     cluster = local_cluster(nodes=4, replicas=3, shards=64)
     pids = pids_of(cluster)
     with cluster.client() as kv:
@@ -210,19 +207,19 @@ def test_kill_returns_when_they_are_dead(local_cluster: Make) -> None:
         assert not is_up(pids["server1"])
         assert not is_up(pids["server3"])
         assert kv.mget(list(keys)) == list(keys.values())
-    with pytest.raises(LaunchError, match="server1 is not running"):
+    with raises(LaunchError):
         cluster.kill("server1")
-    with pytest.raises(LaunchError, match="there is no 'server9' here"):
+    with pytest.raises(LaunchError, match="'server9'"):
         cluster.kill("server9")
-    with pytest.raises(LaunchError, match="there is no signal 'HUP' here: there are KILL"):
+    with pytest.raises(LaunchError, match=r"'HUP'.*KILL"):
         cluster.kill("server2", signal="HUP")
-    with pytest.raises(LaunchError, match="kill needs names"):
+    with raises(LaunchError):
         cluster.kill(["server2", "server4"])  # type: ignore[arg-type]
-    assert cluster.health()["nodes"], "the launcher goes on"
+    assert cluster.health()["nodes"], "the launcher is still running"
 
 
-def test_nobody_goes_on_connecting_to_the_dead(local_cluster: Make) -> None:
-    """A ZeroMQ socket does so for ever. After some hundred deaths a cluster did little else."""
+def test_peers_stop_reconnecting_to_dead_node(local_cluster: Make) -> None:
+    """A ZeroMQ socket reconnects forever, so sockets to dead nodes would accumulate and waste CPU time."""
     cluster = local_cluster(nodes=3, replicas=2, shards=16)
     with cluster.client() as kv:
         kv.mput({f"key{number}": number for number in range(100)})
@@ -236,7 +233,7 @@ def test_nobody_goes_on_connecting_to_the_dead(local_cluster: Make) -> None:
                 port.accept()
 
 
-def test_paused_primary_is_passed_over_and_returns(local_cluster: Make) -> None:
+def test_paused_primary_is_replaced_and_resumes_without_stale_read(local_cluster: Make) -> None:
     cluster = local_cluster(nodes=3, replicas=2, shards=64)
     with cluster.client(timeout_s=WAIT_S) as kv:
         first = kv.put("key", 1)
@@ -255,7 +252,7 @@ def test_paused_primary_is_passed_over_and_returns(local_cluster: Make) -> None:
         pytest.param(60.0, marks=pytest.mark.slow),
     ],
 )
-def test_the_cluster_goes_on_without_its_manager(local_cluster: Make, duration_s: float) -> None:
+def test_cluster_serves_without_manager(local_cluster: Make, duration_s: float) -> None:
     cluster = local_cluster(nodes=5, replicas=3, manager_restart=False)
     before = cluster.health()
     with cluster.client() as kv:  # a client that has the shard map does not need the manager
@@ -283,7 +280,7 @@ def test_the_cluster_goes_on_without_its_manager(local_cluster: Make, duration_s
 
 
 def test_client_without_a_subscription_finds_the_new_primary(local_cluster: Make) -> None:
-    """It gets no new shard map by broadcast: after a request without an answer it asks the manager, and tries again."""
+    """The client receives no shard map broadcasts, so after an unanswered request it asks the manager and retries."""
     cluster = local_cluster(nodes=5, replicas=3)
     with cluster.client(subscribe=False) as kv:
         first = kv.put("key1", "value1")
@@ -297,8 +294,8 @@ def test_client_without_a_subscription_finds_the_new_primary(local_cluster: Make
         assert third.server not in (first.server, second.server)
 
 
-def test_client_that_wrote_while_its_primary_died(local_cluster: Make) -> None:
-    """Writers in several threads do not notice more than a pause, and nothing acknowledged is lost."""
+def test_concurrent_writers_lose_nothing_when_primary_dies(local_cluster: Make) -> None:
+    """The writers see only a pause, and every acknowledged write is still there."""
     cluster = local_cluster(nodes=5, replicas=3)
     stop = threading.Event()
     newest: dict[str, tuple[int, int]] = {}
@@ -318,7 +315,9 @@ def test_client_that_wrote_while_its_primary_died(local_cluster: Make) -> None:
         victim = kv.locate("key0")
         cluster.kill(victim)
         seen = dict(newest)
-        eventually(lambda: all(newest[key][1] > seen[key][1] + 10 for key in seen), "all go on after the kill")
+        eventually(
+            lambda: all(newest[key][1] > seen[key][1] + 10 for key in seen), "all writers continue after the kill"
+        )
         stop.set()
         for thread in threads:
             thread.join()

@@ -1,9 +1,10 @@
-"""Clusters over a real sshd and on a real Slurm, on five network namespaces. They begin as docs/OPERATIONS.md says."""
+"""Clusters on a real sshd and a real Slurm, in five network namespaces, started as in docs/OPERATIONS.md."""
 
 from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 from collections.abc import Iterator
 from functools import partial
@@ -15,6 +16,7 @@ from tests.docs.pages import ROOT, Comparison, blocks_of
 from tests.process.support import gone
 from tests.support.machine_trial import HOSTS, Trial, torment_on_slurm, torment_over_ssh
 from tests.support.services import Site, missing, until
+from tests.support.wording import check_wording
 from zkv.launcher.remote.slurm import job_state
 
 pytestmark = pytest.mark.process
@@ -32,38 +34,38 @@ def site(request: pytest.FixtureRequest, namespaces: Any) -> Iterator[Site]:
         print(made.run("tail -n 40 .zkv/default/launcher.log", None))  # noqa: T201  # shown if the test has failed
 
 
-def as_written(site: Site, mark: str) -> None:
+def run_manual_block(site: Site, mark: str) -> None:
     (block,) = (block for block in blocks_of("docs/OPERATIONS.md") if mark in (block.not_run or ""))
     for _, command, shown in block.commands:
         printed = site.run(command)
         assert Comparison().same(shown, printed), printed
 
 
-def nothing_runs(site: Site) -> None:
+def wait_until_idle(site: Site) -> None:
     until(lambda: all(len(site.pids(host)) == 1 for host in HOSTS), "only the daemons are left")
 
 
 @on_ssh
 def test_over_ssh_a_cluster_outlives_its_launcher_and_keeps_its_data(site: Site) -> None:
-    as_written(site, "sshd")
+    run_manual_block(site, "sshd")
     trial = Trial(site)
     before = trial.status()
     assert [node["host"] for node in trial.health()["nodes"]] == [*HOSTS[:3]]
-    assert "wants a secret" in site.run('eval "$(zkv-launch env | head -1)"; HOME=/ zkv-client get key1', 77)
+    assert "--secret" in site.run('eval "$(zkv-launch env | head -1)"; HOME=/ zkv-client get key1', 77)
 
     launcher = trial.run_dir.read()["supervisor"]["pid"]
     os.kill(launcher, signal.SIGKILL)
     assert gone(launcher)
-    assert "takes it up again" in site.run("zkv-launch stop", 3)
-    assert "still runs --on" in site.run("zkv-launch start --detach", 2)
-    assert "take it up as it is" in site.run("zkv-launch start --detach --on ssh:hosts --rep 2", 2)
+    assert "zkv-launch start --detach --on ssh:" in site.run("zkv-launch stop", 3)
+    assert "--on ssh:" in site.run("zkv-launch start --detach", 2)
+    check_wording(site.run("zkv-launch start --detach --on ssh:hosts --rep 2", 2))
     site.run("zkv-client put key2 value2 --timeout 30; zkv-launch start --on ssh:hosts --detach")
     assert trial.status() == before
 
     site.run("echo delta >> hosts && zkv-launch add && zkv-launch stop")
-    nothing_runs(site)
+    wait_until_idle(site)
     site.run("zkv-launch start --on ssh:hosts --detach && zkv-admin drain server1")
-    until(lambda: len(site.pids("alpha")) == 1, "the drained machine is let go")
+    until(lambda: len(site.pids("alpha")) == 1, "the drained machine is released")
     assert site.run("zkv-client get key2 --raw") == "value2"
     site.run("zkv-launch stop")
 
@@ -71,7 +73,7 @@ def test_over_ssh_a_cluster_outlives_its_launcher_and_keeps_its_data(site: Site)
 @on_ssh
 @pytest.mark.slow
 def test_copy_of_run_directory_takes_over_only_a_stopped_cluster(site: Site) -> None:
-    as_written(site, "sshd")
+    run_manual_block(site, "sshd")
     trial, start = Trial(site), "zkv-launch start --on ssh:hosts --detach --port 0 --run-dir"
     before = trial.status()
     site.run("cp -a .zkv/default copy; cp -a copy other")
@@ -85,26 +87,26 @@ def test_copy_of_run_directory_takes_over_only_a_stopped_cluster(site: Site) -> 
     site.run(f"{start} copy --restore")
     assert site.run("ZKV_RUN_DIR=copy zkv-client get key1 --raw") == "value1"
     site.run("zkv-launch stop --run-dir copy")
-    nothing_runs(site)
+    wait_until_idle(site)
 
 
 @on_ssh
 @pytest.mark.parametrize(
-    ("line", "says"),
+    ("line", "named"),
     [
-        ("beta python=/bin/false", "/bin/false is no Python with this zkv"),
+        ("beta python=/bin/false", "/bin/false.*--python"),
         pytest.param("beta:23", "Connection refused", marks=pytest.mark.slow),
-        pytest.param("beta address=10.10.10.99", "no address of this machine", marks=pytest.mark.slow),
+        pytest.param("beta address=10.10.10.99", "10.10.10.99", marks=pytest.mark.slow),
     ],
 )
-def test_a_start_that_fails_says_why_and_leaves_nothing(site: Site, line: str, says: str) -> None:
-    assert says in site.run(f"printf 'alpha\\n{line}' > hosts; ! zkv-launch start --on ssh:hosts --detach")
-    nothing_runs(site)
+def test_failed_ssh_start_reports_reason_and_leaves_no_process(site: Site, line: str, named: str) -> None:
+    assert re.search(named, site.run(f"printf 'alpha\\n{line}' > hosts; ! zkv-launch start --on ssh:hosts --detach"))
+    wait_until_idle(site)
 
 
 @on_ssh
 @pytest.mark.slow
-def test_a_host_falls_silent_and_comes_back_with_another_address(site: Site) -> None:
+def test_ssh_cluster_survives_host_that_returns_with_new_address(site: Site) -> None:
     (site.home / "hosts").write_text("\n".join(HOSTS))
     site.run("zkv-launch start --on ssh:hosts --detach")
     torment_over_ssh(trial := Trial(site))
@@ -116,24 +118,24 @@ def test_a_host_falls_silent_and_comes_back_with_another_address(site: Site) -> 
 
 @on_slurm
 def test_on_slurm_a_cluster_heals_when_it_gets_another_machine(site: Site) -> None:
-    as_written(site, "Slurm")
+    run_manual_block(site, "Slurm")
     torment_on_slurm(trial := Trial(site))
     assert (trial.figures["lost"], trial.figures["errors"]) == (0, [])
     site.run("zkv-launch add && zkv-admin drain server3 && zkv-launch stop")
     until(lambda: not site.run("squeue -h"), "no job is left")
-    nothing_runs(site)
+    wait_until_idle(site)
 
 
 @on_slurm
 @pytest.mark.slow
-def test_the_ranks_of_a_job_share_results(site: Site) -> None:
+def test_slurm_example_job_shares_results_between_ranks(site: Site) -> None:
     assert "pi is 3.14159265" in site.run("sbatch --wait examples/slurm/job.sbatch; cat slurm-*.out")
-    nothing_runs(site)
+    wait_until_idle(site)
 
 
 @on_slurm
 @pytest.mark.slow
-def test_most_steps_are_cancelled_at_once_and_a_launcher_ends_with_its_job(site: Site) -> None:
+def test_slurm_cluster_survives_cancelled_steps_and_launcher_exits_with_job(site: Site) -> None:
     site.run("zkv-launch start --on slurm --nodes 3 --detach && zkv-client put key value")
     trial = Trial(site)
     leader = trial.health()["leader"]
@@ -141,26 +143,27 @@ def test_most_steps_are_cancelled_at_once_and_a_launcher_ends_with_its_job(site:
     name = first["name"].replace("manager", "server")
     trial.strike("two", name, lambda _: site.run(f"scancel {first['job']} {second['job']}"), 3)
     site.run("zkv-client get key && zkv-launch stop && salloc -N2 zkv-launch start --on allocation --detach")
-    until(lambda: not trial.run_dir.read(), "the launcher has ended")
+    until(lambda: not trial.run_dir.read(), "the launcher has exited")
 
 
 @on_ssh
 @pytest.mark.slow
-def test_lost_files_and_a_keeper_that_hangs(site: Site) -> None:
-    as_written(site, "sshd")
+def test_ssh_cluster_recovers_from_lost_files_and_hung_agent(site: Site) -> None:
+    run_manual_block(site, "sshd")
     trial, start = Trial(site), "zkv-launch start --on ssh:hosts --detach"
     for name, number in (("server1", signal.SIGKILL), ("server2", signal.SIGSTOP)):
         (record,) = site.home.glob(f"*/.zkv/clusters/*/{name}/run/processes.json")
-        node, keeper = trial.node(name), json.loads(record.read_text())[0]["pid"]
-        os.kill(keeper, signal.SIGSTOP)
+        node, agent = trial.node(name), json.loads(record.read_text())[0]["pid"]
+        os.kill(agent, signal.SIGSTOP)
         record.unlink() if number == signal.SIGKILL else os.kill(node["pid"], signal.SIGKILL)
-        os.kill(keeper, number)
+        os.kill(agent, number)
         until(partial(trial.is_healthy, 3, node["boot"]), "it is replaced")
     site.run("zkv-launch stop; cd .zkv; cp -a default/ssh backup; rm default/ssh/places.json")
-    nothing_runs(site)
-    assert "restore it" in site.run(start, 2)
+    wait_until_idle(site)
+    assert re.search(r"places\.json.*--fresh", site.run(start, 2))
     site.run("cd .zkv; rm -r default/*; mv backup default/ssh")
-    assert "must name them so" in site.run(f"echo delta > hosts2; {start.replace('hosts', 'hosts2')}", 2)
+    refusal = site.run(f"echo delta > hosts2; {start.replace('hosts', 'hosts2')}", 2)
+    assert re.search(r"alpha, beta, gamma.*hosts2", refusal)
     site.run(f"sed -i /gamma/d hosts; {start} && zkv-client get key1")
     assert trial.node("server3")["host"] == "gamma"
 
@@ -174,9 +177,9 @@ def test_slurm_jobs_get_the_users_partition_and_added_nodes_get_separate_machine
     assert set(site.run("squeue -h -t all -o %P").split()) == {"other"}
     job = Trial(site).node("server1")["job"].partition(".")[0]
     site.run(f"scancel {job}")
-    until(lambda: not Trial(site).run_dir.read(), "the launcher has ended with its first job")
+    until(lambda: not Trial(site).run_dir.read(), "the launcher has exited with its first job")
     until(lambda: not site.run("squeue -h"), "no job is left")
-    nothing_runs(site)
+    wait_until_idle(site)
 
 
 @on_slurm
@@ -194,9 +197,9 @@ def test_cluster_on_slurm_survives_a_controller_that_does_not_answer(site: Site)
     site.run("zkv-launch start --on slurm --nodes 3 --detach && zkv-client put key value")
     trial, controller = Trial(site), int((site.home / "slurmctld.pid").read_text())
     node = trial.node("server3")
-    keeper = int(site.run(f"ps -o ppid= -p {node['pid']}"))
+    agent = int(site.run(f"ps -o ppid= -p {node['pid']}"))
     os.kill(controller, signal.SIGSTOP)
-    os.kill(keeper, signal.SIGTERM)
+    os.kill(agent, signal.SIGTERM)
     until(lambda: "invalid job" in trial.run_dir.log("server3").read_text(), "srun has given up on the controller")
     os.kill(controller, signal.SIGCONT)
     until(partial(trial.is_healthy, 3, node["boot"]), "the node is replaced")

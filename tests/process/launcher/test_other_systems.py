@@ -1,4 +1,4 @@
-"""zkv on a system without Linux's calls and without /proc, as macOS is."""
+"""zkv on a system without Linux's system calls and without /proc, such as macOS."""
 
 import subprocess
 import sys

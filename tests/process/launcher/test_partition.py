@@ -1,4 +1,4 @@
-"""`LocalCluster.partition`: how a cluster of real processes behaves when members are cut off from each other."""
+"""`LocalCluster.partition`: how a cluster of real processes behaves under network partitions."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from tests.process.support import WAIT_S, eventually
+from tests.support.wording import raises
 from zkv import LocalCluster
 from zkv.errors import LaunchError, TimedOut, UsageError
 from zkv.runtime.client.admin_link import AdminLink
@@ -24,13 +25,13 @@ KEYS = {f"key{number}": number for number in range(64)}
 
 
 def states(cluster: LocalCluster) -> dict[str, str]:
-    """Name -> state according to the manager, of the nodes whose processes run."""
+    """Return name -> state in the manager's view, for the nodes whose processes are running."""
     boots = {node["boot"] for node in cluster.status()["nodes"] if node["up"]}
     return {node["name"]: node["state"] for node in cluster.health()["nodes"] if node["boot"] in boots}
 
 
-def shared(cluster: LocalCluster, *names: str) -> int:
-    """How many shards have copies on all of these."""
+def shared_shards(cluster: LocalCluster, *names: str) -> int:
+    """Return the number of shards that have a replica on each of these nodes."""
     with AdminLink(cluster.manager) as link:
         shard_map = link.map()
     boots = {boot for boot, member in shard_map.members.items() if member.name in names}
@@ -42,7 +43,7 @@ def kinds(cluster: LocalCluster) -> list[str]:
 
 
 class Writer(threading.Thread):
-    """Writes a counter under one key, and keeps what was acknowledged last."""
+    """Writes a counter under one key, and records the last acknowledged write."""
 
     def __init__(self, cluster: LocalCluster, key: str) -> None:
         super().__init__()
@@ -59,7 +60,7 @@ class Writer(threading.Thread):
                 self.acknowledged = (kv.put(self.key, count).version, count)
                 count += 1
 
-    def goes_on(self) -> None:
+    def wait_for_writes(self) -> None:
         """Wait for ten more writes."""
         seen = self.acknowledged[1]
         eventually(lambda: self.acknowledged[1] > seen + 10 or not self.is_alive(), f"{self.key} is written")
@@ -72,7 +73,7 @@ class Writer(threading.Thread):
 
 @pytest.fixture
 def writers() -> Iterator[Callable[..., list[Writer]]]:
-    """Makes writers, which end with the test."""
+    """Return a function that starts writers. They are stopped after the test."""
     made: list[Writer] = []
 
     def make(cluster: LocalCluster, *keys: str) -> list[Writer]:
@@ -84,28 +85,26 @@ def writers() -> Iterator[Callable[..., list[Writer]]]:
         writer.end()
 
 
-def check(kv: Any, writers: list[Writer]) -> None:
-    """Every writer's last acknowledged write is there."""
+def assert_acknowledged(kv: Any, writers: list[Writer]) -> None:
+    """Stop the writers, and check that each key holds its last acknowledged write."""
     for writer in writers:
         writer.end()
         entry = kv.entry(writer.key)
         assert (entry.version, entry.value) == writer.acknowledged
 
 
-def test_a_primary_that_is_cut_off_is_replaced_and_comes_back(
-    local_cluster: Make, writers: Callable[..., list[Writer]]
-) -> None:
-    """No acknowledged write is lost: a primary that is cut off must acknowledge none any more."""
+def test_partitioned_primary_is_replaced_and_rejoins(local_cluster: Make, writers: Callable[..., list[Writer]]) -> None:
+    """A partitioned primary must stop acknowledging writes, so that no acknowledged write is lost."""
     cluster = local_cluster(nodes=4, replicas=3, shards=64)
     with cluster.client(timeout_s=WAIT_S) as kv:
         kv.mput(KEYS)
         busy = writers(cluster, "key0", "key1", "key2", "key3")
         for writer in busy:
-            writer.goes_on()
+            writer.wait_for_writes()
         victim = kv.locate("key0")
         cluster.partition(victim)
         for writer in busy:
-            writer.goes_on()
+            writer.wait_for_writes()
         cluster.wait_healthy()
         assert kv.exists("key0")
         assert kv.locate("key0") != victim
@@ -115,32 +114,34 @@ def test_a_primary_that_is_cut_off_is_replaced_and_comes_back(
         cluster.reconnect()
         cluster.wait_healthy()
         assert states(cluster) == dict.fromkeys(cluster.names, "up")
-        check(kv, busy)
+        assert_acknowledged(kv, busy)
         rest = [key for key in KEYS if key not in {writer.key for writer in busy}]
         assert kv.mget(rest) == [KEYS[key] for key in rest]
 
 
-def test_two_nodes_that_cannot_reach_each_other(local_cluster: Make, writers: Callable[..., list[Writer]]) -> None:
-    """The manager hears both. Once their accusations have lasted it must let them share no shard (SAFETY 32)."""
+def test_nodes_partitioned_from_each_other_stop_sharing_shards(
+    local_cluster: Make, writers: Callable[..., list[Writer]]
+) -> None:
+    """Both reach the manager, which must separate them once their peer reports have persisted (SAFETY 32)."""
     cluster = local_cluster(nodes=4, replicas=3, shards=64)
     with cluster.client(timeout_s=WAIT_S) as kv:
         kv.mput(KEYS)
-        assert shared(cluster, "server1", "server2")
+        assert shared_shards(cluster, "server1", "server2")
         cluster.partition("server1", apart_from="server2")
         kv.mput({key: value + 1 for key, value in KEYS.items()})
         busy = writers(cluster, "key0", "key1", "key2", "key3")
         for writer in busy:
-            writer.goes_on()
-        eventually(lambda: not shared(cluster, "server1", "server2"), "they share no shard any more")
+            writer.wait_for_writes()
+        eventually(lambda: not shared_shards(cluster, "server1", "server2"), "they share no shard any more")
         eventually(lambda: cluster.health()["health"] == "healthy", "others take the copies")
         assert states(cluster) == dict.fromkeys(cluster.names, "up")
         cluster.reconnect()
-        check(kv, busy)
-        eventually(lambda: shared(cluster, "server1", "server2"), "they are brought together again")
+        assert_acknowledged(kv, busy)
+        eventually(lambda: shared_shards(cluster, "server1", "server2"), "they share shards again")
 
 
-def test_a_side_with_the_manager_and_one_without(local_cluster: Make) -> None:
-    """Two nodes are cut off together. The others, which reach the manager, must take over all shards."""
+def test_side_with_manager_takes_over_all_shards(local_cluster: Make) -> None:
+    """Two nodes are partitioned off together, and the other three still reach the manager."""
     cluster = local_cluster(nodes=5, replicas=3, shards=64)
     with cluster.client(timeout_s=WAIT_S) as kv:
         kv.mput(KEYS)
@@ -151,45 +152,47 @@ def test_a_side_with_the_manager_and_one_without(local_cluster: Make) -> None:
         assert kv.mget(list(KEYS)) == [value + 1 for value in KEYS.values()]
 
 
-def test_without_the_manager_reads_and_writes_go_on(local_cluster: Make, writers: Callable[..., list[Writer]]) -> None:
+def test_writes_continue_while_manager_is_partitioned(
+    local_cluster: Make, writers: Callable[..., list[Writer]]
+) -> None:
     cluster = local_cluster(nodes=3, replicas=2, shards=64)
     with cluster.client() as kv:
         kv.mput(KEYS)
         busy = writers(cluster, "key0", "key1")
         for writer in busy:
-            writer.goes_on()
+            writer.wait_for_writes()
         cluster.partition("manager")
-        eventually(lambda: "doubt" in kinds(cluster), "it hears nobody, and doubts itself")
+        eventually(lambda: "doubt" in kinds(cluster), "the manager suspects its own network")
         for writer in busy:
-            writer.goes_on()
+            writer.wait_for_writes()
         cluster.reconnect()
         cluster.wait_healthy()
-        check(kv, busy)
+        assert_acknowledged(kv, busy)
 
 
-def test_clients_alone_are_cut_off(local_cluster: Make) -> None:
+def test_partition_from_clients_times_out_calls_but_keeps_cluster_healthy(local_cluster: Make) -> None:
     cluster = local_cluster(nodes=1, replicas=1, shards=16)
     with cluster.client() as kv:
         kv.put("key", 1)
         cluster.partition("server1", apart_from=["clients"])
-        with pytest.raises(TimedOut) as cut:
+        with pytest.raises(TimedOut) as timed_out:
             kv.put("key", 2, timeout_s=0.3)
-        assert cut.value.outcome_unknown
-        assert cluster.wait_healthy()["health"] == "healthy"  # the manager has no complaint
+        assert timed_out.value.outcome_unknown
+        assert cluster.wait_healthy()["health"] == "healthy"  # the node still reaches the manager
         cluster.reconnect()
         assert kv.get("key") == 1
 
 
-def test_who_comes_later_is_cut_off_too(local_cluster: Make) -> None:
-    """A partition also holds for the process that replaces a dead node under its name."""
+def test_partition_applies_to_respawned_node(local_cluster: Make) -> None:
+    """A partition refers to a node's name, not to its process."""
     cluster = local_cluster(nodes=3, replicas=2, shards=16, respawn=True)
     cluster.partition("server1")
     cluster.kill("server1")
     eventually(
         lambda: cluster.status()["nodes"][0]["endpoint"] is not None and "server1" not in states(cluster),
-        "another process bears its name",
+        "the node is respawned",
     )
-    # `add` returns when server4 has its share. By then server1 would have joined, too, if it were not cut off.
+    # `add` returns when server4 has its share. By then server1 would have joined too, if it were not partitioned.
     assert cluster.add() == "server4"
     assert "server1" not in states(cluster)
     cluster.reconnect()
@@ -197,7 +200,7 @@ def test_who_comes_later_is_cut_off_too(local_cluster: Make) -> None:
     assert states(cluster) == dict.fromkeys(cluster.names, "up")
 
 
-def test_a_paused_node_is_not_waited_for(local_cluster: Make) -> None:
+def test_partition_does_not_wait_for_paused_node(local_cluster: Make) -> None:
     cluster = local_cluster(nodes=3, replicas=2, shards=16)
     with cluster.client(timeout_s=WAIT_S) as kv:
         cluster.pause("server1")
@@ -205,19 +208,19 @@ def test_a_paused_node_is_not_waited_for(local_cluster: Make) -> None:
         kv.mput(KEYS)
         cluster.resume("server1")
         cluster.wait_healthy()
-        assert states(cluster)["server1"] == "down"  # it runs, and nobody hears it
+        assert states(cluster)["server1"] == "down"  # it is running, but partitioned
         assert kv.mget(list(KEYS)) == list(KEYS.values())
 
 
-def test_what_cannot_be(local_cluster: Make) -> None:
+def test_invalid_partition_is_refused(local_cluster: Make) -> None:
     cluster = local_cluster(nodes=2, replicas=1, shards=16)
-    with pytest.raises(LaunchError, match="there is no 'server3' here"):
+    with pytest.raises(LaunchError, match="'server3'"):
         cluster.partition("server3")
-    with pytest.raises(LaunchError, match="there is no 'server3' here"):
+    with pytest.raises(LaunchError, match="'server3'"):
         cluster.partition("server1", apart_from="server3")
-    with pytest.raises(UsageError, match="two sides"):
+    with raises(UsageError):
         cluster.partition()
-    with pytest.raises(UsageError, match="both sides"):
+    with raises(UsageError):
         cluster.partition("server1", apart_from=["server1"])
     assert not (cluster.run_dir / "cuts.json").exists()
-    cluster.reconnect()  # nothing to end
+    cluster.reconnect()  # has no effect without a partition

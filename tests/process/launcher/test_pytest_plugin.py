@@ -1,4 +1,6 @@
-"""`zkv.pytest_plugin`: tests as users write them, in a separate pytest that finds the plugin as it does for them."""
+"""`zkv.pytest_plugin`: runs user-style tests in a separate pytest process, which finds the plugin by its entry
+point.
+"""
 
 from __future__ import annotations
 
@@ -49,11 +51,11 @@ def passed(run: pytest.Pytester, text: str, count: int, *arguments: str) -> pyte
 
 
 def clusters(run: pytest.Pytester) -> list[str]:
-    """The launcher pids that `note` has written, one for each call."""
+    """Return the launcher pids that `note` has written, one for each call."""
     return (run.path / "clusters").read_text().split()
 
 
-def test_every_test_has_a_new_cluster(run: pytest.Pytester) -> None:
+def test_each_test_gets_new_cluster(run: pytest.Pytester) -> None:
     text = """
 @pytest.mark.parametrize("number", range(2))
 def test_new(zkv_cluster, zkv_client, number):
@@ -69,7 +71,7 @@ def test_new(zkv_cluster, zkv_client, number):
     assert len(set(clusters(run))) == 2
 
 
-def test_nothing_is_left_where_a_test_fails(run: pytest.Pytester) -> None:
+def test_failed_test_reports_logs_and_leaves_no_process(run: pytest.Pytester) -> None:
     run.makepyfile(
         HELPERS
         + """
@@ -83,13 +85,13 @@ def test_fails(zkv_cluster, zkv_client):
     )
     result = run.runpytest_subprocess()
     result.assert_outcomes(failed=1)
-    result.stdout.fnmatch_lines(["*zkv launcher.log*", "*sent SIGKILL to server2*", "*zkv manager.log*", "*map 1:*"])
+    result.stdout.fnmatch_lines(["*zkv launcher.log*", "*SIGKILL*server2*", "*zkv manager.log*", "*map 1:*"])
     for pid in (run.path / "pids").read_text().split():
         assert not Path(f"/proc/{pid}").exists()
 
 
-def test_options_and_who_has_the_last_word(run: pytest.Pytester) -> None:
-    """Options come from these, and later ones win: ini, fixture, markers from the outside in, parameter."""
+def test_option_sources_override_in_order(run: pytest.Pytester) -> None:
+    """In increasing precedence: ini option, fixture, markers from the outside in, parameter."""
     with (run.path / "tox.ini").open("a") as ini:
         ini.write('\nzkv_cluster =\n    nodes=1\n    lease_ms = 500\n    zones=["a"]\n    on_loss=reset\n')
     text = """
@@ -131,29 +133,29 @@ class TestMarked:
 
 
 @pytest.mark.parametrize(
-    ("head", "complaint"),
+    ("head", "pattern"),
     [
-        ("@pytest.mark.zkv(5)", "*the marker zkv takes names and values*not 5*"),
-        ("@pytest.mark.zkv(lease=5)", "*there is no cluster setting lease*"),
-        ("@pytest.mark.zkv(nodes=1, replicas=2)", "*replicas <= nodes*"),
-        ('@pytest.mark.parametrize("zkv_cluster", [5], indirect=True)', "*is a dict of options, not 5*"),
+        ("@pytest.mark.zkv(5)", "E *UsageError: *zkv(nodes=5)* 5"),
+        ("@pytest.mark.zkv(lease=5)", "E *SettingError: * lease: *lease_ms*"),
+        ("@pytest.mark.zkv(nodes=1, replicas=2)", "E *SettingError: *replicas*nodes*"),
+        ('@pytest.mark.parametrize("zkv_cluster", [5], indirect=True)', "E *UsageError: *zkv_cluster* 5"),
     ],
 )
-def test_options_that_cannot_be(run: pytest.Pytester, head: str, complaint: str) -> None:
+def test_invalid_options_fail_test_setup(run: pytest.Pytester, head: str, pattern: str) -> None:
     run.makepyfile(HELPERS + f"\n{head}\ndef test_it(zkv_cluster): pass\n")
     result = run.runpytest_subprocess()
     result.assert_outcomes(errors=1)
-    result.stdout.fnmatch_lines([complaint])
+    result.stdout.fnmatch_lines([pattern])
 
 
-def test_an_ini_option_that_makes_no_sense(run: pytest.Pytester) -> None:
+def test_malformed_ini_option_fails_test_setup(run: pytest.Pytester) -> None:
     run.makepyfile("def test_it(zkv_cluster): pass\n")
     result = run.runpytest_subprocess("-o", "zkv_cluster=nodes")
     result.assert_outcomes(errors=1)
-    result.stdout.fnmatch_lines(["*NAME=VALUE on each line, not 'nodes'*"])
+    result.stdout.fnmatch_lines(["E *UsageError: *NAME=VALUE*'nodes'"])
 
 
-def test_a_shared_cluster_is_emptied(run: pytest.Pytester) -> None:
+def test_shared_cluster_is_emptied_between_tests(run: pytest.Pytester) -> None:
     text = """
 @pytest.mark.parametrize("number", range(3))
 def test_shared(zkv_cluster, zkv_client, number):
@@ -173,7 +175,7 @@ def test_alone(zkv_cluster):
 
 
 @pytest.mark.slow
-def test_a_shared_cluster_that_is_not_as_it_was_is_replaced(run: pytest.Pytester) -> None:
+def test_disturbed_shared_cluster_is_replaced(run: pytest.Pytester) -> None:
     text = """
 import signal
 pytestmark = pytest.mark.zkv(shared=True)
@@ -186,10 +188,10 @@ def add(cluster): cluster.add(wait=False)
 def drain(cluster): cluster.drain("server1", wait=False)
 def restart(cluster): cluster.restart_manager()
 def close(cluster): cluster.close()
-def behind_its_back(cluster): os.kill(pids(cluster)[1], signal.SIGKILL)
+def kill_directly(cluster): os.kill(pids(cluster)[1], signal.SIGKILL)
 def nothing(cluster): pass
 
-@pytest.mark.parametrize("fault", [kill, pause, paused, partition, add, drain, restart, close, behind_its_back,
+@pytest.mark.parametrize("fault", [kill, pause, paused, partition, add, drain, restart, close, kill_directly,
                                    nothing, nothing])
 def test_shared(zkv_cluster, fault):
     note(zkv_cluster)
@@ -203,8 +205,8 @@ def test_shared(zkv_cluster, fault):
     assert noted[-1] == noted[-2]
 
 
-def test_shared_clusters_of_different_settings(run: pytest.Pytester) -> None:
-    """There is one for each combination, and at most 3 at a time: the least recently used one ends."""
+def test_shared_clusters_are_cached_by_options_with_lru_eviction(run: pytest.Pytester) -> None:
+    """There is one cluster for each set of options, and at most 3 at a time."""
     text = """
 @pytest.mark.zkv(shared=True, nodes=1)
 @pytest.mark.parametrize("zkv_cluster", [{"shards": n} for n in (1, 2, 3, 1, 4, 2, 1)], indirect=True)
@@ -214,11 +216,11 @@ def test_shared(zkv_cluster):
     passed(run, text, 7)
     one, two, three, one_again, four, two_again, one_last = clusters(run)
     assert one == one_again == one_last
-    assert two != two_again  # it ended when the one with 4 shards was started
+    assert two != two_again  # it was evicted when the one with 4 shards started
     assert len({one, two, three, four, two_again}) == 5
 
 
-def test_loading_the_plugin_loads_nothing_else_of_zkv() -> None:
+def test_plugin_import_loads_no_other_zkv_module() -> None:
     done = subprocess.run(
         [sys.executable, "-c", "import sys, zkv.pytest_plugin; print(*sorted(n for n in sys.modules if 'z' in n))"],
         env=environment(),
@@ -227,4 +229,4 @@ def test_loading_the_plugin_loads_nothing_else_of_zkv() -> None:
         check=True,
     )
     loaded = [name for name in done.stdout.split() if name.startswith(("zkv", "zmq", "msgpack", "xxhash"))]
-    assert loaded == ["zkv", "zkv.pytest_plugin"]
+    assert loaded == ["zkv", "zkv._moved", "zkv.pytest_plugin"]

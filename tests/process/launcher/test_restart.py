@@ -1,4 +1,4 @@
-"""Starting a cluster again: from a copy, with the options of the last start, and after trouble with its files."""
+"""Restarting a cluster: from a copy, with the options of the last start, and after its files were damaged or lost."""
 
 import json
 import os
@@ -22,7 +22,9 @@ DATA = {f"key{number}": number for number in range(50)}
 
 @pytest.fixture
 def launch(tmp_path):
-    """Runs `zkv-launch` on a run directory in `tmp_path`, and stops all clusters afterwards."""
+    """Return a function that runs `zkv-launch` on a run directory in `tmp_path`. All clusters are stopped
+    afterwards.
+    """
     used = set()
 
     def launch(name, what, *flags):

@@ -52,7 +52,7 @@ def test_upgrade_starts_the_node_that_an_interrupted_run_left_stopped(local_clus
     cluster = local_cluster(nodes=2, replicas=1, shards=8)
 
     def interrupt(line):
-        if "drained" in line:
+        if "server1" in line:  # the first line about it announces its drain
             raise KeyboardInterrupt
 
     with AdminLink(cluster.manager, timeout_s=WAIT_S) as link, pytest.raises(KeyboardInterrupt):

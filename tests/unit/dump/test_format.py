@@ -1,9 +1,10 @@
-"""The file format of dumps: what is written comes back, and nothing that was damaged passes."""
+"""The dump file format (round trips, and detection of every kind of damage) and the atomic output file."""
 
 from __future__ import annotations
 
 import io
 import os
+import re
 import subprocess
 import sys
 from itertools import pairwise
@@ -16,6 +17,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgpack import ExtType
 
+from tests.support.wording import check_wording, raises
 from zkv.core.protocol import wire
 from zkv.dump.atomic_file import AtomicFile
 from zkv.dump.format import (
@@ -70,8 +72,8 @@ def entries(shard: int, attempt: int, keys: list[Any], values: list[Any] | None 
     )
 
 
-def small() -> bytes:
-    """A dump with some of everything, small enough to be damaged in every way."""
+def small_dump() -> bytes:
+    """Return a dump with every kind of block, small enough to damage exhaustively."""
     sink = io.BytesIO()
     writer = Writer(sink)
     writer.head(SMALL_HEAD)
@@ -90,14 +92,14 @@ def contents_of(dump: bytes) -> list[Any]:
     return [block.content for block in Reader(io.BytesIO(dump))]
 
 
-def refused(dump: bytes) -> BadDump:
+def read_error(dump: bytes) -> BadDump:
     with pytest.raises(BadDump) as caught:
         contents_of(dump)
     return caught.value
 
 
-def assembled(*blocks: tuple[int, list[Any]]) -> bytes:
-    """A dump whose checksums are right, whatever is in it."""
+def assemble(*blocks: tuple[int, list[Any]]) -> bytes:
+    """Return a dump of arbitrary blocks with valid checksums."""
     dump = START.pack(b"\x89zkv\r\n\x1a\n", FORMAT)
     checksum = xxhash.xxh3_64_intdigest(dump)
     for kind, fields in blocks:
@@ -107,11 +109,11 @@ def assembled(*blocks: tuple[int, list[Any]]) -> bytes:
     return dump
 
 
-# --- what is written comes back -----------------------------------------------------------------------------------
+# --- --- round trips --- ----------------------------------------------------------------------------------------------
 
 
-def test_blocks_come_back_as_they_were_written() -> None:
-    assert contents_of(small()) == [
+def test_reader_returns_blocks_as_written() -> None:
+    assert contents_of(small_dump()) == [
         SMALL_HEAD,
         entries(1, 1, ["gone", b"void"]),
         entries(0, 1, ["a", b"a"], [1, ExtType(1, b"\xc0")], expires=2_000_000_000_000),
@@ -123,8 +125,8 @@ def test_blocks_come_back_as_they_were_written() -> None:
     ]
 
 
-def test_the_bytes_are_those_of_the_documentation() -> None:
-    """The format is for good: a change of it needs another version."""
+def test_bytes_match_documented_example() -> None:
+    """The format is stable: any change needs a new format version."""
     sink = io.BytesIO()
     writer = Writer(sink)
     writer.head(Head(7, 1, 0, "zkv"))
@@ -150,7 +152,7 @@ def test_the_bytes_are_those_of_the_documentation() -> None:
     ),
     data=st.data(),
 )
-def test_all_values_and_keys_survive(values: list[Any], data: st.DataObject) -> None:
+def test_arbitrary_keys_and_values_round_trip(values: list[Any], data: st.DataObject) -> None:
     number = len(values)
     keys = data.draw(st.lists(st.one_of(st.text(), st.binary()), min_size=number, max_size=number))
     u64s = st.lists(st.integers(0, 2**64 - 1), min_size=number, max_size=number)
@@ -167,18 +169,18 @@ def test_all_values_and_keys_survive(values: list[Any], data: st.DataObject) -> 
     assert list(map(type, read.keys)) == list(map(type, keys))
 
 
-def test_types_survive_that_compare_equal() -> None:
+def test_values_that_compare_equal_keep_their_types() -> None:
     sink = io.BytesIO()
     writer = Writer(sink)
     writer.head(Head(1, 1, 0, ""))
-    writer.entries(entries(0, 1, [str(place) for place in range(len(OF_ALL_TYPES))], OF_ALL_TYPES))
+    writer.entries(entries(0, 1, [str(index) for index in range(len(OF_ALL_TYPES))], OF_ALL_TYPES))
     writer.end(0, 1, 1)
     writer.foot()
     read = contents_of(sink.getvalue())[1].values
     assert [(type(value), value) for value in read] == [(type(value), value) for value in OF_ALL_TYPES]
 
 
-def test_an_empty_cluster_is_a_dump_too() -> None:
+def test_dump_without_entries_is_valid() -> None:
     sink = io.BytesIO()
     writer = Writer(sink)
     writer.head(SMALL_HEAD)
@@ -189,7 +191,7 @@ def test_an_empty_cluster_is_a_dump_too() -> None:
     assert (contents.keys, contents.attempts, contents.bytes) == (0, {0: 1, 1: 1}, len(sink.getvalue()))
 
 
-def test_large_pages_become_several_blocks() -> None:
+def test_large_page_is_split_into_blocks() -> None:
     sink = io.BytesIO()
     writer = Writer(sink)
     writer.head(Head(1, 1, 0, ""))
@@ -209,79 +211,81 @@ def test_large_pages_become_several_blocks() -> None:
 # --- damage -------------------------------------------------------------------------------------------------------
 
 
-def test_it_is_seen_wherever_a_dump_was_cut_short() -> None:
-    dump = small()
+def test_truncation_is_detected_at_every_length() -> None:
+    dump = small_dump()
     for length in range(len(dump)):
-        error = refused(dump[:length])
+        error = read_error(dump[:length])
         assert error.offset <= length
-        assert "cut short" in str(error) or length < START.size
+        if length >= START.size:
+            check_wording(error)
 
 
-def test_a_flipped_bit_is_seen_wherever_it_is() -> None:
-    dump = small()
-    for place in range(len(dump)):
+def test_bit_flip_is_detected_at_every_position() -> None:
+    dump = small_dump()
+    for index in range(len(dump)):
         for bit in range(8):
             damaged = bytearray(dump)
-            damaged[place] ^= 1 << bit
-            assert refused(bytes(damaged)).offset <= place
+            damaged[index] ^= 1 << bit
+            assert read_error(bytes(damaged)).offset <= index
 
 
-def test_more_than_a_dump_is_none() -> None:
-    assert refused(small() + b"\n").offset == len(small())
-    assert refused(small() + small()).offset == len(small())
+def test_trailing_data_is_rejected() -> None:
+    assert read_error(small_dump() + b"\n").offset == len(small_dump())
+    assert read_error(small_dump() + small_dump()).offset == len(small_dump())
 
 
-def test_blocks_that_are_missing_swapped_or_of_another_dump_are_seen() -> None:
-    dump = small()
+def test_missing_repeated_swapped_or_foreign_block_is_rejected() -> None:
+    dump = small_dump()
     offsets = [block.offset for block in Reader(io.BytesIO(dump))] + [len(dump)]
     blocks = [dump[start:end] for start, end in pairwise(offsets)]
     start = dump[: START.size]
-    for place in range(len(blocks)):
-        refused(start + b"".join(blocks[:place] + blocks[place + 1 :]))
-        refused(start + b"".join(blocks[: place + 1] + blocks[place:]))
-    for place in range(len(blocks) - 1):
-        refused(start + b"".join([*blocks[:place], blocks[place + 1], blocks[place], *blocks[place + 2 :]]))
+    for index in range(len(blocks)):
+        read_error(start + b"".join(blocks[:index] + blocks[index + 1 :]))
+        read_error(start + b"".join(blocks[: index + 1] + blocks[index:]))
+    for index in range(len(blocks) - 1):
+        read_error(start + b"".join([*blocks[:index], blocks[index + 1], blocks[index], *blocks[index + 2 :]]))
     sink = io.BytesIO()
     Writer(sink).head(SMALL_HEAD._replace(cluster=6))
-    refused(sink.getvalue() + b"".join(blocks[1:]))
+    read_error(sink.getvalue() + b"".join(blocks[1:]))
 
 
-def test_the_damaged_block_is_named() -> None:
-    dump = bytearray(small())
+def test_error_gives_offset_of_damaged_block() -> None:
+    dump = bytearray(small_dump())
     third = list(Reader(io.BytesIO(bytes(dump))))[2].offset
     dump[third + BLOCK.size + 5] ^= 4
-    error = refused(bytes(dump))
+    error = read_error(bytes(dump))
     assert error.offset == third
-    assert str(error) == f"the dump is damaged: the block at byte {third} is not what was written"
+    assert str(third) in str(error)
+    check_wording(error)
 
 
-def test_other_files_are_told_from_dumps() -> None:
+def test_other_file_types_are_reported_as_not_a_dump() -> None:
     for other in (b"\x89PNG\r\n\x1a\n" + bytes(100), b"a text\n" * 10, bytes(100), b"zkv"):
-        assert "no dump of zkv" in str(refused(other))
-    as_text = small().replace(b"\r\n", b"\n")
-    assert "no dump of zkv" in str(refused(as_text))
-    assert "no dump of zkv" in str(refused(b""))
+        check_wording(read_error(other))
+    as_text = small_dump().replace(b"\r\n", b"\n")
+    check_wording(read_error(as_text))
+    check_wording(read_error(b""))
 
 
-def test_a_newer_format_is_told_from_damage() -> None:
-    newer = START.pack(small()[:8], FORMAT + 1) + bytes(1000)
-    assert str(refused(newer)) == (
-        f"the dump has format {FORMAT + 1}, and this zkv reads format {FORMAT}: load it with a newer zkv"
-    )
+def test_newer_format_is_not_reported_as_damage() -> None:
+    newer = START.pack(small_dump()[:8], FORMAT + 1) + bytes(1000)
+    error = read_error(newer)
+    assert re.findall(r"\d+", str(error)) == [str(FORMAT + 1), str(FORMAT)]
+    check_wording(error)
 
 
-def test_a_damaged_length_takes_no_memory() -> None:
-    dump = bytearray(small())
-    dump[START.size + 7] = 0xFF  # the first block is to have 4 GiB
+def test_corrupt_length_causes_no_large_read() -> None:
+    dump = bytearray(small_dump())
+    dump[START.size + 7] = 0xFF  # the first block now claims about 4 GiB
 
-    class Frugal(io.BytesIO):
+    class BoundedReads(io.BytesIO):
         def read(self, size: int | None = -1, /) -> bytes:
             assert size is not None
             assert 0 <= size <= 2**26
             return super().read(size)
 
-    with pytest.raises(BadDump, match="damaged"):
-        list(Reader(Frugal(bytes(dump))))
+    with raises(BadDump):
+        list(Reader(BoundedReads(bytes(dump))))
 
 
 GOOD_HEAD = (HEAD, [1, 1, 0, "zkv"])
@@ -319,28 +323,30 @@ ONE_PACKED = wire.pack_u64([0])
         ],
     ],
 )
-def test_what_is_intact_but_no_dump_is_refused(blocks: list[tuple[int, list[Any]]]) -> None:
-    assert "contradicts the format" in str(refused(assembled(*blocks)))
+def test_invalid_blocks_with_valid_checksums_are_rejected(blocks: list[tuple[int, list[Any]]]) -> None:
+    error = read_error(assemble(*blocks))
+    assert str(error.offset) in str(error)
+    check_wording(str(error).partition(":")[0])
 
 
-def test_fields_of_a_later_zkv_are_passed_over() -> None:
-    dump = assembled((HEAD, [1, 1, 0, "zkv", "more"]), (END, [0, 1, 0, 0, 5]), (FOOT, [1, 0, 0]))
+def test_extra_fields_from_later_release_are_ignored() -> None:
+    dump = assemble((HEAD, [1, 1, 0, "zkv", "more"]), (END, [0, 1, 0, 0, 5]), (FOOT, [1, 0, 0]))
     assert contents_of(dump) == [Head(1, 1, 0, "zkv"), End(0, 1, 0, 0), Foot(1, 0, 0)]
 
 
-# --- what counts --------------------------------------------------------------------------------------------------
+# --- --- counting valid entries --- -----------------------------------------------------------------------------------
 
 
-def test_attempts_that_were_begun_anew_do_not_count() -> None:
-    contents = verify(io.BytesIO(small()))
+def test_entries_of_voided_attempts_are_not_counted() -> None:
+    contents = verify(io.BytesIO(small_dump()))
     assert contents.attempts == {0: 1, 1: 2}
     assert (contents.keys, contents.expiring) == (4, 2)
-    assert count(io.BytesIO(small()), contents) == (4, 0, 0, 0)
-    assert count(io.BytesIO(small()), contents, prefix="a") == (2, 0, 0, 2)
-    assert count(io.BytesIO(small()), contents, prefix=b"a") == (1, 0, 0, 3)
+    assert count(io.BytesIO(small_dump()), contents) == (4, 0, 0, 0)
+    assert count(io.BytesIO(small_dump()), contents, prefix="a") == (2, 0, 0, 2)
+    assert count(io.BytesIO(small_dump()), contents, prefix=b"a") == (1, 0, 0, 3)
 
 
-def test_an_attempt_without_entries_voids_those_before_it() -> None:
+def test_empty_attempt_voids_earlier_attempts() -> None:
     sink = io.BytesIO()
     writer = Writer(sink)
     writer.head(Head(1, 1, 0, ""))
@@ -352,7 +358,7 @@ def test_an_attempt_without_entries_voids_those_before_it() -> None:
     assert count(io.BytesIO(sink.getvalue()), contents) == (0, 0, 0, 0)
 
 
-def test_what_has_expired_is_counted_apart() -> None:
+def test_expired_entries_are_counted_separately() -> None:
     sink = io.BytesIO()
     writer = Writer(sink)
     writer.head(Head(1, 1, 0, ""))
@@ -365,74 +371,74 @@ def test_what_has_expired_is_counted_apart() -> None:
     assert count(io.BytesIO(sink.getvalue()), contents) == (1, 2, 0, 0)
 
 
-# --- files that are there whole, or not at all --------------------------------------------------------------------
+# --- --- atomic files --- ---------------------------------------------------------------------------------------------
 
 
-def test_a_file_appears_when_all_is_in_it(tmp_path: Path) -> None:
+def test_atomic_file_appears_on_commit(tmp_path: Path) -> None:
     path = tmp_path / "file"
-    with AtomicFile(path) as whole:
-        whole.write(b"new")
+    with AtomicFile(path) as file:
+        file.write(b"new")
         assert [one.name for one in tmp_path.iterdir()] == ["file.partial"]
-        whole.commit()
+        file.commit()
     assert [one.name for one in tmp_path.iterdir()] == ["file"]
     assert path.read_bytes() == b"new"
     assert path.stat().st_mode & 0o777 == 0o600
 
 
-def test_what_ends_early_leaves_the_former_file(tmp_path: Path) -> None:
+def test_atomic_file_keeps_old_content_when_interrupted(tmp_path: Path) -> None:
     path = tmp_path / "file"
-    path.write_bytes(b"former")
-    with pytest.raises(KeyboardInterrupt), AtomicFile(path) as whole:  # noqa: PT012
-        whole.write(bytes(2**21))
+    path.write_bytes(b"old")
+    with pytest.raises(KeyboardInterrupt), AtomicFile(path) as file:  # noqa: PT012
+        file.write(bytes(2**21))
         raise KeyboardInterrupt
     assert [one.name for one in tmp_path.iterdir()] == ["file"]
-    assert path.read_bytes() == b"former"
-    with AtomicFile(path) as whole:
-        whole.write(b"new")
-        whole.commit()
+    assert path.read_bytes() == b"old"
+    with AtomicFile(path) as file:
+        file.write(b"new")
+        file.commit()
     assert path.read_bytes() == b"new"
 
 
-def test_two_do_not_write_the_same_file(tmp_path: Path) -> None:
+def test_atomic_file_refuses_second_writer(tmp_path: Path) -> None:
     path = tmp_path / "file"
-    with AtomicFile(path) as whole:
-        with pytest.raises(UsageError, match="another process is writing"), AtomicFile(path):
+    with AtomicFile(path) as file:
+        with raises(UsageError), AtomicFile(path):
             pass
-        whole.write(b"first")
-        whole.commit()
+        file.write(b"first")
+        file.commit()
     assert path.read_bytes() == b"first"
     assert [one.name for one in tmp_path.iterdir()] == ["file"]
 
 
-def test_what_a_killed_writer_left_is_replaced(tmp_path: Path) -> None:
+def test_atomic_file_replaces_partial_file_of_killed_writer(tmp_path: Path) -> None:
     path = tmp_path / "file"
     script = (
         "import os, signal, sys\nfrom zkv.dump.atomic_file import AtomicFile\n"
-        "with AtomicFile(sys.argv[1]) as whole:\n"
-        "    whole.write(bytes(2**22))\n    os.kill(os.getpid(), signal.SIGKILL)\n"
+        "with AtomicFile(sys.argv[1]) as file:\n"
+        "    file.write(bytes(2**22))\n    os.kill(os.getpid(), signal.SIGKILL)\n"
     )
     done = subprocess.run([sys.executable, "-c", script, str(path)], check=False)
     assert done.returncode == -9
     assert [one.name for one in tmp_path.iterdir()] == ["file.partial"]
-    with AtomicFile(path) as whole:
-        whole.write(b"new")
-        whole.commit()
+    with AtomicFile(path) as file:
+        file.write(b"new")
+        file.commit()
     assert [one.name for one in tmp_path.iterdir()] == ["file"]
     assert path.read_bytes() == b"new"
 
 
-def test_links_are_followed_and_what_is_no_file_is_refused(tmp_path: Path) -> None:
+def test_atomic_file_follows_symlink_and_refuses_unusable_path(tmp_path: Path) -> None:
     (tmp_path / "disk").mkdir()
     link = tmp_path / "file"
     link.symlink_to(tmp_path / "disk" / "real")
-    with AtomicFile(link) as whole:
-        whole.write(b"new")
-        whole.commit()
+    with AtomicFile(link) as file:
+        file.write(b"new")
+        file.commit()
     assert link.is_symlink()
     assert (tmp_path / "disk" / "real").read_bytes() == b"new"
     os.mkfifo(tmp_path / "pipe")
     for path in (tmp_path / "disk", tmp_path / "pipe"):
-        with pytest.raises(UsageError, match="no plain file"), AtomicFile(path):
+        with raises(UsageError), AtomicFile(path):
             pass
-    with pytest.raises(UsageError, match="cannot be written"), AtomicFile(tmp_path / "no such directory" / "file"):
+    with raises(UsageError), AtomicFile(tmp_path / "missing" / "file"):
         pass

@@ -1,8 +1,9 @@
-"""The parts of a launcher that need no process: plans, the run directory, the loop, the control channel, ports."""
+"""The parts of the launcher that need no process: specs, autoscaling, run directory, loop, control socket, ports."""
 
 from __future__ import annotations
 
 import json
+import re
 import socket
 import threading
 from collections import Counter
@@ -12,9 +13,10 @@ from typing import Any
 
 import pytest
 
+from tests.support.wording import check_wording, raises
 from zkv.core.placement.layout import parse
 from zkv.core.settings import ClusterSettings
-from zkv.errors import LaunchError, NotRunning, SettingError
+from zkv.errors import LaunchError, NoAnswer, NotRunning, SettingError
 from zkv.launcher.autoscale import Autoscaler, Change
 from zkv.launcher.backoff import Backoff
 from zkv.launcher.control.channel import ControlServer, Reply, call
@@ -32,15 +34,15 @@ def loop() -> Iterator[Loop]:
     loop.close()
 
 
-# --- plans --------------------------------------------------------------------------------------------------------
+# --- --- specs --- ----------------------------------------------------------------------------------------------------
 
 
-def test_plan_crosses_as_one_line() -> None:
-    plan = ClusterSpec(run_dir="/run", nodes=7, replicas=3, settings={"lease_ms": 500, "drift_margin": 0.2})
-    assert "\n" not in plan.to_json()
-    assert ClusterSpec.from_json(plan.to_json()) == plan
-    assert plan.cluster_settings() == ClusterSettings(nodes=7, replicas=3, lease_ms=500, drift_margin=0.2)
-    assert plan.manager_flags() == ["--nodes", "7", "--replicas", "3", "--lease-ms", "500", "--drift-margin", "0.2"]
+def test_spec_converts_to_json_and_manager_flags() -> None:
+    spec = ClusterSpec(run_dir="/run", nodes=7, replicas=3, settings={"lease_ms": 500, "drift_margin": 0.2})
+    assert "\n" not in spec.to_json()
+    assert ClusterSpec.from_json(spec.to_json()) == spec
+    assert spec.cluster_settings() == ClusterSettings(nodes=7, replicas=3, lease_ms=500, drift_margin=0.2)
+    assert spec.manager_flags() == ["--nodes", "7", "--replicas", "3", "--lease-ms", "500", "--drift-margin", "0.2"]
     assert node_names(3) == ["server1", "server2", "server3"]
     limited = ClusterSpec(
         run_dir="/run", nodes=5, replicas=3, settings={"memory_limit_bytes": 2**28, "eviction": "lru"}
@@ -62,22 +64,22 @@ def test_plan_crosses_as_one_line() -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "complaint"),
+    ("change", "named"),
     [
-        ({"replicas": 6}, "replicas <= nodes"),
-        ({"settings": {"lease": 1, "lease_ms": 600}}, "no cluster setting lease; there are .*lease_ms"),
-        ({"settings": {"shards": "many"}}, "shards must be an integer"),
-        ({"port": 65536}, "port is 65536"),
-        ({"run_dir": "here"}, "must be absolute"),
-        ({"shard_map": "map.json"}, "shard_map is map.json, it must be absolute"),
-        ({"weights": (0.0,)}, "weight is 0"),
-        ({"zones": ("A", "")}, "empty zone"),
-        ({"autoscale": Autoscale(2, 4)}, "nodes is 5, and autoscale is 2:4"),
-        ({"autoscale": Autoscale(5, 6), "shard_map": "/map"}, "choose one"),
+        pytest.param({"replicas": 6}, "replicas.*nodes", id="replicas"),
+        pytest.param({"settings": {"lease": 1, "lease_ms": 600}}, r"lease\b.*lease_ms", id="setting_name"),
+        pytest.param({"settings": {"shards": "many"}}, "shards", id="setting_type"),
+        pytest.param({"port": 65536}, "port.*65536", id="port"),
+        pytest.param({"run_dir": "here"}, "run_dir.*here", id="run_dir"),
+        pytest.param({"shard_map": "map.json"}, "shard_map.*map.json", id="shard_map"),
+        pytest.param({"weights": (0.0,)}, "weight.*0", id="weights"),
+        pytest.param({"zones": ("A", "")}, "zones", id="zones"),
+        pytest.param({"autoscale": Autoscale(2, 4)}, "2:4.*5", id="autoscale_range"),
+        pytest.param({"autoscale": Autoscale(5, 6), "shard_map": "/map"}, "autoscale.*shard_map", id="autoscale_map"),
     ],
 )
-def test_plan_that_cannot_be(change: dict[str, Any], complaint: str) -> None:
-    with pytest.raises(SettingError, match=complaint):
+def test_invalid_spec_raises_setting_error(change: dict[str, Any], named: str) -> None:
+    with pytest.raises(SettingError, match=named):
         ClusterSpec(**{"run_dir": "/run", "nodes": 5, "replicas": 3, **change})
 
 
@@ -85,7 +87,7 @@ SAMPLES = Path(__file__).resolve().parents[3] / "launch" / "shardmaps"
 
 
 @pytest.mark.parametrize(("name", "nodes", "replicas"), [("two-full", 2, 2), ("three", 3, 2), ("five", 5, 3)])
-def test_samples_of_shard_maps(name: str, nodes: int, replicas: int) -> None:
+def test_sample_placements_are_valid_and_balanced(name: str, nodes: int, replicas: int) -> None:
     path = SAMPLES / f"{name}.json"
     layout = parse(path.read_text())
     assert nodes_of_shard_map(str(path), None, None) == (str(path), nodes, replicas)
@@ -94,32 +96,32 @@ def test_samples_of_shard_maps(name: str, nodes: int, replicas: int) -> None:
     assert max(led.values()) - min(led.values()) <= 1, "primaries are balanced"
 
 
-def test_a_shard_map_is_at_one_with_what_is_asked_for(tmp_path: Path) -> None:
+def test_placement_must_match_counts_and_node_names(tmp_path: Path) -> None:
     path = tmp_path / "map.json"
     path.write_text('{"nodes": ["server1", "server2"], "shards": {"0-3": ["server2"]}}')
     assert nodes_of_shard_map(str(path), 2, 1) == (str(path), 2, 1)
-    for nodes, replicas, complaint in ((3, None, "nodes is 3, but"), (None, 2, "replicas is 2, but")):
-        with pytest.raises(SettingError, match=complaint):
+    for nodes, replicas, named in ((3, None, r"^nodes\D+3"), (None, 2, r"^replicas\D+2")):
+        with pytest.raises(SettingError, match=named):
             nodes_of_shard_map(str(path), nodes, replicas)
     path.write_text('{"nodes": ["server1", "disk7"], "shards": {"0-3": ["disk7"]}}')
-    with pytest.raises(SettingError, match="names disk7: a launcher's nodes are called server1 to server2"):
+    with pytest.raises(SettingError, match=r"disk7.*server1.*server2"):
         nodes_of_shard_map(str(path), None, None)
     path.write_text("{")
-    with pytest.raises(SettingError, match="is refused: not JSON"):
+    with pytest.raises(SettingError, match=r"map\.json.*JSON"):
         nodes_of_shard_map(str(path), None, None)
 
 
 # --- nodes --------------------------------------------------------------------------------------------------------
 
 
-class Started:
-    """In place of a process."""
+class FakeProcess:
+    """A stand-in for a process."""
 
     def __init__(self, name: str) -> None:
         self.name, self.up, self.exit_status, self.pid, self.endpoint, self.boot_id = name, True, None, 7, "", 1
 
 
-def test_a_node_keeps_its_memory_limit_when_it_is_replaced() -> None:
+def test_respawned_node_keeps_its_traits() -> None:
     started: list[tuple[str, str, float, int | None]] = []
     due: list[Any] = []
 
@@ -127,10 +129,10 @@ def test_a_node_keeps_its_memory_limit_when_it_is_replaced() -> None:
         zone, weight, memory_limit_bytes = traits
         assert weight is not None
         started.append((name, zone, weight, memory_limit_bytes))
-        return Started(name)
+        return FakeProcess(name)
 
-    plan = ClusterSpec(run_dir="/run", nodes=1, replicas=1, respawn=True)
-    nodes = Nodes(plan, start=start, call_later=lambda delay_s, then: due.append(then), announce=lambda text: None)
+    spec = ClusterSpec(run_dir="/run", nodes=1, replicas=1, respawn=True)
+    nodes = Nodes(spec, start=start, call_later=lambda delay_s, then: due.append(then), announce=lambda text: None)
     assert nodes.add(1) == ["server1"]
     assert nodes.add(1, "rack2", 2.0, 2**30) == ["server2"]
     (child,) = (child for child in nodes.children() if child.name == "server2")
@@ -140,10 +142,10 @@ def test_a_node_keeps_its_memory_limit_when_it_is_replaced() -> None:
     assert started == [("server1", "", 1.0, None), *[("server2", "rack2", 2.0, 2**30)] * 2]
 
 
-# --- replacing, adding, draining -----------------------------------------------------------------------------------
+# --- --- backoff and autoscaling --- ----------------------------------------------------------------------------------
 
 
-def test_backoff_grows_while_ends_come_early_and_is_forgotten_after_a_steady_run() -> None:
+def test_backoff_grows_with_early_exits_and_resets_after_steady_run() -> None:
     backoff = Backoff(first_s=0.5, limit_s=2.0, steady_s=10.0)
     now_s = 100.0
     delays = []
@@ -157,18 +159,18 @@ def test_backoff_grows_while_ends_come_early_and_is_forgotten_after_a_steady_run
 
 
 def advice(advice: str, nodes: int) -> dict[str, Any]:
-    return {"advice": advice, "node": "server2", "reason": "so it is", "figures": {"nodes": nodes}}
+    return {"advice": advice, "node": "server2", "reason": "REASON", "figures": {"nodes": nodes}}
 
 
-class Advised:
-    """An autoscaler that is asked at its own pace."""
+class AutoscalerDriver:
+    """Drives an autoscaler at its own poll interval."""
 
     def __init__(self) -> None:
         self.autoscaler = Autoscaler(Autoscale(2, 4, hold_s=8.0, cooldown_s=30.0))
         self.now_s = 1000.0
 
     def changes(self, what: str, nodes: int, duration_s: float) -> list[tuple[float, Change]]:
-        """What is changed, and after how long, if this is advised for a while."""
+        """Give the same advice for `duration_s`, and return each change with its time from the start."""
         assert self.autoscaler.interval_s == 2.0
         found = []
         begin_s = self.now_s
@@ -180,41 +182,42 @@ class Advised:
         return found
 
 
-def test_advice_is_followed_once_it_has_lasted_and_then_there_is_a_pause() -> None:
-    advised = Advised()
-    add = Change(None, "so it is, for 8 s")
-    assert advised.changes("add", 3, 6.0) == []
-    assert advised.changes("none", 3, 2.0) == []  # it did not last
-    assert advised.changes("add", 3, 20.0) == [(8.0, add)]
-    (again,) = advised.changes("add", 3, 22.0)  # 30 s after the first
+def test_autoscaler_waits_for_hold_time_and_cooldown() -> None:
+    driver = AutoscalerDriver()
+    assert driver.changes("add", 3, 6.0) == []
+    assert driver.changes("none", 3, 2.0) == []  # interrupts the hold time
+    ((after_s, change),) = driver.changes("add", 3, 20.0)
+    assert (after_s, change.drain) == (8.0, None)
+    assert re.fullmatch(r"REASON\D+8 s", change.reason)
+    (again,) = driver.changes("add", 3, 22.0)  # 30 s after the first
     assert again[0] == 18.0
-    assert advised.changes("drain", 3, 60.0)[0][1].drain == "server2"
+    assert driver.changes("drain", 3, 60.0)[0][1].drain == "server2"
 
 
-def test_advice_never_leads_out_of_bounds() -> None:
-    assert Advised().changes("add", 4, 100.0) == []
-    assert Advised().changes("drain", 2, 100.0) == []
+def test_autoscaler_stays_within_bounds() -> None:
+    assert AutoscalerDriver().changes("add", 4, 100.0) == []
+    assert AutoscalerDriver().changes("drain", 2, 100.0) == []
     for what in ("none", "drain", "add"):
-        assert Advised().changes(what, 1, 20.0)[0][1] == Change(None, "there are fewer than 2 nodes, for 8 s"), (
-            "below the bounds nodes are added whatever is advised"
-        )
+        change = AutoscalerDriver().changes(what, 1, 20.0)[0][1]
+        assert change.drain is None, "below the lower bound, a node is added whatever the advice"
+        assert re.findall(r"\d+", change.reason) == ["2", "8"]
 
 
-def test_advice_does_not_last_while_the_manager_is_away() -> None:
-    advised = Advised()
-    assert advised.changes("add", 3, 4.0) == []
-    advised.now_s += 60.0
-    assert advised.changes("add", 3, 10.0)[0][0] == 8.0
+def test_gap_in_advice_restarts_hold_time() -> None:
+    driver = AutoscalerDriver()
+    assert driver.changes("add", 3, 4.0) == []
+    driver.now_s += 60.0
+    assert driver.changes("add", 3, 10.0)[0][0] == 8.0
 
 
 # --- the run directory --------------------------------------------------------------------------------------------
 
 
-def test_one_launcher_at_a_time(tmp_path: Path) -> None:
+def test_run_directory_admits_one_launcher(tmp_path: Path) -> None:
     first, second = RunDir(tmp_path / "run"), RunDir(tmp_path / "run")
     first.acquire()
     first.write({"supervisor": {"pid": 4711}})
-    with pytest.raises(LaunchError, match=r"already runs in .*/run \(launcher pid 4711\): end it with") as refused:
+    with pytest.raises(LaunchError, match=r"/run .*4711.*zkv-launch stop") as refused:
         second.acquire()
     assert refused.value.exit_status == 2
     first.release()
@@ -223,7 +226,7 @@ def test_one_launcher_at_a_time(tmp_path: Path) -> None:
     second.release()
 
 
-def test_a_new_start_begins_anew_and_the_end_keeps_the_logs(tmp_path: Path) -> None:
+def test_release_keeps_logs_and_acquire_rotates_them(tmp_path: Path) -> None:
     run_dir = RunDir(tmp_path / "run")
     run_dir.acquire()
     run_dir.write({"nodes": []})
@@ -238,7 +241,7 @@ def test_a_new_start_begins_anew_and_the_end_keeps_the_logs(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("content", ["", "{", "[]", '{"nodes": 3}', '{"manager": 1, "nodes": [{"pid": "x"}, null]}'])
-def test_damaged_record_hinders_nobody(tmp_path: Path, content: str) -> None:
+def test_damaged_cluster_file_does_not_prevent_start(tmp_path: Path, content: str) -> None:
     run_dir = RunDir(tmp_path)
     run_dir.lock_file.touch()
     run_dir.cluster_file.write_text(content)
@@ -246,21 +249,21 @@ def test_damaged_record_hinders_nobody(tmp_path: Path, content: str) -> None:
     run_dir.release()
 
 
-def test_directory_that_is_not_ours_is_left_alone(tmp_path: Path) -> None:
+def test_foreign_directory_is_refused_and_unchanged(tmp_path: Path) -> None:
     (tmp_path / "state").mkdir()
-    with pytest.raises(LaunchError, match="not empty and no run directory"):
+    with raises(LaunchError):
         RunDir(tmp_path).acquire()
     assert (tmp_path / "state").is_dir()
     assert not (tmp_path / "lock").exists()
 
 
-def test_directory_that_cannot_be(tmp_path: Path) -> None:
+def test_file_as_run_directory_is_refused(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(LaunchError, match=r"cannot use .* as run directory"):
+    with raises(LaunchError):
         RunDir(tmp_path / "file").acquire()
 
 
-def test_home_is_shown_as_people_write_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_directory_is_displayed_with_tilde(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     assert str(RunDir(Path("~/.zkv/default"))) == "~/.zkv/default"
     assert str(RunDir(Path("/elsewhere"))) == "/elsewhere"
@@ -269,7 +272,7 @@ def test_home_is_shown_as_people_write_it(tmp_path: Path, monkeypatch: pytest.Mo
 # --- the loop -----------------------------------------------------------------------------------------------------
 
 
-def test_timers_come_in_order_and_can_be_cancelled(loop: Loop) -> None:
+def test_timers_fire_in_order_and_can_be_cancelled(loop: Loop) -> None:
     called: list[str] = []
     loop.call_later(0.002, lambda: called.append("second"))
     loop.call_later(0.001, lambda: called.append("first"))
@@ -279,7 +282,7 @@ def test_timers_come_in_order_and_can_be_cancelled(loop: Loop) -> None:
     assert called == ["first", "second"]
 
 
-def test_callback_removed_by_another_one_of_the_same_turn(loop: Loop) -> None:
+def test_callback_removed_in_same_iteration_does_not_run(loop: Loop) -> None:
     pairs = [socket.socketpair() for _ in range(2)]
     called: list[int] = []
 
@@ -298,7 +301,7 @@ def test_callback_removed_by_another_one_of_the_same_turn(loop: Loop) -> None:
             end.close()
 
 
-def test_posts_of_another_thread(loop: Loop) -> None:
+def test_posts_from_another_thread_run_in_order(loop: Loop) -> None:
     called: list[int] = []
 
     def post() -> None:
@@ -313,17 +316,17 @@ def test_posts_of_another_thread(loop: Loop) -> None:
     assert called == [0, 1, 2]
 
 
-def test_post_after_the_end_is_harmless() -> None:
+def test_post_after_close_does_nothing() -> None:
     loop = Loop()
     loop.close()
-    loop.post(lambda: pytest.fail("nobody is left to do this"))
+    loop.post(lambda: pytest.fail("the callback ran after close"))
 
 
-# --- the control channel ------------------------------------------------------------------------------------------
+# --- --- the control socket --- ---------------------------------------------------------------------------------------
 
 
-class Served:
-    """A control channel whose loop runs in the test's thread while a caller waits in another."""
+class EchoServer:
+    """A control server whose loop runs in the test's thread while a client waits in another."""
 
     def __init__(self, loop: Loop, run_dir: RunDir) -> None:
         self.loop = loop
@@ -334,9 +337,9 @@ class Served:
     def _handle(self, request: dict[str, Any], reply: Reply) -> None:
         self.requests.append(request)
         if request["do"] == "break":
-            raise TypeError("nobody thought of this")
+            raise TypeError("unexpected")
         if request["do"] == "fail":
-            reply.error("it cannot be", exit_status=2)
+            reply.error("refused", exit_status=2)
         else:
             reply.ok(echo=request)
 
@@ -344,44 +347,44 @@ class Served:
         self.server.close()
         self.server.close_connections()
 
-    def while_it_runs(self, target: Any) -> list[Any]:
-        answers: list[Any] = []
+    def serve_while(self, target: Any) -> list[Any]:
+        results: list[Any] = []
 
         def caller() -> None:
             try:
-                answers.append(target())
+                results.append(target())
             except LaunchError as error:
-                answers.append(error)
+                results.append(error)
             self.loop.post(lambda: None)
 
         thread = threading.Thread(target=caller)
         thread.start()
-        while not answers:
+        while not results:
             self.loop.run_once()
         thread.join()
-        return answers
+        return results
 
 
-def test_request_and_answer(loop: Loop, tmp_path: Path) -> None:
-    run_dir = RunDir(tmp_path / ("d" * 120))  # longer than a socket's address may be
-    served = Served(loop, run_dir)
+def test_call_returns_reply_or_raises_its_error(loop: Loop, tmp_path: Path) -> None:
+    run_dir = RunDir(tmp_path / ("d" * 120))  # longer than the limit for a socket address
+    server = EchoServer(loop, run_dir)
     assert run_dir.socket.stat().st_mode & 0o777 == 0o600
     request = {"do": "status", "names": ["server1"]}
-    assert served.while_it_runs(lambda: call(run_dir, request)) == [{"echo": request}]
-    [error] = served.while_it_runs(lambda: call(run_dir, {"do": "fail"}))
-    assert (str(error), error.exit_status) == ("it cannot be", 2)
-    [error] = served.while_it_runs(lambda: call(run_dir, {"do": "break"}))
-    assert "goes on: TypeError: nobody thought of this" in str(error)
-    assert served.while_it_runs(lambda: call(run_dir, request)) == [{"echo": request}]
-    served.close()
-    with pytest.raises(NotRunning):  # the file is still there, nobody listens
+    assert server.serve_while(lambda: call(run_dir, request)) == [{"echo": request}]
+    [error] = server.serve_while(lambda: call(run_dir, {"do": "fail"}))
+    assert (str(error), error.exit_status) == ("refused", 2)
+    [error] = server.serve_while(lambda: call(run_dir, {"do": "break"}))
+    assert "TypeError: unexpected" in str(error)
+    assert server.serve_while(lambda: call(run_dir, request)) == [{"echo": request}]
+    server.close()
+    with pytest.raises(NotRunning):  # the file still exists, but nothing is listening
         call(run_dir, request)
 
 
 @pytest.mark.parametrize("line", [b"nonsense\n", b"[1]\n", b"\xff\n", b'"do"\n'])
-def test_nonsense_is_refused(loop: Loop, tmp_path: Path, line: bytes) -> None:
+def test_malformed_request_is_refused(loop: Loop, tmp_path: Path, line: bytes) -> None:
     run_dir = RunDir(tmp_path)
-    served = Served(loop, run_dir)
+    server = EchoServer(loop, run_dir)
 
     def ask() -> Any:
         with socket.socket(socket.AF_UNIX) as connection:
@@ -390,28 +393,29 @@ def test_nonsense_is_refused(loop: Loop, tmp_path: Path, line: bytes) -> None:
             with connection.makefile() as lines:
                 return json.loads(lines.readline())
 
-    [answer] = served.while_it_runs(ask)
-    assert answer == {"ok": False, "error": "a request is one JSON object on one line", "exit_status": 2}
-    assert served.requests == []
-    served.close()
+    [reply] = server.serve_while(ask)
+    check_wording(reply.pop("error"))
+    assert reply == {"ok": False, "exit_status": 2}
+    assert server.requests == []
+    server.close()
 
 
-def test_launcher_that_does_not_answer(loop: Loop, tmp_path: Path) -> None:
+def test_call_times_out_if_launcher_does_not_reply(loop: Loop, tmp_path: Path) -> None:
     run_dir = RunDir(tmp_path)
-    served = Served(loop, run_dir)
-    with pytest.raises(LaunchError, match="does not answer"):
+    server = EchoServer(loop, run_dir)
+    with pytest.raises(NoAnswer):
         call(run_dir, {"do": "status"}, timeout_s=0.01)
-    served.close()
+    server.close()
 
 
 # --- ports --------------------------------------------------------------------------------------------------------
 
 
-def test_a_port_listens_before_and_after_whom_it_is_for() -> None:
+def test_reserved_port_queues_connections_and_is_exclusive() -> None:
     with reserve(0) as reserved:
         port = reserved.getsockname()[1]
-        with socket.create_connection(("127.0.0.1", port)):  # it waits for a manager
+        with socket.create_connection(("127.0.0.1", port)):  # queued until a manager accepts it
             pass
-        with pytest.raises(LaunchError, match=f"port {port} cannot be used") as refused:
+        with pytest.raises(LaunchError, match=f"{port}.*--port") as refused:
             reserve(port)
         assert refused.value.exit_status == 2

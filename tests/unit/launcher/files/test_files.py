@@ -1,4 +1,4 @@
-"""The launcher's files: versions, copies, writes in a thread, and the options that they carry to the next start."""
+"""The launcher's files: versions, copies, background writes, and the options that the next start inherits."""
 
 import errno
 import json
@@ -31,12 +31,12 @@ ENCODINGS = pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"]
 
 
 def store(run_dir, **fields):
-    """Write the plan of a cluster with one node, and return its data directory."""
+    """Write the spec of a cluster with one node, and return its data directory."""
     data = run_dir / "data"
     (data / "server1").mkdir(parents=True)
     (data / "server1/00000001.log").touch()
-    plan = ClusterSpec(run_dir=str(run_dir), nodes=1, replicas=1, data_dir=str(data), **fields)
-    for path, content in spec_files(plan, {"server1": NodeTraits("rack")}, formed=True).items():
+    spec = ClusterSpec(run_dir=str(run_dir), nodes=1, replicas=1, data_dir=str(data), **fields)
+    for path, content in spec_files(spec, {"server1": NodeTraits("rack")}, formed=True).items():
         path.write_bytes(content.data)
     return data
 
@@ -46,7 +46,7 @@ def resave(file, encoding):
 
 
 @ENCODINGS
-def test_plan_and_places_saved_by_an_editor_are_read_unchanged(tmp_path, encoding):
+def test_spec_and_locations_saved_by_an_editor_are_read_unchanged(tmp_path, encoding):
     data = store(tmp_path, respawn=True)
     DataLocations(Remote("slurm"), hosts={"server1": "alpha"}).write(data)
     before = previous_cluster(str(data)), DataLocations.read(data)
@@ -56,7 +56,7 @@ def test_plan_and_places_saved_by_an_editor_are_read_unchanged(tmp_path, encodin
     assert before[0]["options"]["respawn"] is True
 
 
-def test_places_without_version_are_read(tmp_path):
+def test_locations_without_version_are_read(tmp_path):
     old = {"remote": ["slurm", "", "", "/shared", []], "name": "abcd", "hosts": {"server1": "alpha"}, "retired": []}
     (tmp_path / "places.json").write_text(json.dumps(old))
     assert DataLocations.read(tmp_path).directory == "/shared/abcd"
@@ -91,14 +91,14 @@ def test_is_copied_tells_copy_from_rename_and_restore_in_place(tmp_path):
     assert not is_copied(origin, a)
 
 
-def test_left_in_points_files_inside_a_copied_run_directory_to_the_copy(tmp_path):
+def test_previous_cluster_relocates_paths_in_copied_run_directory(tmp_path):
     a, b = tmp_path / "a", tmp_path / "b"
     store(a, secure=True, secret=str(a / "own.secret"), shard_map=str(a / "data/map.json"))
     (a / "own.secret").touch()
     (a / "data/map.json").touch()
     shutil.copytree(a, b)
-    left = previous_cluster(str(b / "data"))
-    assert (left["secret"], left["options"]["shard_map"]) == (str(b / "own.secret"), str(b / "data/map.json"))
+    previous = previous_cluster(str(b / "data"))
+    assert (previous["secret"], previous["options"]["shard_map"]) == (str(b / "own.secret"), str(b / "data/map.json"))
 
 
 @pytest.mark.parametrize("has_origin", [True, False])
@@ -117,7 +117,7 @@ def test_find_manager_ignores_copied_record_of_ssh_cluster(tmp_path, monkeypatch
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
-def test_keeper_adopts_recorded_process_only_in_its_own_directory(tmp_path):
+def test_agent_adopts_recorded_process_only_in_its_own_directory(tmp_path):
     a, b = tmp_path / "a", tmp_path / "b"
     a.mkdir()
     with subprocess.Popen([sys.executable, "-c", "input()", "zkv.cli.node"], stdin=subprocess.PIPE, cwd=a) as node:
@@ -198,14 +198,14 @@ def test_add_of_several_nodes_reports_those_that_started_despite_a_failure():
     nodes = Nodes(
         ClusterSpec(run_dir="/run", nodes=1, replicas=1), start=start, call_later=None, announce=lambda text: None
     )
-    answers = []
-    reply = SimpleNamespace(error=lambda message, nodes: answers.append([node["name"] for node in nodes]))
+    replies = []
+    reply = SimpleNamespace(error=lambda message, nodes: replies.append([node["name"] for node in nodes]))
     nodes.reply_when_ready(reply, nodes.add(2))
     first, second = nodes.children()
-    nodes.on_exit(first, "ended with status 1")
-    assert answers == []
+    nodes.on_exit(first, "exited with status 1")
+    assert replies == []
     nodes.on_ready(second)
-    assert answers == [["server2"]]
+    assert replies == [["server2"]]
     with pytest.raises(LaunchError) as failed:
         nodes.add(2)
     assert [node["name"] for node in failed.value.nodes] == ["server3"]

@@ -1,4 +1,4 @@
-"""What the launcher concludes from Slurm and ssh. Slurm's commands are shell scripts here."""
+"""The ssh and Slurm backends, with shell scripts in place of Slurm's commands."""
 
 from __future__ import annotations
 
@@ -77,15 +77,15 @@ def test_job_state_is_ended_only_on_an_answer_of_the_controller(script, squeue, 
 )
 def test_allocation_after_a_failed_step_follows_the_controller(script, in_job, loop, tmp_path, squeue, is_lost, host):
     script("squeue", squeue)
-    engine, lost = Allocation(Remote("allocation")), Mock()
-    engine.begin(loop, 2, tmp_path / "log", Mock(), lost)
-    engine.record_failure("n2")
+    backend, lost = Allocation(Remote("allocation")), Mock()
+    backend.begin(loop, 2, tmp_path / "log", Mock(), lost)
+    backend.record_failure("n2")
     loop.run_once()
     assert lost.called == is_lost
-    assert engine.place("server2", "n2", Counter(["n1"]))[0].name == host
+    assert backend.place("server2", "n2", Counter(["n1"]))[0].name == host
 
 
-def test_allocation_takes_no_message_of_scontrol_for_a_host(script, in_job):
+def test_allocation_does_not_parse_scontrol_messages_as_hosts(script, in_job):
     assert Allocation(Remote("allocation")).size() == 2
     script("scontrol", "echo fatal error >&2; exit 1")
     with pytest.raises(SettingError):
@@ -108,31 +108,31 @@ def test_slurm_uses_the_cluster_of_its_job_and_outlives_salloc(script, loop, tmp
     script("salloc", f'while [ "$1" != sh ]; do shift; done; {grant}')
     script("squeue", f'test "$1" = --clusters=b && echo 77 {state}')
     script("scancel", f'echo "$@" > {tmp_path}/cancelled')
-    engine, lost, answered = Slurm(Remote("slurm")), Mock(), []
+    backend, lost, answered = Slurm(Remote("slurm")), Mock(), []
     post = loop.post
     monkeypatch.setattr(loop, "post", lambda callback: post(lambda: answered.append(callback())))
-    engine.begin(loop, 2, tmp_path / "log", Mock(), lost)
+    backend.begin(loop, 2, tmp_path / "log", Mock(), lost)
     while not answered:
         loop.run_once()
     for taken, host in ((["n1"], "n2"), (["n1", "n2"], "")):
-        placed, command = engine.place("server3", "", Counter(taken))
+        placed, command = backend.place("server3", "", Counter(taken))
         assert (placed.name, "--clusters=b" in command) == (host, True)
-    engine.close()
+    backend.close()
     assert lost.called == (state == "CANCELLED")
     assert [file.read_text() for file in tmp_path.glob("cancelled")] == ["--clusters=b 77\n"] * (not lost.called)
 
 
 def test_ssh_keeps_a_node_on_an_unlisted_host_that_has_answered_since_it_failed(script, tmp_path):
     (tmp_path / "hosts").write_text("alpha")
-    engine = Ssh(Remote(f"ssh:{tmp_path}/hosts"))
-    engine.record_failure("beta")
-    assert engine.place("server2", "beta", Counter())[0].name == "alpha"
-    engine.record_success("beta")
-    assert engine.place("server2", "beta", Counter())[0].name == "beta"
+    backend = Ssh(Remote(f"ssh:{tmp_path}/hosts"))
+    backend.record_failure("beta")
+    assert backend.place("server2", "beta", Counter())[0].name == "alpha"
+    backend.record_success("beta")
+    assert backend.place("server2", "beta", Counter())[0].name == "beta"
 
 
 @pytest.mark.parametrize(("number", "stays"), [(errno.EADDRNOTAVAIL, False), (errno.EADDRINUSE, True)])
-def test_keeper_keeps_a_process_unless_its_address_is_gone(monkeypatch, number, stays):
+def test_agent_keeps_process_unless_its_address_is_gone(monkeypatch, number, stays):
     assert _is_usable("tcp://127.0.0.1:5", "")
     assert not _is_usable("tcp://127.0.0.1:5", "127.0.0.2")
     monkeypatch.setattr(socket.socket, "bind", Mock(side_effect=OSError(number, "")))
@@ -140,16 +140,16 @@ def test_keeper_keeps_a_process_unless_its_address_is_gone(monkeypatch, number, 
 
 
 @pytest.mark.parametrize(
-    ("replicas", "silence", "ends"), [((5,), 1, False), ((6,), 1, True), ((6,), -MISSED_PINGS_LIMIT, False)]
+    ("replicas", "excess", "is_dropped"), [((5,), 1, False), ((6,), 1, True), ((6,), -MISSED_PINGS_LIMIT, False)]
 )
-def test_silent_step_is_ended_only_if_no_shard_depends_on_its_node(replicas, silence, ends):
-    launcher = Mock(_backend=Mock(persistent=False), _in_doubt=set())
+def test_unresponsive_agent_is_dropped_only_if_no_shard_needs_its_node(replicas, excess, is_dropped):
+    launcher = Mock(_backend=Mock(persistent=False), _checking=set())
     machine = Mock(processes={"server1": SimpleNamespace(endpoint="tcp://127.0.0.1:5", boot_id=5)})
-    machine.name, machine.missed_pings = "server1", MISSED_PINGS_LIMIT + silence
+    machine.name, machine.missed_pings = "server1", MISSED_PINGS_LIMIT + excess
     RemoteSupervisor._drop_unresponsive(launcher, machine)
     assert not machine.pipes.close.called
     launcher.manager_link.request.call_args.args[1](ShardMap(1, 1, {}, (Shard(1, 1, replicas),)))
-    assert machine.pipes.close.called == ends
+    assert machine.pipes.close.called == is_dropped
 
 
 @pytest.mark.parametrize("mem_mib", [300, 512, 1024, 8192])
