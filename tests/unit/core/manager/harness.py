@@ -1,14 +1,17 @@
-"""A manager with a disk and nodes, for tests: frames and time go in, events and the shard map come out.
+"""A manager with a fake disk and fake nodes: frames and time go in, and events and the shard map come out.
 
-The nodes of a `World` do nothing but join and send heartbeats; if they are *working* they also report activations and
-filled learners. Tests compare the manager's decisions as a text, the *story*: one line for each event, then the map.
+The nodes of a `ManagerHarness` only join and send heartbeats. If `working` is set, they also report activations and
+backfilled learners. Tests compare the manager's decisions with a *transcript*: one line per event, followed by the map.
+An event's line has its kind, its node and the numbers in its message, as in `down A [800]`.
 """
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from typing import Any
 
+from tests.support.wording import check_wording
 from zkv.core.manager.effects import Effect, Event, Persist, Probe, Publish, Send, StoredState, apply_persist
 from zkv.core.manager.manager import Manager
 from zkv.core.protocol import wire
@@ -19,11 +22,13 @@ from zkv.core.shardmap import STATE_NAMES, TIMELINE_GAP
 CLUSTER = 0xC1
 LOW = 2**32
 QUIET = frozenset(("manager", "suspect", "takeover", "fill", "healed"))
-"""Kinds of events that stories leave out. `World.events` has all events."""
+"""Kinds of event that transcripts omit. `ManagerHarness.events` has all events."""
 
 
 def boot_of(name: str) -> int:
-    """The boot id of A ends in 0a, that of A' (the same node, started again) in 1a, and so on."""
+    """Return the boot id of a node. That of A ends in 0a, that of A' (the same node after a restart) in 1a, and so
+    on.
+    """
     return LOW + int(name[0], 16) + 16 * name.count("'")
 
 
@@ -36,11 +41,11 @@ class ManagerHarness:
         chosen: dict[str, Any] = {"nodes": len(names), "replicas": 3, "shards": 2, "scatter_width": 4} | settings
         self.settings = ClusterSettings(**chosen)
         self.layout = layout
-        """Content of the operator's placement file; empty: there is none."""
+        """The text of the placement file; empty if there is none."""
         self._offered: str | None = None
         self.working = working
         self.backfilling = True
-        """Whether working nodes fill learners."""
+        """Whether working nodes report their learners as backfilled."""
         self.load: dict[str, Load] = {}
         self.now_ms = 50_000.0
         self.disk: StoredState | None = None
@@ -49,9 +54,10 @@ class ManagerHarness:
         """Nodes that send heartbeats."""
         self.peer_reports: dict[str, str] = {}
         self.client_reports: dict[int, str] = {}
-        """Client -> the nodes that it cannot reach."""
+        """By client, the nodes that it cannot reach."""
         self.events: list[Event] = []
-        self.notes: list[str] = []
+        self.new_events: list[Event] = []
+        """The events for the next transcript."""
         self.probes: list[str] = []
         self.published: list[wire.Header] = []
         self.sent: list[tuple[bytes, wire.Header, Any]] = []
@@ -79,25 +85,25 @@ class ManagerHarness:
         self._offered = self.layout
         effects = self.manager.step(frames or [], self.now_ms, probes or [], int(self.now_ms), offered)
         self.manager.check_invariants()
-        told = before
+        durable = before
         for effect in effects:
             match effect:
                 case Persist():
                     self.disk = apply_persist(self.disk, effect)
                     if effect.delta:
-                        told = effect.delta.version
+                        durable = effect.delta.version
                 case Event():
                     self._record(effect)
                 case Probe(boot, _, _):
                     self.probes.append(self.names[boot])
                 case Publish(frame):
                     self.published.append(wire.decode_header(frame))
-                    assert self.published[-1].map_version <= told, "published before it was durable"
+                    assert self.published[-1].map_version <= durable, "published before it was durable"
                 case Send(route, frame):
                     header = wire.decode_header(frame)
-                    assert header.map_version <= told, "sent before it was durable"
+                    assert header.map_version <= durable, "sent before it was durable"
                     self.sent.append((route, header, wire.decode_body(frame)))
-        assert told - before <= 1 or told - before >= TIMELINE_GAP, "one version a step"
+        assert durable - before <= 1 or durable - before >= TIMELINE_GAP, "at most one version per step"
         assert self.disk is not None
         assert self.disk.map == self.manager.map
         return effects
@@ -106,18 +112,15 @@ class ManagerHarness:
         assert self.disk is not None, "an event before there is a state"
         self.disk = replace(self.disk, events=(*self.disk.events, event))
         self.events.append(event)
-        text = event.text
-        for boot, name in self.names.items():
-            text = text.replace(f" ({boot:016x})", "").replace(f"{boot:016x}", name)
         if event.kind not in QUIET:
-            self.notes.append(text)
+            self.new_events.append(event)
 
     def frame(self, kind: int, name: str, body: Any, cluster: int = CLUSTER) -> tuple[bytes, bytes]:
         route = b"" if kind == wire.HEARTBEAT else name.encode()
         return route, wire.encode(kind, cluster, boot_of(name), self.manager.boot, self.manager.map.version, body)
 
     def request(self, kind: int, name: str, body: Any, cluster: int = CLUSTER) -> list[tuple[int, Any]]:
-        """Send one frame, and return (kind, body) of each answer to this sender."""
+        """Send one frame, and return the kind and body of each reply to its sender."""
         self.sent.clear()
         self.step([self.frame(kind, name, body, cluster)])
         return [(header.kind, reply) for route, header, reply in self.sent if route == name.encode()]
@@ -133,14 +136,15 @@ class ManagerHarness:
         return self.request(wire.JOIN, name, body, cluster=0)
 
     def active(self, name: str) -> None:
-        """`name` reports all shards that it leads as active."""
+        """Let `name` report all shards of which it is the primary as active."""
         rows = [(n, s.epoch) for n, s in enumerate(self.manager.map.shards) if s.primary == boot_of(name)]
         numbers, epochs = [n for n, _ in rows], [e for _, e in rows]
         self.request(wire.ACTIVE, name, [wire.pack_u64(numbers), wire.pack_u64(epochs)])
 
     def work(self) -> None:
-        """Each node that sends heartbeats reports the shards that it leads as active; once they are, it reports their
-        live learners as filled."""
+        """Let each node that sends heartbeats report its shards as active, and after that its live learners as
+        backfilled.
+        """
         for name in sorted(self.heartbeating):
             boot = boot_of(name)
             led = [(n, s) for n, s in enumerate(self.manager.map.shards) if s.primary == boot and not s.withheld]
@@ -150,7 +154,7 @@ class ManagerHarness:
                 self.report_backfilled(name)
 
     def report_backfilled(self, name: str) -> None:
-        """`name` reports all learners of the shards that it leads as filled."""
+        """Let `name` report the live learners of all its shards as backfilled."""
         learners: dict[int, list[tuple[int, int]]] = {}
         for number, shard in enumerate(self.manager.map.shards):
             if shard.primary == boot_of(name):
@@ -164,27 +168,34 @@ class ManagerHarness:
             assert self.request(wire.FILLED, name, body) == [(wire.FILLED_ACK, body)]
 
     def admin(self, verb: str, **args: Any) -> Any:
-        """Send an operator's command, and return the answer."""
+        """Send an operator command, and return its result, or None if it is refused."""
         ((kind, (ok, result)),) = self.request(wire.ADMIN, "F", [verb, args], cluster=0)
         assert kind == wire.ADMIN_REPLY
-        return result if ok else f"refused: {result}"
+        return result if ok else None
+
+    def refusal(self, verb: str, **args: Any) -> str:
+        """Send an operator command that must be refused, check the wording of the reason, and return it."""
+        ((kind, (ok, reason)),) = self.request(wire.ADMIN, "F", [verb, args], cluster=0)
+        assert (kind, ok) == (wire.ADMIN_REPLY, False)
+        check_wording(reason)
+        return reason
 
     def events_of(self, kind: str) -> list[Event]:
-        """The events of one kind."""
+        """Return the events of one kind."""
         return [event for event in self.events if event.kind == kind]
 
     def run_until_stable(self, limit_ms: float = 60_000.0) -> None:
-        """Let time pass until the map has been the same for three seconds."""
+        """Run until the map has been unchanged for three seconds."""
         quiet_ms, version = 0.0, self.manager.map.version
         while quiet_ms < 3000:
             self.run(100)
             limit_ms -= 100
-            assert limit_ms > 0, "the map does not come to rest"
+            assert limit_ms > 0, "the map does not stabilize"
             quiet_ms = quiet_ms + 100 if version == self.manager.map.version else 0.0
             version = self.manager.map.version
 
     def run(self, duration_ms: float) -> None:
-        """Let time pass: heartbeats every 100 ms, a step every 50."""
+        """Advance the time, with a step every 50 ms and heartbeats every 100 ms."""
         for _ in range(int(duration_ms / 50)):
             self.now_ms += 50
             frames = []
@@ -202,21 +213,29 @@ class ManagerHarness:
                 self.work()
 
     def report_dead(self, name: str) -> None:
+        """Stop the heartbeats of `name`, and send a launcher's proof of its death."""
         self.heartbeating.discard(name)
         assert self.request(wire.DEAD, "E", [boot_of(name)], cluster=0) == [(wire.DEAD_ACK, [boot_of(name)])]
 
     def transcript(self) -> str:
-        """The events since the last call, and the map."""
-        notes, self.notes = self.notes, []
-        return "\n".join([*notes, *self.map()])
+        """Return the events since the last call, and the map."""
+        events, self.new_events = self.new_events, []
+        return "\n".join([*map(_summary, events), *self.map()])
+
+    def check_transcript(self, expected: str) -> None:
+        """Compare the transcript with `expected`, ignoring indentation, and check the wording of its events."""
+        for event in self.new_events:
+            check_wording(event.text)
+        assert self.transcript().splitlines() == [line.strip() for line in expected.strip().splitlines()]
 
     def map(self) -> list[str]:
+        """Return one line for each shard, and one for each member that is not up."""
         names = self.names
         lines = []
         for shard in self.manager.map.shards:
             line = f"epoch {shard.epoch} on {' '.join(names[b] for b in shard.replicas)}"
             if shard.learners:
-                line += f", teaches {' '.join(names[b] for b in shard.learners)}"
+                line += f", learners {' '.join(names[b] for b in shard.learners)}"
             if shard.withheld:
                 line += ", withheld"
             if shard.wait_list:
@@ -227,6 +246,7 @@ class ManagerHarness:
         return lines
 
 
-def dedent_transcript(text: str) -> str:
-    """An expected story, without the indentation that it has in the test."""
-    return "\n".join(line.strip() for line in text.strip().splitlines())
+def _summary(event: Event) -> str:
+    """Return the line for an event in a transcript."""
+    numbers = [int(word) for word in re.findall(r"(?<=[ (])\d{1,8}\b", f" {event.text}")]
+    return " ".join(str(part) for part in (event.kind, event.data.get("node"), numbers) if part)

@@ -45,7 +45,7 @@ def test_wall_clock_reset_by_a_reboot_does_not_take_cluster_time_before_the_anch
 
 
 def test_manager_stores_the_anchor_when_its_wall_clock_is_stepped():
-    world = ManagerHarness()
-    effects = world.manager.step([], world.now_ms, (), int(world.now_ms) + HOUR_MS)
-    stored = StatePages(StatePages({}).write([Persist(None, world.disk), *effects])).stored
-    assert stored.anchor.by_wall_clock(int(world.now_ms) + HOUR_MS) == world.manager.clock.at(world.now_ms)
+    harness = ManagerHarness()
+    effects = harness.manager.step([], harness.now_ms, (), int(harness.now_ms) + HOUR_MS)
+    stored = StatePages(StatePages({}).write([Persist(None, harness.disk), *effects])).stored
+    assert stored.anchor.by_wall_clock(int(harness.now_ms) + HOUR_MS) == harness.manager.clock.at(harness.now_ms)

@@ -1,4 +1,4 @@
-"""The manager survives all frames that may arrive: those of strangers, and malformed ones of nodes."""
+"""The manager survives any frame, whether it comes from an unknown peer or is a malformed frame from a node."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ def formed() -> ManagerHarness:
 
 @given(st.binary(max_size=80))
 @example(b"")
-def test_noise_is_dropped(formed: ManagerHarness, frame: bytes) -> None:
+def test_random_bytes_are_dropped(formed: ManagerHarness, frame: bytes) -> None:
     assert formed.step([(b"q", frame)]) == []
 
 
 @given(st.sampled_from(KINDS), st.binary(max_size=60))
 @example(wire.JOIN, b"\x81\x90\x01")
 @example(wire.ACCUSE, b"\x91" * 600 + b"\x01")
-def test_a_header_before_noise_changes_nothing(formed: ManagerHarness, kind: int, body: bytes) -> None:
+def test_valid_header_with_random_bytes_changes_nothing(formed: ManagerHarness, kind: int, body: bytes) -> None:
     for sender in (boot_of("A"), 2**40):
         formed.step([(b"q", wire.encode_header(kind, CLUSTER, sender, 0, 0) + body)])
     assert formed.manager.map.version == 1
@@ -52,14 +52,14 @@ def test_a_header_before_noise_changes_nothing(formed: ManagerHarness, kind: int
 @example(wire.ADMIN, ["reset", {"shards": [-1, 2**63, None]}])
 @example(wire.ADMIN, ["events", {"after": float("inf"), "limit": 2**63}])
 @example(wire.ADMIN, ["plan", {}])
-def test_a_body_of_anything_changes_nothing(formed: ManagerHarness, kind: int, body: Any) -> None:
+def test_arbitrary_body_changes_nothing(formed: ManagerHarness, kind: int, body: Any) -> None:
     frame = wire.encode(kind, CLUSTER, 2**40, 0, 0, body)
     formed.step([(b"q", frame), (b"", frame)])
     assert formed.manager.map.version == 1
 
 
-def test_absurd_loads_end_no_manager_that_adds_them_up(formed: ManagerHarness) -> None:
-    """Each number fits in 64 bits, but their sum does not. It could not be packed into the answer to STATUS_PULL."""
+def test_huge_load_counters_do_not_overflow_the_status(formed: ManagerHarness) -> None:
+    """Each number fits in 64 bits, but their sum does not, so it could not be packed into the reply to STATUS_PULL."""
     for number in (2**64 - 1, 2**63, MAX_COUNT + 1, MAX_COUNT):
         numbers = [*[number] * (len(Load._fields) - 1), {"noise": number - 1}]
         formed.step([formed.frame(wire.HEARTBEAT, name, numbers) for name in "ABC"])
@@ -82,29 +82,29 @@ def _with_first(known: ShardMap, **changes: Any) -> ShardMap:
         lambda known: _with_first(known, replicas=(boot_of("A"),), learners=(boot_of("B"),), withheld=True),
     ],
 )
-def test_a_newer_map_that_contradicts_itself_is_refused(forge: Callable[[ShardMap], ShardMap]) -> None:
-    """If it were adopted, it would crash the manager at each start, and nodes that hold data."""
-    world = ManagerHarness()
-    known = world.manager.map
-    true = replace(known, version=known.version + 1)
-    for told in (forge(true), true):
-        frame = wire.encode(wire.MAP, CLUSTER, 2**40, 0, told.version, told.to_wire())
-        answers = world.manager.step([(b"q", frame)], world.now_ms)
-        refused = wire.REFUSED in [effect.frame[3] for effect in answers if isinstance(effect, Send)]
-        assert refused == (told is not true)
-        assert world.manager.map == (known if refused else true)
+def test_inconsistent_newer_map_is_refused(forge: Callable[[ShardMap], ShardMap]) -> None:
+    """If it were adopted, it would crash the manager at each start, as well as the nodes that hold data."""
+    harness = ManagerHarness()
+    known = harness.manager.map
+    genuine = replace(known, version=known.version + 1)
+    for offered in (forge(genuine), genuine):
+        frame = wire.encode(wire.MAP, CLUSTER, 2**40, 0, offered.version, offered.to_wire())
+        effects = harness.manager.step([(b"q", frame)], harness.now_ms)
+        refused = wire.REFUSED in [effect.frame[3] for effect in effects if isinstance(effect, Send)]
+        assert refused == (offered is not genuine)
+        assert harness.manager.map == (known if refused else genuine)
 
 
-def test_a_refusal_does_not_repeat_what_it_refuses(formed: ManagerHarness) -> None:
+def test_refusal_does_not_echo_a_long_request(formed: ManagerHarness) -> None:
     frame = wire.encode(wire.ADMIN, CLUSTER, 2**40, 0, 0, ["x" * 100_000, {}])
-    answers = [effect.frame for effect in formed.step([(b"q", frame)]) if isinstance(effect, Send)]
-    assert answers
-    assert max(map(len, answers)) < 2000
+    effects = [effect.frame for effect in formed.step([(b"q", frame)]) if isinstance(effect, Send)]
+    assert effects
+    assert max(map(len, effects)) < 2000
 
 
-def test_questions_that_have_queued_up_get_few_maps() -> None:
-    world = ManagerHarness()
+def test_repeated_map_requests_are_rate_limited() -> None:
+    harness = ManagerHarness()
     for kind in (wire.HELLO, wire.MAP_PULL):
-        asked = [(b"q", wire.encode(kind, 0, 2**40 + kind, 0, 0, None))]
-        answers = [one for _ in range(100) for one in world.step(asked) if isinstance(one, Send)]
-        assert sum(one.frame[3] == wire.MAP for one in answers) == 3
+        requests = [(b"q", wire.encode(kind, 0, 2**40 + kind, 0, 0, None))]
+        effects = [one for _ in range(100) for one in harness.step(requests) if isinstance(one, Send)]
+        assert sum(one.frame[3] == wire.MAP for one in effects) == 3

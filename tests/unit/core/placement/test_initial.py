@@ -1,5 +1,6 @@
-"""The first placement of shards: copies are on different nodes, and in different zones if there are enough, and each
-node gets its share."""
+"""The initial placement: copies are on different nodes, and in different zones if possible, and each node gets its
+share.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +33,7 @@ def clusters(draw: st.DrawFn, *, zones: bool = False, weights: bool = False) -> 
 
 
 def check_placed(nodes: list[Candidate], shards: int, replicas: int, placed: list[tuple[int, ...]]) -> None:
-    """What always holds."""
+    """Assert the invariants of any placement."""
     boots = {node.boot for node in nodes}
     assert len(placed) == shards
     for members in placed:
@@ -55,7 +56,7 @@ def peers_of(placed: list[tuple[int, ...]]) -> dict[int, set[int]]:
 
 @given(clusters())
 @settings(max_examples=300)
-def test_equal_nodes(cluster: tuple[list[Candidate], int, int, int]) -> None:
+def test_equal_nodes_get_equal_shares_within_the_scatter_width(cluster: tuple[list[Candidate], int, int, int]) -> None:
     nodes, shards, replicas, scatter_width = cluster
     placed = initial_placement(nodes, shards, replicas, scatter_width)
     check_placed(nodes, shards, replicas, placed)
@@ -71,7 +72,7 @@ def test_equal_nodes(cluster: tuple[list[Candidate], int, int, int]) -> None:
 
 @given(clusters(zones=True, weights=True))
 @settings(max_examples=300)
-def test_zones_and_weights(cluster: tuple[list[Candidate], int, int, int]) -> None:
+def test_weighted_nodes_are_spread_over_zones(cluster: tuple[list[Candidate], int, int, int]) -> None:
     nodes, shards, replicas, scatter_width = cluster
     placed = initial_placement(nodes, shards, replicas, scatter_width)
     check_placed(nodes, shards, replicas, placed)
@@ -86,7 +87,7 @@ def test_zones_and_weights(cluster: tuple[list[Candidate], int, int, int]) -> No
 
 @given(clusters(weights=True))
 @settings(max_examples=300)
-def test_weights(cluster: tuple[list[Candidate], int, int, int]) -> None:
+def test_shares_follow_the_weights(cluster: tuple[list[Candidate], int, int, int]) -> None:
     nodes, shards, replicas, scatter_width = cluster
     placed = initial_placement(nodes, shards, replicas, scatter_width)
     check_placed(nodes, shards, replicas, placed)
@@ -95,13 +96,13 @@ def test_weights(cluster: tuple[list[Candidate], int, int, int]) -> None:
     shares = ideal(nodes, shards * replicas)
     for boot, share in ideal(nodes, shards).items():
         assert abs(primaries[boot] - share) <= 1
-    if max(shares.values()) <= shards:  # else the heavy ones hold every shard and the others share the rest
+    if max(shares.values()) <= shards:  # otherwise the heavy nodes hold every shard
         for boot, share in shares.items():
             assert abs(copies[boot] - share) <= 1
 
 
 @given(clusters(zones=True, weights=True), st.randoms(use_true_random=False))
-def test_the_order_of_the_nodes_does_not_matter(
+def test_placement_does_not_depend_on_the_order_of_nodes(
     cluster: tuple[list[Candidate], int, int, int], rng: random.Random
 ) -> None:
     nodes, shards, replicas, scatter_width = cluster
@@ -116,7 +117,7 @@ def test_the_order_of_the_nodes_does_not_matter(
     ("count", "replicas", "sets_a_primary"),
     [(1, 1, 1), (3, 3, 1), (5, 3, 3), (6, 3, 2), (7, 3, 3), (9, 3, 2), (10, 2, 4)],
 )
-def test_few_sets_each_led_evenly(count: int, replicas: int, sets_a_primary: int) -> None:
+def test_copysets_are_few_and_have_balanced_primaries(count: int, replicas: int, sets_a_primary: int) -> None:
     nodes = [Candidate(f"server{number}", number) for number in range(1, count + 1)]
     placed = initial_placement(nodes, 1024, replicas, 4)
     sets: dict[int, set[frozenset[int]]] = defaultdict(set)
@@ -132,13 +133,13 @@ def test_few_sets_each_led_evenly(count: int, replicas: int, sets_a_primary: int
         assert max(members_led.values()) - min(members_led.values()) <= 2
 
 
-def test_a_known_placement() -> None:
+def test_placement_matches_a_pinned_example() -> None:
     """Pinned, so that all versions of the manager place shards in the same way."""
     nodes = [Candidate(f"server{number}", number) for number in (10, 2, 1)]
     assert initial_placement(nodes, 6, 2, 4) == [(1, 2), (2, 1), (1, 10), (10, 1), (2, 10), (10, 2)]
 
 
-def test_names_sort_as_people_count() -> None:
+def test_natural_order_sorts_numbers_by_value() -> None:
     names = ["server10", "server2", "server1", "a", "10", "9", "server02", "server2b", ""]
     assert sorted(names, key=natural_order) == [
         "",
@@ -166,7 +167,7 @@ def test_names_sort_as_people_count() -> None:
         ([Candidate("a", 1, "", float("nan"))], 1, 1),
     ],
 )
-def test_the_impossible_is_refused(nodes: list[Candidate], shards: int, replicas: int) -> None:
+def test_invalid_arguments_raise_value_error(nodes: list[Candidate], shards: int, replicas: int) -> None:
     with pytest.raises(ValueError):
         initial_placement(nodes, shards, replicas, 4)
 
@@ -175,7 +176,7 @@ def test_the_impossible_is_refused(nodes: list[Candidate], shards: int, replicas
     ("dead", "suspects", "load", "expected"),
     [
         (set(), set(), {}, (1, 2, 3)),
-        (set(), {1}, {1: 9}, (1, 2, 3)),  # a primary that lives stays
+        (set(), {1}, {1: 9}, (1, 2, 3)),  # a live primary stays
         ({2}, set(), {1: 9}, (1, 3)),
         ({1}, set(), {}, (2, 3)),
         ({1}, set(), {2: 5, 3: 4}, (3, 2)),
@@ -186,5 +187,7 @@ def test_the_impossible_is_refused(nodes: list[Candidate], shards: int, replicas
         ({1, 2, 3}, set(), {}, ()),
     ],
 )
-def test_successor(dead: set[int], suspects: set[int], load: dict[int, int], expected: tuple[int, ...]) -> None:
+def test_successor_prefers_unsuspected_nodes_with_few_primaries(
+    dead: set[int], suspects: set[int], load: dict[int, int], expected: tuple[int, ...]
+) -> None:
     assert successor((1, 2, 3), dead, suspects, load) == expected

@@ -1,4 +1,4 @@
-"""The planner that moves copies when nodes come and go, compared with a model that tries every set for every shard."""
+"""Rearranging copies when nodes join and leave, compared with a model that searches all placements."""
 
 from __future__ import annotations
 
@@ -20,7 +20,9 @@ Sets = list[tuple[int, ...]]
 
 
 def cluster(count: int, *, first: int = 1, zones: str = "", weight: float = 1.0) -> list[Candidate]:
-    """Nodes server<first> and so on, with their numbers as boot ids. The letters of `zones` are assigned in turn."""
+    """Return nodes named server<first> and so on, with their numbers as boot ids. The letters of `zones` are assigned
+    in rotation.
+    """
     numbers = range(first, first + count)
     return [Candidate(f"server{n}", n, zones[n % len(zones)] if zones else "", weight) for n in numbers]
 
@@ -30,7 +32,7 @@ def without(nodes: list[Candidate], *boots: int) -> list[Candidate]:
 
 
 def moved(current: Sequence[tuple[int, ...]], sets: Sequence[tuple[int, ...]]) -> int:
-    """How many copies are newly made."""
+    """Return the number of new copies."""
     return sum(len(set(new) - set(old)) for old, new in zip(current, sets, strict=True))
 
 
@@ -38,15 +40,15 @@ def copies_of(sets: Sequence[tuple[int, ...]]) -> Counter[int]:
     return Counter(boot for members in sets for boot in members)
 
 
-def leads_of(sets: Sequence[tuple[int, ...]]) -> Counter[int]:
+def primaries_of(sets: Sequence[tuple[int, ...]]) -> Counter[int]:
     return Counter(members[0] for members in sets if members)
 
 
 # --- the model --------------------------------------------------------------------------------------------------------
 
 
-def whole_sets(nodes: list[Candidate], replicas: int) -> Sets:
-    """Every set that a shard may have: those that are spread most evenly over the zones."""
+def valid_copysets(nodes: list[Candidate], replicas: int) -> Sets:
+    """Return every copyset that is spread as evenly as possible over the zones."""
 
     def unevenness(members: tuple[Candidate, ...]) -> int:
         return sum(count**2 for count in Counter(node.zone for node in members).values())
@@ -61,7 +63,7 @@ def copy_ideals(nodes: list[Candidate], shards: int, replicas: int) -> dict[int,
     return {node.boot: part * shards for node, part in zip(nodes, parts, strict=True)}
 
 
-def lead_ideals(nodes: list[Candidate], shards: int) -> dict[int, Fraction]:
+def primary_ideals(nodes: list[Candidate], shards: int) -> dict[int, Fraction]:
     total = sum(Fraction(node.weight) for node in nodes)
     return {node.boot: Fraction(node.weight) * shards / total for node in nodes}
 
@@ -71,9 +73,9 @@ def balanced(counts: Counter[int], ideals: dict[int, Fraction]) -> bool:
 
 
 def least_moves(nodes: list[Candidate], current: Sets, replicas: int) -> int:
-    """The fewest new copies of any balanced arrangement: shard by shard, the cheapest way to each distribution."""
+    """Return the fewest new copies of any balanced placement, by dynamic programming over the shards."""
     boots = [node.boot for node in nodes]
-    options = whole_sets(nodes, replicas)
+    options = valid_copysets(nodes, replicas)
     ideals = copy_ideals(nodes, len(current), replicas)
     most = [math.ceil(ideals[boot]) for boot in boots]
     cheapest = {(0,) * len(boots): 0}
@@ -91,8 +93,8 @@ def least_moves(nodes: list[Candidate], current: Sets, replicas: int) -> int:
     )
 
 
-def leads_can_balance(nodes: list[Candidate], sets: Sets) -> bool:
-    """Whether some choice of primaries within these sets is balanced."""
+def can_balance_primaries(nodes: list[Candidate], sets: Sets) -> bool:
+    """Return whether some choice of primaries within these copysets is balanced."""
     boots = [node.boot for node in nodes]
     reachable = {(0,) * len(boots)}
     for members in sets:
@@ -101,33 +103,35 @@ def leads_can_balance(nodes: list[Candidate], sets: Sets) -> bool:
             for counts in reachable
             for leader in members
         }
-    ideals = lead_ideals(nodes, len(sets))
+    ideals = primary_ideals(nodes, len(sets))
     return any(balanced(Counter(dict(zip(boots, counts, strict=True))), ideals) for counts in reachable)
 
 
 def check(nodes: list[Candidate], current: Sets, replicas: int, plan: Arrangement) -> None:
-    """What always holds."""
+    """Assert the invariants of any placement."""
     assert len(plan.sets) == len(current)
-    allowed = set(map(frozenset, whole_sets(nodes, replicas))) if len(nodes) <= 12 else None
+    allowed = set(map(frozenset, valid_copysets(nodes, replicas))) if len(nodes) <= 12 else None
     for members in plan.sets:
         assert len(members) == len(set(members)) == min(replicas, len(nodes))
         assert allowed is None or frozenset(members) in allowed
-    copies, leads = copies_of(plan.sets), leads_of(plan.sets)
+    copies, primaries = copies_of(plan.sets), primaries_of(plan.sets)
     copy_ideal = copy_ideals(nodes, len(current), replicas)
-    lead_ideal = lead_ideals(nodes, len(current))
+    primary_ideal = primary_ideals(nodes, len(current))
     assert balanced(copies, copy_ideal)
     assert plan.bound.copies == pytest.approx(max(abs(copies[b] - float(copy_ideal[b])) for b in copy_ideal))
-    assert plan.bound.primaries == pytest.approx(max(abs(leads[b] - float(lead_ideal[b])) for b in lead_ideal))
+    assert plan.bound.primaries == pytest.approx(
+        max(abs(primaries[b] - float(primary_ideal[b])) for b in primary_ideal)
+    )
 
 
 # --- properties -------------------------------------------------------------------------------------------------------
 
 
 @st.composite
-def worlds(
+def cases(
     draw: st.DrawFn, *, zones: bool = False, weights: bool = False, shards: int = 6
 ) -> tuple[list[Candidate], Sets, int]:
-    """Nodes, where the copies are, and the number of replicas. Nodes 6 and 7 are gone."""
+    """Draw nodes, a current placement and a number of replicas. Nodes 6 and 7 are gone."""
     nodes = [
         Candidate(
             f"server{number}",
@@ -142,32 +146,32 @@ def worlds(
     return draw(st.permutations(nodes)), current, draw(st.integers(1, 4))
 
 
-@given(worlds())
+@given(cases())
 @settings(max_examples=300)
-def test_equal_nodes(world: tuple[list[Candidate], Sets, int]) -> None:
-    nodes, current, replicas = world
+def test_equal_nodes_are_balanced_with_the_fewest_moves(case: tuple[list[Candidate], Sets, int]) -> None:
+    nodes, current, replicas = case
     plan = rearrange(nodes, current, replicas, 4)
     check(nodes, current, replicas, plan)
     assert moved(current, plan.sets) == least_moves(nodes, current, replicas)
     assert plan.bound.primaries < 1
 
 
-@given(worlds(zones=True, weights=True))
+@given(cases(zones=True, weights=True))
 @settings(max_examples=300)
-def test_zones_and_weights(world: tuple[list[Candidate], Sets, int]) -> None:
-    nodes, current, replicas = world
+def test_zones_and_weights_cost_at_most_two_extra_moves(case: tuple[list[Candidate], Sets, int]) -> None:
+    nodes, current, replicas = case
     plan = rearrange(nodes, current, replicas, 4)
     check(nodes, current, replicas, plan)
-    # In about one case of a hundred, one or two more copies are made than necessary.
+    # In about one case in a hundred, one or two more copies are made than necessary.
     assert 0 <= moved(current, plan.sets) - least_moves(nodes, current, replicas) <= 2
-    assert (plan.bound.primaries < 1) == leads_can_balance(nodes, plan.sets)
+    assert (plan.bound.primaries < 1) == can_balance_primaries(nodes, plan.sets)
 
 
-@given(worlds(zones=True, weights=True), st.randoms(use_true_random=False))
-def test_it_is_stable_and_does_not_depend_on_the_order_of_nodes(
-    world: tuple[list[Candidate], Sets, int], rng: random.Random
+@given(cases(zones=True, weights=True), st.randoms(use_true_random=False))
+def test_rearrange_is_idempotent_and_independent_of_node_order(
+    case: tuple[list[Candidate], Sets, int], rng: random.Random
 ) -> None:
-    nodes, current, replicas = world
+    nodes, current, replicas = case
     plan = rearrange(nodes, current, replicas, 4)
     assert rearrange(nodes, plan.sets, replicas, 4) == plan
     shuffled = nodes[:]
@@ -175,8 +179,8 @@ def test_it_is_stable_and_does_not_depend_on_the_order_of_nodes(
     assert rearrange(shuffled, current, replicas, 4) == plan
 
 
-def carried_out_in_part(current: Sets, sets: Sets, rng: random.Random) -> Sets:
-    """Each shard still as it was, or as planned, or with both the old members and the new."""
+def partly_executed(current: Sets, sets: Sets, rng: random.Random) -> Sets:
+    """Return a placement in which each shard has its old replicas, its new ones, or both."""
     return [
         rng.choice([old, new, tuple(dict.fromkeys(old + new)), tuple(dict.fromkeys(new + old))])
         for old, new in zip(current, sets, strict=True)
@@ -184,12 +188,12 @@ def carried_out_in_part(current: Sets, sets: Sets, rng: random.Random) -> Sets:
 
 
 @pytest.mark.parametrize(("zones", "slack"), [(False, 0), (True, 2)])
-def test_a_plan_that_is_partly_carried_out_goes_on(zones: bool, slack: int) -> None:
-    @given(worlds(zones=zones, weights=zones), st.randoms(use_true_random=False))
-    def replan(world: tuple[list[Candidate], Sets, int], rng: random.Random) -> None:
-        nodes, current, replicas = world
+def test_replanning_after_partial_execution_adds_few_moves(zones: bool, slack: int) -> None:
+    @given(cases(zones=zones, weights=zones), st.randoms(use_true_random=False))
+    def replan(case: tuple[list[Candidate], Sets, int], rng: random.Random) -> None:
+        nodes, current, replicas = case
         plan = rearrange(nodes, current, replicas, 4)
-        now = carried_out_in_part(current, plan.sets, rng)
+        now = partly_executed(current, plan.sets, rng)
         again = rearrange(nodes, now, replicas, 4)
         check(nodes, now, replicas, again)
         assert moved(current, now) + moved(now, again.sets) <= moved(current, plan.sets) + slack
@@ -198,8 +202,8 @@ def test_a_plan_that_is_partly_carried_out_goes_on(zones: bool, slack: int) -> N
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_carried_out_in_pieces_a_plan_costs_hardly_more(seed: int) -> None:
-    """A larger cluster with zones, planned anew after each piece."""
+def test_repeated_replanning_adds_at_most_two_moves(seed: int) -> None:
+    """A larger cluster with zones is replanned after each partial execution."""
     rng = random.Random(seed)
     old = cluster(7, zones="abcd")
     nodes = without(old, 3) + cluster(2, first=8, zones="abcd")
@@ -207,9 +211,9 @@ def test_carried_out_in_pieces_a_plan_costs_hardly_more(seed: int) -> None:
     planned = moved(now, rearrange(nodes, now, 3, 4).sets)
     done = 0
     for _ in range(20):
-        piece = carried_out_in_part(now, rearrange(nodes, now, 3, 4).sets, rng)
-        done += moved(now, piece)
-        now = piece
+        partial = partly_executed(now, rearrange(nodes, now, 3, 4).sets, rng)
+        done += moved(now, partial)
+        now = partial
     plan = rearrange(nodes, now, 3, 4)
     check(nodes, now, 3, plan)
     assert done + moved(now, plan.sets) <= planned + 2
@@ -233,7 +237,7 @@ Change = Callable[[list[Candidate]], list[Candidate]]
     ],
     ids=["nothing", "death", "two deaths", "join", "two joins", "replacement", "join of a heavy one"],
 )
-def test_seven_nodes(change: Change, least: int) -> None:
+def test_seven_nodes_need_the_minimum_number_of_moves(change: Change, least: int) -> None:
     before = cluster(7)
     current: Sets = initial_placement(before, 1024, 3, 4)
     nodes = change(before)
@@ -243,7 +247,7 @@ def test_seven_nodes(change: Change, least: int) -> None:
     assert plan.bound.primaries < 1
 
 
-def test_drained_and_dead_are_the_same_to_the_plan() -> None:
+def test_drained_and_dead_nodes_give_the_same_copysets() -> None:
     before = cluster(5)
     current: Sets = initial_placement(before, 100, 3, 4)
     left = [tuple(boot for boot in members if boot != 2) for members in current]
@@ -252,7 +256,7 @@ def test_drained_and_dead_are_the_same_to_the_plan() -> None:
     assert list(map(set, plan.sets)) == list(map(set, other.sets))  # the primaries may differ
 
 
-def test_many_take_part_in_a_repair() -> None:
+def test_repair_is_spread_over_many_nodes() -> None:
     before = cluster(10)
     current: Sets = initial_placement(before, 1024, 3, 4)
     sets = rearrange(without(before, 4), current, 3, 4).sets
@@ -261,7 +265,7 @@ def test_many_take_part_in_a_repair() -> None:
     assert max(gained.values()) <= 2 * 1024 * 3 / 10 / 9
 
 
-def test_a_death_in_a_large_cluster_makes_few_new_peers() -> None:
+def test_death_in_a_large_cluster_adds_few_peers() -> None:
     def peers(sets: Sets) -> dict[int, set[int]]:
         found: dict[int, set[int]] = defaultdict(set)
         for members in sets:
@@ -274,26 +278,26 @@ def test_a_death_in_a_large_cluster_makes_few_new_peers() -> None:
     assert max(map(len, old.values())) <= 8
     new = peers(rearrange(without(before, 100), current, 3, 8).sets)
     assert max(len(new[boot]) - len(old[boot]) for boot in new) <= 10
-    assert sum(len(new[boot]) > len(old[boot]) for boot in new) <= 60, "far from it nothing changes"
+    assert sum(len(new[boot]) > len(old[boot]) for boot in new) <= 60, "most nodes get no new peers"
 
 
 @pytest.mark.parametrize("zones", ["abc", "aab", "aaabc", "abcde", "aaaaab"])
 @pytest.mark.parametrize("replicas", [2, 3, 4])
-def test_zones(zones: str, replicas: int) -> None:
+def test_zone_limits_hold_after_deaths_and_joins(zones: str, replicas: int) -> None:
     before = cluster(10, zones=zones)
     current: Sets = initial_placement(before, 60, replicas, 4)
     for nodes in (before, without(before, 5), without(before, 2, 8), before + cluster(2, first=11, zones=zones)):
         check(nodes, current, replicas, rearrange(nodes, current, replicas, 4))
 
 
-def test_a_fresh_placement_stays() -> None:
+def test_initial_placement_is_left_unchanged() -> None:
     for zones in ("", "abc", "ab"):
         nodes = cluster(12, zones=zones)
         current: Sets = initial_placement(nodes, 600, 3, 4)
         assert rearrange(nodes, current, 3, 4).sets == current
 
 
-def test_fewer_nodes_than_replicas() -> None:
+def test_all_nodes_are_used_if_there_are_fewer_than_replicas() -> None:
     plan = rearrange(cluster(2), [(1, 2, 3), (3, 1), (2,), ()], 3, 4)
     assert [set(members) for members in plan.sets] == [{1, 2}] * 4
     assert plan.bound.primaries < 1
@@ -301,7 +305,7 @@ def test_fewer_nodes_than_replicas() -> None:
     assert rearrange(cluster(3), [], 3, 4).sets == []
 
 
-def test_too_many_copies_are_dropped_and_none_made() -> None:
+def test_surplus_copies_are_dropped_without_creating_any() -> None:
     current: Sets = [(n % 5 + 1, *(m for m in range(1, 6) if m != n % 5 + 1)) for n in range(50)]
     plan = rearrange(cluster(5), current, 3, 4)
     check(cluster(5), current, 3, plan)
@@ -309,7 +313,7 @@ def test_too_many_copies_are_dropped_and_none_made() -> None:
     assert plan.bound == (0.0, 0.0)
 
 
-def test_a_primary_that_stays_leads_unless_balance_needs_it() -> None:
+def test_primaries_change_only_where_balance_requires_it() -> None:
     before = cluster(7)
     current: Sets = initial_placement(before, 1024, 3, 4)
     for nodes in (without(before, 3), before + cluster(1, first=8)):
@@ -318,7 +322,7 @@ def test_a_primary_that_stays_leads_unless_balance_needs_it() -> None:
         assert changed <= 30
 
 
-def test_repeated_members_count_once() -> None:
+def test_duplicate_replicas_count_once() -> None:
     assert rearrange(cluster(2), [(1, 1, 2), (2, 2)], 2, 4).sets == [(1, 2), (2, 1)]
 
 
@@ -333,6 +337,6 @@ def test_repeated_members_count_once() -> None:
         ([Candidate("a", 1, "", float("nan"))], 1, 4),
     ],
 )
-def test_the_impossible_is_refused(nodes: list[Candidate], replicas: int, scatter_width: int) -> None:
+def test_invalid_arguments_raise_value_error(nodes: list[Candidate], replicas: int, scatter_width: int) -> None:
     with pytest.raises(ValueError):
         rearrange(nodes, [(1,)], replicas, scatter_width)

@@ -1,4 +1,4 @@
-"""Which nodes are over their memory limits, and whether all copies would fit on the others without the largest node."""
+"""The "memory" field of the status: nodes over their limits, and whether the data fits without the largest node."""
 
 from __future__ import annotations
 
@@ -11,8 +11,10 @@ from zkv.core.protocol.messages import Load
 from zkv.core.shardmap import DOWN, UP, Member, Shard, ShardMap
 
 
-def told(held: list[tuple[int, int]], replicas: int, **first: Any) -> dict[str, Any]:
-    """`held`: (bytes, limit) of server1, server2, …; `first`: how server1 differs."""
+def status_of(held: list[tuple[int, int]], replicas: int, **first: Any) -> dict[str, Any]:
+    """Return the memory status for the (bytes, limit) of server1, server2 and so on. `first` overrides fields of
+    server1.
+    """
     members = [Member(n, f"server{n}", f"tcp://h:{n}", "", 1.0, UP) for n in range(1, len(held) + 1)]
     members[0] = members[0]._replace(**first)
     count = min(replicas, len(held))
@@ -22,11 +24,11 @@ def told(held: list[tuple[int, int]], replicas: int, **first: Any) -> dict[str, 
     return memory_status(ShardMap(9, 1, {one.boot: one for one in members}, shards), members, load, replicas)
 
 
-def test_who_is_over() -> None:
-    shown = told([(50, 60), (70, 60), (60, 60), (61, 60)], 2)
+def test_memory_status_lists_nodes_over_their_limit() -> None:
+    shown = status_of([(50, 60), (70, 60), (60, 60), (61, 60)], 2)
     assert (shown["bytes"], shown["limit_bytes"], shown["over"]) == (241, 240, ["server2", "server4"])
     assert shown["largest"] == "server2"
-    assert told([(50, 60), (70, 0)], 1) == {
+    assert status_of([(50, 60), (70, 0)], 1) == {
         "bytes": 120,
         "limit_bytes": 0,
         "over": [],
@@ -41,24 +43,25 @@ def test_who_is_over() -> None:
         ([(60, 100)] * 3, 2, True),  # 180 into 200
         ([(70, 100)] * 3, 2, False),  # 210 into 200
         ([(60, 100)] * 3, 1, True),
-        ([(90, 100)] * 3, 3, True),  # everybody has everything already
+        ([(90, 100)] * 3, 3, True),  # every node already has all data
         ([(90, 100), (90, 100), (90, 80)], 3, False),
-        # One copy of everything takes 80. First the node with the high limit is lost, then the last one.
+        # One full copy takes 80 bytes. The first case loses the node with the high limit, and the second loses the last
+        # node.
         ([(59, 1000), (60, 60), (60, 60), (61, 60)], 3, False),
         ([(60, 1000), (60, 81), (60, 81), (61, 60)], 3, True),
-        ([(50, 100)], 1, False),  # nobody is left
+        ([(50, 100)], 1, False),  # no node is left
         ([(50, 0), (50, 100)], 1, None),
     ],
 )
-def test_whether_it_fits_after_the_loss_of_the_largest(
+def test_fits_after_loss_assumes_that_the_largest_node_fails(
     held: list[tuple[int, int]], replicas: int, fits: bool | None
 ) -> None:
-    assert told(held, replicas)["fits_after_loss"] is fits
+    assert status_of(held, replicas)["fits_after_loss"] is fits
 
 
-def test_only_who_is_up_and_stays_has_room() -> None:
+def test_fits_after_loss_ignores_room_on_down_and_draining_nodes() -> None:
     held = [(0, 1000), (60, 100), (70, 100), (60, 100)]
-    assert told(held, 2)["fits_after_loss"] is True
-    assert told([(size, 100) for size, _ in held], 2, state=DOWN)["fits_after_loss"] is True  # 190 into 200
-    assert told([(size, 90) for size, _ in held], 2, state=DOWN)["fits_after_loss"] is False
-    assert told([(size, 90) for size, _ in held], 2, draining=True)["fits_after_loss"] is False
+    assert status_of(held, 2)["fits_after_loss"] is True
+    assert status_of([(size, 100) for size, _ in held], 2, state=DOWN)["fits_after_loss"] is True  # 190 into 200
+    assert status_of([(size, 90) for size, _ in held], 2, state=DOWN)["fits_after_loss"] is False
+    assert status_of([(size, 90) for size, _ in held], 2, draining=True)["fits_after_loss"] is False

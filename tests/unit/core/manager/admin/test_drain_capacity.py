@@ -5,27 +5,27 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.core.manager.harness import ManagerHarness
-from tests.unit.core.manager.shards.test_memory_pressure import MIB, Weighed
+from tests.unit.core.manager.shards.test_memory_pressure import MIB, MemoryHarness
 from zkv.core.manager.admin.capacity import DRAIN_MAX_USAGE, Shortage, find_shortage
 from zkv.core.protocol.messages import Load
 
 
 def cluster(names, limit_mib, **settings):
     """Return a cluster that holds 240 MiB in all copies together."""
-    world = Weighed(names, dict.fromkeys(names, limit_mib * MIB), shards=80, **settings)
-    world.run(200)
-    return world
+    harness = MemoryHarness(names, dict.fromkeys(names, limit_mib * MIB), shards=80, **settings)
+    harness.run(200)
+    return harness
 
 
-def drains(world, name, **arguments):
-    return isinstance(world.admin("drain", name=name, **arguments), dict)
+def drains(harness, name, **arguments):
+    return isinstance(harness.admin("drain", name=name, **arguments), dict)
 
 
 @pytest.mark.parametrize(("limit_mib", "accepted"), [(94, False), (95, True), (0, True)])
 def test_drain_is_accepted_only_if_remaining_nodes_have_room(limit_mib, accepted):
-    world = cluster("ABCD", limit_mib)
-    assert drains(world, "A") is accepted
-    assert world.manager.status()["draining"] == ["A"] * accepted
+    harness = cluster("ABCD", limit_mib)
+    assert drains(harness, "A") is accepted
+    assert harness.manager.status()["draining"] == ["A"] * accepted
 
 
 def test_drain_with_force_ignores_limits():
@@ -34,28 +34,28 @@ def test_drain_with_force_ignores_limits():
 
 @pytest.mark.parametrize("pause_ms", [0, 400, 5000])
 def test_several_drains_are_accepted_only_while_all_fit(pause_ms):
-    world = cluster("12345678", 50)
+    harness = cluster("12345678", 50)
     accepted = []
     for name in "87654":
-        accepted.append(drains(world, name))
-        world.run(pause_ms)
+        accepted.append(drains(harness, name))
+        harness.run(pause_ms)
     assert accepted == [True, True, False, False, False]
-    world.settle()
-    assert max(world.copies().values()) <= DRAIN_MAX_USAGE * 50
+    harness.settle()
+    assert max(harness.copies().values()) <= DRAIN_MAX_USAGE * 50
 
 
 def test_cancelled_drain_frees_its_room():
-    world = cluster("ABCDE", 80)
-    assert [drains(world, name) for name in "AB"] == [True, False]
-    world.admin("join", name="A")
-    assert drains(world, "B")
+    harness = cluster("ABCDE", 80)
+    assert [drains(harness, name) for name in "AB"] == [True, False]
+    harness.admin("join", name="A")
+    assert drains(harness, "B")
 
 
 def test_drain_is_refused_if_one_small_node_would_overflow():
-    world = Weighed("ABCD", {"B": 70 * MIB}, shards=80)
-    world.run(200)
-    assert not drains(world, "A")
-    assert drains(world, "B")
+    harness = MemoryHarness("ABCD", {"B": 70 * MIB}, shards=80)
+    harness.run(200)
+    assert not drains(harness, "A")
+    assert drains(harness, "B")
 
 
 @pytest.mark.parametrize(
@@ -70,8 +70,8 @@ def test_drain_is_refused_if_one_small_node_would_overflow():
     ],
 )
 def test_shortage_counts_only_data_that_must_stay_in_memory(settings, fields, disk, needed):
-    world = ManagerHarness("ABCD", shards=12, **settings)
-    shard_map = world.manager.map
+    harness = ManagerHarness("ABCD", shards=12, **settings)
+    shard_map = harness.manager.map
     remaining = [member._replace(disk=disk) for member in shard_map.members.values() if member.name != "D"]
     load = dict.fromkeys(shard_map.members, Load(10, 900, limit_bytes=900, **fields))
-    assert find_shortage(shard_map, remaining, load, world.settings) == Shortage("A", needed, 900)
+    assert find_shortage(shard_map, remaining, load, harness.settings) == Shortage("A", needed, 900)

@@ -1,5 +1,4 @@
-"""The manager's failure detector: when silence counts as death. It doubts silence after a pause of its own, and if most
-nodes fall silent at once."""
+"""The failure detector: when a silent node is marked down, allowing for pauses of the manager and for mass silence."""
 
 from __future__ import annotations
 
@@ -18,118 +17,121 @@ class Timeline:
         self.now_ms = 0.0
         self.detector = FailureDetector(SETTINGS, 0.0)
         self.up = list(range(1, nodes + 1))
-        self.accused: set[int] = set()
+        self.reported: set[int] = set()
         for boot in self.up:
             self.detector.watch(boot)
 
-    def run(self, duration_ms: float, speaking: Iterable[int] = ()) -> list[int]:
-        """Let time pass, in which `speaking` are heard. Returns who is judged dead at its end."""
-        speaking = list(speaking)
+    def run(self, duration_ms: float, heard: Iterable[int] = ()) -> list[int]:
+        """Advance the time while the nodes in `heard` send heartbeats, and return the nodes that are then down."""
+        heard = list(heard)
         for _ in range(int(duration_ms // 50)):
-            self.tick(50, speaking)
-        return self.judge()
+            self.tick(50, heard)
+        return self.find_down()
 
-    def tick(self, gap_ms: float, speaking: Iterable[int] = ()) -> None:
+    def tick(self, gap_ms: float, heard: Iterable[int] = ()) -> None:
         self.now_ms += gap_ms
         self.detector.tick(self.now_ms)
-        for boot in speaking:
+        for boot in heard:
             self.detector.record_frame(boot)
 
-    def judge(self) -> list[int]:
-        return self.detector.find_down(self.up, self.accused.__contains__)
+    def find_down(self) -> list[int]:
+        return self.detector.find_down(self.up, self.reported.__contains__)
 
 
-def test_silence_is_first_suspicious_then_deadly() -> None:
-    line = Timeline()
-    assert line.run(350, [2, 3, 4, 5]) == []
-    assert line.detector.suspects(line.up) == []
-    assert line.run(50, [2, 3, 4, 5]) == []
-    assert line.detector.suspects(line.up) == [1]
-    assert line.run(350, [2, 3, 4, 5]) == []
-    assert line.run(50, [2, 3, 4, 5]) == [1]
+def test_silent_node_is_first_suspected_and_then_down() -> None:
+    timeline = Timeline()
+    assert timeline.run(350, [2, 3, 4, 5]) == []
+    assert timeline.detector.suspects(timeline.up) == []
+    assert timeline.run(50, [2, 3, 4, 5]) == []
+    assert timeline.detector.suspects(timeline.up) == [1]
+    assert timeline.run(350, [2, 3, 4, 5]) == []
+    assert timeline.run(50, [2, 3, 4, 5]) == [1]
 
 
-def test_a_pause_of_the_listener_is_nobodys_silence() -> None:
-    line = Timeline()
-    line.run(750, [2, 3, 4, 5])
-    line.tick(60_000)
-    assert line.judge() == []
-    assert line.detector.silence_ms(1) == 750
-    line.tick(50)
-    assert line.judge() == [1]
+def test_pause_of_the_manager_does_not_count_as_silence() -> None:
+    timeline = Timeline()
+    timeline.run(750, [2, 3, 4, 5])
+    timeline.tick(60_000)
+    assert timeline.find_down() == []
+    assert timeline.detector.silence_ms(1) == 750
+    timeline.tick(50)
+    assert timeline.find_down() == [1]
 
 
-def test_a_listener_that_is_always_late_counts_a_heartbeat_each_time() -> None:
-    line = Timeline()
+def test_consecutive_pauses_count_as_one_heartbeat_interval_each() -> None:
+    timeline = Timeline()
     for _ in range(8):
-        line.tick(1000, [2, 3, 4, 5])
-        assert line.judge() == []
-    line.tick(1000, [2, 3, 4, 5])
-    assert line.judge() == [1]
+        timeline.tick(1000, [2, 3, 4, 5])
+        assert timeline.find_down() == []
+    timeline.tick(1000, [2, 3, 4, 5])
+    assert timeline.find_down() == [1]
 
 
-def test_mass_silence_is_believed_after_a_bound() -> None:
-    line = Timeline()
-    assert line.run(3950, [4, 5]) == []
-    assert line.detector.in_mass_silence
-    assert line.run(50, [4, 5]) == [1, 2, 3]
+def test_mass_silence_marks_nodes_down_after_a_longer_timeout() -> None:
+    timeline = Timeline()
+    assert timeline.run(3950, [4, 5]) == []
+    assert timeline.detector.in_mass_silence
+    assert timeline.run(50, [4, 5]) == [1, 2, 3]
 
 
-def test_mass_silence_is_believed_of_those_that_a_live_node_accuses() -> None:
-    line = Timeline()
-    line.accused = {2}
-    assert line.run(1000, [4, 5]) == [2]
+def test_peer_report_overrides_the_mass_silence_timeout() -> None:
+    timeline = Timeline()
+    timeline.reported = {2}
+    assert timeline.run(1000, [4, 5]) == [2]
 
 
-def test_after_mass_silence_those_who_are_heard_last_get_a_moment() -> None:
-    """The manager was cut off. The first heartbeats came from two nodes, and the copies of the other two were dropped,
-    although these were well. Then the two that were left died."""
-    line = Timeline(4)
-    assert line.run(3000) == []
-    assert line.run(50, [1, 2]) == []
-    assert line.detector.suspects(line.up) == [3, 4], "nobody relies on them yet"
-    assert line.run(50, [1, 2, 3]) == []
-    assert line.run(300, [1, 2, 3]) == []
-    assert line.run(50, [1, 2, 3]) == [4]
+def test_late_nodes_get_extra_time_when_mass_silence_ends() -> None:
+    """When a partition of the manager heals, heartbeats do not all arrive at once. Healthy nodes must keep their
+    copies.
+    """
+    timeline = Timeline(4)
+    assert timeline.run(3000) == []
+    assert timeline.run(50, [1, 2]) == []
+    assert timeline.detector.suspects(timeline.up) == [3, 4], "they are still suspected"
+    assert timeline.run(50, [1, 2, 3]) == []
+    assert timeline.run(300, [1, 2, 3]) == []
+    assert timeline.run(50, [1, 2, 3]) == [4]
 
 
-def test_those_who_have_yet_to_speak_do_not_vouch_for_the_managers_network() -> None:
-    """Otherwise a manager that is cut off while its cluster forms takes the only node that it has heard for dead."""
-    line = Timeline(3)
+def test_nodes_that_were_never_heard_count_towards_mass_silence() -> None:
+    """Otherwise a manager that is partitioned while its cluster forms would mark down the only node that it has
+    heard.
+    """
+    timeline = Timeline(3)
     for boot in (2, 3):
-        line.detector.watch(boot, allowance_ms=1500)
-    line.detector.record_frame(1)
-    assert line.run(2000) == []
-    assert line.detector.in_mass_silence
+        timeline.detector.watch(boot, allowance_ms=1500)
+    timeline.detector.record_frame(1)
+    assert timeline.run(2000) == []
+    assert timeline.detector.in_mass_silence
 
 
-def test_half_is_not_most_and_one_is_not_many() -> None:
+def test_mass_silence_needs_a_majority_of_at_least_two_nodes() -> None:
     assert Timeline(4).run(800, [1, 2]) == [3, 4]
     assert Timeline(1).run(800) == [1]
     assert Timeline(2).run(800) == []
 
 
-def test_an_allowance_ends_with_the_first_heartbeat() -> None:
-    line = Timeline(2)
-    line.detector.watch(1, allowance_ms=1500)
-    assert line.run(2250, [2]) == []
-    assert line.run(50, [2]) == [1]
+def test_allowance_ends_with_the_first_heartbeat() -> None:
+    timeline = Timeline(2)
+    timeline.detector.watch(1, allowance_ms=1500)
+    assert timeline.run(2250, [2]) == []
+    assert timeline.run(50, [2]) == [1]
 
-    line = Timeline(2)
-    line.detector.watch(1, allowance_ms=1500)
-    line.detector.record_frame(1, heartbeat=False)
-    assert line.run(1000, [2]) == []
-    line.detector.record_frame(1)
-    assert line.run(800, [2]) == [1]
+    timeline = Timeline(2)
+    timeline.detector.watch(1, allowance_ms=1500)
+    timeline.detector.record_frame(1, heartbeat=False)
+    assert timeline.run(1000, [2]) == []
+    timeline.detector.record_frame(1)
+    assert timeline.run(800, [2]) == [1]
 
 
-def test_being_new_is_not_speaking() -> None:
-    line = Timeline(1)
-    assert line.detector.is_fresh(1)
-    assert not line.detector.is_responsive(1)
-    line.detector.record_frame(1, heartbeat=False)
-    assert line.detector.is_responsive(1)
-    line.detector.forget(1)
-    assert not line.detector.is_responsive(1)
-    line.detector.record_frame(1)
-    assert not line.detector.is_fresh(1), "not under watch any more"
+def test_new_node_is_fresh_but_not_responsive() -> None:
+    timeline = Timeline(1)
+    assert timeline.detector.is_fresh(1)
+    assert not timeline.detector.is_responsive(1)
+    timeline.detector.record_frame(1, heartbeat=False)
+    assert timeline.detector.is_responsive(1)
+    timeline.detector.forget(1)
+    assert not timeline.detector.is_responsive(1)
+    timeline.detector.record_frame(1)
+    assert not timeline.detector.is_fresh(1), "it is no longer watched"

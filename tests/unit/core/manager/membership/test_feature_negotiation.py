@@ -1,5 +1,6 @@
 """The manager enables a feature only when all members support it, and clients use it only after that."""
 
+import re
 import zlib
 from dataclasses import replace
 
@@ -23,93 +24,93 @@ from zkv.text.cluster import status_text
 ALL = sorted(features.SUPPORTED)
 
 
-def join_upgraded(world, name):
-    world.names[boot_of(name)] = name
-    world.heartbeating.add(name)
+def join_upgraded(harness, name):
+    harness.names[boot_of(name)] = name
+    harness.heartbeating.add(name)
     body = {"name": name[0], "endpoint": f"tcp://{name}:1".replace("'", "2"), "version": __version__, "features": ALL}
-    return world.request(wire.JOIN, name, body, cluster=0)
+    return harness.request(wire.JOIN, name, body, cluster=0)
 
 
-def upgrade(world, name):
-    world.report_dead(name)
-    join_upgraded(world, f"{name}'")
-    world.run(200)
+def upgrade(harness, name):
+    harness.report_dead(name)
+    join_upgraded(harness, f"{name}'")
+    harness.run(200)
 
 
-def upgraded_world():
-    world = ManagerHarness(join=False, working=True)
+def upgraded_cluster():
+    harness = ManagerHarness(join=False, working=True)
     for name in "ABC":
-        join_upgraded(world, name)
-    world.run(200)
-    return world
+        join_upgraded(harness, name)
+    harness.run(200)
+    return harness
 
 
-def enabled_by_welcome(world):
-    (settings, *_) = dict(world.request(wire.HELLO, "F", None, cluster=0))[wire.WELCOME]
+def enabled_by_welcome(harness):
+    (settings, *_) = dict(harness.request(wire.HELLO, "F", None, cluster=0))[wire.WELCOME]
     return features.enabled_in(settings)
 
 
-def versions(world):
-    return {node["name"]: node["version"] for node in world.manager.status()["nodes"]}
+def versions(harness):
+    return {node["name"]: node["version"] for node in harness.manager.status()["nodes"]}
 
 
 def test_new_cluster_enables_all_features_with_its_first_map():
-    world = ManagerHarness(join=False)
+    harness = ManagerHarness(join=False)
     for name in "ABC":
-        join_upgraded(world, name)
-    while not world.manager.map.version:
-        assert not world.disk.features
-        world.run(50)
-    assert world.disk.features == enabled_by_welcome(world) == features.SUPPORTED
+        join_upgraded(harness, name)
+    while not harness.manager.map.version:
+        assert not harness.disk.features
+        harness.run(50)
+    assert harness.disk.features == enabled_by_welcome(harness) == features.SUPPORTED
 
 
 def test_features_stay_disabled_until_the_last_node_is_upgraded():
-    world = ManagerHarness(working=True)
-    upgrade(world, "A")
-    upgrade(world, "B")
-    assert not enabled_by_welcome(world)
-    assert versions(world) == {"A": __version__, "B": __version__, "C": "0.1.0"}
-    assert world.manager.status()["features"] == {"enabled": [], "pending": ALL, "blocked_by": ["C"]}
-    assert "0.1.0 on C" in status_text(world.manager.status())
-    upgrade(world, "C")
-    assert world.disk.features == enabled_by_welcome(world) == features.SUPPORTED
-    assert [event.data["features"] for event in world.events_of("features")] == [ALL]
+    harness = ManagerHarness(working=True)
+    upgrade(harness, "A")
+    upgrade(harness, "B")
+    assert not enabled_by_welcome(harness)
+    assert versions(harness) == {"A": __version__, "B": __version__, "C": "0.1.0"}
+    assert harness.manager.status()["features"] == {"enabled": [], "pending": ALL, "blocked_by": ["C"]}
+    assert re.search(r"0\.1\.0\b.*\bC\b", status_text(harness.manager.status()))
+    upgrade(harness, "C")
+    assert harness.disk.features == enabled_by_welcome(harness) == features.SUPPORTED
+    assert [event.data["features"] for event in harness.events_of("features")] == [ALL]
 
 
 @pytest.mark.parametrize("is_dead", [False, True])
 def test_absent_old_node_blocks_features_and_may_return(is_dead):
-    world = ManagerHarness(working=True)
-    upgrade(world, "A")
-    world.heartbeating.discard("C")
+    harness = ManagerHarness(working=True)
+    upgrade(harness, "A")
+    harness.heartbeating.discard("C")
     if is_dead:
-        world.report_dead("C")
-    upgrade(world, "B")
-    world.run(3000)
-    assert not enabled_by_welcome(world)
-    assert wire.WELCOME in dict(world.join("C'", node="C"))
+        harness.report_dead("C")
+    upgrade(harness, "B")
+    harness.run(3000)
+    assert not enabled_by_welcome(harness)
+    assert wire.WELCOME in dict(harness.join("C'", node="C"))
 
 
 def test_old_node_is_refused_after_features_are_enabled_and_the_manager_has_restarted():
-    world = upgraded_world()
-    world.start_manager(2)
-    ((kind, (_, code, text)),) = world.join("D")
+    harness = upgraded_cluster()
+    harness.start_manager(2)
+    ((kind, (_, code, text)),) = harness.join("D")
     assert (kind, code) == (wire.REFUSED, wire.UNSUPPORTED)
     assert all(name in text for name in ALL)
-    assert boot_of("D") not in world.manager.roster.members
+    assert boot_of("D") not in harness.manager.roster.members
 
 
 def test_restarted_manager_learns_versions_from_hello():
-    world = ManagerHarness(working=True)
-    upgrade(world, "A")
-    world.start_manager(2)
-    assert set(versions(world).values()) == {None}
-    world.request(wire.HELLO, "A'", ["9.1", [*ALL, "of-the-future"], "", "a later field"])
-    world.request(wire.HELLO, "B", 1234.5)
-    assert versions(world) == {"A": "9.1", "B": "0.1.0", "C": None}
+    harness = ManagerHarness(working=True)
+    upgrade(harness, "A")
+    harness.start_manager(2)
+    assert set(versions(harness).values()) == {None}
+    harness.request(wire.HELLO, "A'", ["9.1", [*ALL, "of-the-future"], "", "a later field"])
+    harness.request(wire.HELLO, "B", 1234.5)
+    assert versions(harness) == {"A": "9.1", "B": "0.1.0", "C": None}
 
 
 def test_state_keeps_the_old_format_until_a_feature_is_enabled():
-    stored = upgraded_world().disk
+    stored = upgraded_cluster().disk
     for enabled, expected in ((frozenset(), 7), (features.SUPPORTED, 8)):
         pages = StatePages({}).write([Persist(None, replace(stored, features=enabled))])
         assert wire.unpack(zlib.decompress(pages["cluster"]))["format"] == expected
@@ -117,23 +118,23 @@ def test_state_keeps_the_old_format_until_a_feature_is_enabled():
 
 
 def test_state_with_an_unknown_feature_is_refused_by_name():
-    stored = replace(upgraded_world().disk, features=frozenset({"of-the-future"}))
+    stored = replace(upgraded_cluster().disk, features=frozenset({"of-the-future"}))
     with pytest.raises(UsageError, match="of-the-future"):
         StatePages(StatePages({}).write([Persist(None, stored)]))
 
 
 @pytest.mark.parametrize(("trouble", "durability"), [("full", "process"), ("failed", "none"), ("rewriting", "none")])
 def test_disk_trouble_degrades_the_status_until_it_ends(trouble, durability):
-    world = upgraded_world()
-    world.load["A"] = world.manager.roster.load[boot_of("A")]._replace(durability=1)
-    world.run(200)
+    harness = upgraded_cluster()
+    harness.load["A"] = harness.manager.roster.load[boot_of("A")]._replace(durability=1)
+    harness.run(200)
     for reported, health, kept in ((trouble, "degraded", durability), ("", "healthy", "process")):
         for _ in range(2):
-            world.request(wire.HELLO, "A", [__version__, ALL, reported])
-        status = world.manager.status()
+            harness.request(wire.HELLO, "A", [__version__, ALL, reported])
+        status = harness.manager.status()
         node = status["nodes"][0]
         assert (status["health"], node["disk_trouble"], node["durability"]) == (health, reported, kept)
-    assert [event.data["trouble"] for event in world.events_of("disk")] == [trouble, ""]
+    assert [event.data["trouble"] for event in harness.events_of("disk")] == [trouble, ""]
 
 
 # --- other protocols --------------------------------------------------------------------------------------------------
@@ -143,34 +144,34 @@ def frame_of_protocol(protocol, kind=wire.HELLO):
     return wire.HEADER.pack(wire.MAGIC, protocol, kind, CLUSTER, 77, 0, 0) + wire.pack(None)
 
 
-def answers_of_manager(frame):
-    world = ManagerHarness()
+def manager_replies(frame):
+    harness = ManagerHarness()
     return [
-        effect.frame for effect in world.manager.step([(b"route", frame)], world.now_ms) if isinstance(effect, Send)
+        effect.frame for effect in harness.manager.step([(b"route", frame)], harness.now_ms) if isinstance(effect, Send)
     ]
 
 
-def answers_of_node(frame):
+def node_replies(frame):
     return [sent for to, sent in Node("a", 2**40, "tcp://a:1").step([(b"route", frame)], 0.0) if to == b"route"]
 
 
-@pytest.mark.parametrize("answers", [answers_of_manager, answers_of_node])
+@pytest.mark.parametrize("replies", [manager_replies, node_replies])
 @pytest.mark.parametrize("protocol", [3, 10])
-def test_peer_of_another_protocol_is_refused_in_its_own_protocol(answers, protocol):
-    (answer,) = answers(frame_of_protocol(protocol))
-    assert wire.HEADER.unpack_from(answer)[:6] == (wire.MAGIC, protocol, wire.REFUSED, CLUSTER, 0, 77)
-    assert wire.decode_body(answer)[1] == wire.UNSUPPORTED
-    assert answers(frame_of_protocol(protocol, wire.REFUSED)) == []
+def test_peer_of_another_protocol_is_refused_in_its_own_protocol(replies, protocol):
+    (reply,) = replies(frame_of_protocol(protocol))
+    assert wire.HEADER.unpack_from(reply)[:6] == (wire.MAGIC, protocol, wire.REFUSED, CLUSTER, 0, 77)
+    assert wire.decode_body(reply)[1] == wire.UNSUPPORTED
+    assert replies(frame_of_protocol(protocol, wire.REFUSED)) == []
 
 
 def test_other_protocol_appears_in_status_and_once_in_the_events():
-    world = ManagerHarness()
+    harness = ManagerHarness()
     for _ in range(3):
-        world.manager.step([(b"route", frame_of_protocol(3))], world.now_ms)
-    status = world.manager.status()
+        harness.manager.step([(b"route", frame_of_protocol(3))], harness.now_ms)
+    status = harness.manager.status()
     assert status["rejected"] == {"protocol 3": 3}
     assert "protocol 3" in status_text(status)
-    assert [event["protocol"] for event in world.manager.log.after(0, 100) if event["kind"] == "protocol"] == [3]
+    assert [event["protocol"] for event in harness.manager.log.after(0, 100) if event["kind"] == "protocol"] == [3]
 
 
 def test_counts_of_other_protocols_are_bounded():

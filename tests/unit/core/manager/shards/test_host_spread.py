@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.support.wording import check_wording
 from tests.unit.core.manager.harness import ManagerHarness, boot_of
 from zkv.core.manager.shards.scheduler import _separate_pairs
 from zkv.core.placement.initial import Candidate, initial_placement, shares
@@ -26,7 +27,7 @@ ANYWHERE = st.lists(st.lists(st.integers(1, 13), max_size=5, unique=True).map(tu
 
 @st.composite
 def clusters(draw: st.DrawFn) -> tuple[list[Candidate], int]:
-    """Nodes on up to six hosts in up to three zones, and the number of replicas."""
+    """Draw nodes on up to six hosts in up to three zones, and a number of replicas."""
     zones = draw(st.lists(st.sampled_from("abc"[: draw(st.integers(1, 3))]), min_size=2, max_size=6))
     hosts = draw(st.lists(st.integers(0, len(zones) - 1), min_size=2, max_size=12))
     weights = st.sampled_from(draw(st.sampled_from([[1.0], [0.5, 1.0, 3.7]])))
@@ -35,7 +36,7 @@ def clusters(draw: st.DrawFn) -> tuple[list[Candidate], int]:
 
 
 def check(nodes: list[Candidate], replicas: int, sets: Sets, off: int = 1) -> None:
-    """No set could have fewer copies on one host, nor then be spread better over zones; all nodes have their share."""
+    """Assert that each shard is spread optimally over hosts and then zones, and that each node has its share."""
 
     def crowding(members: tuple[Candidate, ...]) -> tuple[int, int]:
         zones = Counter(one.zone for one in members)
@@ -51,7 +52,9 @@ def check(nodes: list[Candidate], replicas: int, sets: Sets, off: int = 1) -> No
 
 @given(clusters(), st.integers(1, 100), st.integers(0, 16))
 @settings(max_examples=300)
-def test_formation(cluster: tuple[list[Candidate], int], shards: int, width: int) -> None:
+def test_initial_placement_spreads_copies_over_hosts_and_zones(
+    cluster: tuple[list[Candidate], int], shards: int, width: int
+) -> None:
     nodes, replicas = cluster
     check(nodes, replicas, initial_placement(nodes, shards, replicas, 0))
     check(
@@ -61,7 +64,7 @@ def test_formation(cluster: tuple[list[Candidate], int], shards: int, width: int
 
 @given(clusters(), ANYWHERE)
 @settings(max_examples=300)
-def test_from_anywhere(cluster: tuple[list[Candidate], int], current: Sets) -> None:
+def test_rearrange_spreads_copies_from_any_starting_point(cluster: tuple[list[Candidate], int], current: Sets) -> None:
     nodes, replicas = cluster
     sets = rearrange(nodes, current, replicas, 4).sets
     check(nodes, replicas, sets)
@@ -69,7 +72,9 @@ def test_from_anywhere(cluster: tuple[list[Candidate], int], current: Sets) -> N
 
 
 @given(clusters(), ANYWHERE)
-def test_one_host_for_all_or_for_each_changes_nothing(cluster: tuple[list[Candidate], int], current: Sets) -> None:
+def test_placement_ignores_hosts_if_all_are_equal_or_all_differ(
+    cluster: tuple[list[Candidate], int], current: Sets
+) -> None:
     nodes, replicas = cluster
     named = [[node._replace(host=host.format(node.boot)) for node in nodes] for host in ("", "one", "own{}")]
     none, one, own = (
@@ -78,7 +83,7 @@ def test_one_host_for_all_or_for_each_changes_nothing(cluster: tuple[list[Candid
     assert none == one == own
 
 
-def test_who_stands_in_for_one_of_a_pair_is_on_a_free_host() -> None:
+def test_substitute_for_a_separated_node_is_on_an_unused_host() -> None:
     members = [Member(boot, f"n{boot}", "", "", 1.0, UP, host=host) for boot, host in enumerate("xyxz", 1)]
     target: Sets = [(1, 2)]
     _separate_pairs(target, ShardMap(1, 1, {}, (Shard(1, 1, (1, 2)),)), members, {(1, 2)})
@@ -86,7 +91,7 @@ def test_who_stands_in_for_one_of_a_pair_is_on_a_free_host() -> None:
 
 
 @pytest.mark.parametrize(("disk", "host", "fields"), [(False, "", 9), (True, "", 11), (False, "h", 12)])
-def test_members_without_a_host_are_sent_as_in_older_logs(disk: bool, host: str, fields: int) -> None:
+def test_member_without_a_host_keeps_the_older_encoding(disk: bool, host: str, fields: int) -> None:
     map = ShardMap(1, 1, {1: Member(1, "n", "", "", 1.0, UP, disk=disk, host=host)}, (Shard(1, 1, (1,)),))
     assert len(map.to_wire()[3][0]) == fields
     assert ShardMap.from_wire(map.to_wire()) == map
@@ -96,32 +101,35 @@ def test_members_without_a_host_are_sent_as_in_older_logs(disk: bool, host: str,
     ("address", "name", "zone"),
     [("top.leaf.n1", "n1", "leaf"), ("n1", "n1", ""), ("n1.lan", "n1.lan", ""), ("s.n1", "", "s"), ("", "", "")],
 )
-def test_what_slurm_says(address: str, name: str, zone: str) -> None:
+def test_host_and_zone_are_read_from_slurm_variables(address: str, name: str, zone: str) -> None:
     environment = {"SLURM_TOPOLOGY_ADDR": address, "SLURMD_NODENAME": name}
     assert (host_of(environment), zone_of(environment)) == (name or socket.gethostname(), zone)
 
 
-def join(world: ManagerHarness, name: str, host: str) -> None:
-    world.names[boot_of(name)] = name
-    world.heartbeating.add(name)
-    world.load[name] = Load(keys=60)
-    world.request(wire.JOIN, name, {"name": name, "endpoint": f"tcp://{name}:1", "host": host}, cluster=0)
-    world.run(500)
+def join(harness: ManagerHarness, name: str, host: str) -> None:
+    harness.names[boot_of(name)] = name
+    harness.heartbeating.add(name)
+    harness.load[name] = Load(keys=60)
+    harness.request(wire.JOIN, name, {"name": name, "endpoint": f"tcp://{name}:1", "host": host}, cluster=0)
+    harness.run(500)
 
 
-def test_a_second_host_takes_a_copy_of_everything() -> None:
-    world = ManagerHarness("AB", join=False, working=True, replicas=2, shards=6)
-    join(world, "A", "x")
-    join(world, "B", "x")
-    assert "host" not in status_text(world.manager.status())
-    world.backfilling = False
-    join(world, "C", "y")
-    assert remarks(world.manager.status())[-3].startswith("1 of 2 hosts must NOT fail: at worst (x) 6 shards")
-    world.backfilling = True
-    world.load |= {"A": Load(keys=30), "B": Load(keys=30)}
-    world.run_until_stable()
-    status = world.manager.status()
+def test_second_host_gets_a_copy_of_every_shard() -> None:
+    harness = ManagerHarness("AB", join=False, working=True, replicas=2, shards=6)
+    join(harness, "A", "x")
+    join(harness, "B", "x")
+    assert "host" not in status_text(harness.manager.status())
+    harness.backfilling = False
+    join(harness, "C", "y")
+    status = harness.manager.status()
+    worst = status["stakes"]["hosts"][0]
+    assert (worst["name"], worst["lost_shards"]) == ("x", 6)
+    check_wording(remarks(status)[-3])
+    harness.backfilling = True
+    harness.load |= {"A": Load(keys=30), "B": Load(keys=30)}
+    harness.run_until_stable()
+    status = harness.manager.status()
     assert [node["host"] for node in status["nodes"]] == ["x", "x", "y"]
-    assert remarks(status)[:1] == [
-        "any one of 2 hosts may fail: at worst (x) 6 shards (about 60 keys) left with fewer copies"
-    ]
+    worst = status["stakes"]["hosts"][0]
+    assert worst == {"name": "x", "lost_shards": 0, "lost_keys": 0, "short_shards": 6, "short_keys": 60}
+    check_wording(remarks(status)[0])

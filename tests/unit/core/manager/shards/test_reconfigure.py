@@ -1,4 +1,4 @@
-"""How the manager changes the sets of shards, on random maps: the rules that every change must keep."""
+"""Properties that every change of a shard entry must have, checked on random maps."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import NamedTuple
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.support.wording import check_wording
 from zkv.core.manager.shards.moves import SpecialMembers, next_step
 from zkv.core.manager.shards.reconfigure import (
     Reconfiguration,
@@ -24,53 +25,55 @@ BOOTS = range(1, 7)
 sets = st.lists(st.sampled_from(BOOTS), min_size=1, max_size=4, unique=True)
 
 
-class World(NamedTuple):
-    """A map, who is heard, which pairs disagree, what was reported active, and filled."""
+class Situation(NamedTuple):
+    """A map and the other inputs of `reconfigure`."""
 
     map: ShardMap
     fresh: set[int]
     pairs: set[tuple[int, int]]
     active: list[int]
-    filled: dict[int, set[int]]
+    backfilled: dict[int, set[int]]
 
 
 @st.composite
-def worlds(draw: st.DrawFn) -> World:
+def situations(draw: st.DrawFn) -> Situation:
     members = {}
     for boot in BOOTS:
         members[boot] = Member(boot, f"n{boot}", f"tcp://h:{boot}", "", 1.0, draw(st.sampled_from((UP, DOWN, DEAD))))
     shards = []
-    filled = {}
+    backfilled = {}
     for number, replicas in enumerate(draw(st.lists(sets, min_size=1, max_size=8))):
         wait = [boot for boot in draw(sets) if boot not in replicas]
         learners = tuple(boot for boot in BOOTS if boot not in replicas and draw(st.booleans()))
-        filled[number] = {boot for boot in learners if draw(st.booleans())}
+        backfilled[number] = {boot for boot in learners if draw(st.booleans())}
         shards.append(Shard(draw(st.integers(1, 3)), 1, tuple(replicas), learners, tuple(wait)))
     up = [boot for boot in BOOTS if members[boot].state == UP]
     fresh = {boot for boot in up if draw(st.booleans())}
     pairs = draw(st.sets(st.tuples(st.sampled_from(BOOTS), st.sampled_from(BOOTS)), max_size=4))
     active = [draw(st.integers(0, shard.epoch)) for shard in shards]
-    return World(ShardMap(1, 7, members, tuple(shards)), fresh, pairs, active, filled)
+    return Situation(ShardMap(1, 7, members, tuple(shards)), fresh, pairs, active, backfilled)
 
 
-def plan(world: World) -> tuple[World, Reconfiguration]:
-    """The world after one reconfiguration: what changed is neither active nor filled any more."""
-    map, fresh, pairs, active, filled = world
-    made = reconfigure(map, map.members, fresh, pairs, active, map.version + 1, filled)
+def reconfigured(situation: Situation) -> tuple[Situation, Reconfiguration]:
+    """Return the situation after one reconfiguration, and its changes. Changed shards are neither active nor
+    backfilled.
+    """
+    map, fresh, pairs, active, backfilled = situation
+    made = reconfigure(map, map.members, fresh, pairs, active, map.version + 1, backfilled)
     new = map.with_changes(Delta(map.cluster, map.version, map.version + 1, made.shards))
-    left = {number: learners for number, learners in filled.items() if number not in made.shards}
-    return World(new, fresh, pairs, active, left), made
+    left = {number: learners for number, learners in backfilled.items() if number not in made.shards}
+    return Situation(new, fresh, pairs, active, left), made
 
 
-def in_sync(world: World, number: int) -> set[int]:
-    """Who has all of a shard's committed data (SAFETY 1)."""
-    return set(world.map.shards[number].replicas) | world.filled[number]
+def in_sync(situation: Situation, number: int) -> set[int]:
+    """Return the nodes that have all of a shard's committed data (SAFETY 1)."""
+    return set(situation.map.shards[number].replicas) | situation.backfilled[number]
 
 
-@given(worlds())
-def test_sets_change_by_one_epoch_to_members_that_were_in_sync(world: World) -> None:
-    old = world.map
-    (new, *_), made = plan(world)
+@given(situations())
+def test_reconfigure_advances_one_epoch_and_keeps_only_in_sync_nodes(situation: Situation) -> None:
+    old = situation.map
+    (new, *_), made = reconfigured(situation)
     for number, shard in enumerate(new.shards):
         assert subset_violation(old.shards[number], shard) is None
         if number in made.shards:
@@ -78,75 +81,75 @@ def test_sets_change_by_one_epoch_to_members_that_were_in_sync(world: World) -> 
             assert (shard.epoch, shard.changed) == (before.epoch + 1, new.version)
             assert (shard.created_epoch, shard.withheld) == (before.created_epoch, before.withheld)
             assert all(old.members[boot].state == UP for boot in (*shard.replicas, *shard.learners))
-            assert set(shard.replicas) <= in_sync(world, number)
+            assert set(shard.replicas) <= in_sync(situation, number)
 
 
-@given(worlds())
-def test_ready_learners_join_and_the_others_stay_learners(world: World) -> None:
-    old = world.map
-    _, made = plan(world)
+@given(situations())
+def test_reconfigure_promotes_backfilled_learners_and_keeps_the_others(situation: Situation) -> None:
+    old = situation.map
+    _, made = reconfigured(situation)
     for number, shard in made.shards.items():
         before = old.shards[number]
-        apart = {backup for primary, backup in world.pairs if primary == before.primary}
+        separated = {backup for primary, backup in situation.pairs if primary == before.primary}
         for boot in before.learners:
-            if old.members[boot].state == UP and boot not in apart:
-                assert boot in (shard.replicas if boot in world.filled[number] else shard.learners)
+            if old.members[boot].state == UP and boot not in separated:
+                assert boot in (shard.replicas if boot in situation.backfilled[number] else shard.learners)
         assert set(shard.learners) <= set(before.learners)
 
 
-@given(worlds())
-def test_who_may_hold_a_lease_is_waited_for(world: World) -> None:
-    old = world.map
-    _, made = plan(world)
+@given(situations())
+def test_wait_list_names_every_possible_lease_holder(situation: Situation) -> None:
+    old = situation.map
+    _, made = reconfigured(situation)
     for number, shard in made.shards.items():
         before = old.shards[number]
-        suspects = set(before.replicas) | (set(before.wait_list) if world.active[number] != before.epoch else set())
+        suspects = set(before.replicas) | (set(before.wait_list) if situation.active[number] != before.epoch else set())
         alive = {boot for boot in suspects if old.members[boot].state != DEAD}
         assert set(shard.wait_list) == alive - set(shard.replicas)
 
 
-@given(worlds())
-def test_a_set_keeps_a_member_that_is_heard(world: World) -> None:
-    old = world.map
-    _, made = plan(world)
+@given(situations())
+def test_reconfigure_keeps_a_replica_with_fresh_heartbeats(situation: Situation) -> None:
+    old = situation.map
+    _, made = reconfigured(situation)
     for number, shard in made.shards.items():
         before = old.shards[number]
-        if world.fresh & set(before.replicas):
-            assert world.fresh & set(shard.replicas)
-            assert shard.primary in world.fresh or shard.primary == before.primary
-        elif not world.fresh & set(shard.replicas):
+        if situation.fresh & set(before.replicas):
+            assert situation.fresh & set(shard.replicas)
+            assert shard.primary in situation.fresh or shard.primary == before.primary
+        elif not situation.fresh & set(shard.replicas):
             gone = set(before.replicas) - set(shard.replicas)
             assert all(old.members[boot].state == DEAD for boot in gone)
 
 
-@given(worlds())
-def test_asked_again_nothing_changes(world: World) -> None:
-    quiet = world._replace(pairs=set(), active=[0] * len(world.map.shards))
-    once, _ = plan(quiet)
-    assert plan(once)[1].shards == {}
-    # With pairs that disagree it may take one round for each member, because primaries change. Then it ends.
-    again = once._replace(pairs=world.pairs)
+@given(situations())
+def test_reconfigure_is_idempotent(situation: Situation) -> None:
+    quiet = situation._replace(pairs=set(), active=[0] * len(situation.map.shards))
+    once, _ = reconfigured(quiet)
+    assert reconfigured(once)[1].shards == {}
+    # With separated pairs it may take one round per member to converge, because primaries change.
+    again = once._replace(pairs=situation.pairs)
     for _ in BOOTS:
-        again, made = plan(again)
+        again, made = reconfigured(again)
     assert not made.shards
 
 
-@given(worlds())
-def test_the_reluctant_lead_only_where_nobody_else_can(world: World) -> None:
-    map, fresh, pairs, active, filled = world
+@given(situations())
+def test_last_choice_members_become_primary_only_if_no_other_can(situation: Situation) -> None:
+    map, fresh, pairs, active, backfilled = situation
     everyone = set(BOOTS)
-    made = reconfigure(map, map.members, everyone, pairs, active, map.version + 1, filled, {1, 2, 3})
+    made = reconfigure(map, map.members, everyone, pairs, active, map.version + 1, backfilled, {1, 2, 3})
     for number, shard in made.shards.items():
         if shard.primary in (1, 2, 3) and shard.primary != map.shards[number].primary:
             assert set(shard.replicas) <= {1, 2, 3}
     assert fresh <= everyone
 
 
-@given(worlds())
-def test_a_primary_whose_versions_are_used_up_gets_new_epochs_for_all_it_leads(world: World) -> None:
-    map, fresh, pairs, active, filled = world
-    made = reconfigure(map, map.members, fresh, pairs, active, map.version + 1, filled, exhausted={1, 2})
-    usual = plan(world)[1].shards
+@given(situations())
+def test_exhausted_primary_gets_new_epochs_for_all_its_shards(situation: Situation) -> None:
+    map, fresh, pairs, active, backfilled = situation
+    made = reconfigure(map, map.members, fresh, pairs, active, map.version + 1, backfilled, exhausted={1, 2})
+    usual = reconfigured(situation)[1].shards
     for number, before in enumerate(map.shards):
         after = made.shards.get(number)
         if before.primary not in (1, 2) or number in usual:
@@ -156,54 +159,54 @@ def test_a_primary_whose_versions_are_used_up_gets_new_epochs_for_all_it_leads(w
         assert after.epoch == before.epoch + 1
         assert after.replicas[: len(before.replicas)] == before.replicas
         assert {*after.replicas, *after.learners} == {*before.replicas, *before.learners}
-        assert set(after.learners).isdisjoint(filled[number]), "who is filled would begin from empty"
+        assert set(after.learners).isdisjoint(backfilled[number]), "a backfilled learner would have to start again"
 
 
 @given(
-    worlds(),
+    situations(),
     st.lists(st.lists(st.sampled_from(BOOTS), max_size=4, unique=True), min_size=8, max_size=8),
     st.integers(1, 4),
     st.sets(st.sampled_from(BOOTS)),
     st.sets(st.sampled_from(BOOTS)),
 )
-def test_steps_towards_a_target_keep_the_rules_and_the_copies(
-    world: World, targets: list[list[int]], wanted: int, staying: set[int], leaving: set[int]
+def test_move_steps_are_legal_and_keep_the_number_of_copies(
+    situation: Situation, targets: list[list[int]], wanted: int, on_probation: set[int], draining: set[int]
 ) -> None:
-    guests = SpecialMembers(frozenset(staying), frozenset(leaving))
-    for number, shard in enumerate(world.map.shards):
-        target = tuple(boot for boot in targets[number] if boot not in staying | leaving)
-        filled = world.filled[number]
-        step = next_step(shard, target, wanted, filled, guests)
+    special = SpecialMembers(frozenset(on_probation), frozenset(draining))
+    for number, shard in enumerate(situation.map.shards):
+        target = tuple(boot for boot in targets[number] if boot not in on_probation | draining)
+        backfilled = situation.backfilled[number]
+        step = next_step(shard, target, wanted, backfilled, special)
         if step is None:
             continue
-        new = next_entry(shard, 8, world.map.members, shard.epoch, step.replicas, step.learners)
+        new = next_entry(shard, 8, situation.map.members, shard.epoch, step.replicas, step.learners)
         assert subset_violation(shard, new) is None
-        assert set(new.replicas) <= in_sync(world, number)
+        assert set(new.replicas) <= in_sync(situation, number)
         assert len(new.replicas) >= min(len(shard.replicas), wanted), "no voluntary step costs a copy"
         assert (new.replicas, new.learners) != (shard.replicas, shard.learners)
-        wanted_fills = set(shard.learners) & set(target)
-        assert wanted_fills <= filled, "a fill that is wanted was disturbed"
+        wanted_learners = set(shard.learners) & set(target)
+        assert wanted_learners <= backfilled, "a wanted backfill was restarted"
 
 
-@given(worlds(), st.lists(st.sampled_from(BOOTS), min_size=1, max_size=4, unique=True))
-def test_steps_lead_to_the_target_and_end_there(world: World, target: list[int]) -> None:
-    for shard in world.map.shards:
+@given(situations(), st.lists(st.sampled_from(BOOTS), min_size=1, max_size=4, unique=True))
+def test_move_steps_reach_the_target_and_stop(situation: Situation, target: list[int]) -> None:
+    for shard in situation.map.shards:
         for _ in range(6):
-            filled = frozenset(shard.learners)
-            step = next_step(shard, tuple(target), len(target), filled, SpecialMembers())
+            backfilled = frozenset(shard.learners)
+            step = next_step(shard, tuple(target), len(target), backfilled, SpecialMembers())
             if step is None:
                 break
-            shard = next_entry(shard, 8, world.map.members, shard.epoch, step.replicas, step.learners)
-        assert step is None, "it does not end"
+            shard = next_entry(shard, 8, situation.map.members, shard.epoch, step.replicas, step.learners)
+        assert step is None, "the steps do not converge"
         assert (set(shard.replicas), shard.primary, shard.learners) == (set(target), target[0], ())
 
 
-@given(worlds())
-def test_only_what_nobody_can_bring_back_is_created_anew(world: World) -> None:
-    map = world.map
+@given(situations())
+def test_shard_is_proven_lost_only_if_all_in_sync_nodes_are_dead(situation: Situation) -> None:
+    map = situation.map
     for number, shard in enumerate(map.shards):
-        dead = all(map.members[boot].state == DEAD for boot in in_sync(world, number))
-        assert is_proven_lost(shard, map.members, world.filled[number]) == dead
+        dead = all(map.members[boot].state == DEAD for boot in in_sync(situation, number))
+        assert is_proven_lost(shard, map.members, situation.backfilled[number]) == dead
         if dead:
             new = reset_entry(shard, 8, map.members, (6, 5))
             assert subset_violation(shard, new) is None
@@ -212,17 +215,19 @@ def test_only_what_nobody_can_bring_back_is_created_anew(world: World) -> None:
             assert set(new.wait_list).isdisjoint(shard.replicas)
 
 
-def test_steps_that_break_the_rules_are_named() -> None:
+def test_subset_violation_describes_each_illegal_change() -> None:
     old = Shard(4, 1, (1, 2), (3,))
     assert subset_violation(old, Shard(5, 2, (1, 2, 3))) is None
     assert subset_violation(old, Shard(5, 2, (4,), created_epoch=5)) is None
-    for wrong, reason in (
-        (Shard(5, 2, (1, 4)), "not in sync"),
-        (Shard(3, 2, (1, 2)), "went back"),
-        (Shard(4, 2, (1, 2)), "without a new epoch"),
-        (Shard(5, 2, (1, 2), (2,)), "learn what it holds"),
-        (Shard(5, 2, (1, 2), (3,), withheld=True), "withheld"),
-        (Shard(5, 2, (4,), created_epoch=4), "born at 4"),
-        (Shard(5, 2, (1,), (3,), created_epoch=5), "born at 5"),
-    ):
-        assert reason in (subset_violation(old, wrong) or "")
+    illegal = (
+        Shard(5, 2, (1, 4)),
+        Shard(3, 2, (1, 2)),
+        Shard(4, 2, (1, 2)),
+        Shard(5, 2, (1, 2), (2,)),
+        Shard(5, 2, (1, 2), (3,), withheld=True),
+        Shard(5, 2, (4,), created_epoch=4),
+        Shard(5, 2, (1,), (3,), created_epoch=5),
+    )
+    violations = [subset_violation(old, new) for new in illegal]
+    assert all(violations)
+    check_wording("\n".join(violations))

@@ -1,4 +1,4 @@
-"""The manager's durable state: what is written can be read again, and versions and epochs never go back."""
+"""The manager's durable state: it can be read back, and versions and epochs never decrease."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.wording import raises
 from zkv.core.manager.effects import Event, Persist, StoredState
 from zkv.core.manager.event_log import EVENTS_KEPT
 from zkv.core.manager.state import pages
-from zkv.core.manager.state.pages import StatePages
+from zkv.core.manager.state.pages import DamagedState, StatePages
 from zkv.core.settings import ClusterSettings
 from zkv.core.shardmap import DEAD, UP, Delta, Member, Shard, ShardMap
 from zkv.errors import SettingError, UsageError, ZkvError
@@ -28,25 +29,25 @@ CHANGE = Persist(
 )
 
 
-def write(register: Sqlite, *effects: Persist | Event) -> StoredState | None:
-    version, found = register.read()
-    book = StatePages(found)
-    assert register.swap(version, book.write(effects)) == version + 1
-    return book.stored
+def write(store: Sqlite, *effects: Persist | Event) -> StoredState | None:
+    version, found = store.read()
+    state = StatePages(found)
+    assert store.swap(version, state.write(effects)) == version + 1
+    return state.stored
 
 
 def stored_in(directory: Path) -> StoredState | None:
-    with closing(Sqlite(directory)) as register:
-        return StatePages(register.read()[1]).stored
+    with closing(Sqlite(directory)) as store:
+        return StatePages(store.read()[1]).stored
 
 
-def test_what_is_written_comes_back(tmp_path: Path) -> None:
+def test_written_state_is_read_back(tmp_path: Path) -> None:
     directory = tmp_path / "made" / "for it"
     assert stored_in(directory) is None
-    with closing(Sqlite(directory)) as register:
+    with closing(Sqlite(directory)) as store:
         for persist in (CREATE, FORM, CHANGE):
-            kept = write(register, persist)
-        assert register.swap(2, {"cluster": b"of an old version"}) is None
+            kept = write(store, persist)
+        assert store.swap(2, {"cluster": b"of an old version"}) is None
     assert stored_in(directory) == kept
     assert kept is not None
     assert kept.map.shards[1].wait_list == (A.boot,)
@@ -65,37 +66,37 @@ def test_what_is_written_comes_back(tmp_path: Path) -> None:
         pytest.param(Persist(Delta(2**63 - 5, 2, 3, {0: Shard(1, 3, (A.boot,))})), id="a change without an epoch"),
     ],
 )
-def test_nothing_goes_back(wrong: Persist) -> None:
-    book = StatePages({})
-    book.write((CREATE, FORM, CHANGE))
-    kept = book.stored
-    with pytest.raises(ZkvError, match="does not take this change"):
-        book.write([wrong])
-    assert book.stored == kept
+def test_illegal_change_is_rejected_and_leaves_the_state_unchanged(wrong: Persist) -> None:
+    state = StatePages({})
+    state.write((CREATE, FORM, CHANGE))
+    kept = state.stored
+    with raises(ZkvError):
+        state.write([wrong])
+    assert state.stored == kept
 
 
-def test_the_largest_state_fits_one_transaction_and_a_change_writes_little_of_it() -> None:
-    book, cluster = StatePages({}), 2**63 - 5
+def test_largest_state_fits_one_transaction_and_a_change_writes_few_pages() -> None:
+    state, cluster = StatePages({}), 2**63 - 5
     create = Persist(None, StoredState(cluster, replace(SETTINGS, shards=65536), ShardMap.empty(cluster)))
     form = Persist(Delta(cluster, 0, 1, dict.fromkeys(range(65536), Shard(1, 1, (A.boot, B.boot))), (A, B, C)))
-    written = book.write([create, form, *(Event("join", "", {}, number) for number in range(1, 2 * EVENTS_KEPT))])
+    written = state.write([create, form, *(Event("join", "", {}, number) for number in range(1, 2 * EVENTS_KEPT))])
     assert len(written) < 128
-    changed = book.write([Persist(Delta(cluster, 1, 2, {5000: Shard(2, 2, (B.boot,))}))])
+    changed = state.write([Persist(Delta(cluster, 1, 2, {5000: Shard(2, 2, (B.boot,))}))])
     assert changed.keys() == {"cluster", "shards/4"}
     found = StatePages(written | changed).stored
     assert found is not None
-    assert replace(found, events=()) == book.stored
+    assert replace(found, events=()) == state.stored
 
 
-def test_placement_resets_and_events_come_back(tmp_path: Path) -> None:
-    with closing(Sqlite(tmp_path)) as register:
-        write(register, CREATE, Event("manager", "starts", {"boot": "a"}, 1, 7))
-        write(register, FORM._replace(layout="{}"))
-        write(register, Persist(Delta(2**63 - 5, 1, 2, {1: Shard(2, 2, (C.boot,), created_epoch=2)})))
-        write(register, Persist(None, layout="[]", factors={"A": 0.75, "B": 1.25}))
-        write(register, Persist(None, backfilled={0: frozenset((C.boot,))}))
+def test_placement_resets_and_events_are_read_back(tmp_path: Path) -> None:
+    with closing(Sqlite(tmp_path)) as store:
+        write(store, CREATE, Event("manager", "starts", {"boot": "a"}, 1, 7))
+        write(store, FORM._replace(layout="{}"))
+        write(store, Persist(Delta(2**63 - 5, 1, 2, {1: Shard(2, 2, (C.boot,), created_epoch=2)})))
+        write(store, Persist(None, layout="[]", factors={"A": 0.75, "B": 1.25}))
+        write(store, Persist(None, backfilled={0: frozenset((C.boot,))}))
         for numbers in (range(2, EVENTS_KEPT + 305), range(EVENTS_KEPT + 305, EVENTS_KEPT + 310)):
-            write(register, *(Event("join", f"node {number}", {}, number) for number in numbers))
+            write(store, *(Event("join", f"node {number}", {}, number) for number in numbers))
     kept = stored_in(tmp_path)
     assert kept is not None
     assert (kept.layout, kept.resets, kept.map.shards[1].created_epoch) == ("[]", 1, 2)
@@ -105,24 +106,24 @@ def test_placement_resets_and_events_come_back(tmp_path: Path) -> None:
     assert kept.events[-1] == Event("join", f"node {EVENTS_KEPT + 309}", {}, EVENTS_KEPT + 309)
 
 
-def test_nothing_comes_before_the_cluster() -> None:
-    with pytest.raises(ZkvError, match="no cluster yet"):
+def test_change_before_the_cluster_exists_is_rejected() -> None:
+    with raises(ZkvError):
         StatePages({}).write([FORM])
 
 
-def test_one_manager_at_a_time(tmp_path: Path) -> None:
+def test_state_directory_is_locked_against_a_second_manager(tmp_path: Path) -> None:
     state = Sqlite(tmp_path)
     other = f"from zkv.runtime.manager.stores.sqlite import Sqlite; Sqlite({str(tmp_path)!r})"
     done = subprocess.run([sys.executable, "-c", other], capture_output=True, text=True, check=False)
-    assert "is in use by another manager" in done.stderr
-    with pytest.raises(SettingError, match="is in use by another manager"):
+    with raises(SettingError) as refused:
         Sqlite(tmp_path)
+    assert str(refused.value) in done.stderr
     write(state, CREATE)
     state.close()
     Sqlite(tmp_path).close()
 
 
-def test_the_lock_ends_with_its_process_and_the_last_change_stays(tmp_path: Path) -> None:
+def test_killed_manager_releases_the_lock_and_keeps_its_last_change(tmp_path: Path) -> None:
     killed = (
         f"import os, runpy, signal; names = runpy.run_path({__file__!r}); "
         f"state = names['Sqlite']({str(tmp_path)!r}); "
@@ -135,21 +136,21 @@ def test_the_lock_ends_with_its_process_and_the_last_change_stays(tmp_path: Path
     assert kept.map.version == 1
 
 
-def test_a_file_that_is_no_state_is_named(tmp_path: Path) -> None:
+def test_invalid_file_and_unknown_format_are_reported(tmp_path: Path) -> None:
     path = tmp_path / FILE_NAME
     path.write_bytes(b"not a database" * 100)
-    with pytest.raises(UsageError, match=f"{FILE_NAME} is not the state of a zkv manager"):
+    with pytest.raises(DamagedState, match=FILE_NAME):
         Sqlite(tmp_path)
     path.unlink()
-    with closing(Sqlite(tmp_path)) as register, pytest.MonkeyPatch.context() as patch:
+    with closing(Sqlite(tmp_path)) as store, pytest.MonkeyPatch.context() as patch:
         patch.setattr(pages, "FORMAT_WITHOUT_FEATURES", 99)
-        write(register, CREATE)
-    with pytest.raises(UsageError, match="has format 99"):
+        write(store, CREATE)
+    with pytest.raises(UsageError, match=r" 99\b"):
         Sqlite(tmp_path)
 
 
-def test_a_directory_that_cannot_be_is_named(tmp_path: Path) -> None:
+def test_file_in_place_of_the_directory_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     for place in (tmp_path / "file", tmp_path / "file" / "state"):
-        with pytest.raises(UsageError, match="cannot be used: there is a file in its place; name another"):
+        with raises(UsageError):
             Sqlite(place)
