@@ -1,5 +1,5 @@
-"""Measurements and long trials, in a folder for each kind of question. README.md lists them.
+"""Benchmarks and soak tests, in one folder for each subject. README.md lists them.
 
-Without this file `experiments` would be a namespace package, in which Python merges the folders of all checkouts on its
+Without this file `experiments` would be a namespace package, and Python would merge the folders of all checkouts on its
 path.
 """

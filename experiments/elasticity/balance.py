@@ -1,19 +1,19 @@
-"""How evenly do keys spread over the nodes?
+"""Measure how evenly keys are distributed over the nodes.
 
-For each kind of keys a fresh cluster, 100,000 of them put, and the keys that each node then reports to hold: as a
-histogram on the terminal, and in results/ to be drawn.
+For each kind of key, put 100,000 keys into a new cluster and print a histogram of the keys that each node reports.
 
 \b
-sequential  key:000000000000, key:000000000001, …: as a counter makes them
-uuid        random UUIDs of version 4
-words       made-up words of two to five syllables: much alike, and of varying length
+sequential  key:000000000000, key:000000000001, ...
+uuid        random version 4 UUIDs
+words       generated words of two to five syllables, which are similar and vary in length
 
 \b
     python experiments/elasticity/balance.py
     python experiments/elasticity/balance.py --quick
     python experiments/elasticity/balance.py --kind uuid --nodes 12 --seed 7
 
-Exit status 1 if the fullest node holds more than 1.03 times the mean, or two nodes' shards differ by more than one.
+Exit status 1 if the fullest node holds more than 1.03 times the mean, or the shard counts of two nodes differ by more
+than one.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from zkv import LocalCluster
 from zkv.cli.common.live import progress
 
 LIMIT_TIMES: Final = 1.03
-"""How many times the mean the fullest node may hold."""
+"""Highest allowed ratio of the fullest node's keys to the mean."""
 LIMIT_SHARDS: Final = 1
 REPORT_S: Final = 30.0
 """How long the nodes may take to report all keys."""
@@ -50,7 +50,7 @@ CODAS: Final = ("", "", "", "n", "r", "s", "t", "l", "ck", "nd")
 
 
 def sequential(_: random.Random) -> Iterator[str]:
-    """Keys as a counter makes them."""
+    """Yield consecutively numbered keys."""
     number = 0
     while True:
         yield key_of(number)
@@ -58,13 +58,13 @@ def sequential(_: random.Random) -> Iterator[str]:
 
 
 def uuids(rng: random.Random) -> Iterator[str]:
-    """Random UUIDs of version 4."""
+    """Yield random version 4 UUIDs."""
     while True:
         yield str(uuid.UUID(int=rng.getrandbits(128), version=4))
 
 
 def words(rng: random.Random) -> Iterator[str]:
-    """Made-up words of several syllables, each only once."""
+    """Yield distinct generated words of several syllables."""
     seen: set[str] = set()
     while True:
         syllables = rng.choice((2, 2, 3, 3, 3, 4, 5))
@@ -82,7 +82,7 @@ KINDS: Final[dict[str, Callable[[random.Random], Iterator[str]]]] = {
 
 
 def spread(kind: str, *, nodes: int, replicas: int, keys: int, seed: int) -> dict[str, Any]:
-    """What the nodes of a fresh cluster hold once all keys of one kind have been put."""
+    """Put keys of one kind into a new cluster and return their distribution."""
     made = list(islice(KINDS[kind](random.Random(seed)), keys))
     with LocalCluster(nodes=nodes, replicas=replicas) as cluster:
         with cluster.client(timeout_s=30) as kv, progress(f"{kind} keys", "keys") as show:
@@ -104,7 +104,7 @@ def spread(kind: str, *, nodes: int, replicas: int, keys: int, seed: int) -> dic
 
 
 def reported(cluster: LocalCluster, copies: int) -> list[dict[str, Any]]:
-    """The manager's status of the nodes, once their heartbeats have reported all `copies`."""
+    """Return the nodes' status once their heartbeats have reported `copies` entries in total."""
     deadline_s = time.monotonic() + REPORT_S
     while True:
         members: list[dict[str, Any]] = cluster.health()["nodes"]
@@ -117,7 +117,7 @@ def reported(cluster: LocalCluster, copies: int) -> list[dict[str, Any]]:
 
 
 def histogram(kind: str, found: dict[str, Any]) -> str:
-    """The keys of each node as bars."""
+    """Format the key count of each node as a bar chart."""
     per_node: dict[str, int] = found["keys_per_node"]
     shards: dict[str, int] = found["shards_per_node"]
     fullest, width = max(per_node.values()), max(map(len, per_node))
@@ -133,12 +133,12 @@ def histogram(kind: str, found: dict[str, Any]) -> str:
 
 
 def is_even(found: dict[str, Any]) -> bool:
-    """Whether the spread is within the limits."""
+    """Return whether the spread is within the limits."""
     return bool(found["max_to_mean"] <= LIMIT_TIMES and found["shards_apart"] <= LIMIT_SHARDS)
 
 
 def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """What the report says of these records: the fullest node, beside the mean."""
+    """Return the values that the report quotes: the fullest node, beside the mean."""
     return {f"balance_{kind}": f"{found['max_to_mean']:.3f}" for kind, found in records[-1]["kinds"].items()}
 
 
@@ -147,8 +147,8 @@ def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
 @click.option("--keys", default=100_000, show_default=True)
 @click.option("--nodes", default=7, show_default=True)
 @click.option("--replicas", default=1, show_default=True)
-@click.option("--seed", default=1, show_default=True, help="Of UUIDs and words.")
-@click.option("--quick", is_flag=True, help="Sequential keys alone: to see that it works. (Fewer keys are less even.)")
+@click.option("--seed", default=1, show_default=True, help="Seed for UUIDs and words.")
+@click.option("--quick", is_flag=True, help="Smoke test: sequential keys only.")
 def main(kinds: tuple[str, ...], keys: int, nodes: int, replicas: int, seed: int, quick: bool) -> None:
     chosen = ("sequential",) if quick else kinds or tuple(KINDS)
     found = {}
@@ -167,7 +167,7 @@ def main(kinds: tuple[str, ...], keys: int, nodes: int, replicas: int, seed: int
     )
     uneven = [kind for kind, one in found.items() if not is_even(one)]
     if uneven:
-        click.echo(f"not even enough: {', '.join(uneven)}")
+        click.echo(f"distribution exceeds the limits: {', '.join(uneven)}")
     sys.exit(1 if uneven else 0)
 
 

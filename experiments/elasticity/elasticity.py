@@ -1,8 +1,8 @@
-"""What do clients notice when nodes join and leave?
+"""Measure client latency while nodes join and leave.
 
-A cluster of 5 nodes with 3 copies and some data; four client processes, half reads, half writes. Two nodes join, then
-one is drained. For each step: how long it took, the longest stall of any call and the p99 beside those of quiet, and
-the entries sent against the least that could be (what the newcomers hold in the end; what the drained node held).
+Four client processes read and write on 5 nodes with 3 replicas. Two nodes join, and then one is drained. For each step
+the script reports the duration, the slowest call, the p99 latency (with a baseline), and the entries sent. The lower
+bound for the entries sent is what the new nodes hold afterwards, or what the drained node held.
 
 \b
     python experiments/elasticity/elasticity.py
@@ -34,12 +34,12 @@ QUIET_S = 4.0
 
 
 def keys_of(status: dict[str, Any], names: list[str]) -> int:
-    """Entries that these nodes hold together."""
+    """Return the number of entries on the named nodes."""
     return sum(node["keys"] for node in status["nodes"] if node["name"] in names)
 
 
 def trial(keys: int, pace_s: float) -> list[dict[str, Any]]:
-    """Join of two and drain of one, in one cluster under load."""
+    """Add two nodes and drain one, under load. Return one row for each step."""
     steps: list[tuple[str, float, float, dict[str, int]]] = []
     with LocalCluster(nodes=5, replicas=3) as cluster, AdminLink(cluster.manager, timeout_s=10) as link:
         meter = Meter(link)
@@ -91,7 +91,7 @@ def trial(keys: int, pace_s: float) -> list[dict[str, Any]]:
 
 
 def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """What the report says of these records: the worst of the last three trials."""
+    """Return the values that the report quotes: the worst of the last three trials."""
     trials = [record["rows"] for record in records[-3:]]
     _, join, _, every = trials[-1]
 

@@ -1,9 +1,9 @@
-"""A cluster of a thousand nodes, in virtual time: how long until it is whole again, and how much moves?
+"""Simulate 1,000 nodes and measure how long healing takes and how much data moves.
 
-The production cores run in the simulator's network (latencies up to 1.5 ms, no losses, processes with clocks of their
-own); nothing is measured in the time of this machine. The data is put into the nodes' stores directly, the same at all
-holders of a shard, as if it had been written. Then a node is killed; then a node joins; then one is drained. Each time
-the virtual time until the cluster is whole and at rest again, and the entries sent against the least that could be.
+The production cores run in the simulator (latencies up to 1.5 ms, no packet loss, a separate clock for each process),
+and all times are virtual. The data is inserted directly into the stores of each shard's replicas. Then one node is
+killed, one joins, and one is drained. For each step the script reports the time until the cluster is healthy and
+stable, the entries sent, and their lower bound.
 
 \b
     python experiments/elasticity/large.py
@@ -34,14 +34,14 @@ VALUE: Final = "x" * 100
 
 
 class LargeWorld(SimCluster):
-    """A world that does not check its invariants after every turn. The simulator's tests do that, in small clusters."""
+    """A simulated cluster that skips the invariant checks after each step, which are too slow at this size."""
 
     def step_process(self, process: Process) -> None:
         process.step()
 
 
 def preload(world: SimCluster, keys: int) -> None:
-    """Put the same entries into the stores of all members of each shard."""
+    """Insert the same entries into the stores of all replicas of each shard."""
     names = [f"key{number:09d}" for number in range(keys)]
     assert world.manager_state is not None
     for counter, (key, shard) in enumerate(zip(names, shards_of(names, world.settings.shards), strict=True), start=1):
@@ -56,19 +56,18 @@ def preload(world: SimCluster, keys: int) -> None:
 
 
 def sent(world: SimCluster) -> tuple[int, int]:
-    """(entries, bytes) sent to learners so far."""
+    """Return the entries and bytes sent to learners so far."""
     locals_ = [process.core.state for process in world.by_boot.values()]
     return sum(local.fill_keys for local in locals_), sum(local.fill_bytes for local in locals_)
 
 
 def held_by(process: NodeProcess) -> int:
-    """Entries that a node holds."""
+    """Return the number of entries on a node."""
     return process.core.state.store.count()
 
 
 def settle(world: SimCluster) -> float:
-    """Run until every shard has its copies and is served, and nothing moves. Returns the virtual time it took, in
-    seconds."""
+    """Run until the cluster is healthy and no shard is moving. Return the virtual time that this took, in seconds."""
     began_ms = since_ms = world.clock.now_ms
     version = -1
     while world.clock.now_ms - began_ms < LIMIT_MS:
@@ -79,7 +78,7 @@ def settle(world: SimCluster) -> float:
             version, since_ms = status["map_version"], world.clock.now_ms
         elif world.clock.now_ms - since_ms >= 2 * REBALANCE_TICKS * world.settings.heartbeat_ms:
             return (since_ms - began_ms) / 1000
-    raise TimeoutError(f"not at rest: {status['health']}, {status['moving']}")
+    raise TimeoutError(f"cluster did not stabilise: {status['health']}, {status['moving']}")
 
 
 @experiment(__doc__)
@@ -88,7 +87,7 @@ def settle(world: SimCluster) -> float:
 @click.option("--keys", default=1_000_000, show_default=True)
 @click.option("--scatter-width", default=8, show_default=True)
 def main(nodes: int, shards: int, keys: int, scatter_width: int) -> None:
-    # Heartbeats are rarer than by default: even so the manager of 1,000 nodes gets 2,000 a second.
+    # Heartbeats are less frequent than by default. The manager of 1,000 nodes still receives 2,000 per second.
     settings = ClusterSettings(
         nodes=nodes,
         replicas=3,
@@ -103,7 +102,7 @@ def main(nodes: int, shards: int, keys: int, scatter_width: int) -> None:
     world = LargeWorld(1, settings)
     rows: list[dict[str, Any]] = [{"step": "formation", "took_s": round(settle(world), 1)}]
     preload(world, keys)
-    click.echo(f"formed and loaded after {time.monotonic() - started_s:.0f} s of this machine's time")
+    click.echo(f"formed and loaded after {time.monotonic() - started_s:.0f} s of wall-clock time")
 
     victim = world.nodes["server7"]
     least, before = held_by(victim), sent(world)
@@ -135,7 +134,7 @@ def main(nodes: int, shards: int, keys: int, scatter_width: int) -> None:
 
 
 def row(step: str, took_s: float, world: SimCluster, before: tuple[int, int], least: int) -> dict[str, Any]:
-    """The figures of one step."""
+    """Return the figures of one step."""
     after = sent(world)
     return {
         "step": step,

@@ -1,9 +1,8 @@
-"""How long does it take to plan where the copies go, in a cluster of a thousand nodes?
+"""Measure how long it takes to compute a placement for 1,000 nodes.
 
-One planner, `zkv.core.placement.rearrange`, asked for a placement from nothing and for what follows a death, a join,
-fifty deaths at once; with equal nodes, and with five zones and three weights. The median of several runs, the copies
-that the plan makes, the least that any plan must (what is missing; what a newcomer lacks), and how far the nodes are
-from their shares.
+`zkv.core.placement.rearrange` computes an initial placement, and the placements after one failure, one join and fifty
+simultaneous failures, both for equal nodes and for five zones with three weights. The script reports the median time,
+the replicas that must be created, a lower bound for that number, and how far the nodes are from their fair shares.
 
 \b
     python experiments/elasticity/planning.py
@@ -33,7 +32,7 @@ Sets = list[tuple[int, ...]]
 
 
 def candidates(count: int, *, zones: bool) -> list[Candidate]:
-    """Equal nodes, or, with `zones`, nodes in five zones and with three weights."""
+    """Return equal nodes or, with `zones`, nodes in five zones with three weights."""
     if not zones:
         return [Candidate(f"server{number}", number) for number in range(1, count + 1)]
     return [
@@ -43,8 +42,9 @@ def candidates(count: int, *, zones: bool) -> list[Candidate]:
 
 
 def least(nodes: Sequence[Candidate], current: Sets, replicas: int) -> int:
-    """A lower bound for the copies that any plan must make: those that are missing, or those that nodes lack of their
-    share (rounded down)."""
+    """Return a lower bound for the new replicas: those that are missing, or those that nodes need to reach their share
+    (rounded down).
+    """
     there = {node.boot for node in nodes}
     missing = sum(max(0, replicas - sum(boot in there for boot in members)) for members in current)
     held = dict.fromkeys(there, 0)

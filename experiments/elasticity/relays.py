@@ -1,7 +1,7 @@
-"""Who sends the maps of a large cluster? Bytes of the manager and of the busiest node, with relays and without.
+"""Measure the shard map traffic of the manager and of the busiest node, with and without relays.
 
-Real cores of all nodes in virtual time, with 16 shards a node: a cluster grows from a tenth of its size, and then its
-first two relays fall silent.
+The production cores run in virtual time, with 16 shards per node. The cluster grows from a tenth of its size, and then
+its first two relays stop responding.
 
 \b
     python experiments/elasticity/relays.py
@@ -27,7 +27,7 @@ from zkv.core.settings import ClusterSettings
 
 
 def traffic(nodes: int) -> dict[str, int]:
-    """The figures of one cluster."""
+    """Simulate one cluster and return its map traffic and timings."""
     world = LargeWorld(1, ClusterSettings(nodes=nodes // 10, replicas=3, shards=16 * nodes))
     sent: Counter[str] = Counter()
 

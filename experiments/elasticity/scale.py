@@ -1,9 +1,9 @@
-"""What grows with the number of nodes, from a hundred to a thousand, and how fast?
+"""Measure how the manager's work grows with the number of nodes.
 
-The real core of the manager, with the default timing, among stand-ins for nodes (`experiments/shared/crowd.py` says
-what is real): ten nodes a host, five zones, 16 shards a node, three copies. A cluster of each size forms, is awake,
-loses a host to silence; another rests. Two more grow to that size from a tenth of it: all at once, and node by node
-within ten seconds. Times are processor time, or virtual time that includes the manager's processor time.
+The production manager core runs with default timing among stub nodes (see `experiments/shared/stub_cluster.py`): ten
+nodes per host, five zones, 16 shards per node and three replicas. For each size, one cluster forms, runs with clients
+and loses a host, and another runs in idle mode. Two more grow to that size from a tenth of it, one all at once and one
+node by node within ten seconds. Times are CPU time, or virtual time that includes the manager's CPU time.
 
 \b
     python experiments/elasticity/scale.py
@@ -35,12 +35,12 @@ LOST: Final = "host1"
 
 
 def median_ms(call: Callable[[], object]) -> float:
-    """Processor time of a call."""
+    """Return the median CPU time of three calls."""
     return round(1000 * statistics.median(timeit.repeat(call, timer=time.process_time, repeat=3, number=1)), 1)
 
 
 def steady(crowd: Crowd) -> dict[str, float]:
-    """What a second costs in which nothing changes."""
+    """Return the cost per second of a cluster in which nothing changes."""
     crowd.begin()
     crowd.run(STEADY_MS)
     assert not crowd.sums["deltas"]
@@ -50,7 +50,7 @@ def steady(crowd: Crowd) -> dict[str, float]:
 
 
 def change(crowd: Crowd) -> dict[str, float]:
-    """What a change has cost when it is over."""
+    """Wait until the current change is complete and return its cost."""
     crowd.settle()
     map = crowd.manager.map
     assert all(len({map.members[boot].host for boot in shard.replicas}) == 3 for shard in map.shards)
@@ -58,7 +58,7 @@ def change(crowd: Crowd) -> dict[str, float]:
 
 
 def lose_a_host(crowd: Crowd) -> dict[str, float]:
-    """All nodes of a host fall silent."""
+    """Make all nodes of one host stop responding and return the cost of healing."""
     manager = crowd.manager
     others = candidates(one for one in manager.map.members.values() if one.host != LOST)
     sets = [shard.replicas for shard in manager.map.shards]
@@ -72,7 +72,7 @@ def lose_a_host(crowd: Crowd) -> dict[str, float]:
 
 
 def grow(nodes: int, within_ms: float) -> dict[str, float]:
-    """From a tenth of `nodes` to all."""
+    """Grow a cluster from a tenth of `nodes` to `nodes` and return the cost."""
     crowd = Crowd(nodes // 10, NODE_SHARDS * nodes)
     crowd.begin()
     crowd.add(nodes - nodes // 10, within_ms)
@@ -80,7 +80,7 @@ def grow(nodes: int, within_ms: float) -> dict[str, float]:
 
 
 def formed(nodes: int) -> dict[str, Any]:
-    """The figures of a cluster that begins with all its nodes."""
+    """Measure a cluster that starts with all its nodes."""
     crowd = Crowd(nodes, NODE_SHARDS * nodes)
     return {
         "formation": change(crowd) | {"map_bytes": len(wire.pack(crowd.manager.map.to_wire()))},
@@ -91,7 +91,7 @@ def formed(nodes: int) -> dict[str, Any]:
 
 
 def rest(nodes: int) -> dict[str, float]:
-    """The figures of a cluster without clients."""
+    """Measure a cluster in idle mode."""
     crowd = Crowd(nodes, NODE_SHARDS * nodes)
     crowd.run(100.0)
     crowd.has_clients = False

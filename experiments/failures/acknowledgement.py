@@ -1,20 +1,19 @@
-"""What does `ack="primary"` gain in latency, and how many acknowledged writes does the death of a primary cost?
+"""Measure the latency that `ack="primary"` saves, and the acknowledged writes that it loses when a primary crashes.
 
-Three nodes with three copies. By default (`ack="all"`) a write is acknowledged when every copy has it, with `primary`
-when its primary has it; the copies follow, off the critical path.
+The cluster has three nodes and three replicas. With `ack="all"`, the default, a write is acknowledged when every
+replica has it. With `ack="primary"` it is acknowledged when the primary has it, and replicated asynchronously.
 
 \b
-latency   One client puts one key at a time, in turns with the one and the other.
-deaths    `--deaths` times for each, every time in a new cluster: writers put new keys without pause, in shards of one
-          primary, and this is killed (SIGKILL). Then every key that was acknowledged is read back. In a second series
-          the other nodes cannot reach the primary for the last moment before its death, as when a machine's network
-          fails first; clients still reach it.
+latency   One client puts one key at a time, alternating between the two modes.
+deaths    Writers put new keys into the shards of one primary, which is then killed with SIGKILL, and every
+          acknowledged key is read back. This is repeated `--deaths` times per mode, each time on a new cluster. In a
+          second series the primary is partitioned from the other nodes, but not from clients, just before it is killed.
 
 \b
     python experiments/failures/acknowledgement.py
     python experiments/failures/acknowledgement.py --quick
 
-Exit status 1 if a write was lost that every copy had acknowledged.
+Exit status 1 if a write that was acknowledged with `ack="all"` was lost.
 """
 
 from __future__ import annotations
@@ -41,17 +40,17 @@ from zkv.runtime.client.admin_link import AdminLink
 NODES: Final = 3
 ACKS: Final = ("all", "primary")
 TURN_PUTS: Final = 250
-"""Puts with one kind of acknowledgement before the other has its turn."""
+"""Puts in one mode before switching to the other."""
 WRITERS: Final = 4
 BATCH: Final = 20
-"""Keys in a call of a writer."""
+"""Keys per call."""
 VICTIM: Final = "server1"
 AFTER_S: Final = (0.15, 0.25)
-"""How long the writers write before the fault, at least and at most."""
+"""Range of the time for which the writers run before the fault."""
 
 
 def latency(puts: int) -> dict[str, list[float]]:
-    """Latencies of single puts in milliseconds, for each kind of acknowledgement."""
+    """Return the latencies of single puts for each mode, in milliseconds."""
     took_ms: dict[str, list[float]] = {ack: [] for ack in ACKS}
     with LocalCluster(NODES, NODES) as cluster, cluster.client() as kv:
         kv.mput({f"key{number}": "warm" for number in range(100)})
@@ -81,11 +80,11 @@ class Writer(threading.Thread):
                 self._kv.mput(dict.fromkeys(keys, "value"))
                 self.acknowledged += keys
             except ZkvError:
-                pass  # they were not acknowledged, so they may be there or not
+                pass  # these keys were not acknowledged, so they may or may not exist
 
 
 def keys_led_by(manager: str, name: str, prefix: str) -> Iterator[str]:
-    """New keys without end, in shards whose primary is the node of this name."""
+    """Yield new keys in shards whose primary is the named node."""
     with AdminLink(manager) as link:
         shard_map = link.map()
     led = [shard_map.members[shard.replicas[0]].name == name for shard in shard_map.shards]
@@ -93,13 +92,14 @@ def keys_led_by(manager: str, name: str, prefix: str) -> Iterator[str]:
 
 
 def death(ack: str, after_s: float, cut_s: float) -> dict[str, int]:
-    """Kill a primary while clients write to it, `cut_s` after the other nodes have lost sight of it. Returns how many
-    writes were acknowledged, and how many of them are lost."""
+    """Kill a primary under load, `cut_s` after partitioning it from its peers. Return the numbers of acknowledged and
+    lost writes.
+    """
     with LocalCluster(NODES, NODES) as cluster, cluster.client(timeout_s=20, ack=ack) as kv:
         writers = [Writer(kv, keys_led_by(cluster.manager, VICTIM, f"{place}-")) for place in range(WRITERS)]
         for one in writers:
             one.start()
-        time.sleep(after_s)  # like the next one a measurement interval, not a wait for a condition
+        time.sleep(after_s)  # both sleeps are measurement intervals, not waits for a condition
         if cut_s:
             cluster.partition(VICTIM, apart_from=[name for name in cluster.names if name != VICTIM])
             time.sleep(cut_s)
@@ -113,7 +113,7 @@ def death(ack: str, after_s: float, cut_s: float) -> dict[str, int]:
 
 
 def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """What the report says of these records."""
+    """Return the values that the report quotes."""
     newest = [one for one in records if not one["quick"]][-1]
     told = {
         "acknowledgement_deaths": f"{newest['deaths']}",
@@ -137,10 +137,10 @@ def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
 
 @experiment(__doc__)
 @click.option("--puts", default=5000, show_default=True, help="Puts of each kind whose latency is measured.")
-@click.option("--deaths", default=10, show_default=True, help="In each series, with each kind of acknowledgement.")
-@click.option("--cut-ms", default=100.0, show_default=True, help="How long the primary is cut off before its death.")
+@click.option("--deaths", default=10, show_default=True, help="Kills per series and mode.")
+@click.option("--cut-ms", default=100.0, show_default=True, help="Length of the partition before the kill.")
 @click.option("--seed", default=1, show_default=True)
-@click.option("--quick", is_flag=True, help="500 puts and one death of each kind: to see that it works.")
+@click.option("--quick", is_flag=True, help="Smoke test: 500 puts and one death of each kind.")
 def main(puts: int, deaths: int, cut_ms: float, seed: int, quick: bool) -> None:
     if quick:
         puts, deaths = 500, 1

@@ -1,9 +1,8 @@
-"""Does a file copy of a running cluster hold every write that was acknowledged before the copy began?
+"""Check that a file copy of a running cluster contains every write that was acknowledged before the copy began.
 
-Threads overwrite and delete keys while the nodes compact their WALs. The data directory is copied by tar and by rsync
-in turn; rsync always copies into its previous copy, without --delete. Each copy is checked with
-`zkv-admin verify`, restored as with `zkv-launch start --restore`, and compared key by key with what the writers had
-been told.
+Threads overwrite and delete keys while the nodes compact their WALs. The data directory is copied alternately with tar
+and rsync; rsync always updates its previous copy, without --delete. Each copy is checked with `zkv-admin verify`,
+restored as by `zkv-launch start --restore`, and compared key by key with the acknowledged writes.
 
 \b
     python experiments/failures/backups.py
@@ -38,10 +37,10 @@ from zkv.runtime.wal.segments import read_extent, segment_files
 NODES: Final = 3
 WRITERS: Final = 2
 KEYS: Final = 300
-"""Of each writer. Half of them are rarely written, so that compaction has to move them."""
+"""Keys per writer. Half of them are rarely written, so that compaction has to move them."""
 VALUE_BYTES: Final = 20_000
 DELETED: Final = 0.2
-"""Part of the operations that are deletes."""
+"""Fraction of the operations that are deletes."""
 WARM_UP_S: Final = 120.0
 TOLERATED: Final = {"tar": (0, 1), "rsync": (0, 24)}
 """Exit statuses that only say that files changed or vanished during the copy."""
@@ -126,7 +125,7 @@ def prune(data: Path, mirror: Path) -> None:
 @click.option("--copies", default=10, show_default=True, type=click.IntRange(1), help="How many copies are taken.")
 @click.option("--replicas", default=2, show_default=True)
 @click.option("--seed", default=1, show_default=True)
-@click.option("--quick", is_flag=True, help="Two copies: to see that it works.")
+@click.option("--quick", is_flag=True, help="Smoke test: two copies.")
 def main(copies: int, replicas: int, seed: int, quick: bool) -> None:
     copies = 2 if quick else copies
     wrong = failed = compacting = 0

@@ -1,17 +1,16 @@
-"""What do clients notice when nodes die, fall silent, are cut off, come and go? And is anything lost?
+"""Measure what clients observe when nodes crash, stop responding, are partitioned, join and leave.
 
-Two parts, or one of them (--part):
+The experiment has two parts, which --part selects:
 
 \b
-timeline  One cluster, an open loop of puts and gets, and one event after the other: a kill (SIGKILL), a pause (SIGSTOP,
-          then SIGCONT), a partition, a join, a drain. Operations a second, latency and errors in bins of 100 ms.
-trials    How long are writes interrupted? Each trial is a fresh cluster, writers that put without pause, a fault after
-          a while; the load goes on, and every key is read back. One writer puts keys whose shards the victim holds (as
-          their primary, or as a backup), another puts keys of all shards. A trial's interruption is the longest time
-          between two acknowledged writes of the first; beside it stands that of equally long trials without a fault.
+timeline  One cluster under an open-loop load of puts and gets goes through a kill (SIGKILL), a pause (SIGSTOP and
+          SIGCONT), a partition, a join and a drain. Throughput, latency and errors are reported in bins of 100 ms.
+trials    Each trial injects one fault into a new cluster under load, and then reads every key back. One writer uses
+          shards of which the victim is the primary (or a backup), and another uses all shards. The interruption is
+          the longest gap between two acknowledged writes of the first writer. Trials without a fault give a baseline.
 
-A partition is one of the network: each process is in a network namespace, and the victim's port is taken off the bridge
-(`ip netns`: root and iproute2). Where that cannot be had partitions are left out, and it is said why.
+For partitions, each process runs in a network namespace and the victim's port is removed from the bridge. This needs
+root and iproute2; without them, partitions are skipped.
 
 \b
     python experiments/failures/failover.py
@@ -51,7 +50,7 @@ from zkv.runtime.client.admin_link import AdminLink
 BEFORE_S: Final = 0.7
 """How long the load runs before the fault."""
 CALM_EVERY: Final = 4
-"""For so many trials with a fault there is one without."""
+"""Number of trials with a fault for each baseline trial."""
 KILL_LIMITS_MS: Final = {"p50_ms": 100.0, "p95_ms": 250.0}
 SILENCE_LIMITS_MS: Final = {"longest_ms": 1500.0}
 
@@ -66,7 +65,7 @@ class Trial(NamedTuple):
 
 
 class Writer(threading.Thread):
-    """Puts keys in turn, one after the other, and remembers what was acknowledged."""
+    """Puts its keys one at a time and records what was acknowledged."""
 
     def __init__(self, manager: str, name: str, keys: list[str]) -> None:
         super().__init__()
@@ -91,14 +90,15 @@ class Writer(threading.Thread):
             self.ended_s = time.monotonic()
 
     def longest_gap_ms(self) -> float:
-        """The longest time between two acknowledgements, or from the last one to the end: otherwise a writer that never
-        succeeds again would look uninterrupted."""
+        """Return the longest gap between two acknowledgements. The gap after the last one counts too, or a writer that
+        never succeeds again would look uninterrupted.
+        """
         gaps_s = [later - earlier for earlier, later in pairwise([*self.acks_s, self.ended_s])]
         return max(gaps_s, default=float("inf")) * 1000
 
 
 def keys_held_by(manager: str, victim: str, *, as_primary: bool, prefix: str) -> list[str]:
-    """Up to 50 keys of shards of which `victim` is the primary, or else a backup."""
+    """Return up to 50 keys of shards of which `victim` is the primary (`as_primary`) or a backup."""
     with AdminLink(manager) as link:
         shard_map = link.map()
     boot = next(member.boot for member in shard_map.members.values() if member.name == victim)
@@ -121,11 +121,11 @@ class Series(NamedTuple):
     fault: str
     """"kill", "stop" or "partition"."""
     as_primary: bool
-    """Whether the victim is primary of the shards that are written to; else their backup."""
+    """Whether the victim is the primary of the written shards rather than a backup."""
     after_s: float
     """How long the load runs after the fault."""
     limits_ms: dict[str, float]
-    """Figure -> its limit."""
+    """Statistic -> its upper limit."""
 
 
 def trial(series: Series, *, faulty: bool, network: Network | None) -> Trial:
@@ -160,7 +160,7 @@ def trial(series: Series, *, faulty: bool, network: Network | None) -> Trial:
 
 
 def run(series: Series) -> dict[str, Any]:
-    """Run trials with and without the fault, interleaved. Returns their figures."""
+    """Run trials with and without the fault, interleaved. Return their figures."""
     hit, calm = [], []
     with ExitStack() as stack:
         network = None
@@ -189,7 +189,7 @@ def run(series: Series) -> dict[str, Any]:
 
 
 def told(found: dict[str, Any]) -> str:
-    """What to print about a series."""
+    """Format the result of a series."""
     calm_ms = found["without_fault_ms"]
     asked = ", ".join(
         f"{name.removesuffix('_ms')} at most {limit:g} ms: {'yes' if found[name] <= limit else 'NO'}"
@@ -204,10 +204,10 @@ def told(found: dict[str, Any]) -> str:
 
 
 def told_of(events: dict[str, Any]) -> str:
-    """What to print about the timeline."""
+    """Format the result of the timeline."""
     lines = [("quiet", "", events["quiet"], "")]
     lines += [
-        (one["what"], one["who"], one, f", well again after {one['well_at_s'] - one['at_s']:.1f} s")
+        (one["what"], one["who"], one, f", healthy after {one['well_at_s'] - one['at_s']:.1f} s")
         for one in events["events"]
     ]
     return "\n".join(
@@ -219,7 +219,7 @@ def told_of(events: dict[str, Any]) -> str:
 
 
 def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """What the report says of these records: how long writes were interrupted."""
+    """Return the values that the report quotes: how long writes were interrupted."""
     found: dict[str, str] = {}
     trials = {one["fault"]: one for one in records if one.get("part") == "trials" and not one["quick"]}
     for fault, one in trials.items():
@@ -234,10 +234,10 @@ def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
 @click.option("--kills", default=100, show_default=True, help="SIGKILLs of a primary.")
 @click.option("--stops", default=30, show_default=True, help="SIGSTOPs of a primary, and as many of a backup.")
 @click.option("--partitions", default=30, show_default=True, help="Partitions of a primary, and as many of a backup.")
-@click.option("--per-s", default=500.0, show_default=True, help="Timeline: operations a second.")
+@click.option("--per-s", default=500.0, show_default=True, help="Timeline: operations per second.")
 @click.option("--keys", default=20_000, show_default=True, help="Timeline: keys.")
-@click.option("--seed", default=1, show_default=True, help="Timeline: of the order of keys.")
-@click.option("--quick", is_flag=True, help="A short timeline, two trials of each kind: to see that it works.")
+@click.option("--seed", default=1, show_default=True, help="Timeline: seed for the order of keys.")
+@click.option("--quick", is_flag=True, help="Smoke test: a short timeline, two trials of each kind.")
 def main(part: str, kills: int, stops: int, partitions: int, per_s: float, keys: int, seed: int, quick: bool) -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # so that the namespaces are removed
     settings = Settings(per_s, processes=2, keys=keys, quiet_s=3.0, held_s=2.0, seed=seed)
@@ -246,7 +246,7 @@ def main(part: str, kills: int, stops: int, partitions: int, per_s: float, keys:
         settings = settings._replace(per_s=200.0, keys=2000, quiet_s=1.0, held_s=1.5)
     lack = missing()
     if lack is not None:
-        click.echo(f"partitions are left out: {lack}")
+        click.echo(f"partitions skipped: {lack}")
         partitions = 0
     if part != "trials":
         found = timeline(settings, namespaces=lack is None)

@@ -1,13 +1,13 @@
-"""Does a busy machine look like a dead node? It must not.
+"""Check that an overloaded machine does not trigger a false failover.
 
-A cluster of five under load, while other processes keep every core saturated; at the end the map must be the one of
-the beginning: no member was ever given up, no primary replaced.
+Five nodes run under load while other processes saturate every core. The shard map must not change: no node may be
+declared dead and no primary replaced.
 
 \b
     python experiments/failures/false_alarm.py
     python experiments/failures/false_alarm.py --seconds 30 --burners 8
 
-Exit status 1 if there was a takeover.
+Exit status 1 if the shard map changed.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def burn(end: Connection) -> None:
 
 @experiment(__doc__)
 @click.option("--seconds", default=120, show_default=True)
-@click.option("--burners", default=2 * (os.cpu_count() or 1), show_default=True, help="Processes that only compute.")
+@click.option("--burners", default=2 * (os.cpu_count() or 1), show_default=True, help="CPU-bound processes.")
 def main(seconds: int, burners: int) -> None:
     with LocalCluster(nodes=5, replicas=3) as cluster, cluster.client(timeout_s=30) as kv:
         before = cluster.health()["map_version"]
@@ -56,7 +56,7 @@ def main(seconds: int, burners: int) -> None:
     changes = after["map_version"] - before
     click.echo(
         f"{seconds} s with {burners} busy processes on {os.cpu_count()} cores: {puts:,} puts read back, "
-        f"slowest call {longest_ms:.0f} ms, {changes} changes of the map, {after['health']}"
+        f"slowest call {longest_ms:.0f} ms, {changes} map changes, {after['health']}"
     )
     record(
         "false_alarm",

@@ -1,11 +1,10 @@
-"""A TCP forwarder that delays: what stands between a node and everybody else when an experiment makes that node slow.
+"""A TCP proxy that adds latency, used to make one node slow.
 
-It listens on a free port of loopback and forwards each connection to `--to`, both ways. The delay of each chunk, in
-milliseconds each way, is what the last line of its standard input says, at first 0; chunks that wait do not hold up
-those behind them for longer than their own delay, as on a long line. It is a process of its own, so that neither the
-client nor the node that are measured wait for it in their own loops.
+It listens on a free loopback port and forwards each connection to `--to`. Each line on standard input sets the one-way
+delay in milliseconds, which is initially 0. Delays overlap as on a long link: a waiting chunk does not add to the delay
+of later chunks. The proxy is a separate process so that it does not block the client or node that is measured.
 
-It is started by `start_forwarder`, or by hand:  python experiments/failures/forwarder.py --to 127.0.0.1:5560
+Start it with `start_forwarder`, or by hand: python experiments/failures/forwarder.py --to 127.0.0.1:5560
 """
 
 from __future__ import annotations
@@ -25,9 +24,9 @@ from tests.support.processes import Children
 
 CHUNK_BYTES: Final = 64 * 1024
 QUEUE_CHUNKS: Final = 1024
-"""Most chunks that wait in one direction of a connection. When there are so many its sender is no longer read."""
+"""Maximum chunks queued in one direction of a connection. When the queue is full, the proxy stops reading."""
 SWITCH_S: Final = 0.2
-"""After this long a new delay holds, and what waited under the old one has arrived."""
+"""Time for a new delay to take effect and for chunks queued under the old one to arrive."""
 
 
 class Slowness:
@@ -36,10 +35,10 @@ class Slowness:
     def __init__(self, process: subprocess.Popen[bytes], endpoint: str) -> None:
         self._process = process
         self.endpoint = endpoint
-        """What it listens on: tcp://HOST:PORT."""
+        """The address that the proxy listens on: tcp://HOST:PORT."""
 
     def delay(self, delay_ms: float) -> None:
-        """Delay each chunk by so much, each way, from now on."""
+        """Set the one-way delay."""
         assert self._process.stdin is not None
         self._process.stdin.write(f"{delay_ms}\n".encode())
         self._process.stdin.flush()
@@ -47,7 +46,7 @@ class Slowness:
 
 
 def start_forwarder(children: Children, name: str, host: str, port: int) -> Slowness:
-    """Start a forwarder to a port at which nobody needs to listen yet."""
+    """Start a proxy to a port, which need not be open yet."""
     command = [sys.executable, str(Path(__file__).resolve()), "--to", f"{host}:{port}"]
     process, endpoint = children.start_ready(name, command, stdin=True)
     return Slowness(process, endpoint)
@@ -80,7 +79,7 @@ class Forwarder:
         try:
             there_reader, there_writer = await asyncio.open_connection(*self._to)
         except OSError:
-            writer.transport.abort()  # nobody listens there, so this connection ends, too
+            writer.transport.abort()  # the target port is closed, so close this connection too
             return
         ways = ((reader, there_writer), (there_reader, writer))
         tasks = [asyncio.create_task(self._carry(*way)) for way in ways]
@@ -94,7 +93,7 @@ class Forwarder:
             self._busy.discard(task)
 
     async def _carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Forward one direction until its sender ends it."""
+        """Forward one direction until the sender closes it."""
         clock = asyncio.get_running_loop().time
         waiting: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(QUEUE_CHUNKS)
 

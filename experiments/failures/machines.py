@@ -1,13 +1,12 @@
-"""From one command to a healthy cluster on real Slurm and over real ssh; then machines fail under load. Is a write
-lost?
+"""Measure startup and healing on real Slurm and over real ssh, with machines failing under load.
 
-Each machine is a network namespace with its own slurmd or sshd, so this takes root.
+Each machine is a network namespace with its own slurmd or sshd, so this needs root.
 
 \b
     python experiments/failures/machines.py
     python experiments/failures/machines.py --on ssh
 
-Exit status 1 if a write was lost, or a call failed.
+Exit status 1 if a write was lost or a call failed.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ from tests.support.services import Site, missing
 def main(engines: tuple[str, ...]) -> None:
     for on in engines:
         if lack := namespaces.missing() or missing(DAEMONS[on]):
-            click.echo(f"{on} is left out: {lack}")
+            click.echo(f"{on} skipped: {lack}")
             continue
         with Site(DAEMONS[on], HOSTS) as site:
             (site.home / "hosts").write_text("\n".join(HOSTS))

@@ -1,9 +1,8 @@
-"""How fast does the cluster heal after a death, and what do clients notice of it?
+"""Measure how fast the cluster restores its replicas after a crash, and the effect on client latency.
 
-`--trials` times: a cluster of 7 nodes with 3 copies gets 1,000,000 keys with values of 100 bytes; four client processes
-read and write without pause; one node is killed; the clock stops when the manager reports the cluster healthy again:
-every shard has its three copies. Beside the time stand the p99 of all calls before, during and after, and the entries
-sent against the least that could be: what the dead node held.
+In each trial, 7 nodes with 3 replicas hold 1,000,000 keys with 100-byte values, and four client processes read and
+write continuously. One node is killed, and the clock stops when every shard has three replicas again. The script also
+reports the p99 latency before, during and after, the entries sent, and their lower bound (what the killed node held).
 
 \b
     python experiments/failures/recovery.py
@@ -73,7 +72,7 @@ def trial(nodes: int, keys: int, value_bytes: int, victim: str, pace_s: float) -
 
 
 def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """What the report says of these records."""
+    """Return the values that the report quotes."""
     newest = records[-1]
     trials = newest["trials"]
     healed_s = [one["healed_s"] for one in trials]

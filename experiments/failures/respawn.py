@@ -1,8 +1,7 @@
-"""Any two of seven nodes, one after the other: does the cluster come back whole each time, and is anything lost?
+"""Check that the cluster heals without data loss when two nodes crash in succession.
 
-`--trials` times: 7 nodes, 3 copies, respawn. Two nodes chosen at random are killed under load, the second as soon as
-the cluster reports itself healed; each is replaced by a new one. In the end every acknowledged write is read back and
-every shard has three copies.
+Each trial runs 7 nodes with 3 replicas and respawn, under load. Two random nodes are killed, the second as soon as the
+cluster is healthy again. At the end every acknowledged write is read back, and every shard must have three replicas.
 
 \b
     python experiments/failures/respawn.py
@@ -63,7 +62,7 @@ def trial(victims: list[str], keys: int) -> dict[str, Any]:
 
 
 def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """What the report says of these records. Each is one trial; those of the newest run count."""
+    """Return the values that the report quotes. Each record is one trial."""
     rows = [
         one for one in records if (one["commit"], one["command"]) == (records[-1]["commit"], records[-1]["command"])
     ]

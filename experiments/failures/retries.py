@@ -1,15 +1,14 @@
-"""What does trying every node until one succeeds cost a loaded cluster, beside zkv's retry budget and growing pauses?
+"""Compare immediate retries with zkv's backoff and retry budget in an overloaded cluster.
 
-This is a model of queues in simulated time, not a cluster: on one machine real nodes and the clients that overload them
-would take each other's processor, and that would be measured. Only what decides about retries is zkv's own code
-(zkv/core/client/retry_policy.py) with zkv's own timeouts.
+This is a queueing model in simulated time. On one machine, real nodes and the clients that overload them would compete
+for the CPU and distort the result. The retry policy (zkv/core/client/retry_policy.py) and the timeouts are zkv's own.
 
-Three nodes can answer any request, each 500 a second, and get 80 % of that. From second 10 on, one of them stands still
-for 3 s. A request that is not answered in time is sent to the next node; the former one still works on it. Clients do
-that at once, or with growing timeouts and pauses, or as zkv, whose budget limits all retries of a client together.
+Three nodes can each serve 500 requests per second and receive 80 % of that. After 10 s, one of them stalls for 3 s. A
+request that times out is sent to the next node, while the previous node still works on it. Clients retry immediately,
+or with exponential backoff, or with backoff and a per-client retry budget, as zkv does.
 
-Each of these is run four times: nodes take requests in the order in which they came, or new ones before retries; and an
-answer to a try that was given up is lost, or counts if it still comes, as it does in zkv.
+Each policy runs in four variants: nodes serve requests in arrival order or serve first attempts before retries; and a
+late reply to a timed-out attempt is either discarded or accepted, as it is in zkv.
 
 \b
     python experiments/failures/retries.py
@@ -41,30 +40,30 @@ PER_S: Final = 500.0
 """Requests that a node can answer in a second."""
 CLIENTS: Final = 2
 DEADLINE_MS: Final = 5000.0
-"""After this time a client gives a request up, and nodes drop it; the default of zkv's clients."""
+"""Deadline of a request, after which nodes drop it. This is the default of zkv's clients."""
 STILL_FROM_MS: Final = 10_000.0
 WHOLE_PART: Final = 0.95
-"""The cluster has recovered when it answers this part of the requests at the first try again, and goes on to."""
+"""The cluster has recovered once this fraction of requests keeps succeeding on the first attempt."""
 LAST_S: Final = 10
-"""The end of a run: long after the trouble."""
+"""Length of the final period of a run, which is long after the stall."""
 
 
 class Retries(NamedTuple):
     """How clients retry."""
 
     pauses: bool
-    """The timeout of a try doubles, and a pause comes before the next; else it is sent at once."""
+    """Whether the timeout doubles with each attempt and the client backs off between attempts."""
     budget: bool
-    """All retries of a client together are limited."""
+    """Whether the client has a retry budget."""
 
 
 class Rule(NamedTuple):
-    """What else differs."""
+    """A variant of the model."""
 
     new_first: bool
-    """Nodes take requests that are sent for the first time before others."""
+    """Whether nodes serve first attempts before retries."""
     late_counts: bool
-    """An answer counts even if the client has given up the try that it is for."""
+    """Whether a reply is accepted after its attempt has timed out."""
 
 
 RETRIES: Final = {
@@ -81,25 +80,25 @@ RULES: Final = {
 
 
 class Client:
-    """What a client remembers besides its requests, where it retries as zkv does."""
+    """The retry state of one client."""
 
     def __init__(self) -> None:
         self.budget = RetryBudget()
         self.waiting: deque[Request] = deque()
-        """Requests that the budget did not allow to be sent again yet."""
+        """Retries that are waiting for the budget."""
 
 
 @dataclass(slots=True)
 class Request:
-    """One request of a client, over all its tries."""
+    """One request, across all its attempts."""
 
     client: Client
     due_ms: float
     node: int
-    """Where the newest try went."""
+    """The node that received the latest attempt."""
     attempt: int = 0
     given_up: int = 0
-    """The newest try that was not answered in time."""
+    """Number of the latest attempt that timed out."""
     answered: bool = False
 
 
@@ -108,13 +107,13 @@ class Node:
 
     def __init__(self) -> None:
         self.new: deque[tuple[Request, int]] = deque()
-        """(request, number of its try)."""
+        """(request, attempt number)."""
         self.again: deque[tuple[Request, int]] = deque()
         self.busy = False
         self.still_until_ms = 0.0
 
     def next(self, now_ms: float) -> tuple[Request, int] | None:
-        """The next try to work on. Those past their deadline are dropped."""
+        """Return the next attempt to serve, dropping those that are past their deadline."""
         for queue in (self.new, self.again):
             while queue:
                 request, attempt = queue.popleft()
@@ -130,18 +129,18 @@ class Model:
         self.retries, self.rule, self.seconds = retries, rule, seconds
         self.now_ms = 0.0
         self.asked = [0] * seconds
-        """Requests by the second in which they were due …"""
+        """Number of requests that were due in each second."""
         self.fast = [0] * seconds
-        """… and how many of them were answered before their first try timed out."""
+        """Number of those that were answered before their first attempt timed out."""
         self.answered = 0
         """Requests that were answered before their deadline."""
         self.last_ms: list[float] = []
-        """How long the answered ones took that were due in the last `LAST_S`."""
+        """Latencies of the answered requests that were due in the last `LAST_S`."""
         self.tries = 0
         self.worked = 0
-        """Tries that a node worked on …"""
+        """Attempts that a node served."""
         self.wasted = 0
-        """… and those of them whose answer was of no use."""
+        """Served attempts whose reply was discarded."""
         self._rng = random.Random(seed)
         self._interval_ms = 1000 / (load * NODES * PER_S)
         self._nodes = [Node() for _ in range(NODES)]
@@ -163,7 +162,7 @@ class Model:
     # --- clients ---------------------------------------------------------------------------------------------------
 
     def _arrive(self) -> None:
-        """A new request is due; so will be the next, after a random time."""
+        """Send a new request and schedule the next one after a random interval."""
         request = Request(self._rng.choice(self._clients), self.now_ms, self._rng.randrange(NODES))
         self.asked[int(self.now_ms / 1000)] += 1
         request.client.budget.on_first_attempt()
@@ -175,17 +174,17 @@ class Model:
     def _send(self, request: Request) -> None:
         request.attempt += 1
         self.tries += 1
-        patience_ms = (
+        timeout_ms = (
             min(ATTEMPT_MS * 2 ** (request.attempt - 1), ATTEMPT_MAX_MS) if self.retries.pauses else ATTEMPT_MS
         )
-        self._at(self.now_ms + patience_ms, self._time_out, request)
+        self._at(self.now_ms + timeout_ms, self._time_out, request)
         node = self._nodes[request.node]
         queue = node.again if self.rule.new_first and request.attempt > 1 else node.new
         queue.append((request, request.attempt))
         self._work(node)
 
     def _time_out(self, request: Request) -> None:
-        """The newest try was not answered in time: go on to the next node."""
+        """Handle a timed-out attempt by moving on to the next node."""
         if request.answered:
             return
         request.given_up = request.attempt
@@ -194,13 +193,13 @@ class Model:
         self._at(self.now_ms + pause, self._send_again, request)
 
     def _send_again(self, request: Request) -> None:
-        """After its pause a request waits until the budget allows it, if there is one."""
+        """Queue a retry after its backoff, until the budget allows it."""
         request.client.waiting.append(request)
         if len(request.client.waiting) == 1:
             self._spend(request.client)
 
     def _spend(self, client: Client) -> None:
-        """Send again what the budget allows now, and look again when it allows the next."""
+        """Send the retries that the budget allows, and schedule the next check."""
         while client.waiting:
             if self.now_ms >= client.waiting[0].due_ms + DEADLINE_MS:
                 client.waiting.popleft()
@@ -213,7 +212,7 @@ class Model:
     # --- nodes -----------------------------------------------------------------------------------------------------
 
     def _stand_still(self, until_ms: float) -> None:
-        """The first node does nothing for a while. What arrives meanwhile waits."""
+        """Stall the first node. Requests that arrive in the meantime are queued."""
         self._nodes[0].still_until_ms = until_ms
         self._at(until_ms, self._work, self._nodes[0])
 
@@ -224,7 +223,7 @@ class Model:
         self._at(self.now_ms + self._rng.expovariate(PER_S / 1000), self._answer, node, *found)
 
     def _answer(self, node: Node, request: Request, attempt: int) -> None:
-        """A try is done. Its answer counts if its client still waits for it."""
+        """Complete an attempt. Its reply counts if the client is still waiting for it."""
         node.busy = False
         self.worked += 1
         in_time = self.rule.late_counts or attempt > request.given_up
@@ -240,7 +239,7 @@ class Model:
 
 
 def figures(model: Model, after_s: float) -> dict[str, Any]:
-    """What a run has shown. `after_s`: when all nodes worked again."""
+    """Summarise a run. `after_s` is the time at which the stall ended."""
     parts = [fast / asked for fast, asked in zip(model.fast, model.asked, strict=True)]
     low = [second for second, part in enumerate(parts) if part < WHOLE_PART]
     whole_s = low[-1] + 1 if low else 0
@@ -255,7 +254,7 @@ def figures(model: Model, after_s: float) -> dict[str, Any]:
 
 
 def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """What the report says of these records (the lines of results/retries.jsonl, oldest first)."""
+    """Return the values that the report quotes."""
     line = newest(records)
     said = {
         "retries_load": f"{100 * line['load']:.0f} %",
@@ -278,8 +277,8 @@ def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
 
 
 @experiment(__doc__)
-@click.option("--load", default=0.8, show_default=True, help="Part of what the nodes can do.")
-@click.option("--still-s", default=3.0, show_default=True, help="How long one node stands still.")
+@click.option("--load", default=0.8, show_default=True, help="Load as a fraction of capacity.")
+@click.option("--still-s", default=3.0, show_default=True, help="How long one node stalls.")
 @click.option("--seconds", default=40, show_default=True, help="Simulated time.")
 @click.option("--seed", default=1, show_default=True)
 def main(load: float, still_s: float, seconds: int, seed: int) -> None:

@@ -1,15 +1,15 @@
-"""One of three replicas is 20 ms away: what do reads from any replica notice of it, and what do hedges cost?
+"""Measure read latency with and without hedging when one of three replicas is 20 ms slower.
 
-Three nodes, three copies of each key, so that every key has a copy on the slow node. That node is reached through a
-forwarder, by clients and peers, which delays each chunk by 10 ms each way, or not at all: the path is the same. In each
-run, healthy and slowed, new clients read one key at a time: from primaries, from any replica, from any with hedges.
-Nothing is written meanwhile, as commit on all copies makes every write wait for the slow one.
+The cluster has three nodes and three replicas, so the slow node holds every key. Clients and peers reach that node
+through a proxy, which adds either no delay or 10 ms each way. In both states, new clients read one key at a time from
+primaries, from any replica, and from any replica with hedged reads. There are no writes, because every write would wait
+for the slow replica.
 
 \b
     python experiments/failures/slow_replica.py
     python experiments/failures/slow_replica.py --runs 1 --seconds 0.5
 
-Exit status 1 if the p99 of hedged reads is more than 3 times what it is in health (the median of the runs).
+Exit status 1 if the slow replica raises the p99 of hedged reads more than threefold (median of the runs).
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ def measure(manager: str, way: dict[str, Any], values: dict[str, str], seconds: 
             then_s = time.perf_counter()
             found = kv.get(key)
             took_ms.append(1000 * (time.perf_counter() - then_s))
-            assert found == values[key], "a value was not what had been put"
+            assert found == values[key], "a get returned a wrong value"
         after = kv.stats()
     took_ms.sort()
     requests, hedges = (after.get(name, 0) - before.get(name, 0) for name in ("requests", "hedges"))
@@ -104,8 +104,8 @@ def measure(manager: str, way: dict[str, Any], values: dict[str, str], seconds: 
 
 @experiment(__doc__)
 @click.option("--runs", default=5, show_default=True)
-@click.option("--seconds", default=3.0, show_default=True, help="Time of each measurement.")
-@click.option("--delay-ms", default=10.0, show_default=True, help="Of each chunk, each way.")
+@click.option("--seconds", default=3.0, show_default=True, help="Length of each measurement.")
+@click.option("--delay-ms", default=10.0, show_default=True, help="One-way delay.")
 @click.option("--keys", default=1000, show_default=True)
 @click.option("--seed", default=1, show_default=True)
 def main(runs: int, seconds: float, delay_ms: float, keys: int, seed: int) -> None:
@@ -119,7 +119,7 @@ def main(runs: int, seconds: float, delay_ms: float, keys: int, seed: int) -> No
                 slowness.delay(delay_ms if state == "slowed" else 0.0)
                 for way, options in WAYS.items():
                     found[way][state].append(measure(manager, options, values, seconds, seed + number))
-    click.echo(f"reads one at a time, in health and with one of three replicas {2 * delay_ms:g} ms slower; {runs} runs")
+    click.echo(f"single reads, healthy and with one of three replicas {2 * delay_ms:g} ms slower; {runs} runs")
     times = {}
     for way, of in found.items():
         for state, rows in of.items():
@@ -127,7 +127,7 @@ def main(runs: int, seconds: float, delay_ms: float, keys: int, seed: int) -> No
             click.echo(f"{way:12}{state:9}{medians}")
         pairs = zip(of["healthy"], of["slowed"], strict=True)
         times[way] = round(statistics.median(slowed["p99_ms"] / healthy["p99_ms"] for healthy, slowed in pairs), 3)
-        click.echo(f"{way:12}p99 with the slow replica is {times[way]:.2f} times that of health")
+        click.echo(f"{way:12}p99 with the slow replica is {times[way]:.2f} times the baseline")
     record(
         "slow_replica",
         runs=runs,

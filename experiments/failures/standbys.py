@@ -1,14 +1,14 @@
-"""The leading manager is killed, stopped or cut off under load: when does another lead, and do writes notice?
+"""Measure manager failover, and its effect on writes, when the leader is killed, stopped or partitioned.
 
-Three managers on three members of etcd, of which one is killed halfway; four nodes. Each manager has a network
-namespace of its own, so this takes root, and no death of a node can be proven. Before each fault there is a quiet time
-to compare with.
+The cluster has four nodes and three managers on a three-member etcd, one member of which is killed halfway. Each
+manager has its own network namespace, so this needs root, and the managers cannot prove that a node has crashed. A
+period without faults precedes each fault as a baseline.
 
 \b
     python experiments/failures/standbys.py
     python experiments/failures/standbys.py --faults 4 --with-node 4
 
-Exit status 1 if a write was lost, or a call failed.
+Exit status 1 if a write was lost or a call failed.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from zkv.cli.common.live import progress
 
 
 def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """What the report says of these records."""
+    """Return the values that the report quotes."""
     newest = records[-1]
     return {
         "standbys_faults": str(newest["faults"] + newest["with_node"]),
@@ -44,11 +44,11 @@ def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
 
 
 @experiment(__doc__)
-@click.option("--faults", default=52, show_default=True, help="Of the leader alone.")
-@click.option("--with-node", default=12, show_default=True, help="Of the leader, while a node is killed.")
+@click.option("--faults", default=52, show_default=True, help="Faults of the leader only.")
+@click.option("--with-node", default=12, show_default=True, help="Faults of the leader while a node is killed.")
 def main(faults: int, with_node: int) -> None:
     if lack := namespaces.missing() or missing("etcd"):
-        click.echo(f"left out: {lack}")
+        click.echo(f"skipped: {lack}")
         return
     struck = []
     with (

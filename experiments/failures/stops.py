@@ -1,8 +1,8 @@
-"""Everything is killed at once, under load, again and again: is every acknowledged write there after the next start?
+"""Check that acknowledged writes survive when all processes are killed at once under load.
 
-Manager, nodes and the launcher that watches them get SIGKILL in the same moment, while threads put growing numbers
-under their keys. Then a cluster is started on the same data directory, and every key must have the number that was
-acknowledged last, or a later one.
+The launcher, the manager and the nodes receive SIGKILL together while threads put increasing numbers under their keys.
+A new cluster then starts on the same data directory, and every key must have the last acknowledged number or a later
+one.
 
 \b
     python experiments/failures/stops.py
@@ -35,9 +35,9 @@ from zkv.cli.common.live import progress
 NODES: Final = 3
 WRITERS: Final = 4
 KEYS: Final = 50
-"""Of each writer."""
+"""Keys per writer."""
 LOADED_S: Final = (0.1, 0.6)
-"""How long the writers write before the end."""
+"""Range of the time for which the writers run before the kill."""
 
 
 class Writer(threading.Thread):
@@ -59,13 +59,13 @@ class Writer(threading.Thread):
                 try:
                     kv.put(key, number)
                 except ZkvError:
-                    return  # the end has come
+                    return  # the cluster has been killed
                 self._known[key] = number
                 self.written += 1
 
 
 def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """What the report says of these records."""
+    """Return the values that the report quotes."""
     newest = [one for one in records if not one["quick"]][-1]
     return {
         "stops_count": f"{newest['stops']:,}",
@@ -79,7 +79,7 @@ def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
 @click.option("--stops", default=20, show_default=True, help="How often everything is killed.")
 @click.option("--replicas", default=2, show_default=True)
 @click.option("--seed", default=1, show_default=True)
-@click.option("--quick", is_flag=True, help="Two stops: to see that it works.")
+@click.option("--quick", is_flag=True, help="Smoke test: two stops.")
 def main(stops: int, replicas: int, seed: int, quick: bool) -> None:
     stops, rng = 2 if quick else stops, random.Random(seed)
     known: dict[str, int] = {}
@@ -92,7 +92,7 @@ def main(stops: int, replicas: int, seed: int, quick: bool) -> None:
                 found = dict(zip(known, kv.mget(list(known)), strict=True))
                 missing = {key: (last, found[key]) for key, last in known.items() if (found[key] or 0) < last}
                 if missing:
-                    click.echo(f"after stop {number}: acknowledged, and found: {missing}", err=True)
+                    click.echo(f"lost after stop {number} (acknowledged, found): {missing}", err=True)
                 lost += len(missing)
                 if number == stops:
                     break

@@ -1,16 +1,14 @@
-"""A dead node's copies are made anew from one source, or from several: what does it change?
+"""Measure how the scatter width affects recovery time, latency and the risk of data loss.
 
-The setting `scatter_width` says over how many servers the copies of a node are spread. Twelve nodes hold two copies of
-each key; with widths 1, 3 and 6 a node shares its keys with so many others, and these are the sources when it dies.
-Clients go first: while they keep a source busy it sends to new copies only a part of what it could, down to a
-thirty-second of the setting `fill_bytes_per_s`.
+The setting `scatter_width` is the number of peers that share shards with a node, and therefore the number of backfill
+sources when it crashes. Twelve nodes hold two replicas of each key, with widths 1, 3 and 6. Clients have priority: a
+busy source throttles backfill, down to 1/32 of `fill_bytes_per_s`.
 
-\b
-For each width, in turns: how fast a client writes in batches; two processes read and write one key at a time; a node is
-killed; how long until every key has two copies again, and the p99 of calls before and meanwhile.
+For each width the script measures batch write throughput, kills a node while two processes read and write, and reports
+the time until every key has two replicas again, with the p99 latency before and during recovery.
 
-From the cluster's own map it is computed how many pairs of nodes lose something if both die at the same moment, and how
-much (after Cidon et al., "Copysets", USENIX ATC 2013).
+From the shard map it also computes how many pairs of nodes lose data if both crash at the same time, and how much (see
+Cidon et al., "Copysets", USENIX ATC 2013).
 
 \b
     python experiments/failures/striping.py
@@ -47,14 +45,14 @@ REPLICAS: Final = 2
 WIDTHS: Final = (1, 3, 6)
 VALUE_BYTES: Final = 1000
 QUIET_S: Final = 2.0
-"""How long the load runs before the death."""
+"""How long the load runs before the kill."""
 PACE_S: Final = 0.005
 """Pause of a client process after a put and a get, so that the processors have time for the recovery."""
 VICTIM: Final = "server1"
 
 
 def risk(shard_map: ShardMap) -> dict[str, Any]:
-    """What the deaths of two nodes at the same moment lose, over all pairs of nodes."""
+    """Compute the data loss from two simultaneous crashes, over all pairs of nodes."""
     shared = Counter(frozenset(shard.replicas) for shard in shard_map.shards)
     pairs, shards = comb(len(shard_map.members), 2), len(shard_map.shards)
     return {
@@ -99,7 +97,7 @@ def trial(width: int, keys: int) -> dict[str, Any]:
 
 
 def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """What the report says of these records."""
+    """Return the values that the report quotes."""
     newest = [one for one in records if not one["quick"]][-1]
     told = {
         "striping_nodes": f"{newest['nodes']}",
@@ -125,7 +123,7 @@ def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
 @experiment(__doc__)
 @click.option("--keys", default=60_000, show_default=True, help=f"With values of {VALUE_BYTES} bytes.")
 @click.option("--runs", default=1, show_default=True, help="Clusters for each width.")
-@click.option("--quick", is_flag=True, help="20,000 keys, one run: to see that it works.")
+@click.option("--quick", is_flag=True, help="Smoke test: 20,000 keys, one run.")
 def main(keys: int, runs: int, quick: bool) -> None:
     if quick:
         keys, runs = 20_000, 1

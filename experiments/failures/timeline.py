@@ -1,11 +1,11 @@
-"""Measures what clients see while nodes are killed, paused, cut off, added and drained, one event after the other.
+"""Measure what clients observe while nodes are killed, paused, partitioned, added and drained in succession.
 
-The load is an open loop: each client process starts its puts and gets at a steady rate, even if earlier ones have not
-ended, and a latency counts from when the operation was due. So a stall shows in all operations that had to wait for it.
-Figures are for bins of 100 ms: `ops_per_s` and errors by when an operation ended, latencies by when it was due. Between
-two events the cluster becomes healthy again, and is left alone for a while.
+The load is open-loop: each client process starts operations at a steady rate even if earlier ones are still in flight,
+and latency is measured from when an operation was due. A stall therefore shows in every operation that it delays.
+Results are in bins of 100 ms: throughput and errors by completion time, latency by due time. Between events the cluster
+becomes healthy and runs undisturbed for a while.
 
-`python experiments/failures/failover.py --part timeline` runs it.
+`python experiments/failures/failover.py --part timeline` runs this module.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ REPLICAS: Final = 3
 VALUE_BYTES: Final = 100
 BIN_MS: Final = 100
 TIMEOUT_S: Final = 5.0
-"""Deadline of each operation; with the rate it bounds how many are under way."""
+"""Timeout of each operation. Together with the rate, it bounds the operations in flight."""
 HEALTHY_S: Final = 60.0
 """How long the cluster may take to become healthy after an event."""
 Cluster = LocalCluster | NamespacedCluster
@@ -40,7 +40,7 @@ class Settings(NamedTuple):
     """The size and duration of the measurement."""
 
     per_s: float
-    """Operations a second of all client processes together, half of them puts."""
+    """Operations per second of all client processes together, half of them puts."""
     processes: int
     keys: int
     quiet_s: float
@@ -64,11 +64,11 @@ def _work(end: Connection, manager: str, settings: Settings, number: int) -> Non
 
 
 async def _pace(end: Connection, manager: str, settings: Settings, number: int) -> None:
-    """Begin operations when they are due, until told to stop; then send their results."""
+    """Start operations when they are due until told to stop, and then send their results."""
     rng = random.Random(f"{settings.seed} {number}")
     interval_s = settings.processes / settings.per_s
     done: list[Done] = []
-    under_way: set[asyncio.Task[None]] = set()
+    in_flight: set[asyncio.Task[None]] = set()
     async with AsyncClient(manager, timeout_s=TIMEOUT_S) as kv:
 
         async def one(due_s: float) -> None:
@@ -87,17 +87,17 @@ async def _pace(end: Connection, manager: str, settings: Settings, number: int) 
         while not end.poll():
             while due_s <= time.monotonic():
                 task = asyncio.create_task(one(due_s))
-                under_way.add(task)
-                task.add_done_callback(under_way.discard)
+                in_flight.add(task)
+                task.add_done_callback(in_flight.discard)
                 due_s += interval_s
             await asyncio.sleep(max(0.0, due_s - time.monotonic()))
-        if under_way:
-            await asyncio.wait(under_way)
+        if in_flight:
+            await asyncio.wait(in_flight)
     end.send(done)
 
 
 class Event(NamedTuple):
-    """Something that is done to the cluster."""
+    """A fault or membership change."""
 
     what: str
     who: str
@@ -105,11 +105,11 @@ class Event(NamedTuple):
     ended_s: float
     """When a pause or a partition ended; for other events the same as `began_s`."""
     well_s: float
-    """When the manager reported the cluster as healthy, with everything where it should be."""
+    """When the manager reported the cluster healthy and balanced."""
 
 
 class Timeline:
-    """Causes the events, one after the other, in a cluster under load."""
+    """Applies the events in order to a cluster under load."""
 
     def __init__(self, cluster: Cluster, settings: Settings, *, partition: bool) -> None:
         self._cluster = cluster
@@ -199,7 +199,7 @@ def timeline(settings: Settings, *, namespaces: bool) -> dict[str, Any]:
 
 
 def binned(done: Sequence[Done], began_s: float, ended_s: float) -> dict[str, list[float | None]]:
-    """The figures of each bin. A latency is None if no operation that was due in the bin has succeeded."""
+    """Return the figures of each bin. A latency is None if no operation that was due in the bin has succeeded."""
     count = int((ended_s - began_s) * 1000 / BIN_MS)
     took_ms: list[list[float]] = [[] for _ in range(count)]
     succeeded, errors = [0] * count, [0] * count
@@ -227,7 +227,7 @@ def binned(done: Sequence[Done], began_s: float, ended_s: float) -> dict[str, li
 
 
 def seen(done: Sequence[Done], from_s: float, to_s: float) -> dict[str, Any]:
-    """The figures of the operations that were due between two moments."""
+    """Summarise the operations that were due between two times."""
     chosen = [one for one in done if from_s <= one.due_s <= to_s]
     took_ms = sorted(1000 * (one.ended_s - one.due_s) for one in chosen if not one.error)
     kinds = sorted({one.error for one in chosen if one.error})

@@ -1,15 +1,15 @@
-"""Does a request to a web application fail when a node is killed, under uWSGI, gunicorn and uvicorn?
+"""Count the failed requests of a web application under uWSGI, gunicorn and uvicorn when a node is killed.
 
-Each server runs `web_application.py` with two workers, on a new cluster of three nodes. uWSGI and gunicorn load
-the application before they fork. Each of several users sends requests that increment the user's own counters, one
-after the other. A third of the way through, a node is killed. A request has failed if it gets no answer, an error
-status, or any number but the next one of its counter.
+Each server runs `tests/support/web_application.py` with two workers, on a new cluster of three nodes. uWSGI and
+gunicorn load the application before they fork. Several users each send a sequence of requests that increment their own
+counters. A third of the way through, a node is killed. A request fails if it gets no response, an error status, or any
+number but the next one of its counter.
 
 \b
     python experiments/failures/webservers.py
     python experiments/failures/webservers.py --server uwsgi --requests 50
 
-A server that is not installed is left out. Exit status 1 if a request failed.
+Servers that are not installed are skipped. Exit status 1 if a request failed.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ from tests.support.webservers import SERVERS, is_installed, measure
 @experiment(__doc__)
 @click.option("--server", "servers", type=click.Choice(SERVERS), multiple=True, help="Only this one; may be repeated.")
 @click.option("--users", type=click.IntRange(1, 64), default=8, show_default=True, help="Concurrent requests.")
-@click.option("--requests", type=click.IntRange(3), default=300, show_default=True, help="Of each user, at least.")
+@click.option("--requests", type=click.IntRange(3), default=300, show_default=True, help="Minimum per user.")
 def main(servers: tuple[str, ...], users: int, requests: int) -> None:
     figures = {}
     for server in servers or SERVERS:
         if not is_installed(server):
-            click.echo(f"{server}: left out, because it is not installed")
+            click.echo(f"{server}: skipped, not installed")
             continue
         one = figures[server] = measure(server, users, requests)
         click.echo(f"{server}: {one['failed']} of {one['requests']:,} requests failed {one['failures'] or ''}")

@@ -1,14 +1,14 @@
-"""Do the integrations pass their frameworks' own tests?
+"""Run the frameworks' own test suites against zkv's integrations.
 
-Downloads the source package of each framework, in the version that is installed, into a temporary directory, and runs
-its tests for such backends against a cluster of three nodes. Celery's take long, and keep notes in a Redis.
+The script downloads the source package of each installed framework into a temporary directory and runs its backend
+tests against a cluster of three nodes. Celery's tests are slow, and need a Redis server for their own bookkeeping.
 
 \b
     pip install pytest-timeout pytest-xprocess itsdangerous redis    # besides the extra `dev`, and redis-server
     python experiments/frameworks/suites.py
     python experiments/frameworks/suites.py django kombu
 
-The exit status is 1 if a test fails for which no reason is known.
+Exit status 1 if a test fails for a reason that is not listed in `KNOWN`.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from experiments.shared.record import experiment, record
 from zkv import LocalCluster
 
-# Each of these puts zkv under a framework's tests, as a module among them. ZKV_MANAGER names the cluster.
+# Each of these is a test module that runs a framework's tests on zkv. ZKV_MANAGER names the cluster.
 DJANGO: Final = """
 import django
 from django.conf import settings

@@ -1,14 +1,14 @@
-"""What does random balancing miss where one replica is slow, small or busy, and what do other ways to choose change?
+"""Compare replica selection policies when one replica is slow, small or busy.
 
-Three nodes, three copies of each key, and a client with 16 reads under way, which any replica may answer. One replica
-is in turn as good as the others; slow: each answer takes 10 ms longer; small: it gets a tenth of a core, as a container
-with a limit would; busy: it does nothing for 20 ms, again and again, a third of the time. The client chooses a replica
+The cluster has three nodes and three replicas. One client keeps 16 reads in flight, which any replica may serve. One
+replica is healthy, slow (10 ms more per reply), small (a tenth of a core, as in a limited container) or busy (stalled
+for 20 ms at a time, a third of the time). The client chooses a replica:
 
 - at random;
-- at random, in proportion to capacity, as it would be configured: only the small one gets fewer reads;
-- always the same for the same key, as a sticky session does (`sticky=True`);
-- as zkv does by default: the one with the least (reads under way + 1) x latency;
-- in this way, and asks a second one where an answer is late (`hedge=True`).
+- at random, weighted by configured capacity, so that only the small replica gets fewer reads;
+- by key, like a sticky session (`sticky=True`);
+- by the lowest (reads in flight + 1) x latency, which is zkv's default;
+- in the same way, with a hedged read when the reply is late (`hedge=True`).
 
 \b
     python experiments/latency/balancing.py
@@ -48,12 +48,12 @@ from zkv.runtime.client.admin_link import AdminLink
 
 KEYS: Final = 2000
 VALUE_BYTES: Final = 100
-UNDER_WAY: Final = 16
+IN_FLIGHT: Final = 16
 WARM_S: Final = 0.3
 """How long a client reads after each change before it is measured."""
 STATES: Final = ("healthy", "slow", "small", "busy")
 DELAY_MS: Final = 5.0
-"""Of the slow replica, each way."""
+"""One-way delay of the slow replica."""
 SMALL_SHARE: Final = 0.1
 """Part of a core that the small replica gets."""
 SMALL_PERIOD_S: Final = 0.02
@@ -73,7 +73,7 @@ WAYS: Final[dict[str, dict[str, Any]]] = {
 
 
 def hinder(end: Connection, pid: int) -> None:
-    """A process that stops a node and lets it go on, as the state says that it was sent last."""
+    """Stop and resume a node as required by the state that was last received. Runs in a separate process."""
     state = "healthy"
     try:
         while True:
@@ -94,7 +94,7 @@ def hinder(end: Connection, pid: int) -> None:
 
 
 def _limit(pid: int) -> None:
-    """For one period: stop the node once it has had its part of the processor."""
+    """For one period, stop the node as soon as it has used its share of the CPU."""
     ends_s, had_s = time.monotonic() + SMALL_PERIOD_S, _ran_s(pid)
     while time.monotonic() < ends_s:
         if _ran_s(pid) - had_s >= SMALL_SHARE * SMALL_PERIOD_S:
@@ -106,7 +106,7 @@ def _limit(pid: int) -> None:
 
 
 def _ran_s(pid: int) -> float:
-    """How long all threads of a process have run."""
+    """Return the CPU time of all threads of a process."""
     return sum(int(one.read_text().split()[0]) for one in Path(f"/proc/{pid}/task").glob("*/schedstat")) / 1e9
 
 
@@ -124,7 +124,7 @@ class ByCapacity(ReplicaSelector):
 
 
 class RoutingByCapacity(Router):
-    """Routing as in zkv but for the chooser."""
+    """zkv's router with `ByCapacity` as its replica selector."""
 
     def __init__(self, state: ClientState, rng: random.Random, *, sticky: bool) -> None:
         super().__init__(state, rng, sticky=sticky)
@@ -132,7 +132,7 @@ class RoutingByCapacity(Router):
 
 
 def reader(end: Connection, manager: str, way: str) -> None:
-    """A process with one client. It gets (seconds, weights), reads for so long, and sends its figures."""
+    """Run one client: receive (seconds, weights), read for that long, and send the results."""
     if way in ("random", "capacity"):
         ClientCore.router_class = RoutingByCapacity
 
@@ -150,7 +150,7 @@ def reader(end: Connection, manager: str, way: str) -> None:
                 began_s = ended_s
 
         async with asyncio.TaskGroup() as group:
-            for _ in range(UNDER_WAY):
+            for _ in range(IN_FLIGHT):
                 group.create_task(one_after_the_other())
         return took_ms
 
@@ -173,7 +173,7 @@ def reader(end: Connection, manager: str, way: str) -> None:
 
 
 def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """What the report says of these records (the lines of results/balancing.jsonl, oldest first)."""
+    """Return the values that the report quotes."""
     said = {}
     for way, states in newest(records)["medians"].items():
         for state, one in states.items():
@@ -185,8 +185,8 @@ def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
 
 @experiment(__doc__)
 @click.option("--runs", default=3, show_default=True)
-@click.option("--seconds", default=1.0, show_default=True, help="Time of each measurement.")
-@click.option("--quick", is_flag=True, help="One run of half a second each: to see that it works.")
+@click.option("--seconds", default=1.0, show_default=True, help="Length of each measurement.")
+@click.option("--quick", is_flag=True, help="Smoke test: one run of half a second each.")
 def main(runs: int, seconds: float, quick: bool) -> None:
     if quick:
         runs, seconds = 1, 0.5

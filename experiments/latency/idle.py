@@ -1,8 +1,7 @@
-"""What does a cluster cost that nobody uses? And what does the first call cost that wakes it up?
+"""Measure the CPU time of an idle cluster, and the latency of the first call that wakes it.
 
-Processor time of each process (user and system, all threads, by /proc/PID/stat) over some seconds without a client,
-after so long that the cluster has come to rest. Then single gets with as long a pause before each, beside gets that
-follow on each other: by how much the first one after a rest is slower.
+Once the cluster is in idle mode, the script samples the CPU time of each process (user and system, all threads, from
+/proc/PID/stat). It then compares the first get after a pause with the gets that follow it.
 
 \b
     python experiments/latency/idle.py
@@ -25,20 +24,20 @@ from tests.support.measuring import cpu_s
 from zkv import Client, LocalCluster
 
 LIMIT_MS_PER_S: Final = 20.0
-"""The limit for all processes together: two hundredths of a core."""
+"""Target for all processes together: 2 % of a core."""
 NEXT_GETS: Final = 20
 """Gets that follow on the first after a pause."""
 
 
 def processes(cluster: LocalCluster) -> dict[str, int]:
-    """Name -> pid."""
+    """Return the pid of each process, by name."""
     status = cluster.status()
     nodes = {node["name"]: node["pid"] for node in status["nodes"]}
     return {"launcher": cluster.launcher_pid, "manager": status["manager"]["pid"], **nodes}
 
 
 def cost(cluster: LocalCluster, seconds: float) -> dict[str, float]:
-    """Milliseconds of processor time that each process takes in a second."""
+    """Return the CPU time of each process, in milliseconds per second."""
     pids = processes(cluster)
     before_s, began_s = {name: cpu_s([pid]) for name, pid in pids.items()}, time.monotonic()
     time.sleep(seconds)  # the time that is measured
@@ -47,14 +46,16 @@ def cost(cluster: LocalCluster, seconds: float) -> dict[str, float]:
 
 
 def timed_get(kv: Client, key: str) -> float:
-    """How long a get takes, in milliseconds."""
+    """Return how long a get takes, in milliseconds."""
     began_s = time.perf_counter()
     assert kv.get(key) == "value"
     return 1000 * (time.perf_counter() - began_s)
 
 
 def wakings(kv: Client, times: int, pause_s: float) -> tuple[list[float], list[float]]:
-    """How long gets take after a pause, and the median of those that follow on each of them, in milliseconds."""
+    """Return the latency of each first get after a pause, and the median of the gets that follow it, in
+    milliseconds.
+    """
     first_ms, next_ms = [], []
     for number in range(times):
         time.sleep(pause_s)  # the pause whose effect is measured
@@ -79,7 +80,7 @@ def main(nodes: int, copies: int, seconds: float, pause: float, gets: int) -> No
         with cluster.client() as kv:
             first_ms, next_ms = wakings(kv, gets, pause)
     for name, taken in by_process.items():
-        print(f"  {name:10} {taken:6.2f} ms of processor time a second")
+        print(f"  {name:10} {taken:6.2f} ms of CPU time per second")
     print(f"  {'together':10} {total:6.1f} (at most {LIMIT_MS_PER_S:g}: {'yes' if total <= LIMIT_MS_PER_S else 'NO'})")
     if gets:
         first, following = statistics.median(first_ms), statistics.median(next_ms)

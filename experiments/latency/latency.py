@@ -1,9 +1,9 @@
-"""How long do gets and puts take, by load and by the size of the value?
+"""Measure the latency of gets and puts by load and by value size.
 
-Three nodes, three copies of each key, half gets and half puts. First, clients with many operations under way find out
-how many operations a second the cluster can do. Then the same clients send at a steady rate, a part of that, and more
-with each step. Last, one client sends a few operations a second with values of 16 bytes to 1 MB. The latency of an
-operation counts from when it was due, so waiting behind others is in it.
+The cluster has three nodes and three replicas, and the load is half gets and half puts. First, clients with many
+operations in flight measure the maximum throughput. The same clients then send at increasing fractions of that rate.
+Finally, one client sends values of 16 bytes to 1 MB at a low rate. Latency is measured from when an operation was due,
+so it includes queueing.
 
 \b
     python experiments/latency/latency.py
@@ -31,13 +31,13 @@ from zkv.bench.workload import Workload
 
 NODES: Final = 3
 PARTS: Final = (0.1, 0.25, 0.5, 0.7, 0.9, 1.0)
-"""The loads, as parts of what the cluster can do."""
+"""The loads, as fractions of the maximum throughput."""
 SIZES: Final = {"16 B": 16, "256 B": 256, "4 KB": 4096, "64 KB": 65_536, "256 KB": 262_144, "1 MB": 1_048_576}
 CLIENTS: Final = 2
-UNDER_WAY: Final = 64
-"""Most operations under way of one client."""
+IN_FLIGHT: Final = 64
+"""Maximum operations in flight per client."""
 SIZES_PER_S: Final = 80.0
-"""Operations a second while sizes are compared: few enough for the largest not to wait for each other."""
+"""Operation rate for the comparison of sizes. It is low enough that the largest values do not queue."""
 PERCENTILES: Final = ("p50_ms", "p99_ms")
 
 
@@ -46,7 +46,7 @@ def quiet(done: int, total: int) -> None:
 
 
 def latencies(plans: Mapping[Any, Plan], runs: int) -> dict[Any, dict[str, Any]]:
-    """Run the plans in turn, several times. Returns for each the median p50 and p99 of gets and puts."""
+    """Run the plans in turn, several times. Return for each the median p50 and p99 of gets and puts."""
     rows: dict[Any, list[dict[str, Any]]] = {name: [] for name in plans}
     for _ in range(runs):
         for name, plan in plans.items():
@@ -61,17 +61,17 @@ def latencies(plans: Mapping[Any, Plan], runs: int) -> dict[Any, dict[str, Any]]
 
 
 def by_load(manager: str, seconds: float, runs: int) -> tuple[float, list[dict[str, Any]]]:
-    """What the cluster can do, in operations a second, and the latencies at each part of it."""
-    plan = Plan(manager, mode="asyncio", batch=UNDER_WAY, clients=CLIENTS, seconds=seconds)
+    """Return the maximum throughput and the latencies at each fraction of it."""
+    plan = Plan(manager, mode="asyncio", batch=IN_FLIGHT, clients=CLIENTS, seconds=seconds)
     full = run(plan, quiet)
     full_per_s = full.operations / full.seconds
-    click.echo(f"the cluster can do {full_per_s:,.0f} operations a second")
+    click.echo(f"maximum throughput: {full_per_s:,.0f} operations per second")
     found = latencies({part: replace(plan, per_s=part * full_per_s) for part in PARTS}, runs)
     return full_per_s, [{"part": part, **one} for part, one in found.items()]
 
 
 def by_size(manager: str, seconds: float, runs: int) -> list[dict[str, Any]]:
-    """Latencies with values of each size, while the cluster has little to do."""
+    """Return the latencies for each value size under light load."""
     plans = {}
     with Client(manager, timeout_s=30) as kv:
         for size, value_bytes in SIZES.items():
@@ -82,7 +82,7 @@ def by_size(manager: str, seconds: float, runs: int) -> list[dict[str, Any]]:
 
 
 def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """What the report says of these records (the lines of results/latency.jsonl, oldest first)."""
+    """Return the values that the report quotes."""
     line = newest(records)
     loads = {one["part"]: one for one in line["loads"]}
     sizes = {one["size"]: one for one in line["sizes"]}
@@ -103,9 +103,9 @@ def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
 
 
 @experiment(__doc__)
-@click.option("--seconds", default=1.5, show_default=True, help="Time of each measurement.")
+@click.option("--seconds", default=1.5, show_default=True, help="Length of each measurement.")
 @click.option("--runs", default=3, show_default=True)
-@click.option("--quick", is_flag=True, help="One run of one second each: to see that it works.")
+@click.option("--quick", is_flag=True, help="Smoke test: one run of one second each.")
 def main(seconds: float, runs: int, quick: bool) -> None:
     if quick:
         seconds, runs = 1.0, 1

@@ -1,16 +1,15 @@
-"""What do small things cost where there is little: to go through 100 keys, to watch them, to share out some jobs?
+"""Measure the fixed cost of scans, watches and job queues on a small data set.
 
-5 nodes with 3 copies. First `get`, `keys`, `count`, `len` of a `Map` and `scan` take turns, in one process; beside them
-`mget` of a key of each node, since that is what one question for each node takes at least. Then what processor time the
-nodes use a second: idle, with a watch of everything where nothing happens, and with somebody who looks ten times a
-second whether there is a job. Then examples/work_queue.py: 500 jobs for four workers, from the first to the last. In
-the end `mput` of many keys, and `flush`.
+The cluster has 5 nodes and 3 replicas. The script times `get`, `keys`, `count`, `len` of a `Map` and `scan` on 100
+keys, and as a lower bound an `mget` of one key per node. It then measures the nodes' CPU time when idle, with an idle
+watch, and with a client that polls for jobs ten times per second. Finally it times examples/work_queue.py with 500 jobs
+and four workers, and an `mput` and a `flush` of many keys.
 
 \b
     python experiments/latency/little.py
     python experiments/latency/little.py --quick
 
-Exit status 1 if `keys` or `count` took more than 3 times as long as `get`, or `flush` longer than `mput`.
+Exit status 1 if `keys` or `count` took more than 3 times as long as `get`, or `flush` took longer than `mput`.
 """
 
 from __future__ import annotations
@@ -33,14 +32,14 @@ from tests.support.measuring import cpu_s, median_of
 from zkv import Client, LocalCluster, Map
 
 REST_S: Final = 8.0
-"""After so long without a client a cluster has come to rest."""
+"""Time without clients after which a cluster is in idle mode."""
 KEYS: Final = 100
 TIMES: Final = 3.0
 WORKERS: Final = 4
 
 
 def in_turn(kv: Client, rounds: int) -> dict[str, float]:
-    """Median time of each operation, in milliseconds."""
+    """Return the median time of each operation, in milliseconds."""
     names = [f"key{number}" for number in range(KEYS)]
     kv.mput(dict.fromkeys(names, "value"))
     one_a_node = list({kv.locate(name): name for name in names}.values())
@@ -63,7 +62,7 @@ def in_turn(kv: Client, rounds: int) -> dict[str, float]:
 
 
 def asleep(kv: Client, pids: list[int], seconds: float) -> dict[str, float]:
-    """Processor time of all nodes together, in milliseconds a second."""
+    """Return the CPU time of all nodes together, in milliseconds per second."""
 
     def used(rest: Callable[[], Any]) -> float:
         before_s, began_s = cpu_s(pids), time.monotonic()
@@ -82,7 +81,7 @@ def asleep(kv: Client, pids: list[int], seconds: float) -> dict[str, float]:
 
 
 def shared_out(kv: Client, number: int) -> float:
-    """How long workers take for this number of jobs, in seconds, without the start of their processes."""
+    """Return the seconds that the workers need for `number` jobs, excluding process startup."""
     jobs, results = Map(kv, "queue:job:"), Map(kv, "queue:result:")
     spawn = get_context("spawn")
     workers = [spawn.Process(target=work, args=(kv.manager, False)) for _ in range(WORKERS)]
@@ -102,7 +101,7 @@ def shared_out(kv: Client, number: int) -> float:
 
 
 def put_and_flushed(kv: Client, number: int) -> dict[str, float]:
-    """How long it takes to write keys, and to delete them all, in seconds."""
+    """Return how long it takes to write keys, and to delete them all, in seconds."""
     kv.flush()
     put_s = fill(kv, range(number), 100)
     began_s = time.monotonic()
@@ -111,12 +110,12 @@ def put_and_flushed(kv: Client, number: int) -> dict[str, float]:
 
 
 @experiment(__doc__)
-@click.option("--rounds", default=1000, show_default=True, help="Turns that the operations take.")
-@click.option("--seconds", default=5.0, show_default=True, help="Of each look at idle nodes.")
+@click.option("--rounds", default=1000, show_default=True, help="Repetitions of each operation.")
+@click.option("--seconds", default=5.0, show_default=True, help="Length of each CPU measurement.")
 @click.option("--jobs", default=500, show_default=True)
-@click.option("--keys", default=1_000_000, show_default=True, help="Written and flushed.")
-@click.option("--runs", default=3, show_default=True, help="Of writing and flushing.")
-@click.option("--quick", is_flag=True, help="100 turns, 100 jobs, 50,000 keys: to see that it works.")
+@click.option("--keys", default=1_000_000, show_default=True, help="Keys to write and flush.")
+@click.option("--runs", default=3, show_default=True, help="Runs of the write and flush.")
+@click.option("--quick", is_flag=True, help="Smoke test: 100 rounds, 100 jobs, 50,000 keys.")
 def main(rounds: int, seconds: float, jobs: int, keys: int, runs: int, quick: bool) -> None:
     if quick:
         rounds, seconds, jobs, keys, runs = 100, 1.0, 100, 50_000, 1
@@ -125,7 +124,7 @@ def main(rounds: int, seconds: float, jobs: int, keys: int, runs: int, quick: bo
         times = {name: round(of / took_ms["get"], 2) for name, of in took_ms.items()}
         click.echo(f"{KEYS} keys, median in ms: {took_ms}; times a get: {times}")
         nodes_ms = asleep(kv, [node["pid"] for node in cluster.status()["nodes"]], seconds)
-        click.echo(f"all nodes together, ms of processor time a second: {nodes_ms}")
+        click.echo(f"all nodes together, ms of CPU time per second: {nodes_ms}")
         jobs_s = shared_out(kv, jobs)
         click.echo(f"{jobs} jobs, {WORKERS} workers: {jobs_s} s")
         rows = [put_and_flushed(kv, keys) for _ in range(runs)]

@@ -1,16 +1,15 @@
-"""Does a scan of the whole cluster stall those who write meanwhile, and how fast is it?
+"""Measure the speed of a full scan and its effect on write latency.
 
-A cluster of 3 nodes with 3 copies holds 1,000,000 keys. One process puts single keys at a steady pace; the time of each
-put counts from when it was due. Meanwhile another process does nothing, or scans the whole cluster over and over, or
-only computes: all of them share this machine, and what a busy neighbour costs is not the scan's fault. These states
-take turns, the median of the runs counts. In the end: how long `count` takes, for all keys and for a prefix, and
-`flush`, of a tenth of the keys and of the rest.
+A cluster of 3 nodes with 3 replicas holds 1,000,000 keys. One process puts single keys at a steady rate, and latency is
+measured from when each put was due. A second process is idle, scans the cluster repeatedly, or only computes; the last
+state shows the cost of sharing the CPU. The states are interleaved and medians are reported. Finally the script times
+`count` and `flush`, with and without a prefix.
 
 \b
     python experiments/latency/scans.py
     python experiments/latency/scans.py --quick
 
-Exit status 1 if puts took more than 2 times as long (p99) while a scan went on, or if a scan did not find every key.
+Exit status 1 if scanning more than doubled the p99 of puts, or a scan missed a key.
 """
 
 from __future__ import annotations
@@ -38,8 +37,7 @@ STATES: Final = ("quiet", "computing", "scanning")
 
 
 def neighbour(end: Connection, manager: str) -> None:
-    """A process that scans, computes or does nothing, as it is told, until it is told to stop; then it reports how many
-    keys each scan saw."""
+    """Scan, compute or idle on command, and then report how many keys each scan saw. Runs in a separate process."""
     with Client(manager, timeout_s=60) as kv:
         kv.count()  # connect to all nodes
         end.send("ready")
@@ -51,7 +49,7 @@ def neighbour(end: Connection, manager: str) -> None:
 
 
 def _scan(end: Connection, kv: Client) -> list[int]:
-    """Keys seen by each scan, the last of which was not finished."""
+    """Scan until interrupted. Return the number of keys that each scan saw; the last scan is incomplete."""
     seen = [0]
     while not end.poll():
         for number, _ in enumerate(kv.scan(), 1):
@@ -69,14 +67,14 @@ def _compute(end: Connection) -> list[int]:
 
 
 def timed(call: Any, *arguments: Any) -> tuple[Any, float]:
-    """What a call returned, and how long it took, in seconds."""
+    """Return the result of a call and its duration in seconds."""
     began_s = time.perf_counter()
     found = call(*arguments)
     return found, round(time.perf_counter() - began_s, 3)
 
 
 def count_and_flush(kv: Client, keys: int) -> dict[str, Any]:
-    """The other operations that go through all keys. The prefix is that of a tenth of them."""
+    """Time `count` and `flush`, for all keys and for a prefix that matches a tenth of them."""
     prefix = key_of(0)[: 1 - len(str(keys - 1))]
     total, count_s = timed(kv.count)
     of_prefix, count_prefix_s = timed(kv.count, prefix)
@@ -97,11 +95,11 @@ def count_and_flush(kv: Client, keys: int) -> dict[str, Any]:
 
 @experiment(__doc__)
 @click.option("--keys", default=1_000_000, show_default=True)
-@click.option("--seconds", default=8.0, show_default=True, help="Time of each measurement.")
+@click.option("--seconds", default=8.0, show_default=True, help="Length of each measurement.")
 @click.option("--runs", default=5, show_default=True)
 @click.option("--puts-per-s", default=100, show_default=True)
 @click.option("--seed", default=1, show_default=True)
-@click.option("--quick", is_flag=True, help="100,000 keys, one run, three seconds: to see that it works.")
+@click.option("--quick", is_flag=True, help="Smoke test: 100,000 keys, one run, three seconds.")
 def main(keys: int, seconds: float, runs: int, puts_per_s: int, seed: int, quick: bool) -> None:
     if quick:
         keys, seconds, runs = 100_000, 3.0, 1
@@ -118,7 +116,7 @@ def main(keys: int, seconds: float, runs: int, puts_per_s: int, seed: int, quick
 
         with running(neighbour, cluster.manager) as other:
             answer(other)
-            paced(put, puts_per_s, 0.5)  # warm
+            paced(put, puts_per_s, 0.5)  # warm up
             for run in range(runs):
                 for state in STATES:
                     other.send(state)
@@ -139,7 +137,7 @@ def main(keys: int, seconds: float, runs: int, puts_per_s: int, seed: int, quick
     times["scanning_to_computing"] = round(medians["scanning"]["p99_ms"] / medians["computing"]["p99_ms"], 3)
     for state, figures in medians.items():
         click.echo(f"{state}: {figures}")
-    click.echo(f"p99 of puts, times that of quiet: {times}; {others}; whole: {whole}")
+    click.echo(f"p99 of puts relative to the baseline: {times}; {others}; all keys found: {whole}")
     record(
         "scans",
         keys=keys,

@@ -1,17 +1,17 @@
-"""Gets and sets at a steady rate, whatever the cluster does, with short times to live; and is what gets show right?
+"""Send gets and sets with short TTLs at a steady rate, and check the result of every get.
 
-An open loop on a cluster that it starts itself: each request is due at a moment that was fixed before, its latency
-counts from then, and requests run at the same time. Of each get that succeeds it follows from the sets, their times and
-their times to live what it may show (experiments/latency/stress_check.py).
+The script starts its own cluster. The load is open-loop: requests are concurrent, each is due at a fixed time, and
+latency is measured from that time. The allowed results of a get follow from the times and TTLs of the sets (see
+experiments/latency/stress_check.py).
 
 \b
     python experiments/latency/stress.py                    100 get/s, 30 set/s with a TTL of 2 s, for 60 s
     python experiments/latency/stress.py --get-qps 600 --set-qps 200 --ttl 0.5s --duration 60s --num-keys 1000
     python experiments/latency/stress.py --shard-map launch/shardmaps/three.json
-    python experiments/latency/stress.py --churn            while holders are removed from the shard map and put back
-    python experiments/latency/stress.py --quick            five seconds of it
+    python experiments/latency/stress.py --churn            while replicas are removed from the shard map and put back
+    python experiments/latency/stress.py --quick            for five seconds
 
-Exit status 1 if a get showed what it must not; then the first of them are told.
+Exit status 1 if a get returned an impossible result. The first few are printed.
 """
 
 from __future__ import annotations
@@ -44,9 +44,8 @@ from zkv.cli.common.live import progress
 from zkv.errors import LaunchError
 
 QUICK_S: Final = 5.0
-UNDER_WAY: Final = 1000
-"""Most requests under way at the same time. The latency of those that have to wait counts from when they were due,
-too."""
+IN_FLIGHT: Final = 1000
+"""Maximum requests in flight. The latency of further requests includes their wait for a slot."""
 SHOW_S: Final = 0.1
 CHURN_SHARDS: Final = 64
 """Shards of the placement that is made if --churn is given without a file."""
@@ -65,13 +64,13 @@ class Seconds(click.ParamType):  # type: ignore[type-arg]  # generic only since 
         match = re.fullmatch(r"(\d+\.?\d*|\.\d+)(ms|s|m|h|)", value)
         seconds = float(match[1]) * self.UNITS[match[2]] if match else 0.0
         if not 0.001 <= seconds <= 86400:
-            self.fail(f"{value!r} is no time from 1ms to 24h: write 60s, 0.5s, 500ms or 2m", param, ctx)
+            self.fail(f"invalid time {value!r}: give a time from 1ms to 24h, such as 60s, 0.5s, 500ms or 2m", param, ctx)
         return seconds
 
 
 @dataclass(frozen=True)
 class Settings:
-    """What is asked for."""
+    """The parameters of the load."""
 
     get_qps: float
     set_qps: float
@@ -92,10 +91,10 @@ class Load:
         self.requests = {GET: 0, PUT: 0}
         self._manager = manager
         self._rng = random.Random(settings.seed)
-        self._slots = asyncio.Semaphore(UNDER_WAY)
+        self._slots = asyncio.Semaphore(IN_FLIGHT)
 
     def due(self) -> Iterator[tuple[int, str]]:
-        """When each request is due, in nanoseconds from the beginning, and its kind."""
+        """Return the due time (nanoseconds from the start) and the kind of each request."""
 
         def one_kind(kind: str, per_s: float) -> Iterator[tuple[int, str]]:
             for number in range(round(per_s * self.settings.duration_s)):
@@ -164,12 +163,12 @@ class Load:
 
 
 def part(right: int, whole: int) -> str:
-    """A part in percent, as in 35169/35169 = 100.000000%; 100 % if `whole` is 0."""
+    """Format a fraction as a percentage with six decimals; 100 % if `whole` is 0."""
     return f"{100 * right / whole if whole else 100:.6f}%"
 
 
 def report(load: Load, verdict: Verdict) -> str:
-    """The text to print."""
+    """Format the results of a run."""
     lines = []
     for name, kind in (("Get", GET), ("Set", PUT)):
         done, asked = load.tally.latencies[kind].count, load.requests[kind]
@@ -187,7 +186,7 @@ def report(load: Load, verdict: Verdict) -> str:
 
 
 def cluster_of(stack: ExitStack, nodes: int, replicas: int, shard_map: str | None, churn: bool) -> tuple[Any, Any]:
-    """The cluster, and the file that it follows, if there is one."""
+    """Start the cluster. Return it and its placement file, if it has one."""
     if shard_map is None and churn:
         directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="stress-"))
         shard_map = f"{directory}/shard_map.json"
@@ -200,7 +199,7 @@ def cluster_of(stack: ExitStack, nodes: int, replicas: int, shard_map: str | Non
 def measured(
     settings: Settings, nodes: int, replicas: int, shard_map: str | None, churn: bool
 ) -> tuple[Load, list[str], Churn | None]:
-    """One run: its requests, the names of the nodes, and what was done to the placement."""
+    """Run the load. Return it, the names of the nodes, and the record of placement changes."""
     with ExitStack() as stack:
         cluster, file = cluster_of(stack, nodes, replicas, shard_map, churn)
         load = Load(settings, cluster.manager)
@@ -214,40 +213,40 @@ def measured(
 
 
 @experiment(__doc__)
-@click.option("--get-qps", type=click.FloatRange(0, 100_000), default=100.0, show_default=True, help="Gets a second.")
-@click.option("--set-qps", type=click.FloatRange(0, 100_000), default=30.0, show_default=True, help="Sets a second.")
-@click.option("--ttl", "ttl_s", type=Seconds(), default="2s", show_default=True, help="Time to live of what is set.")
-@click.option("--duration", "duration_s", type=Seconds(), default="60s", show_default=True, help="How long.")
-@click.option("--num-keys", type=click.IntRange(1, 10_000_000), default=100, show_default=True, help="Different keys.")
+@click.option("--get-qps", type=click.FloatRange(0, 100_000), default=100.0, show_default=True, help="Gets per second.")
+@click.option("--set-qps", type=click.FloatRange(0, 100_000), default=30.0, show_default=True, help="Sets per second.")
+@click.option("--ttl", "ttl_s", type=Seconds(), default="2s", show_default=True, help="TTL of each set.")
+@click.option("--duration", "duration_s", type=Seconds(), default="60s", show_default=True, help="Length of the run.")
+@click.option("--num-keys", type=click.IntRange(1, 10_000_000), default=100, show_default=True, help="Distinct keys.")
 @click.option(
     "--shard-map",
     type=click.Path(dir_okay=False),
     metavar="FILE",
-    help="The cluster is as this placement says, and follows it (docs/OPERATIONS.md).  [default: the manager places]",
+    help="Placement file that the cluster follows (docs/OPERATIONS.md).  [default: the manager places shards]",
 )
-@click.option("--nodes", type=click.IntRange(1, 64), help="Of the cluster.  [default: 5, or as --shard-map says]")
-@click.option("--replicas", type=click.IntRange(1, 16), help="Copies.  [default: 3, or as --shard-map says]")
+@click.option("--nodes", type=click.IntRange(1, 64), help="Number of nodes.  [default: 5, or from --shard-map]")
+@click.option("--replicas", type=click.IntRange(1, 16), help="Replicas per shard.  [default: 3, or from --shard-map]")
 @click.option(
     "--churn",
     is_flag=True,
-    help="Meanwhile remove holders from FILE and put them back; it is as before in the end. Without --shard-map it is "
-    "a file of its own.",
+    help=("Remove replicas from FILE and put them back during the run. FILE is restored at the end. Without "
+"--shard-map, a temporary file is used."),
 )
-@click.option("--seed", type=int, default=1, show_default=True, help="Decides which keys are asked for, in what order.")
-@click.option("--quick", is_flag=True, help=f"{QUICK_S:g} seconds, however long --duration is.")
+@click.option("--seed", type=int, default=1, show_default=True, help="Seed for the sequence of keys.")
+@click.option("--quick", is_flag=True, help=f"Run for at most {QUICK_S:g} seconds.")
 def main(
     shard_map: str | None, nodes: int | None, replicas: int | None, churn: bool, quick: bool, **options: Any
 ) -> None:
     if shard_map is not None and (nodes or replicas):
-        raise click.UsageError("--shard-map says how many nodes and replicas: leave --nodes and --replicas out")
+        raise click.UsageError("--nodes and --replicas cannot be combined with --shard-map, which sets both")
     nodes, replicas = nodes or 5, replicas or min(3, nodes or 5)
     if churn and shard_map is None and not 2 <= replicas <= nodes:
-        raise click.UsageError("--churn needs at least 2 replicas, and as many nodes: a shard keeps one of its holders")
+        raise click.UsageError("--churn needs at least 2 replicas and as many nodes, so that each shard keeps one")
     settings = Settings(**options)
     if quick:
         settings = replace(settings, duration_s=min(QUICK_S, settings.duration_s))
     if not round(settings.get_qps * settings.duration_s) + round(settings.set_qps * settings.duration_s):
-        raise click.UsageError("that is no request at all: raise --get-qps, --set-qps or --duration")
+        raise click.UsageError("the run would send no requests: raise --get-qps, --set-qps or --duration")
     try:
         load, names, gone_back = measured(settings, nodes, replicas, shard_map, churn)
     except (ZkvError, LaunchError, OSError) as error:
@@ -259,8 +258,8 @@ def main(
         churned = {"removed": gone_back.removed, "put_back": gone_back.put_back, "followed_ms": gone_back.followed_ms}
         longest_ms = max(gone_back.followed_ms, default=0.0)
         click.echo(
-            f"Holders were removed {gone_back.removed} times and put back {gone_back.put_back} times; the cluster "
-            f"followed within {longest_ms:.0f} ms"
+            (f"Replicas were removed {gone_back.removed} times and put back {gone_back.put_back} times; the cluster "
+f"followed within {longest_ms:.0f} ms")
         )
     for story in verdict.stories:
         click.echo(f"wrong: {story}", err=True)

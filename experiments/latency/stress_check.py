@@ -1,25 +1,23 @@
-"""Decides whether each get showed a value that could be current. It does no I/O.
+"""Check that each get returned a value that could have been current. This module does no I/O.
 
-Each get is judged by itself, from the sets of its key that were acknowledged or under way, and from their times to
-live. Times are of the load generator's clock: a set takes effect at some moment between when it was sent and when it
-was acknowledged, or, if its outcome is unknown, at any later moment, or never. An entry expires its TTL after it took
-effect, give or take a margin for the clocks of the nodes.
+Each get is checked on its own, against the sets of its key that were acknowledged or in flight, and their TTLs. Times
+are from the load generator's clock. A set takes effect between being sent and being acknowledged; if its outcome is
+unknown, it takes effect at any later time or never. An entry expires one TTL after it took effect, within a margin for
+the nodes' clocks.
 
-A set may be what a get shows if
+A get may return the value of a set if all of these hold:
 
-- it was sent before the get returned, and did not end with the certainty that it was not done;
-- no other set took effect after it and before the get was sent, with certainty: one that was sent after this one had
-  taken effect, and had taken effect itself when the get was sent;
-- it has not certainly expired when the get is sent.
+- The set was sent before the get returned, and did not definitely fail.
+- The set was not definitely overwritten, that is, no other set was sent after it had taken effect and took effect
+  before the get was sent.
+- The set had not definitely expired when the get was sent.
 
-"Nothing" may be shown if nothing had certainly been set yet, or if a set that may be the last one may have expired by
-the time the get returns. A set whose outcome is unknown has taken effect at the latest when a get that showed its value
-returned.
+A get may return nothing if no set had definitely taken effect, or if a set that may be the latest may have expired by
+the time the get returned. A set with an unknown outcome has taken effect by the time a get returns its value.
 
-So a get has a set of possible answers. It is *determined* unless both a value and "nothing" are among them: whether an
-entry had expired within the margin is not known. Where several values are possible, since sets run at the same time,
-each of them is right. An answer that is impossible is wrong whatever else was possible: then the get counts as
-determined.
+Each get therefore has a set of possible results. The get is *determined* unless this set contains both a value and
+"nothing", as it does within the margin of an expiry. If concurrent sets make several values possible, each is correct.
+An impossible result is always wrong, and the get then counts as determined.
 """
 
 from __future__ import annotations
@@ -31,8 +29,9 @@ from typing import Final, NamedTuple
 
 NEVER: Final = float("inf")
 MARGIN_MS: Final = 20.0
-"""By how much a node may be off when it says that an entry has expired. Its cluster time is as exact as the round trips
-to the manager are short, and these take up to so long on a busy machine."""
+"""Allowed error in a node's expiry times. Its cluster time is only as accurate as its round trips to the manager, which
+can take this long on a busy machine.
+"""
 STORIES: Final = 5
 
 
@@ -44,7 +43,7 @@ class Put(NamedTuple):
     """No other set has the same value."""
     sent_ms: float
     done_ms: float
-    """When it was acknowledged; NEVER where the outcome is unknown. One that was certainly not done is left out."""
+    """When the set was acknowledged, or NEVER if the outcome is unknown. Sets that definitely failed are omitted."""
     ttl_ms: float
     """NEVER: the entry does not expire."""
 
@@ -59,18 +58,18 @@ class Get(NamedTuple):
 
 
 class Possible(NamedTuple):
-    """The right answers of a get."""
+    """The correct results of a get."""
 
     values: frozenset[str]
     nothing: bool
 
     @property
     def determined(self) -> bool:
-        """Whether it is known if there was a value."""
+        """Whether it is known that the key existed, or known that it did not."""
         return not (self.values and self.nothing)
 
     def allows(self, found: str | None) -> bool:
-        """Whether this answer is right."""
+        """Return whether this answer is right."""
         return self.nothing if found is None else found in self.values
 
 
@@ -89,12 +88,12 @@ class Verdict:
 
     @property
     def wrong(self) -> int:
-        """How many gave an answer that was impossible."""
+        """The number of gets that returned an impossible result."""
         return self.determined - self.correct
 
 
 def judge(puts: Iterable[Put], gets: Iterable[Get], *, margin_ms: float = MARGIN_MS) -> Verdict:
-    """Judge every get."""
+    """Check every get."""
     puts_of: dict[str, list[Put]] = defaultdict(list)
     gets_of: dict[str, list[Get]] = defaultdict(list)
     for put in puts:
@@ -118,7 +117,7 @@ def judge(puts: Iterable[Put], gets: Iterable[Get], *, margin_ms: float = MARGIN
 
 
 class KeyHistory:
-    """The sets of one key. Ask for gets in the order in which they were sent."""
+    """The sets of one key. Call `possible` for the gets in the order in which they were sent."""
 
     def __init__(self, puts: list[Put], gets: list[Get], margin_ms: float) -> None:
         self._margin_ms = margin_ms
@@ -143,7 +142,7 @@ class KeyHistory:
         are overwritten."""
 
     def possible(self, get: Get) -> Possible:
-        """Which answers are right."""
+        """Return the correct results of a get."""
         while self._coming and self._coming[-1].sent_ms <= get.done_ms:
             self._current.append(self._coming.pop())
         while self._effective and self._effective[-1].done_ms < get.sent_ms:

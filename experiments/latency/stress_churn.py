@@ -1,9 +1,8 @@
-"""Removes holders of shards from the operator's placement and puts them back, while the cluster that follows it is
-loaded.
+"""Remove replicas from a placement file and put them back while the cluster that follows the file is under load.
 
-One node at a time is taken out of every shard that has another holder. Once the cluster has followed the node is put
-back, and the cluster follows again. So every shard keeps a copy, and no request need fail. However the block ends, the
-file is then as it was before. During the block there is a copy beside it, in case this process is killed.
+One node at a time is removed from every shard that has another replica, and is put back once the cluster has applied
+the change. Every shard keeps a replica, so no request should fail. The file is restored when the block exits. During
+the block a copy is kept next to it, in case this process is killed.
 """
 
 from __future__ import annotations
@@ -23,14 +22,14 @@ from zkv.errors import UsageError
 from zkv.runtime.client.admin_link import AdminLink
 
 REST_S: Final = 1.0
-"""Between two edits, once the cluster has followed the one before."""
+"""Pause between the cluster applying one edit and the next edit."""
 LOOK_S: Final = 0.1
 FOLLOW_S: Final = 30.0
 """How long the cluster may take to follow an edit."""
 
 
 def written(layout: Layout) -> str:
-    """The text of a placement: a range for each run of shards with the same holders."""
+    """Format a placement as JSON, with one range for each run of shards that have the same replicas."""
     shards: dict[str, tuple[str, ...]] = {}
     first = 0
     for number, names in enumerate(layout.shards):
@@ -41,39 +40,39 @@ def written(layout: Layout) -> str:
 
 
 def ring(nodes: int, replicas: int, shards: int) -> Layout:
-    """A placement for a cluster that has none: each shard is on neighbouring nodes, which take turns as primary."""
+    """Return a placement in which each shard is on consecutive nodes and the primaries rotate."""
     names = tuple(f"server{number + 1}" for number in range(nodes))
     return Layout(names, tuple(tuple(names[(one + copy) % nodes] for copy in range(replicas)) for one in range(shards)))
 
 
 def without(layout: Layout, name: str) -> Layout:
-    """The placement with a node taken out wherever somebody else holds the shard."""
+    """Return the placement with a node removed from every shard that has another replica."""
     shards = (tuple(one for one in names if one != name) or names for names in layout.shards)
     return layout._replace(shards=tuple(shards))
 
 
 class Churn:
-    """A context manager that removes holders and puts them back during the block."""
+    """A context manager that removes replicas and puts them back during the block."""
 
     def __init__(self, file: Path, manager: str, seed: int) -> None:
-        """Raises UsageError if no shard has two holders, or a run that was killed has left its copy."""
+        """Raise UsageError if no shard has two replicas, or if a killed run has left its copy behind."""
         self._file = file.resolve()  # replace the file, not a link to it
         self._copy = self._file.with_name(self._file.name + ".original")
         if self._copy.exists():
-            raise UsageError(f"{self._copy} is what {file} was before a run that was killed: put it back, or remove it")
+            raise UsageError(f"{self._copy} was left by a killed run: restore {file} from it, or remove it")
         self._manager = manager
         self._text = self._file.read_text(encoding="utf-8")
         self._layout = parse(self._text)
         if not any(len(names) > 1 for names in self._layout.shards):
-            raise UsageError(f"{file} has one holder for each shard: with --churn some have to have two")
+            raise UsageError(f"every shard in {file} has only one replica: --churn needs some with two")
         self._rng = random.Random(f"{seed} churn")
         self._over = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._failure: BaseException | None = None
         self.removed = 0
-        """How often a holder was taken out."""
+        """How often a replica was taken out."""
         self.put_back = 0
-        """How often a holder was put back and the cluster followed."""
+        """How often a replica was put back and the cluster followed."""
         self.followed_ms: list[float] = []
         """How long the cluster took to follow each edit."""
 
@@ -108,7 +107,7 @@ class Churn:
             self._failure = error
 
     def _follows(self, link: AdminLink, layout: Layout) -> bool:
-        """Wait until the cluster's shards are held as the placement says; false where the load is over first."""
+        """Wait until the shard map matches the placement. Return False if the load finishes first."""
         began_s = time.monotonic()
         while not self._over.wait(LOOK_S):
             took_s = time.monotonic() - began_s

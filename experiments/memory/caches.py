@@ -1,6 +1,6 @@
-"""Models of caches to compare zkv's eviction with: an exact least-recently-used one, and one that evicts random keys.
+"""Reference caches for comparison with zkv's eviction: exact LRU and random eviction.
 
-They are used like the cluster: many keys are read at a time, and those that are missing are put afterwards.
+They are used like the cluster: a batch of keys is read, and the missing keys are then put.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ class Cache(ABC):
         self.capacity = capacity
 
     def hits(self, batch: Sequence[int]) -> int:
-        """How many of these keys the cache has. Afterwards it has them all."""
+        """Return how many of the keys are cached, and insert the others."""
         found = [self.get(key) for key in batch]
         self.put(dict.fromkeys(key for key, hit in zip(batch, found, strict=True) if not hit))
         return sum(found)
@@ -31,7 +31,7 @@ class Cache(ABC):
 
 
 class ExactLru(Cache):
-    """Evicts the key that was not used for longest."""
+    """Evicts the least recently used key."""
 
     def __init__(self, capacity: int) -> None:
         super().__init__(capacity)
@@ -75,8 +75,8 @@ class RandomEviction(Cache):
 
 
 def zipfian(keys: int, exponent: float, count: int, rng: random.Random) -> list[int]:
-    """`count` random accesses to keys 0 … `keys` - 1. The probability of the k-th most popular key is in proportion to
-    1 / k ** `exponent`.
+    """Return `count` random accesses to keys 0 to `keys` - 1. The probability of the k-th most popular key is
+    proportional to 1 / k ** `exponent`.
 
     Popularity is shuffled, so it does not depend on a key's number.
     """

@@ -1,16 +1,16 @@
-"""How are expired keys removed, what would a scan of all keys each second cost instead, and what do many writes change?
+"""Compare the timing wheel with a periodic full scan for finding expired keys.
 
-Both ways find the same expired keys, in one process and in virtual time, while keys are steadily written anew with new
-TTLs: half of the writes expire, the other half are overwritten before.
+Both methods run in one process in virtual time, while keys are steadily rewritten with new TTLs. Half of the writes
+expire, and the other half are overwritten first.
 
 \b
-wheel   what a node does (`zkv/core/node/storage/timing_wheel.py`): a timing wheel, to which each write moves its key, and which is
-        asked every 30 ms for what has expired, at most 512 keys at a time;
-scan    once a second a look at every key, in the quickest form that Python has: one comprehension over a dict of
-        expiries. The writes cost it nothing, and that the dict is kept is not counted.
+wheel   What a node does (`zkv/core/node/storage/timing_wheel.py`). Each write moves its key in a timing wheel, which
+        is polled every 30 ms for at most 512 expired keys at a time.
+scan    Once per second, check every key in the fastest way that Python has: one comprehension over a dict of expiry
+        times. Maintaining the dict is not counted, so writes cost nothing.
 
-Counted are the processor time of a second, the longest piece of work (for which every request to the node would wait),
-and how many expired keys were still there at most; of several runs the median.
+The script reports the medians of the CPU time per second, the longest pause (during which a node would serve no
+request), and the largest number of expired keys not yet removed.
 
 \b
     python experiments/memory/cleanup.py
@@ -40,7 +40,7 @@ from zkv.core.node.storage.timing_wheel import Key, TimingWheel
 KEYS: Final = (10_000, 100_000, 1_000_000)
 WRITES_PER_S: Final = (1_000, 10_000, 100_000)
 USUAL_WRITES_PER_S: Final = 10_000
-"""While the number of keys changes."""
+"""The write rate for the series that varies the number of keys."""
 STEP_MS: Final = 10
 """Writes arrive in batches at this interval."""
 
@@ -67,7 +67,7 @@ class Wheel:
             add(0, key, expires_ms)
 
     def expired(self, now_ms: int) -> Iterator[list[Key]]:
-        """Yield the expired keys, in pieces between which a node serves requests."""
+        """Yield the expired keys in batches, between which a node would serve requests."""
         while due := self._expiry.take(now_ms, RECLAIMED_AT_ONCE):
             for shard, key in due:
                 self._expiry.remove(shard, key, self._expiries[key])  # what the store does with a deleted entry
@@ -75,7 +75,7 @@ class Wheel:
 
 
 class Scan:
-    """A look at all keys."""
+    """A periodic scan of all keys."""
 
     interval_ms: Final = 1000
 
@@ -83,10 +83,10 @@ class Scan:
         self._expiries = expiries
 
     def write(self, rows: Sequence[Written]) -> None:
-        """Nothing has to be noted."""
+        """Do nothing: a scan needs no index."""
 
     def expired(self, now_ms: int) -> Iterator[list[Key]]:
-        """Yield the expired keys, in one piece."""
+        """Yield the expired keys in one batch."""
         yield [key for key, expires_ms in self._expiries.items() if expires_ms <= now_ms]
 
 
@@ -94,13 +94,13 @@ WAYS: Final[dict[str, Callable[[dict[Key, int]], Wheel | Scan]]] = {"wheel": Whe
 
 
 class Stopwatch:
-    """Adds up the processor time of pieces of work, and remembers the longest."""
+    """Sums the CPU time of calls and records the longest."""
 
     def __init__(self) -> None:
         self.total_s = self.longest_s = 0.0
 
     def time(self, work: Callable[..., Any], *arguments: Any) -> Any:
-        """Do a piece of work. Returns what it returns."""
+        """Time a call and return its result."""
         began_s = time.process_time()
         result = work(*arguments)
         took_s = time.process_time() - began_s
@@ -149,12 +149,12 @@ def measure(way: str, keys: int, writes_per_s: int, seconds: int, seed: int) -> 
 
 
 def ms(figure: float) -> str:
-    """A time as the report shows it."""
+    """Format a time for the report."""
     return f"{figure:.0f} ms" if figure >= 10 else f"{figure:.1f} ms"
 
 
 def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """What the report says of these records."""
+    """Return the values that the report quotes."""
     rows = [one for one in records if not one["quick"]][-1]["rows"]
     of = {(row["way"], row["keys"], row["writes_per_s"]): row for row in rows}
     told: dict[str, str] = {}
@@ -175,7 +175,7 @@ def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
 @click.option("--seconds", default=5, show_default=True, help="Virtual time of each measurement.")
 @click.option("--runs", default=3, show_default=True)
 @click.option("--seed", default=1, show_default=True)
-@click.option("--quick", is_flag=True, help="A tenth of the keys, one second, one run: to see that it works.")
+@click.option("--quick", is_flag=True, help="Smoke test: a tenth of the keys, one second, one run.")
 def main(seconds: int, runs: int, seed: int, quick: bool) -> None:
     part = 1
     if quick:
@@ -183,7 +183,7 @@ def main(seconds: int, runs: int, seed: int, quick: bool) -> None:
     cases = dict.fromkeys(
         [(keys // part, USUAL_WRITES_PER_S) for keys in KEYS] + [(KEYS[-1] // part, per_s) for per_s in WRITES_PER_S]
     )
-    gc.disable()  # as a node, which keeps the collector away from its tables
+    gc.disable()  # a node also keeps the garbage collector away from its tables
     rows = []
     for keys, writes_per_s in cases:
         for way in WAYS:

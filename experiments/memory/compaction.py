@@ -1,13 +1,14 @@
-"""Does the log stay short under load, how long does cleaning stop a node, and how soon is it read back?
+"""Measure the WAL's size under load, the pauses caused by compaction, and the time of WAL recovery.
 
-*cleaning*: one node is filled, and then a tenth of its keys is overwritten as fast as two clients can. That is the
-worst case, as all old segments stay alive. The node runs in this process, where each step of cleaning is timed; the
-size of its files is looked at a hundred times a second. *starts*: three nodes with three copies are filled, in batches
-or one key at a time, stopped, and started again.
+\b
+compaction  One node is filled, and two clients then overwrite a tenth of its keys as fast as they can. This is the
+            worst case, because all old segments stay live. The node runs in this process, which times each
+            compaction step and samples the size of the files 100 times per second.
+starts      Three nodes with three replicas are filled, in batches or one key at a time, and then restarted.
 
 \b
     python experiments/memory/compaction.py
-    python experiments/memory/compaction.py --part starts --batch 1      some minutes
+    python experiments/memory/compaction.py --part starts --batch 1      takes several minutes
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ from zkv.runtime.wal.writer import SEGMENT_BYTES
 
 KEY_BYTES: Final = 16
 LOADS: Final = ((500_000, 100, 1000), (3000, 100_000, 10))
-"""Keys, bytes of a value, keys in a call."""
+"""(keys, value bytes, keys per call) of each load."""
 
 
 def write(manager: str, numbers: range, size: int, batch: int, seconds: float = 0.0) -> None:
@@ -63,12 +64,12 @@ def writers(manager: str, keys: int, *how: float) -> list[Any]:
 
 
 def queued_s() -> float:
-    """How long this thread has waited for a processor so far."""
+    """Return how long this thread has waited for a processor so far."""
     return int(Path("/proc/thread-self/schedstat").read_bytes().split()[1]) / 1e9
 
 
 class Timed(Compactor):
-    """Notes how long each step takes, and how long without waits for a free processor."""
+    """Records the duration of each step, with and without the time spent waiting for a CPU."""
 
     def __init__(self, *given: Any) -> None:
         super().__init__(*given)
@@ -85,7 +86,7 @@ class Timed(Compactor):
 
 
 def cleaning(keys: int, size: int, batch: int, seconds: float) -> dict[str, Any]:
-    """The figures of one load."""
+    """Run one load and return the WAL size and compaction pauses."""
     (port,) = free_ports(1)
     manager, largest, look_ms = f"tcp://127.0.0.1:{port}", 0, 0.0
     with tempfile.TemporaryDirectory() as home, Children() as children, zmq.Context() as context:
@@ -119,7 +120,7 @@ def cleaning(keys: int, size: int, batch: int, seconds: float) -> dict[str, Any]
 
 
 def start(keys: int, batch: int) -> dict[str, Any]:
-    """How long it takes until all keys are served again."""
+    """Restart a filled cluster and measure the time until it serves all keys."""
     with tempfile.TemporaryDirectory() as home:
         with LocalCluster(3, 3, data_dir=home) as cluster:
             for one in writers(cluster.manager, keys, 100, batch):
@@ -132,8 +133,8 @@ def start(keys: int, batch: int) -> dict[str, Any]:
 
 @experiment(__doc__)
 @click.option("--part", type=click.Choice(["cleaning", "starts"]), default="cleaning", show_default=True)
-@click.option("--seconds", default=20.0, show_default=True, help="cleaning: how long keys are overwritten.")
-@click.option("--keys", default=1_000_000, show_default=True, help="starts: how many.")
+@click.option("--seconds", default=20.0, show_default=True, help="compaction: how long keys are overwritten.")
+@click.option("--keys", default=1_000_000, show_default=True, help="starts: number of keys.")
 @click.option("--batch", default=1000, show_default=True, help="starts: keys in a call.")
 def main(part: str, seconds: float, keys: int, batch: int) -> None:
     gc_tuning.configure()

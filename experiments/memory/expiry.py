@@ -1,24 +1,22 @@
-"""What does it cost when keys expire, how late are they reclaimed, and is a read ever wrong about it?
+"""Measure the cost of key expiry and the reclaim lag, and check reads around the expiry time.
 
-Two parts, or one of them (--part), in clusters of 3 nodes with 3 copies of every key.
+The experiment has two parts, which --part selects. Both use 3 nodes with 3 replicas.
 
 \b
-lag     A writer rewrites every key steadily, with TTLs spread evenly from nothing to twice the time until it is
-        rewritten: so about 1,000,000 keys are there, half of them expire before they are rewritten, thousands a
-        second, and the other half is overwritten while it waits in the wheel. Meanwhile: how late entries are
-        reclaimed (p99 of the last 5 s, as the nodes report it: lag_us of `zkv-admin status --json`), and reads at the
-        very moment that is a TTL after the acknowledgement, which have to miss, and shortly before it, which must not.
-writes  The time a write takes by 1,000,000 keys that expire, thousands a second, against as many that never do: single
-        puts, and batches of 100, at a steady pace, counted from when they were due. Each run has a fresh cluster, the
-        kinds take turns, the median counts. Before that the cluster is idle for a while: what processor time nodes use
-        without TTLs, with TTLs that are far away, and with keys that expire.
+lag     A writer steadily rewrites every key, with TTLs spread uniformly between zero and twice the rewrite interval.
+        About 1,000,000 keys exist; half of the writes expire and half are overwritten first. The script samples the
+        reclaim lag (p99 of the last 5 s, lag_us in `zkv-admin status --json`). It also reads keys exactly one TTL
+        after the acknowledgement, which must miss, and shortly before their expiry, which must hit.
+writes  Compare write latency with 1,000,000 expiring keys and with as many permanent keys, for single puts and for
+        batches of 100 at a steady rate. Each run uses a new cluster, and the kinds are interleaved. The script also
+        measures the CPU time of idle nodes without TTLs, with distant TTLs, and with expiring keys.
 
 \b
     python experiments/memory/expiry.py
     python experiments/memory/expiry.py --quick
     python experiments/memory/expiry.py --part writes --runs 5
 
-Exit status 1 if a read was wrong, the lag was above 50 ms, or a write took more than 1.5 times as long (p99).
+Exit status 1 if a read was wrong, the lag exceeded 50 ms, or expiry raised the p99 of writes more than 1.5-fold.
 """
 
 from __future__ import annotations
@@ -60,7 +58,7 @@ BATCH: Final = 100
 
 
 class Settings(NamedTuple):
-    """What the options say."""
+    """The command-line options."""
 
     keys: int
     expiring_per_s: int
@@ -85,21 +83,22 @@ class Flow(NamedTuple):
 
     @classmethod
     def of(cls, settings: Settings) -> Flow:
-        """The flow for these settings. Half of the writes expire, `expiring_per_s`; the other half are overwritten
+        """Return the flow for these settings. Half of the writes expire, `expiring_per_s`; the other half are overwritten
         before."""
         space = settings.keys * 4 // 3
         return cls(space, space / (2 * settings.expiring_per_s), settings.seed)
 
     def left_at_first(self, number: int, rng: random.Random) -> float | None:
-        """What is left of a key's TTL at the start, as if the rewriting had gone on for long and key 0 were next; None:
-        the key has expired."""
+        """Return a key's remaining TTL at the start, or None if it has expired. This assumes a steady state in which
+        key 0 is rewritten next.
+        """
         age_s = self.cycle_s * (1 - number / self.space)
         left_s = rng.uniform(0, 2 * self.cycle_s) - age_s
         return left_s if left_s > 0.01 else None
 
 
 def rewrite(end: Connection, manager: str, flow: Flow) -> None:
-    """A process that rewrites the keys. It reports how many it wrote a second, and how far behind it was at worst."""
+    """Rewrite the keys, and then report the write rate and the largest backlog. Runs in a separate process."""
     rng = random.Random(flow.seed + 1)
     per_s, step = flow.space / flow.cycle_s, 200
     written, behind_s = 0, 0.0
@@ -130,7 +129,7 @@ class Reads:
         the expiry, and how many of them wrongly found nothing."""
 
     def go_round(self) -> None:
-        """Put some keys with short TTLs, and read each a moment before, and at the very moment of, its expiry."""
+        """Put keys with short TTLs, and read each just before and exactly at its expiry."""
         agenda: list[tuple[float, bool, str, float]] = []
         for _ in range(ROUND_KEYS):
             self._number += 1
@@ -154,7 +153,7 @@ class Reads:
 
 
 def lag(settings: Settings) -> dict[str, Any]:
-    """The part `lag`."""
+    """Run the part `lag`."""
     flow, rng = Flow.of(settings), random.Random(settings.seed)
     found: dict[str, Any] = {"space": flow.space, "cycle_s": round(flow.cycle_s, 1), "samples": []}
     with (
@@ -173,7 +172,7 @@ def lag(settings: Settings) -> dict[str, Any]:
                     looked_s = now_s
                     found["samples"].append(sample(link, now_s - began_s))
                     show(round(now_s - began_s), round(WINDOW_S + settings.seconds))
-    samples = [one for one in found["samples"] if one["at_s"] >= WINDOW_S]  # before that the lag is of the filling
+    samples = [one for one in found["samples"] if one["at_s"] >= WINDOW_S]  # earlier samples cover the initial load
     first, last = samples[0], samples[-1]
     lags = sorted(ms for one in samples for ms in one["lag_ms"])
     found |= reports[0]
@@ -190,8 +189,7 @@ def lag(settings: Settings) -> dict[str, Any]:
 
 
 def sample(link: AdminLink, at_s: float) -> dict[str, Any]:
-    """What the nodes report of their expiries. Each counts what it deletes as a primary, and has a copy of
-    everything."""
+    """Return the nodes' expiry statistics. Each node holds every key, but counts only those it expires as primary."""
     nodes = link.status()["nodes"]
     return {
         "at_s": round(at_s, 2),
@@ -206,7 +204,7 @@ def sample(link: AdminLink, at_s: float) -> dict[str, Any]:
 
 
 def ttl_for(kind: str, settings: Settings, rng: random.Random) -> Callable[[int], float] | None:
-    """The TTL of each key of a cluster: spread so that `expiring_per_s` keys expire in a second, far away, or none."""
+    """Return a function that gives each key's TTL for this kind of cluster, or None if keys have no TTL."""
     if kind == "none":
         return None
     first_s = 10.0 if kind == "expiring" else FAR_S
@@ -255,7 +253,7 @@ def measure_writes(kv: Client, settings: Settings, rng: random.Random, expiring:
 
 
 def writes(settings: Settings) -> dict[str, Any]:
-    """The part `writes`."""
+    """Run the part `writes`."""
     rows: dict[str, list[dict[str, Any]]] = {"none": [], "expiring": [], "far": []}
     for run in range(settings.runs):
         for kind, found in rows.items():
@@ -282,7 +280,7 @@ def writes(settings: Settings) -> dict[str, Any]:
 
 
 def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """What the report says of these records."""
+    """Return the values that the report quotes."""
     of = {one["part"]: one for one in records if not one["quick"]}  # the newest of each part
     lag, writes = of["lag"], of["writes"]
     return {
@@ -306,12 +304,12 @@ def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
 @click.option("--part", type=click.Choice(["lag", "writes", "all"]), default="all", show_default=True)
 @click.option("--keys", default=1_000_000, show_default=True, help="Keys with a TTL.")
 @click.option("--expiring-per-s", default=5000, show_default=True, help="How many of them expire each second.")
-@click.option("--seconds", default=6.0, show_default=True, help="Time of each measurement; of the lag ten times that.")
+@click.option("--seconds", default=6.0, show_default=True, help="Length of each measurement; lag runs ten times as long.")
 @click.option("--runs", default=3, show_default=True, help="Clusters of each kind.")
 @click.option("--singles-per-s", default=200, show_default=True)
-@click.option("--batches-per-s", default=50, show_default=True, help=f"Of {BATCH} keys.")
+@click.option("--batches-per-s", default=50, show_default=True, help=f"Batches of {BATCH} keys per second.")
 @click.option("--seed", default=1, show_default=True)
-@click.option("--quick", is_flag=True, help="50,000 keys, one run, two seconds: to see that it works.")
+@click.option("--quick", is_flag=True, help="Smoke test: 50,000 keys, one run, two seconds.")
 def main(part: str, quick: bool, **options: Any) -> None:
     if quick:
         options |= {"keys": 50_000, "runs": 1, "seconds": 2.0, "expiring_per_s": 1000}
@@ -330,7 +328,7 @@ def main(part: str, quick: bool, **options: Any) -> None:
         for what in ("single", "batch"):
             click.echo(f"{what}: p99 {found[f'{what}_p99_ms']} ms, {found[f'{what}_p99_times']} times")
             good &= found[f"{what}_p99_times"] <= P99_TIMES
-        click.echo(f"an idle node, ms of processor time a second: {found['idle_cpu_ms_per_s']}")
+        click.echo(f"an idle node, ms of CPU time per second: {found['idle_cpu_ms_per_s']}")
         record("expiry", part="writes", quick=quick, settings=settings._asdict(), **found)
     sys.exit(0 if good else 1)
 

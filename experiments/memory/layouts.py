@@ -1,24 +1,24 @@
-"""Compares ways of keeping a node's entries in memory: how much a key takes in each, and what a get and a put cost.
+"""Compare in-memory layouts for a node's entries by bytes per key and by the cost of gets and puts.
 
-Values are as they arrive in messages: bytes, str, a number or an ExtType. A node keeps small ones *encoded*, and large
+Values are as they arrive in messages: bytes, str, a number or an ExtType. A node keeps small values *encoded* and large
 ones in a tuple (`zkv/core/node/storage/entries.py`).
 
 \b
 tuple    (version, value, expiry).
-pair     (version, value), with the expiries of the few keys that have one elsewhere.
-packed   One bytes object: version, expiry, and the value, which must be bytes: the least that packing can cost.
-encoded  One bytes object: version, expiry, and the value as MessagePack, which takes values of all types. Replies are
-         put together from what is there.
-slots    The number of a row; versions in an array of 64-bit numbers, values in a list; expiries elsewhere.
+pair     (version, value); the few expiry times are stored elsewhere.
+packed   One bytes object with version, expiry and value. The value must be bytes, so this is the cheapest packing.
+encoded  One bytes object with version, expiry and the value as MessagePack, which supports all types. Replies are
+         concatenated from the stored bytes.
+slots    A row number; versions are in an array of 64-bit integers, values in a list, expiry times elsewhere.
 
-Each layout does all that a node does between a request's columns and the reply's bytes. It finds the tables of the
-shards; then *get* packs the versions, and encodes both columns as MessagePack; *put* replaces the entries, and accounts
-for their bytes; *look* returns versions and values as objects, one by one, as conditions, increments and walks need
-them. Each is written as fast as we could, with loops in C where possible.
+Each layout does all of a node's work between a request's columns and the reply's bytes. After finding the shards'
+tables, *get* packs the versions and encodes both columns as MessagePack; *put* replaces the entries and accounts for
+their bytes; and *look* returns versions and values as objects, as conditions, increments and scans need them. Each is
+optimised, with loops in C where possible.
 
-Each layout has a process of its own, and they take turns. Batches of 250 random keys are timed, with key and value
-objects that have just been made, as in a node. Cold: any of all keys; hot: any of 5,000, which stay in the processor's
-caches.
+Each layout runs in its own process, and their rounds are interleaved. Batches of 250 random keys are timed, with newly
+created key and value objects, as in a node. *Cold* batches draw from all keys, and *hot* batches from 5,000 keys that
+stay in the CPU caches.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ class Layout(ABC):
         self.bytes = 0
 
     def found(self, shards: Shards, keys: Keys) -> list[Any]:
-        """What the tables have for the keys."""
+        """Return the stored entries of the keys."""
         missing, tables = self.missing, map(self.tables.__getitem__, shards)
         return [table.get(key, missing) for table, key in zip(tables, keys, strict=True)]
 
@@ -99,7 +99,7 @@ class Layout(ABC):
 
     @abstractmethod
     def get(self, shards: Shards, keys: Keys) -> bytes:
-        """The reply's columns: packed versions, values."""
+        """Return the encoded columns of a reply: packed versions and values."""
 
     @abstractmethod
     def put(self, shards: Shards, keys: Keys, versions: Sequence[int], values: Sequence[Any]) -> None:
@@ -107,7 +107,7 @@ class Layout(ABC):
 
     @abstractmethod
     def look(self, shards: Shards, keys: Keys) -> list[tuple[int, Any]]:
-        """Version and value of each."""
+        """Return the version and value of each key."""
 
 
 class Tuples(Layout):
@@ -121,7 +121,7 @@ class Tuples(Layout):
         return packed
 
     def made(self, versions: Sequence[int], values: Sequence[Any]) -> Iterator[tuple[Any, ...]]:
-        """The entries."""
+        """Return the entries."""
         return zip(versions, values, repeat(0), strict=False)
 
     def put(self, shards: Shards, keys: Keys, versions: Sequence[int], values: Sequence[Any]) -> None:
@@ -164,7 +164,7 @@ class Packed(Layout):
         return packed
 
     def made(self, versions: Sequence[int], values: Iterable[Any]) -> Iterator[bytes]:
-        """The entries."""
+        """Return the entries."""
         return map(add, map(NUMBERS.pack, versions, repeat(0)), values)
 
     def put(self, shards: Shards, keys: Keys, versions: Sequence[int], values: Sequence[Any]) -> None:
@@ -262,7 +262,7 @@ def _fill(layout: Layout, keys: int, make: Callable[[int], tuple[str | bytes, An
 
 
 def _filled(layout: Layout, keys: int, make: Callable[[int], tuple[str | bytes, Any]]) -> float:
-    """Fill a layout. Returns by how many bytes the process has grown for each key."""
+    """Fill a layout. Return by how many bytes the process has grown for each key."""
     gc.disable()
     before = rss_bytes(os.getpid())
     _fill(layout, keys, make)
@@ -270,7 +270,7 @@ def _filled(layout: Layout, keys: int, make: Callable[[int], tuple[str | bytes, 
 
 
 def _collector(before: int) -> dict[str, float]:
-    """How many objects the garbage collector tracks before and after a collection, and how long this takes."""
+    """Return how many objects the garbage collector tracks before and after a collection, and how long this takes."""
     fresh = len(gc.get_objects()) - before
     began_s = time.perf_counter()
     gc.collect()
@@ -289,7 +289,7 @@ def _check(layout: Layout, size: int) -> None:
 
 
 def _turn(layout: Layout, keys: int, size: int, version: int, rng: random.Random) -> dict[str, float]:
-    """Nanoseconds an operation, for each kind: the median of its batches, so that disturbed ones do not count."""
+    """Run one round. Return the median nanoseconds per operation for each kind, which ignores disturbed batches."""
     clock = time.perf_counter_ns
     took: dict[str, list[int]] = {}
     for _ in range(BATCHES):
@@ -320,7 +320,7 @@ def _make_room() -> None:
 
 
 def _serve(end: Connection, name: str, keys: int, size: int, seed: int) -> None:
-    """The process of one layout: reports the memory that it takes, then does a turn whenever it is asked."""
+    """Fill one layout, report its memory, and run one round per request. Runs in a separate process."""
     gc.collect()
     before = len(gc.get_objects())
     layout = LAYOUTS[name]()
@@ -336,7 +336,7 @@ def _serve(end: Connection, name: str, keys: int, size: int, seed: int) -> None:
 
 
 def _hold(end: Connection, name: str, keys: int) -> None:
-    """A process that keeps keys and values of one kind as a node does, and reports how much memory a value takes."""
+    """Store one kind of key and value as a node does, and report the memory per value. Runs in a separate process."""
     share = PER_ITEM if name == SHARED else 1
     end.send(_filled(Encoded(), keys // share, CONTENTS[name]) / share)
 
@@ -358,7 +358,7 @@ row."""
 
 
 def _side_by_side(keys: int, size: int, seed: int, order: Sequence[str]) -> dict[str, dict[str, float]]:
-    """One run of all layouts with values of one size. `…_times` are ratios to the tuples' times in the same turn."""
+    """Run all layouts with one value size. The `_times` fields are ratios to the tuple layout in the same round."""
     found: dict[str, dict[str, float]] = {}
     with ExitStack() as stack:
         ends = {}
@@ -379,7 +379,7 @@ def _side_by_side(keys: int, size: int, seed: int, order: Sequence[str]) -> dict
 
 
 def _contents(keys: int) -> dict[str, float]:
-    """Bytes that a value takes in a node, by kind of key and value."""
+    """Return the bytes per value in a node, for each kind of key and value."""
     found = {}
     for name in CONTENTS:
         with running(_hold, name, keys) as end:
@@ -412,7 +412,7 @@ def show(found: dict[str, Any]) -> None:
     heads = "".join(f"{kind.replace('_', ' '):>17}" for kind in kinds)
     for size, of in found["medians"].items():
         click.echo(
-            f"\nvalues of {size} bytes: bytes a key; ns an operation (times a tuple's); objects for the collector"
+            f"\nvalues of {size} bytes: bytes per key; ns per operation (relative to tuple); objects tracked by the GC"
         )
         click.echo(f"  {'':10}{'bytes':>8}{heads}{'objects':>12}")
         for name, figures in of.items():

@@ -1,28 +1,25 @@
-"""What does a key take in memory, does the account say so, what is evicted, and does the garbage collector pause?
+"""Measure memory per key, the accuracy of memory accounting, eviction hit rates and garbage collector pauses.
 
-Four parts, or one of them (--part), each with nodes that do nothing else.
+The experiment has four parts, which --part selects.
 
 \b
-bytes     One node with one copy is filled with keys like key:000000123456 and values of 16, 100 and 1000 bytes: how
-          much its memory (RSS) grows for each, and what its own account says (`bytes` in the status), step by step.
-          Beside it Redis, one server, with the same keys and values, if there are redis-server and redis-py.
-eviction  One node with --eviction lru and a limit of 10 and 25 % of what all keys would take; gets by a zipfian law
-          (s = 0.99 and 0.8), 100 in a call, what was not there is put. The hit rate of the second half, against an
-          exact LRU and a random eviction that hold as many entries as the node did, asked for the same.
-pauses    One node with 5,000,000 keys, which notes every pause of its garbage collector while it is filled, read,
-          overwritten, scanned and expires keys. And for comparison with a fifth of the keys and the collector as
-          CPython has it.
-layouts   Without nodes: other ways of keeping an entry than the tuple (version, value, expiry) of a node, such as one
-          bytes object with the version in front of the value. What a key takes in each, and what a get and a put cost
-          (see `layouts.py`).
+bytes     Fill one node with keys like key:000000123456 and values of 16, 100 and 1000 bytes, and compare the growth of
+          its RSS with its accounted memory (`bytes` in the status). If redis-server and redis-py are installed, measure
+          one Redis server with the same data.
+eviction  Run one node with --eviction lru and a limit of 10 % or 25 % of the data. Read batches of 100 keys from a Zipf
+          distribution (s = 0.99 and 0.8) and put the misses. Compare the hit rate of the second half with exact LRU
+          and random eviction at the same number of entries.
+pauses    Record every garbage collection of a node with 5,000,000 keys while it is filled, read, overwritten and
+          scanned, and expires keys. Compare with CPython's default settings on a fifth of the keys.
+layouts   Compare in-memory layouts of an entry, without running nodes (see `layouts.py`).
 
 \b
     python experiments/memory/memory.py
     python experiments/memory/memory.py --quick
     python experiments/memory/memory.py --part bytes --runs 5
 
-Exit status 1 if the account was off by more than a quarter, a hit rate was more than 0.02 below the exact LRU's, or the
-collector paused for more than 10 ms.
+Exit status 1 if the accounted memory was off by more than a quarter, a hit rate was more than 0.02 below exact LRU, or
+a collection took more than 10 ms.
 """
 
 from __future__ import annotations
@@ -74,7 +71,7 @@ DRAWN_FROM_MS: Final = 0.05
 
 
 class Settings(NamedTuple):
-    """What the options say."""
+    """The command-line options."""
 
     keys: int
     runs: int
@@ -91,7 +88,7 @@ class Settings(NamedTuple):
 def zkv_bytes(keys: int, size: int) -> dict[str, Any]:
     """Fill one node, and measure its memory several times meanwhile."""
     with LocalCluster(nodes=1, replicas=1) as cluster, cluster.client(timeout_s=60) as kv:
-        kv.mget([key_of(number) for number in range(1000)])  # connected, and warm
+        kv.mget([key_of(number) for number in range(1000)])  # connect and warm up
         pid = cluster.status()["nodes"][0]["pid"]
         at_first = rss_bytes(pid)
         samples = []
@@ -112,7 +109,7 @@ def zkv_bytes(keys: int, size: int) -> dict[str, Any]:
 
 
 def redis_bytes(keys: int, size: int) -> dict[str, Any]:
-    """The same in one Redis server."""
+    """Fill one Redis server and measure its memory."""
     import redis
 
     with Children() as children:
@@ -137,7 +134,7 @@ def redis_bytes(keys: int, size: int) -> dict[str, Any]:
 
 
 def measure_bytes(settings: Settings) -> dict[str, Any]:
-    """The part `bytes`."""
+    """Run the part `bytes`."""
     missing = redis_servers.missing()
     if missing:
         click.echo(f"without Redis: {missing} is not installed")
@@ -164,7 +161,7 @@ def measure_bytes(settings: Settings) -> dict[str, Any]:
 
 
 def evict(skew: float, part: float, settings: Settings) -> dict[str, Any]:
-    """Hit rates for one zipfian law and one memory limit."""
+    """Measure hit rates for one Zipf exponent and one memory limit."""
     keys, value = settings.cached_keys, value_of(0, 100)
     rng = random.Random(settings.seed)
     accesses = zipfian(keys, skew, settings.accesses, rng)
@@ -207,7 +204,7 @@ def evict(skew: float, part: float, settings: Settings) -> dict[str, Any]:
 
 
 def pauses(keys: int, seconds: float, *, default_collector: bool) -> dict[str, Any]:
-    """The pauses of a node with so many keys."""
+    """Measure the garbage collector pauses of a node with `keys` keys."""
     with Children() as children:
         settings = ["--in-memory", "--founding", "--nodes", "1", "--replicas", "1"]
         command = python_command("zkv.cli.manager", "--bind", f"tcp://{HOST}:0", *settings)
@@ -272,7 +269,7 @@ def work(kv: Client, keys: int, seconds: float) -> None:
 
 
 def measure_pauses(settings: Settings) -> list[dict[str, Any]]:
-    """The part `pauses`."""
+    """Run the part `pauses`."""
     needed, free = settings.pause_keys * BYTES_NEEDED, free_bytes()
     if needed > free:
         raise click.ClickException(
@@ -286,7 +283,7 @@ def measure_pauses(settings: Settings) -> list[dict[str, Any]]:
 
 
 def free_bytes() -> int:
-    """Memory that this machine has left."""
+    """Return the available memory of this machine."""
     lines = Path("/proc/meminfo").read_text().splitlines()
     return next(int(line.split()[1]) * 1024 for line in lines if line.startswith("MemAvailable:"))
 
@@ -295,7 +292,7 @@ def free_bytes() -> int:
 
 
 def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """What the report says of these records."""
+    """Return the values that the report quotes."""
     of = {one["part"]: one for one in records if not one["quick"]}  # the newest of each part
     row = of["eviction"]["rows"][0]
     told = {
@@ -322,9 +319,9 @@ def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
 @click.option("--cached-keys", default=300_000, show_default=True, help="For the eviction.")
 @click.option("--accesses", default=600_000, show_default=True, help="For the eviction.")
 @click.option("--pause-keys", default=5_000_000, show_default=True, help="For the pauses.")
-@click.option("--seconds", default=20.0, show_default=True, help="Of work on them.")
+@click.option("--seconds", default=20.0, show_default=True, help="Length of the load for the pauses.")
 @click.option("--seed", default=1, show_default=True)
-@click.option("--quick", is_flag=True, help="Much less of all that: to see that it works.")
+@click.option("--quick", is_flag=True, help="Smoke test with small sizes.")
 def main(part: str, quick: bool, **options: Any) -> None:
     if quick:
         small = {"keys": 200_000, "runs": 1, "cached_keys": 50_000, "accesses": 100_000, "pause_keys": 250_000}

@@ -1,14 +1,14 @@
-"""How fast are values for which there is no memory?
+"""Measure the latency of values that have been spilled to disk.
 
-More data is put into a cluster than its nodes have memory for, with `--overflow disk`. Then one client reads and
-writes it, one value at a time, in several ways; some reads find a value in memory, the others wait for the disk.
+The script loads more data than the nodes have memory for, with `--overflow disk`. One client then reads and writes one
+value at a time, in several access patterns.
 
 \b
-hot       reads of few keys, which all fit into memory
-zipfian   reads by a zipfian law (exponent 0.99): some keys are asked for far more often than others
-any       reads of any key
-cold      the same, after the system has dropped what it had read of the disk
-writes    puts of any key, while the log is cleaned
+hot       reads of a few keys that fit into memory
+zipfian   reads from a Zipf distribution with exponent 0.99
+any       uniformly distributed reads
+cold      the same, after the files have been dropped from the page cache
+writes    uniformly distributed puts, while the WAL is being compacted
 
 \b
     python experiments/memory/overflow.py                        20 GB in three nodes of 1 GB each
@@ -43,20 +43,20 @@ HOT: Final = 1000
 
 
 class Values:
-    """Values of one length, each different, none of which a disk could compress."""
+    """Distinct, incompressible values of one length."""
 
     def __init__(self, length: int) -> None:
         self._length = length
         self._noise = random.Random(1).randbytes(2 * length)
 
     def of(self, number: int, turn: int = 0) -> bytes:
-        """The value of a key after it was written `turn` times again."""
+        """Return the value of a key after `turn` rewrites."""
         name, begin = b"%d %d " % (number, turn), (number * 31 + turn) % self._length
         return name + self._noise[begin : begin + self._length - len(name)]
 
 
 def fill(kv: Client, count: int, values: Values) -> float:
-    """Put all keys. Returns how long that took."""
+    """Put all keys. Return how long that took."""
     began_s = time.perf_counter()
     with progress("putting", "keys") as show:
         for first in range(0, count, AT_ONCE):
@@ -66,7 +66,7 @@ def fill(kv: Client, count: int, values: Values) -> float:
 
 
 def forget(directory: Path) -> None:
-    """Have the system drop what it has in memory of these files."""
+    """Drop the WAL files in this directory from the page cache."""
     os.sync()
     for file in directory.rglob("*.wal"):
         descriptor = os.open(file, os.O_RDONLY)
@@ -75,13 +75,13 @@ def forget(directory: Path) -> None:
 
 
 def fetched(cluster: LocalCluster) -> int:
-    """Values that the nodes have read from their disks so far."""
-    time.sleep(0.3)  # the next heartbeats say it
+    """Return the number of values that the nodes have read from disk so far."""
+    time.sleep(0.3)  # wait for the next heartbeats
     return sum(node["fetched"] for node in cluster.health()["nodes"])
 
 
 def timed(call: Callable[[int], None], numbers: Iterator[int], seconds: float) -> list[float]:
-    """How long calls took, one after the other, in milliseconds."""
+    """Make calls one at a time and return their latencies in milliseconds."""
     took_ms = []
     ends_s = time.perf_counter() + seconds
     while (began_s := time.perf_counter()) < ends_s:
@@ -91,14 +91,14 @@ def timed(call: Callable[[int], None], numbers: Iterator[int], seconds: float) -
 
 
 def chosen(rng: random.Random, keys: Sequence[int], exponent: float = 0.0) -> Iterator[int]:
-    """Keys without end, the first ones more often than others if there is an exponent."""
+    """Yield random keys, from a Zipf distribution if `exponent` is not zero."""
     sums = list(accumulate((place + 1) ** -exponent for place in range(len(keys))))
     while True:
         yield from rng.choices(keys, cum_weights=sums, k=1000)
 
 
 def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """What the report says of the newest run."""
+    """Return the values that the report quotes."""
     newest = records[-1]
     found = {"overflow_gb": f"{newest['gigabytes']:g} GB", "overflow_value": f"{newest['value_kb']} kB"}
     for name, row in newest["ways"].items():
@@ -114,7 +114,7 @@ def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
 @click.option("--limit", default="1GB", show_default=True, help="Memory of each node.")
 @click.option("--nodes", default=3, show_default=True)
 @click.option("--replicas", default=1, show_default=True)
-@click.option("--seconds", default=20.0, show_default=True, help="For each way.")
+@click.option("--seconds", default=20.0, show_default=True, help="Length of each access pattern.")
 def main(gigabytes: float, value_kb: int, limit: str, nodes: int, replicas: int, seconds: float) -> None:
     rng, values = random.Random(7), Values(1000 * value_kb)
     count = int(gigabytes * GB / (1000 * value_kb))
@@ -153,7 +153,7 @@ def main(gigabytes: float, value_kb: int, limit: str, nodes: int, replicas: int,
             took_ms = timed(call, numbers, seconds)
             rows[name] = {"calls": len(took_ms), **summary(took_ms)}
             took = f"p50 {rows[name]['p50_ms']} ms, p99 {rows[name]['p99_ms']} ms"
-            said = f"{name}: {len(took_ms) / seconds:.0f} a second, {took}"
+            said = f"{name}: {len(took_ms) / seconds:.0f} per second, {took}"
             if call is read:
                 rows[name]["hit_percent"] = hits = round(100 * (1 - (fetched(cluster) - before) / len(took_ms)), 1)
                 said += f", {hits:.0f} % from memory"
@@ -161,7 +161,7 @@ def main(gigabytes: float, value_kb: int, limit: str, nodes: int, replicas: int,
         after = [node for node in cluster.health()["nodes"] if node["state"] == "up"]
         size = sum(node["log_bytes"] for node in after) / (replicas * gigabytes * GB)
         rss = max(node["rss_bytes"] for node in after)
-        click.echo(f"the logs take {size:.2f} times the data, the largest process {rss / 1e9:.2f} GB")
+        click.echo(f"the WALs take {size:.2f} times the data size; the largest process takes {rss / 1e9:.2f} GB")
     record(
         "overflow",
         gigabytes=gigabytes,

@@ -1,7 +1,7 @@
-"""Does a node's process stay within its memory limit and the documented overhead when the data changes shape?
+"""Check that a node stays within its memory limit and the documented overhead when value sizes change.
 
 Each workload starts a cluster, fills it to its limit with values of one size, and then replaces most of them with
-values of another size. The figure is the peak resident memory of the largest node, as Linux records it (VmHWM).
+values of another size. The result is the peak resident memory of the largest node, as Linux records it (VmHWM).
 
 \b
     python experiments/memory/resident.py

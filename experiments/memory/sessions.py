@@ -1,9 +1,9 @@
-"""What does it cost a node to remember what it has done, so that no retry is done twice?
+"""Measure the memory of the session table, with which nodes deduplicate retries.
 
-The table that every replica keeps (`zkv.core.node.serving.sessions`), filled as clients fill it, and the memory that Python
-says it takes: a client that makes single writes; one that makes increments, whose results are remembered too; one whose
-batches hold a thousand operations; one that swaps large values, where a bound gives up the oldest results. The columns
-of a batch belong to the table here; in a node the tails and the replication share them while they need them.
+The script fills the table that every replica keeps (`zkv.core.node.serving.sessions`) and measures it with tracemalloc.
+The cases are single writes; increments, whose results are stored too; batches of 1,000 operations; and swaps of large
+values, where a limit discards the oldest results. The columns of a batch are charged to the table here, although a node
+shares them with its tails and replication streams.
 
 \b
     python experiments/memory/sessions.py
@@ -29,7 +29,7 @@ Fill = Callable[[Sessions], None]
 
 
 def clients(count: int, results: list[Any] | None) -> Fill:
-    """`count` clients, each with one write that the client may still retry."""
+    """Return a function that adds `count` clients, each with one write that it may still retry."""
 
     def fill(sessions: Sessions) -> None:
         for client in range(count):
@@ -39,7 +39,7 @@ def clients(count: int, results: list[Any] | None) -> Fill:
 
 
 def batches(count: int, operations: int) -> Fill:
-    """One client with `count` open batches of several operations."""
+    """Return a function that adds one client with `count` open batches."""
 
     def fill(sessions: Sessions) -> None:
         for batch in range(count):
@@ -51,7 +51,7 @@ def batches(count: int, operations: int) -> Fill:
 
 
 def swaps(count: int, size: int) -> Fill:
-    """One client that swapped large values, and has not got any answer yet."""
+    """Return a function that adds one client with `count` unconfirmed swaps of large values."""
 
     def fill(sessions: Sessions) -> None:
         for batch in range(count):
@@ -61,7 +61,7 @@ def swaps(count: int, size: int) -> Fill:
 
 
 def memory_of(fill: Fill) -> int:
-    """Bytes that a table takes once it is filled."""
+    """Return the size of a filled table in bytes."""
     gc.collect()
     tracemalloc.start()
     before, _ = tracemalloc.get_traced_memory()

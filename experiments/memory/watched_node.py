@@ -1,11 +1,11 @@
-"""A storage node as `zkv-node` runs it, which also notes every pause of the garbage collector.
+"""Run a storage node as `zkv-node` does, and record every garbage collector pause.
 
 \b
     python experiments/memory/watched_node.py --pauses FILE [--default-collector] [options of zkv-node]
 
-When it ends (SIGTERM) FILE has {"generations": […], "ms": […], "cpu_ms": […], "keys": […]}: of each collection, the
-generation, how long it took, how much of that the thread computed (on a busy machine it also has to wait), and how many
-keys the node held. `--default-collector`: leave the collector as CPython has it.
+On SIGTERM it writes {"generations": [...], "ms": [...], "cpu_ms": [...], "keys": [...]} to FILE: for each collection,
+the generation, the wall-clock time, the thread's CPU time, and the number of keys on the node. `--default-collector`
+keeps CPython's collector settings.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Watch:
         self._began_s = self._began_cpu_s = 0.0
 
     def note(self, phase: str, info: dict[str, int]) -> None:
-        """Called by the collector when a collection begins or ends."""
+        """Record the start or end of a collection."""
         if phase == "start":
             self._began_s, self._began_cpu_s = time.perf_counter(), time.thread_time()
             return

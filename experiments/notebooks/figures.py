@@ -1,15 +1,15 @@
-"""Draws results/figures/*.png and *.svg from results/*.jsonl, and from nothing else: no experiment is run.
+"""Draw results/figures/*.png and *.svg from results/*.jsonl. No experiment is run.
 
-Of each experiment the newest line counts, of one that writes several the newest of each; those of quick runs only where
-there is no other, and then the figure says so. A figure whose experiment has not been run yet is left out.
+A figure from a quick run is marked as such. A figure whose experiment has no results is skipped.
 
 \b
     python experiments/notebooks/figures.py
     python experiments/notebooks/figures.py expiry_lag scans
     python experiments/notebooks/figures.py --list
 
-A new figure is a function here with `@figure(experiment, …)`: it gets the line and draws. With `each` it gets the lines
-that this tells apart as "lines" of the newest one. Notebooks take `image`, `newest` and `table`.
+To add a figure, write a function with the decorator `@figure(experiment, ...)`. It receives a figure and a result line.
+With `each`, that line has a field "lines" with one line for each configuration. Notebooks use `image`, `newest` and
+`table`.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ FIGURES: Final = ROOT / "results" / "figures"
 Line = dict[str, Any]
 Draw = Callable[["Figure", Line], None]
 Each = Callable[[Line], Hashable]
-"""Of an experiment that writes several lines: what a line is about, to tell them apart; None: do not draw it."""
+"""Returns the configuration that a line belongs to, or None if the line is not to be drawn."""
 
 # Okabe and Ito's colours, which colour-blind people can tell apart, too.
 BLUE: Final = "#0072B2"
@@ -77,7 +77,7 @@ DRAWINGS: Final[dict[str, Drawing]] = {}
 def figure(
     experiment: str, *, size: tuple[float, float] = (6.4, 3.4), each: Each | None = None, **where: Any
 ) -> Callable[[Draw], Draw]:
-    """The decorated function draws the newest line of results/`experiment`.jsonl that has all of `where`."""
+    """Register a function that draws the newest line of an experiment that matches `where`."""
 
     def register(draw: Draw) -> Draw:
         DRAWINGS[draw.__name__] = Drawing(draw, experiment, where, each, size)
@@ -87,10 +87,10 @@ def figure(
 
 
 def newest(experiment: str, each: Each | None = None, **where: Any) -> Line | None:
-    """The newest line of an experiment that has all of `where`; None if there is none. Quick runs count only if there
-    are no others.
+    """Return the newest line of an experiment that matches `where`, or None. Quick runs count only if there are no
+    others.
 
-    With `each`, the newest line of each kind that it tells apart is in "lines" of the newest one.
+    With `each`, the field "lines" of the result holds the newest line of each configuration.
     """
     fitting = [line for line in recorded(experiment) if all(line.get(name) == value for name, value in where.items())]
     if each is not None:
@@ -107,7 +107,7 @@ def newest(experiment: str, each: Each | None = None, **where: Any) -> Line | No
 
 
 def limit(axes: Axes, value: float, text: str) -> None:
-    """Draw a limit that was asked for, as a dashed line."""
+    """Draw a target as a dashed line."""
     axes.axhline(value, color=RED, linewidth=1, linestyle="--")
     axes.annotate(
         text,
@@ -159,10 +159,10 @@ def expiry_lag(drawn: Figure, line: Line) -> None:
     at_s = [one["at_s"] for one in line["samples"]]
     for node, colour in enumerate((BLUE, ORANGE, GREEN)):
         above.plot(at_s, [one["lag_ms"][node] for one in line["samples"]], color=colour, label=f"server{node + 1}")
-    limit(above, 50, "asked: 50 ms")
+    limit(above, 50, "target: 50 ms")
     above.set_ylim(bottom=0)
     above.set_ylabel("lag, p99 of 5 s, ms")
-    above.set_title(f"How late expired entries are reclaimed: {line['expired_per_s']:,} of them a second")
+    above.set_title(f"How late expired entries are reclaimed: {line['expired_per_s']:,} of them per second")
     above.legend(ncols=3)
     below.plot(at_s, [one["expiring_keys"] / 1e6 for one in line["samples"]], color=GREY)
     below.set_ylim(bottom=0)
@@ -186,10 +186,10 @@ def expiry_writes(drawn: Figure, line: Line) -> None:
         axes.set_title(f"{title}: p99 {line[f'{what}_p99_times']:.2f} times")
     idle = line["idle_cpu_ms_per_s"]
     per_s = line["settings"]["expiring_per_s"]
-    names = {"none": "no TTLs", "far": "TTLs\nfar away", "expiring": f"{per_s:,}/s\nexpire"}
+    names = {"none": "no TTLs", "far": "distant\nTTLs", "expiring": f"{per_s:,}/s\nexpire"}
     bars(places[2], list(names.values()), {"": ([idle[kind] for kind in names], BLUE)}, "{:.0f}")
     places[2].set_title("an idle node")
-    places[2].set_ylabel("ms of CPU a second")
+    places[2].set_ylabel("ms of CPU per second")
 
 
 # --- memory ---------------------------------------------------------------------------------------------------------
@@ -202,14 +202,14 @@ def memory_bytes(drawn: Figure, line: Line) -> None:
     sizes = list(medians["zkv"])
     series = {
         "zkv, RSS": ([medians["zkv"][size]["rss_per_key"] for size in sizes], BLUE),
-        "zkv, its account": ([medians["zkv"][size]["account_per_key"] for size in sizes], "#56B4E9"),
+        "zkv, accounted": ([medians["zkv"][size]["account_per_key"] for size in sizes], "#56B4E9"),
     }
     if "redis" in medians:
         series["Redis, RSS"] = [medians["redis"][size]["rss_per_key"] for size in sizes], ORANGE
         series["Redis, used_memory"] = [medians["redis"][size]["used_per_key"] for size in sizes], "#F0E442"
     bars(axes, [f"values of {size} bytes" for size in sizes], series)
-    axes.set_ylabel("bytes a key")
-    axes.set_title("What a key takes (a key of 16 characters and its value)")
+    axes.set_ylabel("bytes per key")
+    axes.set_title("Memory per key (16-character key and its value)")
     axes.legend()
 
 
@@ -240,8 +240,8 @@ def memory_layouts(drawn: Figure, line: Line) -> None:
         [f"values of {size} bytes" for size in medians],
         {name: ([of[name]["rss_per_key"] for of in medians.values()], colour) for name, colour in colours.items()},
     )
-    above.set_ylabel("bytes a key")
-    above.set_title("What a key takes in each layout, and the time of an operation, of a tuple's")
+    above.set_ylabel("bytes per key")
+    above.set_title("Memory per key and time per operation, by layout")
     above.legend(ncols=len(colours))
     kinds = [(kind, size) for size in medians for kind in ("get", "put")]
     bars(
@@ -253,7 +253,7 @@ def memory_layouts(drawn: Figure, line: Line) -> None:
         },
         "{:.2f}",
     )
-    below.set_ylabel("time, on any of all keys")
+    below.set_ylabel("time relative to tuple, cold")
 
 
 @figure("memory", part="eviction")
@@ -264,7 +264,7 @@ def memory_eviction(drawn: Figure, line: Line) -> None:
         axes,
         [f"s = {row['skew']}\n{row['part']:.0%} of the memory" for row in rows],
         {
-            "any (random)": ([100 * row["random"] for row in rows], GREY),
+            "random eviction": ([100 * row["random"] for row in rows], GREY),
             "zkv, --eviction lru": ([100 * row["zkv"] for row in rows], BLUE),
             "exact LRU": ([100 * row["exact_lru"] for row in rows], ORANGE),
         },
@@ -272,14 +272,14 @@ def memory_eviction(drawn: Figure, line: Line) -> None:
     )
     axes.set_ylim(0, 100)
     axes.set_ylabel("hit rate, %")
-    axes.set_title("What is evicted: hits of as many entries on a zipfian load")
+    axes.set_title("Hit rate by eviction policy, at equal entries under a Zipf load")
     axes.legend(ncols=3, loc="upper center")
 
 
 @figure("memory", part="pauses")
 def memory_pauses(drawn: Figure, line: Line) -> None:
     axes = drawn.subplots()
-    for row, colour, label in zip(line["rows"], (BLUE, GREY), ("in a node", "as CPython has it"), strict=True):
+    for row, colour, label in zip(line["rows"], (BLUE, GREY), ("in a node", "CPython defaults"), strict=True):
         points = row["drawn"]
         axes.scatter(
             [held / 1e6 for held, _ in points],
@@ -289,7 +289,7 @@ def memory_pauses(drawn: Figure, line: Line) -> None:
             rasterized=True,
             label=f"{label}: longest {row['longest_ms']:.2g} ms",
         )
-    limit(axes, 10, "asked: 10 ms")
+    limit(axes, 10, "target: 10 ms")
     axes.set_yscale("log")
     axes.set_xlabel("keys in the node, millions")
     axes.set_ylabel("ms")
@@ -306,11 +306,11 @@ def cleanup(drawn: Figure, line: Line) -> None:
     by_keys = [row for row in rows if row["writes_per_s"] == usual]
     by_writes = [row for row in rows if row["keys"] == most_keys]
     panels = (
-        ("longest_ms", by_keys, "keys", f"by keys, at {usual:,} writes a second"),
-        ("busy_ms_per_s", by_keys, "keys", f"by keys, at {usual:,} writes a second"),
-        ("busy_ms_per_s", by_writes, "writes_per_s", f"by writes a second, with {most_keys:,} keys"),
+        ("longest_ms", by_keys, "keys", f"by keys, at {usual:,} writes per second"),
+        ("busy_ms_per_s", by_keys, "keys", f"by keys, at {usual:,} writes per second"),
+        ("busy_ms_per_s", by_writes, "writes_per_s", f"by writes per second, with {most_keys:,} keys"),
     )
-    labels = {"longest_ms": "longest pause, ms", "busy_ms_per_s": "processor time, ms a second"}
+    labels = {"longest_ms": "longest pause, ms", "busy_ms_per_s": "CPU time, ms per second"}
     for axes, (what, chosen, by, title) in zip(drawn.subplots(1, 3), panels, strict=True):
         for way, (colour, label) in ways.items():
             points = sorted((row[by], row[what]) for row in chosen if row["way"] == way)
@@ -338,10 +338,10 @@ def scans(drawn: Figure, line: Line) -> None:
         {
             "nothing": (line["curves"]["quiet"], GREY),
             "only computes": (line["curves"]["computing"], ORANGE),
-            f"scans, {per_s:,.0f} keys a second": (line["curves"]["scanning"], BLUE),
+            f"scans, {per_s:,.0f} keys per second": (line["curves"]["scanning"], BLUE),
         },
     )
-    axes.set_title(f"Single puts, while another process … (scans: p99 {line['p99_times']['scanning']:.2f} times)")
+    axes.set_title(f"Single puts, by what another process does (scans: p99 {line['p99_times']['scanning']:.2f} times)")
 
 
 # --- balance --------------------------------------------------------------------------------------------------------
@@ -373,7 +373,7 @@ def balance(drawn: Figure, line: Line) -> None:
         axes.set_xlabel("node")
         axes.set_title(f"{names.get(kind, kind)}: max/mean {found['max_to_mean']:.3f}")
     places[0].set_ylabel("keys of the node")
-    limit = f"asked: {line['limit_times']:g} × the mean at most (dashed)"
+    limit = f"target: at most {line['limit_times']:g} × the mean (dashed)"
     drawn.suptitle(f"{line['keys']:,} keys on {line['nodes']} nodes; {limit}", fontsize=10)
 
 
@@ -381,7 +381,7 @@ def balance(drawn: Figure, line: Line) -> None:
 
 
 def fault_of(line: Line) -> Hashable:
-    """The fault of a series of trials."""
+    """Return the fault of a series of trials."""
     return line.get("fault")
 
 
@@ -420,15 +420,15 @@ def failover_timeline(drawn: Figure, line: Line) -> None:
         )
     settings = line["settings"]
     drawn.suptitle(
-        f"{settings['per_s']:g} operations a second fall due, on {settings['keys']:,} keys "
-        "(red: the fault lasts; grey: until all is where it should be)",
+        (f"{settings['per_s']:g} operations per second on {settings['keys']:,} keys "
+"(red: fault; grey: until healthy and balanced)"),
         fontsize=10,
     )
 
 
 @figure("failover", each=fault_of, size=(8.4, 4.2))
 def failover_interruptions(drawn: Figure, line: Line) -> None:
-    """Two scales, because a death is noticed at once, and silence only after some time."""
+    """Use two scales, because a crash is detected at once and an unresponsive node only after a timeout."""
     places = {"p50_ms": 0.5, "p95_ms": 0.95, "longest_ms": 1.0}
     deaths = [one for one in line["lines"] if "SIGKILL" in one["fault"]]
     silences = [one for one in line["lines"] if "SIGKILL" not in one["fault"]]
@@ -442,13 +442,13 @@ def failover_interruptions(drawn: Figure, line: Line) -> None:
             asked |= {(limit_ms, places[name]) for name, limit_ms in one.get("limits_ms", {}).items()}
         if asked:
             columns = zip(*sorted(asked), strict=True)
-            axes.scatter(*columns, marker="<", color=RED, zorder=3, clip_on=False, label="asked: left of here")
+            axes.scatter(*columns, marker="<", color=RED, zorder=3, clip_on=False, label="target: left of here")
         axes.set_xlim(left=0)
         axes.set_xlabel("longest time between two acknowledged writes, ms")
         axes.legend(loc="upper center", bbox_to_anchor=(0.5, -0.2))
-    left.set_ylabel("part of the trials")
-    left.set_title("A node dies: how long writes are interrupted")
-    right.set_title("It falls silent, or is cut off")
+    left.set_ylabel("fraction of trials")
+    left.set_title("Write interruption when a node crashes")
+    right.set_title("When it is paused or partitioned")
 
 
 def moment_of(line: Line) -> Hashable:
@@ -464,8 +464,8 @@ def respawn(drawn: Figure, line: Line) -> None:
         axes,
         ["+".join(name.removeprefix("server") for name in one["victims"]) for one in lines],
         {
-            "the first death": ([one["healed_s"][0] for one in lines], BLUE),
-            "the second": ([one["healed_s"][1] for one in lines], ORANGE),
+            "first crash": ([one["healed_s"][0] for one in lines], BLUE),
+            "second crash": ([one["healed_s"][1] for one in lines], ORANGE),
         },
         "{:.1f}",
     )
@@ -492,16 +492,16 @@ def striping(drawn: Figure, line: Line) -> None:
     calls = {"before": (medians("p99_before_ms"), GREY), "meanwhile": (medians("p99_during_ms"), BLUE)}
     bars(latency, names, calls, "{:.1f}")
     latency.set_ylabel("p99 of calls, ms")
-    latency.set_title("what clients notice")
+    latency.set_title("client latency")
     latency.set_ylim(0, latency.get_ylim()[1] * 1.25)
     latency.legend(ncols=2, loc="upper center", fontsize=7)
     fatal = [100 * count / rows[0]["pairs"] for count in medians("fatal_pairs")]
     lost = [100 * part for part in medians("lost_part")]
     bars(
-        risk, names, {"pairs that lose something": (fatal, RED), "keys that such a pair loses": (lost, GREY)}, "{:.0f}"
+        risk, names, {"pairs that lose data": (fatal, RED), "keys that such a pair loses": (lost, GREY)}, "{:.0f}"
     )
     risk.set_ylabel("%")
-    risk.set_title("two deaths at the same moment")
+    risk.set_title("two simultaneous crashes")
     risk.set_ylim(0, risk.get_ylim()[1] * 1.25)
     risk.legend(loc="upper left", fontsize=7)
     for axes in (recovery, latency, risk):
@@ -521,7 +521,7 @@ def acknowledgement(drawn: Figure, line: Line) -> None:
     latency.yaxis.set_major_formatter("{x:g}")
     latency.yaxis.set_minor_formatter("{x:g}")
     latency.set_title("single puts")
-    names = {"killed": "killed", "cut_off": f"cut off from its copies\n{line['cut_ms']:g} ms before"}
+    names = {"killed": "killed", "cut_off": f"partitioned from backups\n{line['cut_ms']:g} ms before"}
     for group, series in enumerate(names):
         for place, (ack, colour) in enumerate(colours.items()):
             lost = [one["lost"] for one in line[series][ack]]
@@ -530,7 +530,7 @@ def acknowledgement(drawn: Figure, line: Line) -> None:
     losses.set_xticks(range(len(names)), list(names.values()))
     losses.set_xlim(-0.5, len(names) - 0.5)
     losses.set_ylabel("acknowledged writes lost")
-    losses.set_title(f"a primary dies, {line['deaths']} times each")
+    losses.set_title(f"primary crashes, {line['deaths']} trials each")
     losses.legend(loc="upper left")
 
 
@@ -545,19 +545,19 @@ def elasticity(drawn: Figure, line: Line) -> None:
     series = {"p99": ([row["p99_ms"] for row in steps], BLUE), "longest": ([row["longest_ms"] for row in steps], GREY)}
     bars(axes, names, series, "{:.1f}")
     axes.set_ylabel("latency of calls, ms")
-    axes.set_title(f"What clients notice when nodes join and leave: 5 nodes, {line['keys']:,} keys")
+    axes.set_title(f"Latency while nodes join and leave: 5 nodes, {line['keys']:,} keys")
     axes.legend()
 
 
 SCALE_CURVES: Final = (
     ("The map after growing, kB", "at_once", "map_bytes", 1e3),
-    ("Heartbeats, kB a second", "awake", "heard_bytes", 1e3),
+    ("Heartbeats, kB per second", "awake", "heard_bytes", 1e3),
     ("Sent by the manager to grow, MB", "at_once", "sent_bytes", 1e6),
-    ("Manager awake, ms a second", "awake", "manager_us", 1e3),
+    ("Manager CPU, ms per second", "awake", "manager_us", 1e3),
     ("Longest step while growing, ms", "in_turn", "longest_ms", 1),
-    ("Logged by a node to grow, kB", "at_once", "logged_bytes", 1e3),
-    ("Plan after a lost host, ms", "host", "plan_ms", 1),
-    ("Silent host taken over, ms", "host", "taken_over_ms", 1),
+    ("Node WAL written to grow, kB", "at_once", "logged_bytes", 1e3),
+    ("Placement after a lost host, ms", "host", "plan_ms", 1),
+    ("Failover of a silent host, ms", "host", "taken_over_ms", 1),
     ("Growing tenfold at once, s", "at_once", "took_ms", 1e3),
 )
 """Title, part of the line, figure, divisor."""
@@ -566,7 +566,7 @@ SCALE_STATES: Final = {"before": ("at first", GREY), "now": ("with slices", ORAN
 
 @figure("scale", size=(8.4, 7.0), each=lambda line: (line["label"], line["nodes"]))
 def scale(drawn: Figure, line: Line) -> None:
-    """What grows with the number of nodes. The axes are linear, so what bends upwards is worse than that."""
+    """Draw the manager's costs by cluster size. The axes are linear, so superlinear growth bends upwards."""
     lines = sorted(line["lines"], key=lambda one: one["nodes"])
     for axes, (title, part, name, divisor) in zip(drawn.subplots(3, 3).flat, SCALE_CURVES, strict=True):
         for label in sorted({one["label"] for one in lines}):
@@ -607,22 +607,22 @@ ROUNDS: Final = {
 
 
 def copies(replicas: int) -> str:
-    """The number of replicas in words."""
+    """Return the number of replicas in words."""
     return f"{replicas} replica{'s' * (replicas > 1)}"
 
 
 def measured_of(line: Line) -> Hashable:
-    """What a comparison of sides was about."""
+    """Return the configuration of a throughput comparison."""
     return (line["client"], line["processes"], line["replicas"]) if "client" in line else None
 
 
 def round_of(line: Line) -> Hashable:
-    """What a measurement of single operations was about."""
+    """Return the configuration of a measurement of single operations."""
     return (line["figure"], line["replicas"]) if line.get("figure") in ROUNDS else None
 
 
 def sides_of(lines: Iterable[Line]) -> dict[str, tuple[str, str]]:
-    """The sides that these lines have: name -> (what it is called, colour)."""
+    """Return the sides that these lines have: name -> (what it is called, colour)."""
     names = dict.fromkeys(name for line in lines for name in line["medians"])
     unknown = [name for name in names if name not in SIDES]
     spare = {name: (name, colour) for name, colour in zip(unknown, SPARE * len(unknown), strict=False)}
@@ -630,14 +630,14 @@ def sides_of(lines: Iterable[Line]) -> dict[str, tuple[str, str]]:
 
 
 def spread(line: Line, side: str) -> tuple[list[float], list[float]]:
-    """How far the runs of a side are below and above their median, in the form that error bars take."""
+    """Return the distances from a side's median to its lowest and highest run, as error bars take them."""
     runs, median = (line.get("ops_per_s") or line["mb_per_s"])[side], line["medians"][side]
     return [median - min(runs)], [max(runs) - median]
 
 
 @figure("throughput", each=measured_of, part="operations", size=(11, 7.2))
 def throughput(drawn: Figure, line: Line) -> None:
-    """Bars for the smallest number of client processes that was measured."""
+    """Draw bars for the smallest number of client processes that was measured."""
     fewest = min(one["processes"] for one in line["lines"])
     lines = [one for one in line["lines"] if one["processes"] == fewest]
     for axes, client in zip(drawn.subplots(2, 2).flat, CLIENTS, strict=True):
@@ -671,8 +671,8 @@ def throughput(drawn: Figure, line: Line) -> None:
         axes.set_title(CLIENTS[client])
     legend(drawn, sides_of(lines))
     drawn.suptitle(
-        f"Half puts, half gets on {line['nodes']} nodes; {fewest} client process{'es' * (fewest > 1)}; median, least "
-        f"and greatest of {line['runs']} runs in turn",
+        (f"Half puts, half gets on {line['nodes']} nodes; {fewest} client process{'es' * (fewest > 1)}; median and "
+f"range of {line['runs']} interleaved runs"),
         fontsize=10,
     )
 
@@ -723,7 +723,7 @@ def throughput_processes(drawn: Figure, line: Line) -> None:
 
 @figure("throughput", each=round_of, part="rounds", size=(8.4, 4.8))
 def throughput_rounds(drawn: Figure, line: Line) -> None:
-    """Ratios of zkv to the others, for single operations and large values."""
+    """Draw the ratios of zkv to the other sides, for single operations and large values."""
     axes = drawn.subplots()
     lines = sorted(line["lines"], key=lambda one: (list(ROUNDS).index(one["figure"]), one["replicas"]))
     sides = {name: look for name, look in sides_of(lines).items() if name != "zkv"}
@@ -748,7 +748,7 @@ def throughput_rounds(drawn: Figure, line: Line) -> None:
     axes.set_yticks(range(len(lines)), [f"{ROUNDS[one['figure']]}, {copies(one['replicas'])}" for one in lines])
     axes.invert_yaxis()
     axes.grid(visible=False, axis="y")
-    axes.set_xlabel("zkv, times as many as … (red: asked)")
+    axes.set_xlabel("zkv's rate relative to each side (red: target)")
     legend(drawn, sides)
 
 
@@ -756,7 +756,7 @@ def throughput_rounds(drawn: Figure, line: Line) -> None:
 
 
 def load_of(line: Line) -> Hashable:
-    """How hard the load was, and whether the placement changed meanwhile."""
+    """Return the configuration of a stress run: its rates, its TTL and whether it had churn."""
     settings = line["settings"]
     return settings["get_qps"], settings["set_qps"], settings["ttl_s"], line["churn"] is not None
 
@@ -767,7 +767,7 @@ def stress(drawn: Figure, line: Line) -> None:
         curves = {}
         for one, colour in zip(line["lines"], (BLUE, ORANGE, GREEN, "#CC79A7", "#56B4E9"), strict=False):
             settings = one["settings"]
-            churn = ", holders come and go" if one["churn"] else ""
+            churn = ", with churn" if one["churn"] else ""
             label = f"{settings['get_qps']:g} + {settings['set_qps']:g} a second, TTL {settings['ttl_s']:g} s{churn}"
             if kind in one["kinds"]:
                 curves[label] = one["kinds"][kind]["curve_ms"], colour
@@ -794,7 +794,7 @@ def latency(drawn: Figure, line: Line) -> None:
     by_load.set_yscale("log")
     by_load.yaxis.set_major_formatter("{x:g}")
     by_load.set_ylabel("ms, from when it was due")
-    by_load.set_xlabel(f"load, % of {line['full_per_s']:,} operations a second")
+    by_load.set_xlabel(f"load, % of {line['full_per_s']:,} operations per second")
     by_load.legend(ncols=2, fontsize=8)
     by_load.set_title("By load; values of 100 B")
     by_size.set_xscale("log")
@@ -814,12 +814,12 @@ def balancing(drawn: Figure, line: Line) -> None:
         "zkv_hedged": ("zkv, hedged", GREEN),
     }
     states = list(line["medians"]["zkv"])
-    groups = ["all alike" if state == "healthy" else f"one {state}" for state in states]
+    groups = ["all healthy" if state == "healthy" else f"one {state}" for state in states]
     above, below = drawn.subplots(2, sharex=True)
     for axes, name, unit in ((above, "reads_per_s", 1000), (below, "p99_ms", 1)):
         values = {way: [line["medians"][way][state][name] / unit for state in states] for way in ways}
         bars(axes, groups, {label: (values[way], colour) for way, (label, colour) in ways.items()}, "{:.1f}")
-    above.set_ylabel("thousand reads a second")
+    above.set_ylabel("thousand reads per second")
     above.set_title("Reads from any of three replicas, by how the client chooses one")
     above.set_ylim(top=1.25 * above.get_ylim()[1])
     above.legend(ncols=len(ways), loc="upper center", fontsize=8)
@@ -828,12 +828,12 @@ def balancing(drawn: Figure, line: Line) -> None:
 
 @figure("retries", size=(10, 5))
 def retries(drawn: Figure, line: Line) -> None:
-    ways = {"at_once": ("at once", RED), "pauses": ("growing pauses", ORANGE), "budget": ("… and zkv's budget", BLUE)}
+    ways = {"at_once": ("at once", RED), "pauses": ("backoff", ORANGE), "budget": ("backoff and budget", BLUE)}
     rules = {
         "in_order": "in order of arrival",
         "new_first": "new requests first",
-        "late_counts": "in order; late answers count",
-        "both": "new first; late answers count",
+        "late_counts": "in order; late replies count",
+        "both": "new first; late replies count",
     }
     above, below = drawn.subplots(2, len(rules), sharex="row", sharey="row", height_ratios=(3, 2))
     for (rule, title), part, tries in zip(rules.items(), above, below, strict=True):
@@ -848,18 +848,18 @@ def retries(drawn: Figure, line: Line) -> None:
         tries.set_xlim(right=9)
         tries.set_yticks(range(len(ways)), [label for label, _ in ways.values()])
         tries.grid(visible=False, axis="y")
-        tries.set_xlabel("tries for each request")
+        tries.set_xlabel("attempts per request")
     below[0].invert_yaxis()
-    above[0].set_ylabel("answered at the first try, %")
-    above[1].legend(title="tried again …", fontsize=8, title_fontsize=8, loc="lower center")
-    drawn.suptitle(f"A model: load {line['load']:.0%}, and one of three nodes stands still (grey)", fontsize=10)
+    above[0].set_ylabel("answered on first attempt, %")
+    above[1].legend(title="retry policy", fontsize=8, title_fontsize=8, loc="lower center")
+    drawn.suptitle(f"Queueing model: load {line['load']:.0%}, one of three nodes stalls (grey)", fontsize=10)
 
 
 # --- drawing --------------------------------------------------------------------------------------------------------
 
 
 def drawn_of(name: str) -> tuple[Figure, Line] | None:
-    """The figure with the line that it shows; None where there is no such line."""
+    """Draw a figure. Return it with its result line, or None if there are no results."""
     import matplotlib as mpl
     from matplotlib.figure import Figure
 
@@ -877,12 +877,12 @@ def drawn_of(name: str) -> tuple[Figure, Line] | None:
 
 
 def left_out(name: str) -> str:
-    """Why there is no such figure."""
-    return f"{name}: left out, there is no such line in results/{DRAWINGS[name].experiment}.jsonl"
+    """Return the message for a figure that has no results."""
+    return f"{name}: skipped, no matching line in results/{DRAWINGS[name].experiment}.jsonl"
 
 
 def draw(name: str) -> str:
-    """Draw a figure into its files. Returns a line to print about it."""
+    """Draw a figure into its files. Return a line to print about it."""
     import matplotlib as mpl
 
     found = drawn_of(name)
@@ -920,7 +920,7 @@ class Text(str):
 
 
 def image(name: str) -> Image | Text:
-    """A figure drawn from the current results/; no file is written."""
+    """Return a figure drawn from the current results/; no file is written."""
     import matplotlib as mpl
 
     found = drawn_of(name)
@@ -933,7 +933,7 @@ def image(name: str) -> Image | Text:
 
 
 def table(rows: Iterable[Sequence[object]]) -> Text:
-    """A table as text; the first row is the head. Without other rows it says that nothing has been measured yet."""
+    """Format a table as text. The first row is the header."""
     cells = [[f"{cell:,.4g}" if isinstance(cell, float) else f"{cell}" for cell in row] for row in rows]
     if len(cells) < 2:
         return Text("not measured yet")
@@ -946,11 +946,11 @@ def table(rows: Iterable[Sequence[object]]) -> Text:
 
 @click.command(help=__doc__)
 @click.argument("names", nargs=-1)
-@click.option("--list", "listed", is_flag=True, help="Only name the figures.")
+@click.option("--list", "listed", is_flag=True, help="List the figures without drawing them.")
 def main(names: tuple[str, ...], listed: bool) -> None:
     unknown = sorted(set(names) - set(DRAWINGS))
     if unknown:
-        raise click.UsageError(f"no figure is called {unknown[0]!r}; there are: {', '.join(DRAWINGS)}")
+        raise click.UsageError(f"unknown figure {unknown[0]!r}; choose from: {', '.join(DRAWINGS)}")
     if listed:
         click.echo("\n".join(DRAWINGS))
         return

@@ -1,11 +1,11 @@
-"""Runs the notebooks of this folder from results/ alone, and saves what they show in them.
+"""Run the notebooks in this folder on the data in results/, and save their output.
 
 \b
     python experiments/notebooks/run.py
     python experiments/notebooks/run.py balance failover
     python experiments/notebooks/run.py --check
 
-Exit status 1 if a cell fails; that notebook is not saved.
+Exit status 1 if a cell fails. That notebook is not saved.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ AT_ONCE: Final = 2
 
 
 async def run(file: Path) -> Any:
-    """The notebook with what its cells show. Raises CellExecutionError."""
+    """Execute a notebook and return it with its output. Raises CellExecutionError."""
     import nbformat
     from nbclient import NotebookClient
 
@@ -40,13 +40,13 @@ async def run(file: Path) -> Any:
         extra_arguments=["--IPKernelApp.log_level=ERROR"],
     )
     await client.async_execute()
-    # Only what belongs to the notebook is kept, not what belongs to the Python that ran it.
+    # Do not store the version of the Python that ran the notebook.
     notebook.metadata.pop("language_info", None)
     return notebook
 
 
 async def run_all(files: list[Path], *, save: bool) -> list[str]:
-    """Run notebooks. Returns an error text for each in which a cell failed."""
+    """Run notebooks. Return an error text for each in which a cell failed."""
     import nbformat
     from nbclient.exceptions import CellExecutionError
 
@@ -68,12 +68,12 @@ async def run_all(files: list[Path], *, save: bool) -> list[str]:
 
 @click.command(help=__doc__)
 @click.argument("names", nargs=-1)
-@click.option("--check", is_flag=True, help="Only see whether they run; save nothing.")
+@click.option("--check", is_flag=True, help="Run the notebooks without saving them.")
 def main(names: tuple[str, ...], check: bool) -> None:
     there = {file.stem: file for file in sorted(NOTEBOOKS.glob("*.ipynb"))}
     unknown = sorted(set(names) - set(there))
     if unknown:
-        raise click.UsageError(f"no notebook is called {unknown[0]!r}; there are: {', '.join(there)}")
+        raise click.UsageError(f"unknown notebook {unknown[0]!r}; choose from: {', '.join(there)}")
     try:
         import ipykernel  # noqa: F401 - whether it is there
         import matplotlib  # noqa: F401

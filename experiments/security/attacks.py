@@ -1,13 +1,13 @@
-"""What does a well-behaved client notice while a closed cluster is attacked?
+"""Measure the effect of attacks on a well-behaved client of a cluster with a secret.
 
-It puts and gets a key of the attacked node 200 times a second: first in peace, then beside each of `attackers.py`. The
-attacker runs on the same machine, and takes its share of the processors.
+The client puts and gets a key on the attacked node 200 times per second, first undisturbed and then during each attack
+in `tests/support/attackers.py`. The attacker runs on the same machine and competes for its CPUs.
 
 \b
     python experiments/security/attacks.py
     python experiments/security/attacks.py half_open flood --seconds 20
 
-Exit status 1 if the client had an error, the map changed, or an attacker was let in.
+Exit status 1 if the client had an error, the shard map changed, or an attacker gained access.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from zkv import LocalCluster
 
 
 def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """What the report says of these records."""
+    """Return the values that the report quotes."""
     attacks = records[-1]["attacks"].values()
     return {
         "attacks_count": str(len(attacks)),
@@ -40,14 +40,14 @@ def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
 
 @experiment(__doc__)
 @click.argument("names", nargs=-1, type=click.Choice(list(ATTACKERS)))
-@click.option("--seconds", default=8.0, show_default=True, help="Of each attack.")
+@click.option("--seconds", default=8.0, show_default=True, help="Length of each attack.")
 def main(names: tuple[str, ...], seconds: float) -> None:
     attacks = {}
     for name in names or ATTACKERS:
         with LocalCluster(3, 3, secure=True) as cluster:
             one = attacks[name] = withstand(cluster, name, seconds, calm_s=seconds / 2)
         took = f"p99 {one['calm']['p99_ms']:.1f} ms before, {one['attacked']['p99_ms']:.1f} ms meanwhile"
-        harm = f"{one['errors']} errors, {one['map_changes']} changes of the map{', LET IN' * one['let_in']}"
+        harm = f"{one['errors']} errors, {one['map_changes']} map changes{', LET IN' * one['let_in']}"
         click.echo(f"{name}: {took}; {one['grown_mb']} MB more; {harm}; rejected: {one['rejected']}")
     record("attacks", seconds=seconds, attacks=attacks)
     sys.exit(any(one["errors"] or one["map_changes"] or one["let_in"] for one in attacks.values()))

@@ -1,7 +1,7 @@
-"""What does encryption cost?
+"""Measure the cost of encryption.
 
-Two clusters of three nodes with three copies take turns, one open and one closed. A figure is the median, over all
-rounds, of the closed one's rate divided by that of the open one in the same round.
+Two clusters of three nodes with three replicas, one with encryption and one without, are measured in interleaved
+rounds. Each result is the median ratio of their rates within a round.
 
 \b
     python experiments/security/encryption.py
@@ -25,13 +25,13 @@ from zkv import Client, LocalCluster
 
 
 def large_works(kv: Client) -> dict[str, Work]:
-    """Single operations with a megabyte."""
+    """Return workloads of single operations with 1 MB values."""
     value = os.urandom(10**6)
     return {"large puts": lambda: bool(kv.put("large", value)), "large gets": lambda: bool(kv.get("large"))}
 
 
 def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """What the report says of these records: rates, of those without encryption."""
+    """Return the values that the report quotes: rates relative to those without encryption."""
     return {
         f"encryption_{what}".replace(" ", "_"): f"{one['closed']:.2f}" for what, one in records[-1]["of_open"].items()
     }
@@ -48,7 +48,7 @@ def main(rounds: int) -> None:
             sides[side] = works_of(kv) | large_works(kv)
         medians, of_open = in_turn(sides, rounds)
     for what, rates in medians.items():
-        click.echo(f"{what}: {rates['closed']:,} a second, {of_open[what]['closed']:.2f} of {rates['open']:,}")
+        click.echo(f"{what}: {rates['closed']:,} per second, {of_open[what]['closed']:.2f} of {rates['open']:,}")
     record("encryption", rounds=rounds, per_s=medians, of_open=of_open)
 
 

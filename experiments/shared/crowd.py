@@ -1,11 +1,11 @@
-"""The real core of a manager among many stand-ins for nodes, in virtual time.
+"""Run the production manager core among many stub nodes, in virtual time.
 
-Stand-ins send real frames: they join, send heartbeats, and report activations and fills after fixed times. They hold no
-data, accuse nobody and never ask twice. Those without a relay pull what is not published; what relays pass on is not
-counted. One real core of a node, with a log, is given each change of the map.
+The stubs send real frames: they join, send heartbeats, and report activations and backfills after fixed delays. They
+hold no data, send no peer reports and never retry. Stubs without a relay pull the changes that are not published;
+traffic between relays is not counted. One production node core with a WAL receives every map change.
 
-As in `zkv.runtime.manager.server`, the manager steps as soon as something has arrived. A step takes as much virtual time as it
-took processor time, so a slow manager finds more frames at its next step. Sockets and the disk cost nothing.
+As in `zkv.runtime.manager.server`, the manager steps as soon as a frame has arrived. A step takes as much virtual time
+as it took CPU time, so a slow manager finds more frames at its next step. Sockets and the disk cost nothing.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ LOAD: Final = Load(10**6, 3 * 10**8, 10**9, 500, 4 * 10**8, 10**10, cluster_ms=W
 
 
 class Crowd:
-    """A cluster that has formed of `nodes` nodes. `sums` counts what has happened since `begin`."""
+    """A formed cluster of `nodes` stub nodes. `sums` holds the counters since `begin`."""
 
     def __init__(self, nodes: int, shards: int) -> None:
         settings = ClusterSettings(nodes=nodes, replicas=3, shards=shards)
@@ -50,13 +50,13 @@ class Crowd:
         self._random = random.Random(1)
         self._heartbeats: dict[int, bytes] = {}
         self._coming: list[tuple[float, int, bytes]] = []
-        """A heap of (when, sender, frame); no frame: its next heartbeat."""
+        """A heap of (time, sender, frame). An empty frame stands for the sender's next heartbeat."""
         self.begin()
         self.add(nodes, 0.0)
         self.settle()
 
     def begin(self) -> None:
-        """Count anew."""
+        """Reset the counters."""
         self.sums: Counter[str] = Counter()
         self.began_ms = self.changed_ms = self.now_ms
         self.longest_ms = 0.0
@@ -80,7 +80,7 @@ class Crowd:
             self.step()
 
     def settle(self) -> None:
-        """Run until the cluster is healthy, and rests or would rest if there were no clients."""
+        """Run until the cluster is healthy and the manager announces idle mode."""
         before = self.sums["rests"]
         while self.sums["rests"] == before:
             self.step()
@@ -88,10 +88,10 @@ class Crowd:
         self.manager.check_invariants()
 
     def step(self) -> None:
-        """Wait for the manager's next step, and answer it."""
+        """Run the manager's next step and let the stubs react to it."""
         manager, sums = self.manager, self.sums
         if self.now_ms - self.began_ms > LIMIT_MS:
-            raise TimeoutError(f"not at rest: {manager.health()}")
+            raise TimeoutError(f"cluster did not stabilise: {manager.health()}")
         resting = manager.idle_mode.is_idle and not self.has_clients
         wake_ms = manager.next_wake_ms if resting else min(manager.next_wake_ms, self._coming[0][0])
         self.now_ms = max(self.now_ms, wake_ms)
@@ -154,7 +154,7 @@ class Crowd:
             assert self.node.map.version == self.manager.map.version
 
     def _work(self, delta: Delta) -> None:
-        """Primaries report that they serve the changed shards, and later that they have filled their learners."""
+        """Schedule the primaries' reports that the changed shards are active and that their learners are backfilled."""
         self.changed_ms = self.now_ms
         reports: defaultdict[tuple[int, int], list[int]] = defaultdict(list)
         for number, shard in delta.shards.items():

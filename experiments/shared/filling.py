@@ -1,4 +1,4 @@
-"""Fills a cluster with numbered keys before a measurement. Each value is derived from its key's number."""
+"""Load a cluster with numbered keys before a measurement. Each value is derived from its key's number."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ STEP: Final = 8192
 
 
 def key_of(number: int) -> str:
-    """The key with this number. All experiments that fill a cluster name their keys like this."""
+    """Return the key with this number. All experiments that fill a cluster name their keys like this."""
     return f"key:{number:012d}"
 
 
 def value_of(number: int, size: int) -> bytes:
-    """A different value for each number. It starts with a letter, so no store can keep it as an integer."""
+    """Return a different value for each number. It starts with a letter, so no store can keep it as an integer."""
     return b"v%015d".ljust(size, b"x") % number if size > 16 else b"v%0*d" % (size - 1, number)
 
 
@@ -36,7 +36,7 @@ def fill(
     *,
     label: str = "filling",
 ) -> float:
-    """Put the keys with these numbers. Returns how long that took, in seconds.
+    """Put the keys with these numbers. Return how long that took, in seconds.
 
     `ttl_of(number)` returns the TTL of a key in seconds, or None to leave the key out.
     """

@@ -1,4 +1,4 @@
-"""Waits until a cluster is healthy again after nodes died, joined or left, and counts what was sent to learners."""
+"""Wait for a cluster to heal after a membership change, and count the backfill traffic."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ HEALTHY_S: Final = 120.0
 
 
 def wait_healthy(link: AdminLink, *, after_map: int = 0) -> None:
-    """Wait until every shard has all its copies and none is moving, under a shard map newer than `after_map`.
+    """Wait until every shard has all its replicas and none is moving, under a shard map newer than `after_map`.
 
-    `LocalCluster.wait_healthy` returns later: it also waits until all copies are where the manager wants them.
+    `LocalCluster.wait_healthy` returns later, because it also waits until the placement matches the target.
     """
     deadline_s = time.monotonic() + HEALTHY_S
     while True:
@@ -41,5 +41,5 @@ class Meter:
         return status
 
     def total(self) -> tuple[int, int]:
-        """(entries, bytes) sent so far."""
+        """Return the entries and bytes sent so far."""
         return sum(keys for keys, _ in self._sent.values()), sum(size for _, size in self._sent.values())

@@ -27,7 +27,7 @@ def _commit() -> str:
 
 
 def experiment(text: str | None) -> Callable[[Callable[..., None]], click.Command]:
-    """The decorated function is the script's command; `text` is what --help says."""
+    """Return the decorated function is the script's command; `text` is what --help says."""
     option = click.Option(
         [f"--record/{NO_RECORD}"], default=True, expose_value=False, help="Whether figures are appended to results/."
     )

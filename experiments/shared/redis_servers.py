@@ -1,8 +1,7 @@
-"""A Redis Cluster on this machine for experiments: redis-server processes on loopback, in memory only.
+"""Run an in-memory Redis Cluster on loopback, for comparison with zkv.
 
-zkv is compared with it, so it is set up as its users would do it: without snapshots and append-only file, otherwise
-with Redis's defaults, except where these would only make the start slower. Its replication is asynchronous: a write is
-acknowledged when the master has it.
+Snapshots and the append-only file are off. All other settings are Redis's defaults, except for some that only speed up
+the start. Replication is asynchronous: a write is acknowledged when the master has it.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ LOOK_S: Final = 0.02
 
 
 def missing() -> str:
-    """What Redis needs that is not installed here, and how to install it; "" if nothing is missing."""
+    """Return the missing Redis dependencies with installation hints, or "" if there are none."""
     wanted = []
     if shutil.which("redis-server") is None:
         wanted.append("redis-server (Debian: apt-get install redis-server)")
@@ -43,7 +42,7 @@ def missing() -> str:
 
 
 def versions() -> dict[str, str]:
-    """Versions of the server and its client."""
+    """Return the versions of the server and its client."""
     answer = subprocess.run(["redis-server", "--version"], capture_output=True, text=True, check=True).stdout
     found = dict(part.split("=", 1) for part in answer.split() if "=" in part)
     return {"redis-server": found["v"], "redis-py": version("redis"), "hiredis": version("hiredis")}
@@ -73,11 +72,11 @@ class RedisServers(Closing):
 
     @property
     def address(self) -> tuple[str, int]:
-        """Where clients begin: (host, port) of the first master."""
+        """The (host, port) of the first master, to which clients connect."""
         return HOST, self.ports[0]
 
     def settle(self) -> float:
-        """Wait until every replica has caught up with its master. Returns how many seconds that took.
+        """Wait until every replica has caught up with its master. Return how many seconds that took.
 
         Redis still replicates after it has answered. This must not slow down the next measurement.
         """
@@ -87,11 +86,11 @@ class RedisServers(Closing):
         return time.monotonic() - began_s
 
     def full_syncs(self) -> int:
-        """How often since the start a replica fell so far behind that it had to copy all data again."""
+        """Return how often a replica has needed a full resynchronisation since the start."""
         return sum(link.info("stats")["sync_full"] for link in self._links) - self._first_syncs
 
     def close(self) -> None:
-        """End all servers; returns when none is left."""
+        """Stop all servers and wait for them to exit."""
         for link in self._links:
             link.close()
         self._children.close()
@@ -144,14 +143,14 @@ class RedisServers(Closing):
         self._first_syncs = self.full_syncs()
 
     def _is_whole(self, link: Any) -> bool:
-        """Whether a server reports the cluster as ok, and lists every replica to clients."""
+        """Return whether a server reports the cluster as ok, and lists every replica to clients."""
         if "cluster_state:ok" not in link.execute_command("CLUSTER", "INFO"):
             return False
         ranges = link.execute_command("CLUSTER", "SLOTS")  # first slot, last slot, master, replica, …
         return len(ranges) == self.masters and all(len(one) == 3 + self.replicas for one in ranges)
 
     def _has_all(self, number: int) -> bool:
-        """Whether a replica has caught up with its master. Both are asked, because the master hears from it only once a
+        """Return whether a replica has caught up with its master. Both are asked, because the master hears from it only once a
         second."""
         master = self._links[number % self.masters].info("replication")
         replica = self._links[number].info("replication")
@@ -163,12 +162,12 @@ class RedisServers(Closing):
 
 
 def _knows(link: Any, count: int) -> bool:
-    """Whether a server knows `count` servers, not counting those whose handshake has not ended."""
+    """Return whether a server knows `count` servers, not counting those whose handshake has not ended."""
     return sum("handshake" not in line for line in link.execute_command("CLUSTER", "NODES").splitlines()) == count
 
 
 def _replicate(link: Any, master_id: str) -> bool:
-    """Make a server a replica. Returns False while it does not know yet that the other one is a master with slots."""
+    """Make a server a replica. Return False while it does not know yet that the other one is a master with slots."""
     import redis
 
     try:

@@ -1,14 +1,14 @@
-"""Is every promise kept when everything happens at once?
+"""Run a chaos test and check every guarantee under combined faults.
 
-`zkv-bench campaign`, whose figures are appended to results/: real processes are killed, paused and cut off under load,
-and all that their clients saw is checked.
+This runs `zkv-bench campaign` and records its results. Real processes are killed, paused and partitioned under load,
+and everything that the clients observed is checked.
 
 \b
     python experiments/soak/campaign.py                 ten minutes
     python experiments/soak/campaign.py --quick         half a minute
     python experiments/soak/campaign.py --minutes 60
 
-Exit status 1 if a promise was broken.
+Exit status 1 if a guarantee was violated.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ QUOTED: Final = {"killed": "kills", "paused": "pauses", "cut_off": "nodes cut of
 
 
 def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """What the report says of the newest campaign of those that lasted longest."""
+    """Return the values that the report quotes, from the longest recorded run."""
     newest = max(records, key=lambda record: (round(record["seconds"] / 60), record["when"]))
     found = {f"campaign_{name}": f"{newest[name]:,}" for name in ("operations", "faults", "unknown")}
     found |= {f"campaign_{name}": f"{newest[name]:,}" for name in ("lost", "stale", "doubled", "other")}
@@ -44,10 +44,10 @@ def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
 
 
 @experiment(__doc__)
-@click.option("--minutes", default=10.0, show_default=True, help="How long.")
+@click.option("--minutes", default=10.0, show_default=True, help="Length of the run.")
 @click.option("--quick", is_flag=True, help="Half a minute.")
-@click.option("--seed", type=int, help="Of what is done; a random one if not given.")
-@click.option("--per-s", default=100.0, show_default=True, help="Calls a second; more fill two cores.")
+@click.option("--seed", type=int, help="Seed for the faults and the load; random by default.")
+@click.option("--per-s", default=100.0, show_default=True, help="Calls per second; more saturate two cores.")
 def main(minutes: float, quick: bool, seed: int | None, per_s: float) -> None:
     figures = run_chaos_test(QUICK_MINUTES if quick else minutes, seed, per_s)
     click.echo(format_report(figures))

@@ -1,15 +1,15 @@
-"""The life of a badly written application on a cluster that comes and goes: does it ever hang, does it leak?
+"""Check that a careless application neither hangs nor leaks while its cluster fails and restarts.
 
-A few processes do what programs do: they forget clients in cycles, threads and loops, fork, cancel, are interrupted,
-run out of file descriptors, hold locks and watches. Meanwhile the cluster is stopped and started again, loses nodes and
-its manager. Each thing that a program does has to end soon, in success or in one of zkv's errors, and leave neither a
-descriptor nor a thread; and each program has to end when it wants to, with whatever is open then.
+Several processes abandon clients in reference cycles, threads and event loops; they fork, cancel calls, are
+interrupted, run out of file descriptors, and hold locks and watches. Meanwhile the cluster is stopped and restarted,
+and loses nodes and its manager. Each action must soon succeed or raise one of zkv's errors, and must leak no descriptor
+or thread. Each program must be able to exit with clients still open.
 
 \b
     python experiments/soak/life.py                 half an hour, with three programs at a time
     python experiments/soak/life.py --minutes 1 --seed 7
 
-Exit status 1 if anything hung, leaked, or raised what it should not; what it was is printed, with its seed.
+Exit status 1 on a hang, a leak or an unexpected exception, which is printed with its seed.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from zkv import LocalCluster, ZkvError
 
 APPLICATION: Final = Path(__file__).with_name("life_application.py")
 HANG_S: Final = 45.0
-"""A program that prints nothing for so long hangs. Each of its actions is much shorter, even on a busy machine."""
+"""A program that prints nothing for this long is considered hung. Its actions are much shorter, even under load."""
 LIFE_S: Final = (5.0, 40.0)
 """Shortest and longest time for which a program runs."""
 
@@ -70,7 +70,7 @@ class Program:
         self._errors.extend(self._process.stderr)
 
     def trouble(self) -> str | None:
-        """What is wrong with the program; None while it runs, "" if it has ended without errors."""
+        """Return a description of the program's failure, "" if it exited cleanly, or None while it is running."""
         status = self._process.poll()
         if status is None:
             if time.monotonic() - self.heard_s < HANG_S:
@@ -81,8 +81,8 @@ class Program:
             reader.join(5.0)
         doing = self.said[-1] if self.said else "nothing yet"
         if status is None:
-            return f"it hangs after {doing}:\n{''.join(self._errors[-60:])}"
-        return f"it ended with {status} after {doing}:\n{''.join(self._errors[-30:])}" if status or self._errors else ""
+            return f"hung after {doing}:\n{''.join(self._errors[-60:])}"
+        return f"exit status {status} after {doing}:\n{''.join(self._errors[-30:])}" if status or self._errors else ""
 
     def kill(self) -> None:
         """Kill the program, at the end of the experiment."""
@@ -91,7 +91,7 @@ class Program:
 
 
 def live(minutes: float, programs: int, rng: random.Random) -> tuple[Counter[str], list[str], float]:
-    """Run programs while the cluster is disturbed. Returns (how often each thing happened, what was wrong, the duration
+    """Run programs while the cluster is disturbed. Return (how often each thing happened, what was wrong, the duration
     of the slowest action in seconds)."""
     counts: Counter[str] = Counter()
     wrong: list[str] = []
@@ -129,7 +129,7 @@ def live(minutes: float, programs: int, rng: random.Random) -> tuple[Counter[str
 def _change(
     cluster: LocalCluster | None, port: int, rng: random.Random, counts: Counter[str], stack: ExitStack
 ) -> LocalCluster | None:
-    """Start, stop or disturb the cluster. Returns the cluster, or None if it was stopped."""
+    """Start, stop or disturb the cluster. Return the cluster, or None if it was stopped."""
     if cluster is None:
         counts["clusters started"] += 1
         return stack.enter_context(LocalCluster(nodes=3, replicas=2, shards=64, port=port, respawn=True))
@@ -156,7 +156,7 @@ def _change(
 
 @experiment(__doc__)
 @click.option("--minutes", default=30.0, show_default=True)
-@click.option("--programs", default=3, show_default=True, help="At a time.")
+@click.option("--programs", default=3, show_default=True, help="Concurrent programs.")
 @click.option("--seed", default=1, show_default=True)
 def main(minutes: float, programs: int, seed: int) -> None:
     counts, wrong, slowest_s = live(minutes, programs, random.Random(seed))

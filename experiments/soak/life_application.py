@@ -1,9 +1,9 @@
-"""The program that `life.py` runs: it uses zkv carelessly for a while, and ends with whatever is open then.
+"""The program that `life.py` runs. It uses zkv carelessly for a while and exits without closing its clients.
 
     python experiments/soak/life_application.py MANAGER SEED SECONDS
 
-It prints a line of JSON for each action. If an action raised an unexpected exception, took too long, or left
-descriptors or threads behind, it says why, and its exit status is 1.
+It prints one line of JSON for each action. It exits with status 1 and an explanation if an action raised an unexpected
+exception, took too long, or leaked descriptors or threads.
 """
 
 from __future__ import annotations
@@ -29,8 +29,9 @@ TIMEOUT_S: Final = 2.0
 LIMIT_S: Final = 20.0
 """No action may take longer than this, even on a busy machine; most calls have a deadline of `TIMEOUT_S`."""
 SPARE: Final = 40
-"""Most threads that may exist, and half of the most descriptors. Some belong to connections that are being opened or
-closed."""
+"""Maximum number of threads, and half the maximum number of descriptors. This allows for connections that are being
+opened or closed.
+"""
 
 
 class Application:
@@ -114,7 +115,7 @@ class Application:
         finally:
             status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
             if status:
-                raise AssertionError(f"a forked child ended with {status}")
+                raise AssertionError(f"a forked child exited with status {status}")
 
     def do_be_interrupted(self) -> None:
         def interrupt(number: int, frame: Any) -> None:
@@ -168,17 +169,17 @@ class Application:
 
 
 def descriptors() -> int:
-    """How many descriptors are open."""
+    """Return how many descriptors are open."""
     return len(os.listdir("/proc/self/fd"))
 
 
 def threads() -> int:
-    """How many threads exist, including those of libraries."""
+    """Return how many threads exist, including those of libraries."""
     return len(os.listdir("/proc/self/task"))
 
 
 def do(what: Callable[[], None]) -> dict[str, Any]:
-    """Do one action. Returns its name, outcome and duration."""
+    """Do one action. Return its name, outcome and duration."""
     start_s = time.monotonic()
     faulthandler.dump_traceback_later(LIMIT_S)  # prints where an action hangs
     try:

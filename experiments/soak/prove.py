@@ -1,13 +1,13 @@
-"""Does any schedule of faults break a promise, in hours of simulated time?
+"""Search for safety violations in the simulator, with new random seeds.
 
-`python -m zkv.sim` with new seeds, as in `make prove`; its summary is appended to results/.
+This runs `python -m zkv.sim`, as `make prove` does, and records its summary.
 
 \b
     python experiments/soak/prove.py                 ten minutes
     python experiments/soak/prove.py --quick         half a minute
     python experiments/soak/prove.py --minutes 60
 
-Exit status 1 if a promise was broken; then the seed that shows it is printed.
+Exit status 1 if there was a violation. Its seed is printed.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ QUICK_MINUTES: Final = 0.5
 
 
 def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """What the report says of the run with the most seeds."""
+    """Return the values that the report quotes, from the recorded run with the most seeds."""
     most = max(records, key=lambda record: record["seeds"])
     return {
         "prove_minutes": f"{most['seconds'] / 60:.0f} minutes",
@@ -45,7 +45,7 @@ def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
 
 
 @experiment(__doc__)
-@click.option("--minutes", default=10.0, show_default=True, help="How long.")
+@click.option("--minutes", default=10.0, show_default=True, help="Length of the run.")
 @click.option("--quick", is_flag=True, help="Half a minute.")
 def main(minutes: float, quick: bool) -> None:
     options = ["--minutes", QUICK_MINUTES if quick else minutes, "--first-seed", 100 * int(time.time())]

@@ -1,17 +1,16 @@
-"""One operation at a time: how near is zkv to a bare round trip, to the floor and to Redis, and how much faster than at
-an earlier commit?
+"""Compare single operations with a bare round trip, the floor, Redis and an earlier commit of zkv.
 
-All sides run at the same time and take turns every tenth of a second: so a machine that is slow for a while is slow for
-all. A figure is the median, over all rounds, of the other side's time for a call divided by zkv's: above 1 zkv is
-faster. Beside it stands what was aimed at.
+All sides run at the same time and alternate every tenth of a second, so that a temporary slowdown of the machine
+affects them equally. Each result is the median, over all rounds, of the other side's time per call divided by zkv's.
+Above 1, zkv is faster. The target is printed next to it.
 
 \b
     python experiments/speed/alone.py 6c4b3b7
     python experiments/speed/alone.py 6c4b3b7 --rounds 10 --row put
 
-The other sides: a process that only answers (`floor_echo`), a bare program with the same topology and no guarantees
-(`floor`), redis-py with hiredis on one Redis server or on Redis Cluster, and zkv at that commit. Where redis-server or
-redis-py is missing the others are compared.
+The other sides are an echo server (`floor_echo`), a minimal store with the same topology and no guarantees (`floor`),
+redis-py with hiredis on one Redis server or on Redis Cluster, and zkv at COMMIT. Redis is skipped if it is not
+installed.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ REDIS: Final = "Redis"
 BEFORE: Final = "before"
 
 Calls = Callable[[int], float]
-"""Makes so many calls; returns how many seconds that took."""
+"""Makes the given number of calls and returns the seconds that they took."""
 
 
 class Row(NamedTuple):
@@ -54,11 +53,11 @@ class Row(NamedTuple):
 
     name: str
     call: str
-    """One of those of `versions_client`."""
+    """The name of a call in `versions_client`."""
     nodes: int
     copies: int
     aims: dict[str, float]
-    """Other side -> how many times as fast as that one zkv is to be."""
+    """Other side -> target for zkv's speed relative to it."""
 
 
 ROWS: Final = (
@@ -74,7 +73,7 @@ ROWS: Final = (
 
 
 def timed(call: Callable[[str], Any]) -> Calls:
-    """Calls made one after the other."""
+    """Return a function that times sequential calls."""
 
     def calls(count: int) -> float:
         began_s = time.perf_counter()
@@ -86,7 +85,7 @@ def timed(call: Callable[[str], Any]) -> Calls:
 
 
 def floor(stack: ExitStack, row: Row) -> Calls:
-    """The floor's client, on a cluster of the same size."""
+    """Start a floor cluster of the row's size and return its timed calls."""
     servers = stack.enter_context(FloorServers(row.nodes, row.copies))
     client = stack.enter_context(FloorClient(servers.address))
     value = LARGE if "MB" in row.call else VALUE
@@ -94,13 +93,13 @@ def floor(stack: ExitStack, row: Row) -> Calls:
 
 
 def bare(stack: ExitStack, row: Row) -> Calls:
-    """Round trips with the bytes of a real get."""
+    """Start an echo server and return timed round trips with the bytes of a real get."""
     servers = stack.enter_context(EchoServers(*real_bytes(VALUE), VALUE))
     return timed(stack.enter_context(EchoClient(servers.address)).get)
 
 
 def redis(stack: ExitStack, row: Row) -> Calls:
-    """redis-py: on one server, or on a cluster of the same size, whose replicas follow later."""
+    """Start one Redis server, or a Redis Cluster of the row's size, and return its timed calls."""
     if row.nodes == 1:
         (port,) = free_ports(1)
         command = ["redis-server", "--port", str(port), "--bind", HOST, "--save", "", "--appendonly", "no"]
@@ -135,7 +134,7 @@ class _Awaited:
         from redis.asyncio.cluster import RedisCluster
 
         client: Any = own.Redis(host=HOST, port=port)
-        if row.nodes > 1:  # each command under way takes a connection
+        if row.nodes > 1:  # each command in flight takes a connection
             client = RedisCluster(host=HOST, port=port, max_connections=COROUTINES)
         self.get, self.put, self.close = client.get, client.set, client.aclose
 
@@ -168,7 +167,7 @@ def compare(row: Row, home: Path, rounds: int) -> dict[str, list[float]]:
 
 
 def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """What the report says of these records: how many times as fast zkv is."""
+    """Return the values that the report quotes: how many times as fast zkv is."""
     return {
         f"alone_{row}_to_{other}".lower().replace(" ", "_").replace(",", ""): f"{times:.2f}"
         for one in records
@@ -194,7 +193,7 @@ def main(commit: str, rounds: int, wanted: str) -> None:
                 what = f"zkv at {commit}" if name == BEFORE else name
                 print(f"{row.name}: {median:.2f} times as fast as {what} ({low:.2f} to {high:.2f})", end="")
                 if (aim := row.aims.get(name)) is not None:
-                    print(f", aimed at {aim:g}: {'reached' if median >= aim else 'MISSED'}", end="")
+                    print(f", target {aim:g}: {'reached' if median >= aim else 'MISSED'}", end="")
                 print(flush=True)
                 figures[name] = round(median, 3)
             record("alone", before=commit, row=row.name, rounds=rounds, times_as_fast=figures, aims=row.aims)

@@ -1,15 +1,15 @@
-"""What does it cost that data outlives the processes?
+"""Measure the cost of each durability level.
 
-Three clusters of the same size run side by side and take turns: one in memory only, one that writes its log
-(`process`), one that also syncs it before each acknowledgement (`disk`). A figure is the median, over all rounds, of
-the rate divided by that of the cluster in memory in the same round.
+Three clusters of the same size are measured in interleaved rounds: one in memory, one that writes a WAL (`process`),
+and one that also syncs it before each acknowledgement (`disk`). Each result is the median ratio to the in-memory
+cluster's rate in the same round.
 
 \b
     python experiments/speed/durability.py
     python experiments/speed/durability.py --rounds 5
 
-Redis is asked for single puts, too, where it is installed: without a file, with `appendfsync everysec`, and with
-`always`.
+If Redis is installed, its single puts are measured too: without an append-only file, with `appendfsync everysec`, and
+with `appendfsync always`.
 """
 
 from __future__ import annotations
@@ -36,20 +36,20 @@ from zkv.launcher.ports import HOST
 MEMORY: Final = "none"
 KINDS: Final = (MEMORY, "process", "disk")
 FSYNCS: Final = {MEMORY: "no", "process": "everysec", "disk": "always"}
-"""What comes next to each in Redis."""
+"""The closest Redis setting for each level."""
 TURN_S: Final = 0.25
 BATCH: Final = 1000
 VALUE: Final = b"x" * 100
 AIMS: Final = {("batches", "process"): 0.85, ("puts", "process"): 0.9, ("gets", "process"): 0.98}
 
 Figures = dict[str, dict[str, float]]
-"""By work and side."""
+"""Workload -> side -> result."""
 Work = Callable[[], int]
 """Does a few operations, and returns how many."""
 
 
 def works_of(kv: Client) -> dict[str, Work]:
-    """What is measured, by name."""
+    """Return the workloads by name."""
     keys = [f"key{number}" for number in range(10 * BATCH)]
     kv.mput(dict.fromkeys(keys, VALUE))
     batches = [dict.fromkeys(keys[first : first + BATCH], VALUE) for first in range(0, len(keys), BATCH)]
@@ -76,7 +76,7 @@ def _cycle(count: int) -> Iterator[int]:
 
 
 def rate(work: Work) -> float:
-    """Operations a second."""
+    """Run a workload briefly and return its operations per second."""
     began_s, done = time.perf_counter(), 0
     while time.perf_counter() < began_s + TURN_S:
         done += work()
@@ -84,7 +84,7 @@ def rate(work: Work) -> float:
 
 
 def in_turn(sides: dict[str, dict[str, Work]], rounds: int) -> tuple[Figures, Figures]:
-    """Measure all sides, which take turns. Returns median rates, and median ratios to the first side."""
+    """Measure all sides in interleaved rounds. Return the median rates and the median ratios to the first side."""
     first, *others = order = list(sides)
     rates: dict[str, dict[str, list[float]]] = {what: {side: [] for side in sides} for what in sides[first]}
     with progress("measuring", "rounds") as show:
@@ -104,7 +104,7 @@ def in_turn(sides: dict[str, dict[str, Work]], rounds: int) -> tuple[Figures, Fi
 
 
 def redis(stack: ExitStack, fsync: str) -> dict[str, Work]:
-    """Single puts to one Redis server."""
+    """Start one Redis server and return a workload of single puts."""
     from redis import Redis
 
     (port,) = free_ports(1)
@@ -122,7 +122,7 @@ def redis(stack: ExitStack, fsync: str) -> dict[str, Work]:
 
 
 def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """What the report says of these records: rates, of those in memory."""
+    """Return the values that the report quotes: rates relative to the in-memory cluster."""
     return {
         f"durability_{what}_{kind}".replace(" ", "_"): f"{ratio:.2f}"
         for what, ratios in records[-1]["of_memory"].items()
@@ -148,8 +148,8 @@ def main(rounds: int, nodes: int, replicas: int) -> None:
     for what, ratios in of_memory.items():
         for kind, ratio in ratios.items():
             aim = AIMS.get((what, kind))
-            wanted = "" if aim is None else f", aimed at {aim:g}: {'reached' if ratio >= aim else 'MISSED'}"
-            click.echo(f"{what}, {kind}: {medians[what][kind]:,} a second, {ratio:.2f} of those in memory{wanted}")
+            wanted = "" if aim is None else f", target {aim:g}: {'reached' if ratio >= aim else 'MISSED'}"
+            click.echo(f"{what}, {kind}: {medians[what][kind]:,} per second, {ratio:.2f} of in-memory{wanted}")
     record(
         "durability", nodes=nodes, replicas=replicas, rounds=rounds, per_s=medians, of_memory=of_memory, redis=FSYNCS
     )

@@ -1,14 +1,14 @@
-"""The floor: a minimal program with zkv's topology and none of its guarantees, which shows what these cost.
+"""The floor: a minimal store with zkv's topology and none of its guarantees. It shows what the guarantees cost.
 
-Each of N node processes has a ROUTER socket for requests, and a DEALER to each of its backups; a client has a DEALER to
-each node. There are 1024 shards, by zkv's hash. Shard s is held by the nodes s % N, (s + 1) % N, …; the first is its
-primary. Requests are columns of shards, keys and values in MessagePack. A node has a `dict` for each shard. It sends
-what was put to the backups, waits until all of them have acknowledged it, and answers. In each turn it reads its
-sockets until they are empty, then sends replies and copies. Batches, windows and socket options are zkv's. There are no
-versions, epochs, leases, sessions or types; nothing is retried, and no process may fail.
+Each of N node processes has a ROUTER socket for requests and a DEALER to each of its backups; a client has a DEALER to
+each node. There are 1024 shards, with zkv's hash. Shard s is on nodes s % N, (s + 1) % N, and so on, and the first is
+its primary. Requests are columns of shards, keys and values in MessagePack. A node has a `dict` for each shard. It
+forwards puts to its backups and replies when all have acknowledged them. In each step it drains its sockets and then
+sends. Batches, windows and socket options are zkv's. There are no versions, epochs, leases, sessions, types or retries,
+and no process may fail.
 
-This module has the messages, and starts the processes. `floor_node` is a node, `floor_client` has the clients, and
-`floor_echo` is simpler still: a process that answers the same bytes to everything.
+This module defines the messages and starts the processes. `floor_node` is the node, `floor_client` has the clients, and
+`floor_echo` is an echo server that sends a fixed reply.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def unpack(frame: bytes) -> Any:
 
 
 def backups(number: int, nodes: int, copies: int) -> list[int]:
-    """The backups of the shards of which node `number` is the primary."""
+    """Return the backups of the shards of which node `number` is the primary."""
     return [(number + step) % nodes for step in range(1, copies)]
 
 
@@ -73,11 +73,11 @@ class _Processes(Closing):
         self._children = Children()
 
     def close(self) -> None:
-        """End the processes."""
+        """Stop the processes."""
         self._children.close()
 
     def settle(self) -> None:
-        """There is nothing to wait for: what was acknowledged is on all copies."""
+        """Do nothing: acknowledged writes are already on all replicas."""
 
 
 class FloorServers(_Processes):
@@ -105,7 +105,7 @@ class FloorServers(_Processes):
 
 
 class EchoServers(_Processes):
-    """A context manager: one process that answers the same bytes to every message."""
+    """A context manager that runs an echo server with a fixed reply."""
 
     def __init__(self, request: bytes, reply: bytes, value: bytes) -> None:
         super().__init__()
@@ -116,4 +116,4 @@ class EchoServers(_Processes):
             self.close()
             raise
         self.address = endpoint, request, reply, value
-        """What a client of it takes."""
+        """The argument for `EchoClient`."""

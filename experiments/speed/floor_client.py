@@ -1,8 +1,8 @@
-"""Clients of the floor (see `floor`): a blocking one, one for asyncio, and one for the echo process.
+"""Clients of the floor (see `floor`): synchronous, asyncio, and one for the echo server.
 
-They send as zkv's do: batches of at most `BATCH_OPS` operations, at most `WINDOW` of them under way to a node.
-Operations of coroutines share a message if they are started in the same iteration of the event loop, or while an
-earlier message is under way.
+They send as zkv's clients do: batches of at most `BATCH_OPS` operations, with at most `WINDOW` batches in flight per
+node. Operations of coroutines share a message if they start in the same iteration of the event loop, or while an
+earlier message is in flight.
 """
 
 from __future__ import annotations
@@ -59,23 +59,23 @@ class FloorClient(_Dealers):
     """A blocking client, for one thread."""
 
     def put(self, key: str, value: Any) -> None:
-        """Returns when all copies have it."""
+        """Put a value and wait until all replicas have it."""
         self._single(PUT, key, (value,))
 
     def get(self, key: str) -> Any:
-        """The value, or None."""
+        """Return the value, or None."""
         return self._single(GET, key, None)[0]
 
     def put_batch(self, items: Mapping[str, Any]) -> None:
-        """Returns when all copies have them."""
+        """Put several values and wait until all replicas have them."""
         self._columns(PUT, list(items), list(items.values()))
 
     def get_batch(self, keys: Sequence[str]) -> list[Any]:
-        """The values, None where there is none."""
+        """Return the values, None where there is none."""
         return self._columns(GET, keys, None)
 
     def mixed_batch(self, items: Mapping[str, Any], keys: Sequence[str]) -> list[Any]:
-        """Do puts and gets in turn. Returns what the gets found."""
+        """Do puts and gets in turn. Return what the gets found."""
         both = [key for pair in zip(items, keys, strict=True) for key in pair]
         values = [value for one in items.values() for value in (one, None)]
         return self._columns(MIXED * len(keys), both, values)[1::2]
@@ -98,13 +98,13 @@ class FloorClient(_Dealers):
             for socket, positions in zip(self._dealers, by_node, strict=True)
             if positions
         }
-        under_way: dict[int, Sequence[int]] = {}
+        in_flight: dict[int, Sequence[int]] = {}
 
         def send(socket: Socket) -> None:
             positions = waiting[socket].popleft()
             pick: Callable[[Sequence[Any]], Sequence[Any]] = picker(positions)
             self._number += 1
-            under_way[self._number] = positions
+            in_flight[self._number] = positions
             body = (
                 kind if isinstance(kind, int) else bytes(pick(kind)),
                 self._number,
@@ -118,7 +118,7 @@ class FloorClient(_Dealers):
             for _ in range(min(WINDOW, len(batches))):
                 send(socket)
         found: list[Any] = [None] * len(keys)
-        while under_way:
+        while in_flight:
             ready = self._poller.poll(WAIT_MS)
             if not ready:
                 raise TimeoutError(f"a node of the floor has not answered for {WAIT_MS / 1000:g} s")
@@ -126,7 +126,7 @@ class FloorClient(_Dealers):
                 try:
                     while True:
                         number, answers = unpack(socket.recv(zmq.NOBLOCK))
-                        positions = under_way.pop(number)
+                        positions = in_flight.pop(number)
                         if waiting[socket]:
                             send(socket)
                         if answers is not None:
@@ -140,10 +140,10 @@ class FloorClient(_Dealers):
 class _Loose:
     """Operations of coroutines that wait for the next message of their kind to their node."""
 
-    __slots__ = ("futures", "keys", "shards", "under_way", "values")
+    __slots__ = ("futures", "keys", "shards", "in_flight", "values")
 
     def __init__(self) -> None:
-        self.under_way = 0
+        self.in_flight = 0
         self.clear()
 
     def clear(self) -> None:
@@ -161,18 +161,18 @@ class AsyncFloorClient(_Dealers):
         super().__init__(endpoints)
         self._loop = asyncio.get_running_loop()
         self._loose = {(node, kind): _Loose() for node in range(len(endpoints)) for kind in (GET, PUT)}
-        self._under_way: dict[int, tuple[_Loose, list[asyncio.Future[Any]]]] = {}
+        self._in_flight: dict[int, tuple[_Loose, list[asyncio.Future[Any]]]] = {}
         self._scheduled = False
         self._descriptors: list[Any] = [socket.getsockopt(zmq.FD) for socket in self._dealers]
         for descriptor in self._descriptors:
             self._loop.add_reader(descriptor, self._schedule)
 
     async def put(self, key: str, value: Any) -> None:
-        """Returns when all copies have it."""
+        """Put a value and wait until all replicas have it."""
         await self._ask(PUT, key, value)
 
     async def get(self, key: str) -> Any:
-        """The value, or None."""
+        """Return the value, or None."""
         return await self._ask(GET, key, None)
 
     def close(self) -> None:
@@ -198,8 +198,7 @@ class AsyncFloorClient(_Dealers):
             self._loop.call_soon(self._turns)
 
     def _turns(self) -> None:
-        """Send and receive until no socket has anything more, because ZeroMQ signals only once that there is
-        something."""
+        """Send and receive until all sockets are drained, because ZeroMQ's descriptors are edge-triggered."""
         self._scheduled = False
         self._send()
         while ready := self._poller.poll(0):
@@ -213,19 +212,19 @@ class AsyncFloorClient(_Dealers):
 
     def _send(self) -> None:
         for (node, kind), loose in self._loose.items():
-            if not loose.keys or loose.under_way >= SHARED_WINDOW:
+            if not loose.keys or loose.in_flight >= SHARED_WINDOW:
                 continue
             self._number += 1
             values = loose.values if kind == PUT else None
             frame = pack((kind, self._number, pack_u16(loose.shards), loose.keys, values))
-            self._under_way[self._number] = loose, loose.futures
-            loose.under_way += 1
+            self._in_flight[self._number] = loose, loose.futures
+            loose.in_flight += 1
             loose.clear()
             self._dealers[node].send(frame, zmq.NOBLOCK)
 
     def _answered(self, number: int, values: Sequence[Any] | None) -> None:
-        loose, futures = self._under_way.pop(number)
-        loose.under_way -= 1
+        loose, futures = self._in_flight.pop(number)
+        loose.in_flight -= 1
         for future, value in zip(futures, values or [None] * len(futures), strict=True):
             if not future.done():
                 future.set_result(value)
@@ -235,15 +234,15 @@ class EchoClient(_Dealers):
     """Sends the same request again and again to the echo process, which always sends the same reply."""
 
     def __init__(self, address: tuple[str, bytes, bytes, bytes]) -> None:
-        """Endpoint, request, reply, and the value that the reply holds."""
+        """Connect. `address` is (endpoint, request, reply, the value in the reply)."""
         endpoint, self._request, self._reply, self._value = address
         super().__init__([endpoint])
         (self._dealer,) = self._dealers
 
     def get(self, key: str) -> bytes:
-        """One round trip."""
+        """Make one round trip."""
         self._dealer.send(self._request)
-        assert self._dealer.recv() == self._reply, "another answer came than was to be echoed"
+        assert self._dealer.recv() == self._reply, "the echo server sent an unexpected reply"
         return self._value
 
     def put_batch(self, items: Mapping[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""A bare round trip, as a process: a ROUTER that answers the same bytes to whatever comes (see `floor`)."""
+"""An echo server for bare round trips: a ROUTER that sends a fixed reply to every message (see `floor`)."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""One node of the floor, as a process: a dict for each shard, and copies of what is put into them (see `floor`).
+"""One node of the floor: it keeps a dict for each shard and replicates puts to its backups (see `floor`).
 
-(With a single dict a node would do half as much again where there is one copy, and no more with several. But whoever
-cannot tell a shard's keys from the others cannot give a shard away: it would not be zkv's topology.)
+A single dict would be 1.5 times as fast with one replica, and no faster with several. But a node could then not move a
+shard, so it would not have zkv's topology.
 
-It writes its endpoint to `--ready-fd`, and reads those of its backups from standard input, as JSON.
+The node writes its endpoint to `--ready-fd` and reads its backups' endpoints from standard input, as JSON.
 """
 
 from __future__ import annotations

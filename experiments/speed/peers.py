@@ -1,8 +1,7 @@
-"""The stores that `throughput.py` compares, each with the interface of `sides`: zkv, the floor, Redis Cluster,
-memcached, and the dict of a `multiprocessing` manager.
+"""The stores that `throughput.py` compares, with the interface of `sides`.
 
-All have the same number of nodes, masters or servers, except the manager's dict, which is one process. Memcached and
-the manager's dict keep no copies, however many the others keep.
+They are zkv, the floor, Redis Cluster, memcached, and the dict of a `multiprocessing` manager. All have the same number
+of nodes, except for the dict, which is one process. Memcached and the dict are never replicated.
 """
 
 from __future__ import annotations
@@ -63,7 +62,7 @@ class MemcachedServers(Open):
             self._stack = stack.pop_all()
 
     def settle(self) -> None:
-        """There is nothing to wait for."""
+        """Do nothing: there are no replicas."""
 
 
 class MemcachedFace(Open):
@@ -104,11 +103,11 @@ class ManagerDict(Open):
         self.address = manager.dict()
 
     def settle(self) -> None:
-        """There is nothing to wait for."""
+        """Do nothing: there are no replicas."""
 
 
 def _end_with_parent(parent: int) -> None:
-    """Runs in the server's process, and ends it when the experiment has ended, even if that was killed."""
+    """Make the server process exit when its parent does, even if the parent is killed."""
 
     def watch() -> None:
         while os.getppid() == parent:
@@ -145,7 +144,7 @@ def _nothing() -> str:
 
 
 def memcached_missing() -> str:
-    """What memcached needs that is not installed here, and how to install it; "" if nothing is missing."""
+    """Return the missing memcached dependencies with installation hints, or "" if there are none."""
     wanted = []
     if shutil.which("memcached") is None:
         wanted.append("memcached (Debian: apt-get install memcached)")
@@ -164,7 +163,7 @@ class Peer(NamedTuple):
     clients: frozenset[str]
     """Which kinds of clients it has."""
     missing: Callable[[], str] = _nothing
-    """What it needs that is not installed here, and how to install it; "" if nothing is missing."""
+    """Returns the missing dependencies with installation hints, or "" if there are none."""
     slow_batches: bool = False
     """Whether its batches are little faster than one operation at a time."""
 
@@ -181,23 +180,23 @@ PEERS: Final[dict[str, Peer]] = {
     "memcached": Peer(MemcachedServers, MemcachedFace, frozenset((ONE, BATCHED)), memcached_missing),
     "manager-dict": Peer(ManagerDict, ManagerDictFace, frozenset((ONE, BATCHED)), slow_batches=True),
 }
-"""By name, in the order in which they take turns."""
+"""By name, in the order in which they are measured."""
 
 
 def present(names: Sequence[str], tell: Callable[[str], object]) -> list[str]:
-    """The names of those that can run here. `tell` gets a line about each of the others."""
+    """Return the names of the stores that are installed. `tell` receives a message about each of the others."""
     found = []
     for name in names:
         missing = PEERS[name].missing()
         if missing:
-            tell(f"{name} is left out: this machine lacks {missing}.")
+            tell(f"{name} skipped: this machine lacks {missing}.")
         else:
             found.append(name)
     return found
 
 
 def versions(names: Sequence[str]) -> dict[str, str]:
-    """Versions of the peers' servers and clients."""
+    """Return the versions of the peers' servers and clients."""
     found: dict[str, str] = {}
     if "redis" in names:
         found |= redis_servers.versions()

@@ -1,7 +1,7 @@
-"""How many jobs a second go through a queue and four workers, and what do these cost while they wait?
+"""Measure the throughput of a queue with four workers, and the CPU time that they use while idle.
 
-The time runs from the first put until the last job is done. The floor is an mput and an mdelete of as many keys, in
-turn with it.
+Time is measured from the first put until the last job is done. The baseline is an mput and an mdelete of as many keys,
+interleaved with the queue's runs.
 
 \b
     python experiments/speed/queueing.py
@@ -30,7 +30,7 @@ WORKERS: Final = 4
 VALUE: Final = bytes(100)
 IDLE_S: Final = 30.0
 REST_S: Final = 10.0
-"""After this time a cluster without clients rests."""
+"""Time without clients after which a cluster is in idle mode."""
 
 
 def _work(end: Connection, manager: str, batch: int, wait_s: float) -> None:
@@ -47,7 +47,7 @@ def _work(end: Connection, manager: str, batch: int, wait_s: float) -> None:
 
 
 def through(kv: Client, batch: int, count: int) -> tuple[float, float]:
-    """Jobs a second, and the floor."""
+    """Return the jobs per second of the queue and of the baseline."""
     with working(_work, *[(kv.manager, batch, 1.0)] * WORKERS) as reports:
         jobs, began_s = kv.queue("jobs"), time.monotonic()
         for _ in range(count // batch):
@@ -62,7 +62,7 @@ def through(kv: Client, batch: int, count: int) -> tuple[float, float]:
 
 
 def resting(pids: list[int]) -> float:
-    """Processor time of these processes, ms a second, once they could rest."""
+    """Wait for idle mode, and return the CPU time of these processes in milliseconds per second."""
     time.sleep(REST_S)
     used_s = cpu_s(pids)
     time.sleep(IDLE_S)

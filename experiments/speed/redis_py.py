@@ -1,18 +1,18 @@
-"""How does zkv compare with Redis Cluster, both from Python, on the same machine in the same minutes?
+"""Compare zkv with Redis Cluster, both called from Python on the same machine.
 
-Seven zkv nodes with R copies of each key against seven Redis masters with R-1 replicas each, the one through `zkv`,
-the other through redis-py with hiredis. One at a time, in batches, from 256 coroutines, from 16 threads that share a
-client, with values of 1 MB, with numpy arrays. Runs are interleaved, each on a fresh cluster, and while one side is
-measured the other does not run; medians count, with the range beside them. Every value read is compared.
+Seven zkv nodes with R replicas are compared with seven Redis masters that have R-1 replicas each, called through
+redis-py with hiredis. The cases are single operations, batches, 256 coroutines, 16 threads that share a client, 1 MB
+values and numpy arrays. Runs are interleaved, each on a new cluster, and only one side runs at a time. The script
+reports medians and ranges, and checks every value read.
 
-The promises differ: a write of zkv is on all copies when it returns, one of Redis on its master; its replicas follow.
+The guarantees differ: zkv acknowledges a write when all replicas have it, and Redis when the master has it.
 
 \b
     python experiments/speed/redis_py.py
     python experiments/speed/redis_py.py --replicas 3 --runs 1 --seconds 0.2
     python experiments/speed/redis_py.py --case threads --case batches
 
-Without redis-server or redis-py the zkv half runs alone.
+Without redis-server or redis-py, only zkv is measured.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class Settings:
 
 
 def one_run(kind: str, copies: int, settings: Settings) -> dict[str, float]:
-    """Do all cases once on a fresh cluster of one side. Returns figures by name."""
+    """Do all cases once on a fresh cluster of one side. Return figures by name."""
     found: dict[str, float] = {}
     side: Side
     with SIDES[kind](settings.nodes, copies) as side:
@@ -66,19 +66,19 @@ def one_run(kind: str, copies: int, settings: Settings) -> dict[str, float]:
 
 
 def gain(name: str, zkv: float, redis: float) -> float:
-    """How many times better zkv is: for times the less the better, for all else the more."""
+    """Return zkv's advantage as a ratio. Lower is better for times, and higher is better for everything else."""
     better, worse = (redis, zkv) if name.endswith("_ms") else (zkv, redis)
     return better / worse if worse else float("nan")
 
 
 def shown(figures: list[float]) -> str:
-    """Median and range."""
+    """Format the median and the range."""
     digits = 0 if min(figures) >= 1000 else 1 if min(figures) >= 10 else 3
     return f"{statistics.median(figures):,.{digits}f} ({min(figures):,.{digits}f} to {max(figures):,.{digits}f})"
 
 
 def report(copies: int, runs: dict[str, list[dict[str, float]]]) -> dict[str, Any]:
-    """Print the figures of all runs side by side. Returns what is to be recorded."""
+    """Print the figures of all runs side by side. Return what is to be recorded."""
     rows: dict[str, Any] = {}
     click.echo(f"\n{copies} {'copies' if copies > 1 else 'copy'} of each key; median (least to greatest) of the runs")
     click.echo(f"{'':30}{'zkv':>34}{'redis-py':>34}{'zkv, times as good':>20}")
@@ -100,7 +100,7 @@ def report(copies: int, runs: dict[str, list[dict[str, float]]]) -> dict[str, An
 @click.option("--nodes", default=7, show_default=True, help="zkv nodes, and Redis masters.")
 @click.option("--replicas", multiple=True, type=int, default=(3, 1), show_default=True, help="Copies of each key.")
 @click.option("--runs", default=5, show_default=True, help="Runs of each side for each number of copies.")
-@click.option("--seconds", default=2.0, show_default=True, help="Time of each measurement.")
+@click.option("--seconds", default=2.0, show_default=True, help="Length of each measurement.")
 @click.option("--case", "cases", multiple=True, type=click.Choice(list(CASES)), default=tuple(CASES))
 @click.option("--keys", default=10_000, show_default=True)
 @click.option("--value-bytes", default=100, show_default=True)
@@ -115,13 +115,13 @@ def main(
     kinds = ["zkv", "redis"]
     missing = redis_servers.missing()
     if missing:
-        click.echo(f"Redis is left out: this machine lacks {missing}.", err=True)
+        click.echo(f"Redis skipped: this machine lacks {missing}.", err=True)
         kinds.remove("redis")
     versions = {"numpy": metadata.version("numpy")} | ({} if missing else redis_servers.versions())
     try:
         versions["uvloop"] = metadata.version("uvloop")
     except metadata.PackageNotFoundError:
-        click.echo("uvloop is left out: pip install '.[experiments]' has it.", err=True)
+        click.echo("uvloop skipped: pip install '.[experiments]' has it.", err=True)
     click.echo(PROMISES)
     for copies in replicas:
         found: dict[str, list[dict[str, float]]] = {kind: [] for kind in SIDES}

@@ -1,9 +1,8 @@
-"""Gives the stores of a comparison the same interface: a cluster and its clients, called as a user of each would do it.
+"""A common interface for the stores in a comparison, which calls each as its users would.
 
-A `Face` is a client of a running cluster, made from the cluster's address. A `Side` starts a cluster, and is a client
-of it. Where possible, what is called in a loop is the client's own bound method, so that the interface costs nothing.
-Arrays are stored as users of each client do it: zkv takes them as they are, for Redis they are converted to bytes by
-hand. (`peers` has the other stores, and the list of all.)
+A `StoreClient` connects to a running cluster by its address. A `Side` starts a cluster and is also a client of it.
+Where possible, the timed function is the client's own bound method, so that the interface adds no overhead. zkv stores
+arrays directly; for Redis they are converted to bytes by hand. `peers` has the other stores and the list of all.
 """
 
 from __future__ import annotations
@@ -38,10 +37,10 @@ class Face(Protocol):
     def put_batch(self, items: Mapping[str, Any]) -> Any: ...
     def get_batch(self, keys: Sequence[str]) -> list[Any]: ...
     def mixed_batch(self, items: Mapping[str, Any], keys: Sequence[str]) -> list[Any]:
-        """Do puts and gets in turn, in one pipeline. Returns what the gets found."""
+        """Do puts and gets in turn, in one pipeline. Return what the gets found."""
 
     def asynchronous(self, connections: int) -> AbstractAsyncContextManager[Awaited]:
-        """A client for asyncio, for this number of coroutines."""
+        """Return an asyncio client for this number of coroutines."""
 
 
 class Servers(Protocol):
@@ -49,7 +48,7 @@ class Servers(Protocol):
 
     @property
     def address(self) -> Any:
-        """What a face takes to connect; it can be pickled."""
+        """The picklable address to which a client connects."""
 
     def __enter__(self) -> Self: ...
     def __exit__(self, *error: object) -> None: ...
@@ -72,7 +71,7 @@ class Side(Face, Protocol):
         """Wait until no copy lags behind, so that this does not slow down the next measurement."""
 
     def full_syncs(self) -> int:
-        """How often a copy had fallen so far behind that it was made anew."""
+        """Return how often a replica has needed a full resynchronisation."""
 
 
 class Open(Closing):
@@ -94,7 +93,7 @@ class ZkvServers(Open):
             self._stack = stack.pop_all()
 
     def settle(self) -> None:
-        """There is nothing to wait for: a write that has returned is on all copies."""
+        """Do nothing: acknowledged writes are already on all replicas."""
 
 
 class ZkvFace(Open):
@@ -140,7 +139,7 @@ class ZkvSide(ZkvFace):
         self.get_array: Get = self._kv.get
 
     def settle(self) -> None:
-        """There is nothing to wait for."""
+        """Do nothing: acknowledged writes are already on all replicas."""
 
     def full_syncs(self) -> int:
         return 0
@@ -195,7 +194,7 @@ class RedisFace(Open):
     async def asynchronous(self, connections: int) -> AsyncIterator[Awaited]:
         from redis.asyncio.cluster import RedisCluster
 
-        # Each command under way takes a connection. If there are too few a command does not wait, but fails.
+        # Each command in flight takes a connection. If there are too few a command does not wait, but fails.
         host, port = self._host, self._port
         client: Any = RedisCluster(host=host, port=port, socket_timeout=TIMEOUT_S, max_connections=connections)
         async with client:
@@ -217,8 +216,9 @@ class RedisSide(RedisFace):
         self.put_on_all: Put = self._set_and_wait if self._replicas else self._client.set
 
     def _set_and_wait(self, key: str, value: Any) -> None:
-        """Redis's nearest equivalent: after the write, WAIT until the replicas have it. (WAIT is about the writes of
-        its own connection. A single thread gets the same connection for both commands.)"""
+        """Set a key and WAIT until the replicas have it. WAIT covers the writes of its own connection, and a single
+        thread gets the same connection for both commands.
+        """
         client = self._client
         client.set(key, value)
         node = client.get_node_from_key(key)
@@ -230,7 +230,7 @@ class RedisSide(RedisFace):
         self._client.set(key, json.dumps([array.dtype.str, array.shape]).encode() + b"\n" + array.tobytes())
 
     def get_array(self, key: str) -> Any:
-        """Unlike zkv's, the array is read-only: it is a view of the bytes that arrived, which saves a copy."""
+        """Return an array as a read-only view of the received bytes. Unlike zkv, this saves a copy."""
         import numpy as np
 
         found = self._client.get(key)

@@ -1,8 +1,7 @@
-"""What do 16 threads get out of one client, against one thread?
+"""Compare the throughput of 16 threads that share a client with that of one thread.
 
-Operations of threads that wait for one node at the same time travel together, so a client that threads share does more
-with each message. How much that gives depends on how many nodes the operations are spread over, and on how busy the
-cores are with one thread already: here client and all nodes share one machine.
+Concurrent operations for the same node share a message. The gain depends on the number of nodes and on how busy one
+thread already keeps the cores, since the client and all nodes run on one machine.
 
 \b
     python experiments/speed/threads.py
@@ -29,7 +28,7 @@ VALUE: Final = "x" * 100
 
 
 def work(kv: Client, kind: str, thread: int, until_s: float, done: list[int]) -> None:
-    """Gets, puts, or both in turn, one at a time."""
+    """Make gets, puts, or alternating gets and puts, one at a time."""
     number = 0
     while time.perf_counter() < until_s:
         key = f"key{(thread * 131 + number * 7) % KEYS}"
@@ -42,7 +41,7 @@ def work(kv: Client, kind: str, thread: int, until_s: float, done: list[int]) ->
 
 
 def rate(kv: Client, kind: str, threads: int, seconds: float) -> float:
-    """Operations a second of so many threads on one client."""
+    """Return the operations per second of `threads` threads that share a client."""
     done: list[int] = []
     began_s = time.perf_counter()
     until_s = began_s + seconds
@@ -70,7 +69,7 @@ def main(nodes: tuple[int, ...], copies: int, threads: int, runs: int, seconds: 
                 one, many = (statistics.median(column) for column in zip(*pairs, strict=True))
                 gain = statistics.median(second / first for first, second in pairs)
                 figures[kind] = {"one": round(one), "many": round(many), "times": round(gain, 2)}
-                print(f"{count} nodes, {kind}: one thread {one:,.0f}, {threads} {many:,.0f} a second: {gain:.2f}×")
+                print(f"{count} nodes, {kind}: one thread {one:,.0f}, {threads} {many:,.0f} per second: {gain:.2f}×")
         record("threads", nodes=count, copies=copies, threads=threads, runs=runs, seconds=seconds, **figures)
 
 

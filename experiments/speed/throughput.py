@@ -1,12 +1,13 @@
-"""How many operations a second, beside a bare program of the same shape and what else one reaches for from Python?
+"""Compare zkv's throughput with the floor and with other stores that are used from Python.
 
-Half puts and half gets of small values, on seven nodes with 1, 3 and 5 copies of each key: one operation at a time
-(`one`), puts and gets in one pipeline (`pipelined`), calls with many keys (`batched`), coroutines (`asyncio`), from 1
-to 8 client processes, which share the operations. zkv, the floor (`floor.py`), Redis Cluster through redis-py,
-memcached through pymemcache and a `multiprocessing` manager's dict take turns, run by run, each on a fresh cluster.
-Every value read is compared. Medians count, with least and greatest; ratios are of the runs of one turn.
+The load is half puts and half gets of small values, on seven nodes with 1, 3 and 5 replicas. Clients send one operation
+at a time (`one`), pipelines of puts and gets (`pipelined`), multi-key calls (`batched`) or use coroutines (`asyncio`),
+from 1 to 8 processes that share the operations. The sides are zkv, the floor (`floor.py`), Redis Cluster through
+redis-py, memcached through pymemcache, and the dict of a `multiprocessing` manager. Their runs are interleaved, each on
+a new cluster, and every value read is checked. The script reports medians and ranges; ratios compare adjacent runs.
 
-zkv and the floor acknowledge a put when all copies have it, Redis when the master has it; the others keep no copies.
+zkv and the floor acknowledge a put when all replicas have it, and Redis when the master has it. The others are not
+replicated.
 
 \b
     python experiments/speed/throughput.py
@@ -14,10 +15,10 @@ zkv and the floor acknowledge a put when all copies have it, Redis when the mast
     python experiments/speed/throughput.py --part rounds
     python experiments/speed/throughput.py --quick
 
-`--part rounds`: one get at a time beside a bare round trip of the same bytes, one put at a time, 64 clients with one
-operation under way each, and values of 1 MB, beside the floor's.
+`--part rounds` compares single gets with a bare round trip, and compares single puts, 64 clients with one operation in
+flight each, and 1 MB values with the floor.
 
-One operation at a time, and coroutines, do fewer operations than the rest: a twentieth and a quarter of them.
+The clients `one` and `asyncio` run a twentieth and a quarter of the operations.
 """
 
 from __future__ import annotations
@@ -38,12 +39,12 @@ from experiments.speed.throughput_table import Rates, show, summary
 from zkv.cli.common.live import progress
 
 PART_OF: Final = {ONE: 20, ASYNCIO: 4}
-"""Kinds of clients whose operations take longer do only one in so many operations."""
+"""Divisor of the number of operations, for the slower kinds of client."""
 ASKED: Final[dict[tuple[str, int], dict[str, float]]] = {
     **{(BATCHED, copies): {"floor": 0.75, "redis": 10 if copies == 1 else 5} for copies in (1, 3, 5)},
     **{(ASYNCIO, copies): {"redis": 5} for copies in (1, 3, 5)},
 }
-"""(client, copies) -> side -> how many times as many operations as this side zkv is to do, with one client process."""
+"""(client, replicas) -> side -> target for zkv's throughput relative to that side, with one client process."""
 QUICK: Final[dict[str, Any]] = {
     "nodes": 3,
     "replicas": (1, 3),
@@ -56,7 +57,7 @@ QUICK: Final[dict[str, Any]] = {
 
 
 def tasks_for(peer: Peer, clients: tuple[str, ...], settings: dict[str, Any]) -> list[Task]:
-    """What this peer is to do."""
+    """Return the tasks that this peer supports."""
     sizes = settings["step"], settings["value_bytes"], settings["coroutines"]
     tasks = []
     for client in clients:
@@ -112,7 +113,7 @@ def compare(clients: tuple[str, ...], processes: tuple[int, ...], names: list[st
 
 
 def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """What the report says of these records: one client process, operations a second and ratios."""
+    """Return the values that the report quotes: one client process, operations per second and ratios."""
     found: dict[str, str] = {}
     for one in records:
         if one.get("part") == "operations" and one["processes"] == 1 and not one["quick"]:
@@ -124,14 +125,14 @@ def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
 
 @experiment(__doc__)
 @click.option("--part", type=click.Choice(("operations", "rounds")), default="operations", show_default=True)
-@click.option("--nodes", default=7, show_default=True, help="Nodes of zkv and of the floor, masters, servers.")
+@click.option("--nodes", default=7, show_default=True, help="Server processes of each side.")
 @click.option(
     "--replicas",
     multiple=True,
     type=click.IntRange(min=1),
     default=(1, 3, 5),
     show_default=True,
-    help="Copies of each key. Parts with rounds: 1 and 3, unless some are named.",
+    help="Replicas of each key. The default for --part rounds is 1 and 3.",
 )
 @click.option("--client", "clients", multiple=True, type=click.Choice(CLIENTS), default=CLIENTS, show_default=True)
 @click.option(
@@ -143,13 +144,13 @@ def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
     help="Client processes, that share the operations.",
 )
 @click.option("--side", "sides", multiple=True, type=click.Choice(list(PEERS)), default=tuple(PEERS), show_default=True)
-@click.option("--operations", default=200_000, show_default=True, help="Of all client processes together.")
+@click.option("--operations", default=200_000, show_default=True, help="Total over all client processes.")
 @click.option("--step", default=8192, show_default=True, help="Operations of a call, or of a pipeline.")
 @click.option("--value-bytes", default=16, show_default=True)
-@click.option("--coroutines", default=256, show_default=True, help="Of an asyncio client.")
+@click.option("--coroutines", default=256, show_default=True, help="Coroutines per asyncio client.")
 @click.option("--runs", default=5, show_default=True, help="Clusters of each side for each number of copies.")
-@click.option("--seed", default=1, show_default=True, help="Kept with the results; nothing here is drawn by lot.")
-@click.option("--quick", is_flag=True, help="Seconds: small clusters and one run, unless an option says otherwise.")
+@click.option("--seed", default=1, show_default=True, help="Recorded with the results; the load is not random.")
+@click.option("--quick", is_flag=True, help="Smoke test: small clusters and one run, unless options override them.")
 @click.pass_context
 def main(
     context: click.Context,
@@ -173,7 +174,7 @@ def main(
     settings["quick"] = quick
     for copies in settings["replicas"]:
         if copies > settings["nodes"]:
-            raise click.UsageError(f"{settings['nodes']} nodes hold at most as many copies, not {copies}")
+            raise click.UsageError(f"--replicas {copies} exceeds --nodes {settings['nodes']}")
     names = present(sides, lambda line: click.echo(line, err=True))
     if not names:
         raise click.UsageError("none of these sides can run here: name another --side")

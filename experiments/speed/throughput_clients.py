@@ -1,8 +1,8 @@
-"""Client processes that share the operations of a task, and measure how many a second one peer does.
+"""Client processes that share the operations of a task and measure the throughput of one store.
 
-The processes are started once for a cluster. For each task some of them connect, warm up, and wait until all are ready;
-then they begin together. The time counts from the first beginning to the last end. Every process has its own keys, so
-it knows what each get must find, and checks it.
+The processes are started once per cluster. For each task, some of them connect, warm up, wait for each other and then
+start together. Time is measured from the first start to the last finish. Each process has its own keys, so it can check
+the result of every get.
 """
 
 from __future__ import annotations
@@ -28,9 +28,10 @@ LARGE_PUTS: Final = "large puts"
 LARGE_BYTES: Final = 1_000_000
 LARGE_KEYS: Final = 8
 LARGE_WARM: Final = 20
-"""How often each value is put before the measurement. The kernel and, on a virtual machine, its host take time to
-provide the first megabytes that a process needs: 4 to 5 ms each were measured, five times what the put takes. A zkv
-node stops growing after 16 MiB, which it remembers for watches."""
+"""Warm-up puts of each value. The kernel, and the host of a virtual machine, take 4 to 5 ms to provide each new
+megabyte, which is five times the cost of a put. A zkv node stops growing after the 16 MiB of history that it keeps for
+watches.
+"""
 WARM_OPERATIONS: Final = 100
 SHARE: Final = 10**9
 """Distance between the key numbers of two processes."""
@@ -43,7 +44,7 @@ Ran = tuple[float, float]
 
 
 class Task(NamedTuple):
-    """What all processes together are to do."""
+    """The work of all processes together."""
 
     client: str
     operations: int
@@ -51,16 +52,16 @@ class Task(NamedTuple):
     """Operations in one call or pipeline."""
     value_bytes: int
     coroutines: int
-    """Coroutines of a process, each with one operation under way."""
+    """Coroutines of a process, each with one operation in flight."""
 
     def shared(self, processes: int) -> Task:
-        """The part of the task for one process: puts and gets in pairs."""
+        """Return the part of the task for one process: puts and gets in pairs."""
         return self._replace(operations=max(2, self.operations // processes // 2 * 2))
 
 
 def _check(same: bool) -> None:
     if not same:
-        raise AssertionError("a value was not what had been put")
+        raise AssertionError("a get returned a wrong value")
 
 
 def _items(task: Task, first: int, count: int) -> list[tuple[str, bytes]]:
@@ -68,7 +69,7 @@ def _items(task: Task, first: int, count: int) -> list[tuple[str, bytes]]:
 
 
 def one(face: Face, task: Task, first: int, ready: Ready) -> Ran:
-    """A put, a get of the same key, a put, each when the one before has returned."""
+    """Alternate puts and gets of the same key, one at a time."""
     put, get = face.put, face.get
     items = _items(task, first, task.operations // 2)
     for key, value in items[:WARM_OPERATIONS]:
@@ -83,7 +84,7 @@ def one(face: Face, task: Task, first: int, ready: Ready) -> Ran:
 
 
 def gets(face: Face, task: Task, first: int, ready: Ready) -> Ran:
-    """Gets, one at a time. All keys have the same value, because the echo process has only one."""
+    """Make single gets. All keys have the same value, because the echo server has only one."""
     keys, value = [key_of(number) for number in range(first, first + WARM_OPERATIONS)], value_of(0, task.value_bytes)
     get = face.get
     face.put_batch(dict.fromkeys(keys, value))
@@ -97,7 +98,7 @@ def gets(face: Face, task: Task, first: int, ready: Ready) -> Ran:
 
 
 def puts(face: Face, task: Task, first: int, ready: Ready) -> Ran:
-    """Puts, one at a time; the values are checked afterwards."""
+    """Make single puts, and check the values afterwards."""
     put = face.put
     items = _items(task, first, task.operations)
     for key, value in items[:WARM_OPERATIONS]:
@@ -120,7 +121,7 @@ def _batches(task: Task, first: int, size: int) -> list[dict[str, bytes]]:
 
 
 def batched(face: Face, task: Task, first: int, ready: Ready) -> Ran:
-    """A call that puts `step` keys, one that gets them, and so on."""
+    """Alternate between putting and getting `step` keys per call."""
     batches = _batches(task, first, task.step)
     face.put_batch(batches[0])
     _check(face.get_batch(list(batches[0])) == list(batches[0].values()))
@@ -137,7 +138,7 @@ def batched(face: Face, task: Task, first: int, ready: Ready) -> Ran:
 
 
 def pipelined(face: Face, task: Task, first: int, ready: Ready) -> Ran:
-    """Pipelines of `step` operations, puts and gets in turn: each gets what the one before has put."""
+    """Run pipelines of `step` alternating puts and gets. Each reads what the previous pipeline wrote."""
     batches = _batches(task, first, max(1, task.step // 2))
     asked = [list(batch)[: len(next_)] for batch, next_ in zip([batches[0], *batches], batches, strict=False)]
     face.put_batch(batches[0])
@@ -152,13 +153,12 @@ def pipelined(face: Face, task: Task, first: int, ready: Ready) -> Ran:
 
 
 def coroutines(face: Face, task: Task, first: int, ready: Ready) -> Ran:
-    """Coroutines that share a client, each with one operation under way: a put, a get of the same key."""
+    """Alternate puts and gets from coroutines that share a client, each with one operation in flight."""
     return asyncio.run(_coroutines(face, task, first, ready, clients=1))
 
 
 def many(face: Face, task: Task, first: int, ready: Ready) -> Ran:
-    """The same, but each coroutine has a client of its own. (zkv's clients in one event loop share a connection even
-    so.)"""
+    """Do the same as `coroutines`, with one client each. zkv's clients in one event loop still share a connection."""
     return asyncio.run(_coroutines(face, task, first, ready, clients=task.coroutines))
 
 
@@ -191,7 +191,7 @@ def _large(first: int) -> list[tuple[str, bytes]]:
 
 
 def large_puts(face: Face, task: Task, first: int, ready: Ready) -> Ran:
-    """Puts of 1 MB, one at a time; the values are checked afterwards."""
+    """Make single puts of 1 MB, and check the values afterwards."""
     items, put = _large(first), face.put
     for key, value in LARGE_WARM * items:
         put(key, value)
@@ -206,7 +206,7 @@ def large_puts(face: Face, task: Task, first: int, ready: Ready) -> Ran:
 
 
 def large_gets(face: Face, task: Task, first: int, ready: Ready) -> Ran:
-    """Gets of 1 MB, one at a time; the time for checking them does not count."""
+    """Make single gets of 1 MB. The time for checking them is not counted."""
     items, get = _large(first), face.get
     for key, value in LARGE_WARM * items:
         face.put(key, value)
@@ -237,7 +237,7 @@ WORK: Final[dict[str, Callable[[Face, Task, int, Ready], Ran]]] = {
 
 
 def done(task: Task, processes: int) -> int:
-    """How many operations this many processes really do for a task: each does the same number."""
+    """Return how many operations this many processes really do for a task: each does the same number."""
     each = task.shared(processes)
     if task.client in (ASYNCIO, MANY):
         return processes * 2 * task.coroutines * max(1, each.operations // 2 // task.coroutines)
@@ -257,7 +257,7 @@ class Crew(Open):
             self._stack = stack.pop_all()
 
     def ops_per_s(self, task: Task, processes: int) -> float:
-        """Do a task with this many of the processes. Returns operations a second. Raises RuntimeError if a client
+        """Do a task with this many of the processes. Return operations per second. Raises RuntimeError if a client
         fails."""
         ends = self._ends[:processes]
         self._tasks += 1
@@ -272,7 +272,7 @@ class Crew(Open):
 
 
 def _work(end: Connection, open_face: Callable[[Any], Face], address: Any, number: int) -> None:
-    """A client process: it receives tasks, and sends when it began and ended each."""
+    """Receive tasks and send the start and finish time of each. Runs in a client process."""
 
     def ready() -> None:
         gc.collect()

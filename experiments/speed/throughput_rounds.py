@@ -1,12 +1,11 @@
-"""Measures single operations beside the least that they can cost: `throughput.py --part rounds`.
+"""Compare single operations with their lower bounds, for `throughput.py --part rounds`.
 
-- one `get` at a time, beside the floor's, redis-py's, and a bare round trip: a process that only answers, with the
-  bytes of a real zkv get and its reply;
-- one `put` at a time, beside redis-py's and the floor's, which sends it on to the backups and waits for them;
-- 64 clients with one operation under way each, puts and gets, beside the floor's. They live in a few processes, on
-  asyncio. Each client of the floor has its own sockets, so each operation is a message; zkv's clients in one process
-  share a connection, so some of their operations share a message;
-- values of 1 MB, put and got one at a time, beside the floor's and redis-py's.
+- Single gets are compared with the floor, redis-py, and an echo server that exchanges the bytes of a real get.
+- Single puts are compared with redis-py and with the floor, which also waits for its backups.
+- 64 asyncio clients in a few processes, with one operation in flight each, are compared with the floor. Each floor
+  client has its own sockets, so each operation is a message. zkv's clients in one process share a connection, so some
+  of their operations share a message.
+- Single puts and gets of 1 MB are compared with the floor and redis-py.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ PROCESSES: Final = 4
 MB: Final = 1e6
 OPERATIONS: Final = {GETS: 10_000, PUTS: 4_000, MANY: 20_000, LARGE_GETS: 200, LARGE_PUTS: 200}
 QUICK_PART: Final = 10
-"""With small values a quick run does only one in so many operations."""
+"""Divisor of the number of small operations in a quick run."""
 WITH: Final = {
     GETS: ("zkv", "floor", "redis", BARE),
     PUTS: ("zkv", "floor", "redis"),
@@ -64,11 +63,11 @@ ASKED: Final[dict[tuple[str, int], dict[str, float]]] = {
     (MANY, 3): {"floor": 0.8},
     **{(large, copies): {"floor": 0.7} for large in (LARGE_PUTS, LARGE_GETS) for copies in (1, 3)},
 }
-"""(figure, copies) -> side -> the ratio of zkv's figure to the side's that issue 6 asks for."""
+"""(figure, replicas) -> side -> target for the ratio of zkv's result to that side's."""
 
 
 def real_bytes(value: bytes) -> tuple[bytes, bytes]:
-    """The frames of one get of zkv: request and reply."""
+    """Return the frames of one get of zkv: request and reply."""
     with LocalCluster(nodes=1, replicas=1) as cluster, cluster.client() as kv:
         key = key_of(SHARE)
         kv.put(key, value)
@@ -80,7 +79,7 @@ def real_bytes(value: bytes) -> tuple[bytes, bytes]:
 
         def asking(call: Any, now_ms: float) -> Any:
             asked = ask(call, now_ms)
-            assert asked is not None, "nothing else is under way"
+            assert asked is not None, "nothing else is in flight"
             frames.append(asked[1])
             return asked
 
@@ -96,7 +95,7 @@ def real_bytes(value: bytes) -> tuple[bytes, bytes]:
 
 
 def _tasks(name: str, settings: dict[str, Any]) -> list[tuple[Task, int]]:
-    """What one side does: (task, client processes)."""
+    """Return the tasks of one side, each with its number of client processes."""
     found = []
     for figure, operations in OPERATIONS.items():
         if name in WITH[figure]:

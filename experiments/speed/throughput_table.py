@@ -1,5 +1,6 @@
-"""Summarises figures of several sides, as a table and for results/: all runs, medians, and ratios of zkv to each other
-side."""
+"""Summarise the results of several sides for printing and recording: all runs, medians, and zkv's ratio to each
+side.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +16,7 @@ Rates = dict[str, list[float]]
 
 
 def ratios(rates: Mapping[str, list[float]]) -> Rates:
-    """The ratio of zkv's figure to that of each other side, run by run: those that ran next to each other are
-    compared."""
+    """Return the ratio of zkv's result to each other side's, comparing adjacent runs."""
     ours = rates.get(ZKV, [])
     return {
         name: [mine / other for mine, other in zip(ours, others, strict=True)]
@@ -26,7 +26,7 @@ def ratios(rates: Mapping[str, list[float]]) -> Rates:
 
 
 def summary(rates: Mapping[str, list[float]], name: str) -> dict[str, Any]:
-    """What is recorded: `name` with each run, medians of them, ratios of each turn and their medians."""
+    """Return the fields to record: all runs (under `name`), the ratios, and the medians of both."""
     found = ratios(rates)
     return {
         name: {side: [round(rate, 1) for rate in runs] for side, runs in rates.items()},
@@ -37,11 +37,11 @@ def summary(rates: Mapping[str, list[float]], name: str) -> dict[str, Any]:
 
 
 def show(title: str, rates: Mapping[str, list[float]], unit: str, targets: Mapping[str, float] | None = None) -> None:
-    """Print one table. `targets`: side -> the ratio of zkv to it that is asked for."""
+    """Print one table. `targets` maps a side to the target for zkv's ratio to it."""
     found = ratios(rates)
     asked = targets or {}
     click.echo(f"\n{title}")
-    click.echo(f"  {'':18}{unit:>12}  {'(least to greatest)':28}{'zkv, times as many':>20}")
+    click.echo(f"  {'':18}{unit:>12}  {'(range)':28}{'zkv / side':>20}")
     for side, runs in rates.items():
         spread = f"({min(runs):,.0f} to {max(runs):,.0f})"
         line = f"  {side:18}{statistics.median(runs):>12,.0f}  {spread:28}"
@@ -49,5 +49,5 @@ def show(title: str, rates: Mapping[str, list[float]], unit: str, targets: Mappi
             times = found[side]
             line += f"{statistics.median(times):>20.2f}  ({min(times):.2f} to {max(times):.2f})"
             if side in asked:
-                line += f"; asked: {asked[side]:g}"
+                line += f"; target: {asked[side]:g}"
         click.echo(line.rstrip())

@@ -1,13 +1,4 @@
-"""Is zkv as fast as it was at an earlier commit?
-
-Both versions run at the same time, each with a cluster and a client of its own, and take turns every tenth of a second:
-so a machine that is slow for a while is slow for both. The figure is the median, over all rounds, of the old version's
-time divided by the new one's: above 1 the new one is faster.
-
-\b
-    python experiments/speed/versions.py c0f90a2
-    python experiments/speed/versions.py c0f90a2 --nodes 3 --copies 3 --rounds 100
-"""
+"""Run a cluster and a client of any commit of zkv, for comparison with the current code."""
 
 from __future__ import annotations
 
@@ -31,14 +22,14 @@ CALLS: Final = {"get": 200, "put": 200, "mget of 1000": 10, "mput of 1000": 10}
 
 
 class Version:
-    """A client process, with a cluster, that runs the zkv in a directory."""
+    """A client process with its own cluster, both running the zkv in a given directory."""
 
     def __init__(self, stack: ExitStack, home: Path, nodes: int, copies: int) -> None:
         self._process = stack.enter_context(
             subprocess.Popen(
                 [sys.executable, "-P", str(CLIENT), str(nodes), str(copies)],
                 env=os.environ | {"PYTHONPATH": str(home)},
-                stdin=subprocess.PIPE,  # it ends when this is closed
+                stdin=subprocess.PIPE,  # the process exits when this is closed
                 stdout=subprocess.PIPE,
                 text=True,
             )
@@ -46,7 +37,7 @@ class Version:
         self._answer()
 
     def seconds(self, call: str, count: int) -> float:
-        """How long so many calls take."""
+        """Make `count` calls and return the seconds that they took."""
         assert self._process.stdin is not None
         print(count, call, file=self._process.stdin, flush=True)
         return float(self._answer())
@@ -55,14 +46,14 @@ class Version:
         assert self._process.stdout is not None
         if line := self._process.stdout.readline():
             return line
-        raise click.ClickException("a version has ended: its error is above")
+        raise click.ClickException("a client process exited: see its error above")
 
 
 def unpack(commit: str, home: str) -> None:
     """Write the files of a commit to a directory."""
     packed = subprocess.run(["git", "-C", str(ROOT), "archive", commit, "zkv"], stdout=subprocess.PIPE, check=False)
     if packed.returncode:
-        raise click.BadParameter(f"git knows no commit {commit!r}", param_hint="COMMIT")
+        raise click.BadParameter(f"unknown commit {commit!r}", param_hint="COMMIT")
     subprocess.run(["tar", "-x", "-C", home], input=packed.stdout, check=True)
 
 

@@ -1,6 +1,6 @@
-"""A client of `versions` and `alone`: it runs whatever version of zkv it finds, and says how long calls take.
+"""The client process of `versions`. It times calls of whichever version of zkv is on its path.
 
-Each line that it reads is a count and the name of a call. It uses nothing but `zkv`, and only what every version has.
+Each input line is a count and the name of a call. It imports only `zkv`, and uses only what every version provides.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ COROUTINES: Final = 256
 
 
 async def awaited(kv: Any, count: int) -> None:
-    """Gets of one coroutine."""
+    """Make gets from one coroutine."""
     for number in range(count):
         await kv.get(KEYS[number % len(KEYS)])
 
 
 async def coroutines(kv: Any, count: int) -> None:
-    """Puts and gets of many coroutines, each with one operation under way."""
+    """Make puts and gets from many coroutines, each with one operation in flight."""
 
     async def one(first: int) -> None:
         for number in range(first, count, 2 * COROUTINES):
@@ -38,7 +38,7 @@ async def coroutines(kv: Any, count: int) -> None:
 
 
 def calls_of(kv: Client) -> dict[str, Callable[[int], Any]]:
-    """Name -> a function that makes so many calls."""
+    """Return, by name, functions that make a given number of calls."""
     everything = dict.fromkeys(KEYS, VALUE)
 
     def repeated(call: Callable[[str], Any]) -> Callable[[int], None]:

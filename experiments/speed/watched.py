@@ -1,10 +1,12 @@
-"""What does it cost a cluster to be watched? Throughput and p99 of a load that takes all there is, in turn:
+"""Measure the effect of the web page and metrics on the throughput and p99 of a saturated cluster.
+
+These states are interleaved:
 
 \b
     alone      zkv-web is stopped
     again      the same, to show the noise
     watched    a page is open, as in a browser on another machine, and /metrics is scraped each second
-    drawn      the same with a Chromium that draws it without a GPU, on the cluster's own processors
+    drawn      the same, with Chromium rendering the page on the cluster's CPUs
 
 \b
     python experiments/speed/watched.py
@@ -35,7 +37,7 @@ from zkv.cli.common.live import progress
 
 WAYS: Final = ("alone", "again", "watched", "drawn")
 SECONDS: Final = 2
-# The page gets everything, and does nothing with it. The connection is kept while zkv-web is stopped.
+# Make the page receive updates without rendering them, and keep its connection while zkv-web is stopped.
 _BLIND: Final = """() => {
     const take = socket.onevent.bind(socket);
     socket.onevent = packet => window.blind || take(packet);
@@ -47,7 +49,7 @@ _BLIND: Final = """() => {
 @click.option("--rounds", default=30, show_default=True)
 def main(rounds: int) -> None:
     if CHROMIUM is None:
-        click.echo(f"left out: {MISSING}")
+        click.echo(f"skipped: {MISSING}")
         return
     spans: dict[str, list[tuple[float, float]]] = {way: [] for way in WAYS}
     web_s, scraper = 0.0, build_opener(ProxyHandler({}))

@@ -1,7 +1,7 @@
-"""The cases of `redis_py.py`: each does one kind of work on one side for a while, and measures it.
+"""The cases of `redis_py.py`. Each runs one kind of load on one side and measures it.
 
-A case returns figures by name; the name ends with the unit. Half of the operations are puts, half gets, where both make
-sense, on keys in an order that comes from the seed. What is read is compared with what was put.
+A case returns its results by name, and each name ends with the unit. Where it makes sense, half of the operations are
+puts and half are gets. The seed determines the order of the keys. Every value read is checked.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class Workload:
         return keys
 
     def keys_of(self, worker: int, workers: int) -> Iterator[str]:
-        """The keys, repeated for ever. Each worker starts at another place."""
+        """Return the keys, repeated for ever. Each worker starts at another place."""
         return islice(cycle(self.order), self.keys * worker // workers, None)
 
     def load(self, side: Side) -> None:
@@ -70,7 +70,7 @@ class Workload:
 
 
 def one_at_a_time(side: Side, work: Workload) -> dict[str, float]:
-    """A put, a get, a put, each when the one before has returned; then puts that wait for all copies."""
+    """Alternate single puts and gets, and then make puts that wait for all replicas."""
     put, get, values = side.put, side.get, work.values
     clock = time.perf_counter
     for seconds in (WARM_PART * work.seconds, work.seconds):
@@ -88,7 +88,7 @@ def one_at_a_time(side: Side, work: Workload) -> dict[str, float]:
             now_s = clock()
             puts_ms.append(1000 * (halfway_s - then_s))
             gets_ms.append(1000 * (now_s - halfway_s))
-            assert found == value, "a value was not what had been put"
+            assert found == value, "a get returned a wrong value"
     on_all_ms = []
     keys = work.keys_of(0, 1)
     began_s = now_s
@@ -113,19 +113,19 @@ def one_at_a_time(side: Side, work: Workload) -> dict[str, float]:
 
 
 def batches(side: Side, work: Workload) -> dict[str, float]:
-    """Batches of puts, batches of gets, and batches of both in one pipeline."""
+    """Measure batches of puts, batches of gets, and pipelines of both."""
     values = work.values
 
     def puts(keys: list[str]) -> None:
         side.put_batch({key: values[key] for key in keys})
 
     def gets(keys: list[str]) -> None:
-        assert side.get_batch(keys) == [values[key] for key in keys], "a value was not what had been put"
+        assert side.get_batch(keys) == [values[key] for key in keys], "a get returned a wrong value"
 
     def both(keys: list[str]) -> None:
         half = len(keys) // 2
         found = side.mixed_batch({key: values[key] for key in keys[:half]}, keys[half:])
-        assert found == [values[key] for key in keys[half:]], "a value was not what had been put"
+        assert found == [values[key] for key in keys[half:]], "a get returned a wrong value"
 
     step = min(work.step, work.keys) // 2 * 2
     return {
@@ -136,7 +136,7 @@ def batches(side: Side, work: Workload) -> dict[str, float]:
 
 
 def _rate(call: Callable[[list[str]], None], step: int, work: Workload) -> float:
-    """Operations a second of calls with `step` keys each."""
+    """Return the operations per second of calls with `step` keys each."""
     keys = work.keys_of(0, 1)
     rate = 0.0
     for seconds in (WARM_PART * work.seconds, work.seconds):
@@ -149,7 +149,7 @@ def _rate(call: Callable[[list[str]], None], step: int, work: Workload) -> float
 
 
 def coroutines(side: Side, work: Workload) -> dict[str, float]:
-    """Many coroutines on one client, each with one operation under way; on asyncio's own loop and on uvloop."""
+    """Measure coroutines that share a client, each with one operation in flight, on asyncio's loop and on uvloop."""
     loops: dict[str, Any] = {"asyncio": asyncio.new_event_loop}
     try:
         import uvloop
@@ -176,12 +176,12 @@ async def _coroutines(side: Side, work: Workload) -> float:
 
 
 async def _coroutine(client: Awaited, work: Workload, worker: int, end_s: float) -> int:
-    """Do puts and gets until `end_s`. Returns how many."""
+    """Do puts and gets until `end_s`. Return how many."""
     (put, get), values, done = client, work.values, 0
     for key in work.keys_of(worker, work.coroutines):
         value = values[key]
         await put(key, value)
-        assert await get(key) == value, "a value was not what had been put"
+        assert await get(key) == value, "a get returned a wrong value"
         done += 2
         if time.perf_counter() >= end_s:
             break
@@ -189,7 +189,7 @@ async def _coroutine(client: Awaited, work: Workload, worker: int, end_s: float)
 
 
 def threads(side: Side, work: Workload) -> dict[str, float]:
-    """One thread, then many, on one client, each with one operation under way."""
+    """Measure one thread and then many threads that share a client."""
     one, many = (_threads(side, work, count) for count in (1, work.threads))
     return {"threads_one_ops_per_s": one, "threads_many_ops_per_s": many, "threads_many_to_one": many / one}
 
@@ -221,7 +221,7 @@ def _thread(
         for key in work.keys_of(worker, len(done)):
             value = values[key]
             put(key, value)
-            assert get(key) == value, "a value was not what had been put"
+            assert get(key) == value, "a get returned a wrong value"
             mine += 2
             if time.perf_counter() >= end_s:
                 break
@@ -231,14 +231,14 @@ def _thread(
 
 
 def large(side: Side, work: Workload) -> dict[str, float]:
-    """Values of 1 MB, one at a time."""
+    """Measure single operations with 1 MB values."""
     values = {f"large{number}": random.Random(number).randbytes(LARGE_BYTES) for number in range(LARGE_KEYS)}
     put, get = _flow(side, (side.put, side.get), values, LARGE_BYTES, work.seconds, bytes.__eq__)
     return {"large_put_mb_per_s": put, "large_get_mb_per_s": get}
 
 
 def arrays(side: Side, work: Workload) -> dict[str, float]:
-    """Arrays of float64 of several sizes, one at a time."""
+    """Measure single operations with float64 arrays of several sizes."""
     found: dict[str, float] = {}
     for name, rows in ARRAY_ROWS.items():
         rng = np.random.default_rng(work.seed)
@@ -257,11 +257,11 @@ def _flow(
     seconds: float,
     same: Callable[[Any, Any], bool],
 ) -> tuple[float, float]:
-    """MB a second of puts and of gets; the comparison of what was read is not counted."""
+    """Return the MB per second of puts and of gets. The time for checking the values is not counted."""
     (put, get), clock = calls, time.perf_counter
     for key, value in values.items():
         put(key, value)
-        assert same(get(key), value), "a value was not what had been put"
+        assert same(get(key), value), "a get returned a wrong value"
     keys = cycle(values.items())
     put_s, puts = 0.0, 0
     while put_s < seconds or puts < len(values):
@@ -278,7 +278,7 @@ def _flow(
         found = get(key)
         get_s += clock() - then_s
         gets += 1
-        assert same(found, value), "a value was not what had been put"
+        assert same(found, value), "a get returned a wrong value"
     return puts * size / MB / put_s, gets * size / MB / get_s
 
 

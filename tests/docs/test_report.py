@@ -1,4 +1,4 @@
-"""docs/REPORT.md is what its pieces and the results say, and nobody has typed a measured number."""
+"""docs/REPORT.md matches docs/report/ and results/, and contains no hard-coded measurement."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from experiments import report
 from experiments.shared import record
 
 
-def test_the_report_is_up_to_date() -> None:
+def test_report_is_up_to_date() -> None:
     assert report.REPORT.read_text() == report.report(), "make report"
 
 
@@ -22,7 +22,7 @@ def test_a_line_that_was_cut_off_is_named(tmp_path: Path, monkeypatch: pytest.Mo
     assert record.recorded("other") == []
 
 
-def test_every_figure_that_it_shows_is_drawn_from_results() -> None:
+def test_report_figures_are_drawn_from_results() -> None:
     from experiments.notebooks.figures import DRAWINGS
 
     shown = {Path(line.partition("](")[2].rstrip(")")) for line in report.text().splitlines() if line.startswith("![")}
@@ -41,5 +41,5 @@ def test_every_figure_that_it_shows_is_drawn_from_results() -> None:
         ("200,000 operations on 7 nodes with 3 copies", False),
     ],
 )
-def test_a_measured_number_that_was_typed_is_found(text: str, found: bool) -> None:
+def test_hard_coded_measurement_is_detected(text: str, found: bool) -> None:
     assert bool(report.typed(text)) is found

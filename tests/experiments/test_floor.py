@@ -1,6 +1,6 @@
-"""The floor, a minimal server that zkv's speed is compared with (`experiments/speed/floor.py`), and such a comparison.
+"""The floor (`experiments/speed/floor.py`), a minimal store that is the baseline for zkv's speed.
 
-The comparison is fair only if the floor, too, answers a put when all copies have it, and holds as many copies.
+The comparison is fair only if the floor keeps as many replicas as zkv and also waits for all of them on a put.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def servers() -> Iterator[floor.FloorServers]:
         yield servers
 
 
-def test_clients_read_what_was_put_and_all_copies_have_it(servers: floor.FloorServers) -> None:
+def test_floor_stores_keys_on_exactly_their_replicas(servers: floor.FloorServers) -> None:
     everything = ITEMS | {"one": b"alone", "mixed": b"in a pipeline", "large": os.urandom(1_000_000)}
 
     async def awaited() -> list[Any]:
@@ -66,7 +66,7 @@ def test_clients_read_what_was_put_and_all_copies_have_it(servers: floor.FloorSe
     assert asyncio.run(awaited()) == [*ITEMS.values(), None]
 
 
-def test_a_put_waits_for_all_backups(servers: floor.FloorServers) -> None:
+def test_floor_put_waits_for_all_backups(servers: floor.FloorServers) -> None:
     key = "key"
     shard = shard_of(key, floor.SHARDS)
     primary = shard % NODES
@@ -85,7 +85,7 @@ def test_a_put_waits_for_all_backups(servers: floor.FloorServers) -> None:
         assert floor.unpack(dealer.recv()) == (11, None)
 
 
-def test_an_echo() -> None:
+def test_echo_server_sends_fixed_reply() -> None:
     request, reply, value = b"get key", b"reply with a value", b"a value"
     with floor.EchoServers(request, reply, value) as server, EchoClient(server.address) as client:
         assert [client.get("any key") for _ in range(3)] == [value] * 3
@@ -103,7 +103,7 @@ def throughput(*arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_zkv_beside_the_floor() -> None:
+def test_throughput_compares_zkv_with_floor_for_each_client() -> None:
     done = throughput(
         "--side", "zkv", "--side", "floor", "--nodes", "2", "--replicas", "2", "--operations", "800", "--processes", "1"
     )
@@ -112,7 +112,7 @@ def test_zkv_beside_the_floor() -> None:
         assert f"{client}, 2 copies of each key, client processes: 1" in done.stdout
 
 
-def test_mistakes_are_told_in_a_line() -> None:
+def test_throughput_rejects_more_replicas_than_nodes() -> None:
     done = throughput("--nodes", "3", "--replicas", "4")
     assert done.returncode == 2
     assert done.stderr.splitlines()[-1] == "Error: 3 nodes hold at most as many copies, not 4"

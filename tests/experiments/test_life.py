@@ -1,5 +1,4 @@
-"""`experiments/soak/life.py`, for a moment: an application that forgets, forks and is interrupted, while its cluster
-comes and goes."""
+"""A short run of `experiments/soak/life.py`: a careless application on a cluster that fails and restarts."""
 
 from __future__ import annotations
 
@@ -17,7 +16,7 @@ LIFE = Path(__file__).resolve().parents[2] / "experiments" / "soak" / "life.py"
 @pytest.mark.process
 @pytest.mark.slow
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="counts descriptors as Linux shows them")
-def test_it_neither_hangs_nor_leaks() -> None:
+def test_careless_application_neither_hangs_nor_leaks() -> None:
     done = subprocess.run(
         [sys.executable, LIFE, "--minutes", "0.5", "--seed", "3", "--no-record"],
         env=environment(),

@@ -1,4 +1,4 @@
-"""The notebooks of experiments/: each runs on the present results/, and ends with conclusions."""
+"""The notebooks and figures, which are generated from results/."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def needed(*modules: str) -> None:
         pytest.importorskip(module, reason=f"{module} is not here: pip install '.[experiments]'")
 
 
-def test_all_run() -> None:
+def test_notebooks_run_on_current_results() -> None:
     needed("matplotlib", "nbclient", "ipykernel")
     before = {file: file.read_bytes() for file in NOTEBOOKS}
     done = subprocess.run(
@@ -46,7 +46,7 @@ def test_all_run() -> None:
     assert {file: file.read_bytes() for file in NOTEBOOKS} == before
 
 
-def test_each_has_a_question_and_conclusions() -> None:
+def test_notebooks_have_title_and_conclusions() -> None:
     assert {file.stem for file in NOTEBOOKS} == FAMILIES
     for file in NOTEBOOKS:
         cells = json.loads(file.read_text())["cells"]
@@ -68,7 +68,7 @@ def write(directory: Path, *lines: dict[str, Any]) -> None:
     (directory / "some.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
 
 
-def test_the_newest_line_is_drawn(results: Path) -> None:
+def test_newest_returns_last_matching_line(results: Path) -> None:
     assert figures.newest("some") is None
     first, second, other = {"part": "a", "x": 1}, {"part": "a", "x": 2}, {"part": "b", "x": 3}
     write(results, first, second, other)
@@ -76,7 +76,7 @@ def test_the_newest_line_is_drawn(results: Path) -> None:
     assert figures.newest("some", part="c") is None
 
 
-def test_quick_lines_count_only_where_there_is_no_other(results: Path) -> None:
+def test_newest_prefers_full_run_to_quick_run(results: Path) -> None:
     quick, whole = {"x": 2, "quick": True}, {"x": 1, "quick": False}
     write(results, quick)
     assert figures.newest("some") == quick
@@ -84,7 +84,7 @@ def test_quick_lines_count_only_where_there_is_no_other(results: Path) -> None:
     assert figures.newest("some") == whole
 
 
-def test_the_newest_of_each_kind(results: Path) -> None:
+def test_newest_with_each_returns_one_line_per_configuration(results: Path) -> None:
     lines: list[dict[str, Any]] = [{"kind": "a", "x": 1}, {"kind": "b", "x": 2}, {"kind": "a", "x": 3}, {"x": 4}]
     write(results, *lines)
     found = figures.newest("some", lambda line: line.get("kind"))
@@ -93,7 +93,7 @@ def test_the_newest_of_each_kind(results: Path) -> None:
 
 
 @pytest.mark.usefixtures("results")
-def test_what_has_not_been_measured_is_left_out() -> None:
+def test_figure_without_results_is_skipped() -> None:
     needed("matplotlib")
     for name in figures.DRAWINGS:
         assert f"{figures.image(name)!r}".startswith(f"{name}: left out")

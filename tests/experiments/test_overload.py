@@ -1,11 +1,11 @@
-"""What retries do to an overloaded cluster, by the model of `experiments/failures/retries.py`."""
+"""The effect of retries on an overloaded cluster, in the model of `experiments/failures/retries.py`."""
 
 from __future__ import annotations
 
 from experiments.failures.retries import RETRIES, RULES, Model, figures
 
 
-def test_the_budget_of_retries_lets_an_overloaded_cluster_recover() -> None:
+def test_retry_budget_lets_overloaded_cluster_recover() -> None:
     recovered_s = {}
     for name, retries in RETRIES.items():
         model = Model(retries, RULES["late_counts"], load=0.8, still_ms=1500, seconds=25, seed=1)

@@ -1,4 +1,4 @@
-"""`experiments/latency/stress_check.py`: what gets may show, and that an impossible answer is counted as wrong."""
+"""The checker and the placement churn of `experiments/latency/stress.py`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ PUTS: dict[str, list[tuple[str, float, float]]] = {
 CASES = [
     # history, get: sent, done -> values that it may show, whether it may find nothing
     ("none", 10, 20, "", True),
-    ("one", 0, 3, "a", True),  # under way
+    ("one", 0, 3, "a", True),  # in flight
     ("one", 5, 6, "a", True),  # done at the very moment at which the get was sent: their order is unknown
     ("one", 6, 7, "a", False),
     ("one", 6, 489, "a", False),
@@ -55,7 +55,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(("puts", "sent_ms", "done_ms", "values", "nothing"), CASES)
-def test_what_a_get_may_show(puts: str, sent_ms: float, done_ms: float, values: str, nothing: bool) -> None:
+def test_possible_results_of_get(puts: str, sent_ms: float, done_ms: float, values: str, nothing: bool) -> None:
     written = [check.Put("k", value, sent, done, TTL_MS) for value, sent, done in PUTS[puts]]
     get = check.Get("k", None, sent_ms, done_ms)
     possible = check.KeyHistory(written, [get], MARGIN_MS).possible(get)
@@ -70,7 +70,7 @@ def test_what_a_get_may_show(puts: str, sent_ms: float, done_ms: float, values: 
         assert bool(verdict.stories) is not right
 
 
-def test_a_get_tells_that_a_set_of_unknown_outcome_was_done() -> None:
+def test_get_proves_that_set_with_unknown_outcome_took_effect() -> None:
     puts = [check.Put("k", "a", 0, 5, TTL_MS), check.Put("k", "b", 10, NEVER, TTL_MS)]
     gets = [check.Get("k", "b", 20, 25), check.Get("k", "a", 30, 35), check.Get("k", None, 600, 601)]
     verdict = check.judge(puts, gets, margin_ms=MARGIN_MS)
@@ -78,7 +78,7 @@ def test_a_get_tells_that_a_set_of_unknown_outcome_was_done() -> None:
     assert "k: a get from 30.0 to 35.0 ms showed a, possible: b" in verdict.stories
 
 
-def test_a_value_shown_before_it_was_set_is_wrong_and_proves_nothing() -> None:
+def test_value_read_before_its_set_is_wrong_and_proves_nothing() -> None:
     puts = [check.Put("k", "a", 0, 5, NEVER), check.Put("k", "b", 100, 110, NEVER)]
     gets = [check.Get("k", "b", 20, 25), check.Get("k", "a", 30, 35), check.Get("k", "a", 102, 105)]
     verdict = check.judge(puts, gets, margin_ms=MARGIN_MS)
@@ -109,7 +109,7 @@ class Register:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_what_is_right_is_never_called_wrong(seed: int) -> None:
+def test_correct_history_has_no_wrong_results(seed: int) -> None:
     run = Register(seed)
     verdict = check.judge(run.puts, run.gets, margin_ms=MARGIN_MS)
     assert verdict.wrong == 0
@@ -118,7 +118,7 @@ def test_what_is_right_is_never_called_wrong(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_planted_answers_are_counted(seed: int) -> None:
+def test_injected_wrong_results_are_counted(seed: int) -> None:
     run = Register(seed)
     planted = set()
     for number in run.rng.sample(range(len(run.gets)), 8):
@@ -134,7 +134,7 @@ def test_planted_answers_are_counted(seed: int) -> None:
 # --- the placement file that is edited during a run -----------------------------------------------------------------
 
 
-def test_a_placement_without_a_node() -> None:
+def test_removing_node_from_placement_keeps_last_replica() -> None:
     from zkv.core.placement.layout import Layout, parse
 
     layout = churn.ring(3, 2, 6)
@@ -158,10 +158,10 @@ def test_a_placement_without_a_node() -> None:
     }
 
 
-def test_a_placement_that_cannot_be_edited_is_refused(tmp_path: Path) -> None:
+def test_churn_rejects_single_replica_and_leftover_copy(tmp_path: Path) -> None:
     file = tmp_path / "map.json"
     file.write_text(churn.written(churn.ring(2, 1, 4)))
-    with pytest.raises(ValueError, match="one holder for each shard"):
+    with pytest.raises(ValueError, match="one replica for each shard"):
         churn.Churn(file, "tcp://127.0.0.1:1", 1)
     (tmp_path / "map.json.original").touch()
     with pytest.raises(ValueError, match="a run that was killed"):

@@ -21,13 +21,15 @@ HELD: Final = [bytes(2**20), "honest"]
 
 
 def rejected(cluster: LocalCluster) -> Counter[str]:
-    """What all processes have rejected so far."""
+    """Return the rejection counters of all processes, summed by kind."""
     health = cluster.health()
     return sum((Counter(one["rejected"]) for one in (health, *health["nodes"])), Counter())
 
 
 def withstand(cluster: LocalCluster, name: str, seconds: float, *, calm_s: float, until: str = "") -> dict[str, Any]:
-    """The figures of one attack. `until`: it goes on, up to 30 times as long, until this kind was rejected."""
+    """Run one attack and return its effect. With `until`, extend it up to 30-fold until that kind of rejection is
+    counted.
+    """
     health, processes, before = cluster.health(), cluster.status(), rejected(cluster)
     pids = processes["manager"]["pid"], processes["nodes"][0]["pid"]
     errors, sizes = [], []

@@ -1,7 +1,7 @@
-"""What hostile or broken peers do to a closed cluster; `attacks.py` runs each as a process until it is killed.
+"""Hostile and broken peers of a cluster with a secret. `attack_trial.py` runs each as a process until it is killed.
 
-They know the protocol, the ports, the cluster's id and the boot ids. They speak to one node and the manager of a
-cluster on this machine. An attacker prints LET_IN if it gets what its key should not open.
+They know the protocol, the ports, the cluster id and the boot ids. They connect to one node and the manager of a test
+cluster on loopback. An attacker prints LET_IN if it gains access that its CURVE key should not give.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ from zkv.runtime.transport.links import Socket
 from zkv.runtime.transport.secret import CLIENT, READER, CurveKeys, Secret, read_secrets
 
 LET_IN: Final = "let in"
-SOMEBODY: Final = 2**40
-CURVE_GREETING: Final = (b"\xff" + bytes(8) + b"\x7f\x03\x01CURVE").ljust(64, b"\0")
+SENDER_ID: Final = 2**40
+CURVE_HANDSHAKE: Final = (b"\xff" + bytes(8) + b"\x7f\x03\x01CURVE").ljust(64, b"\0")
 
 
 class Target(NamedTuple):
@@ -44,24 +44,24 @@ class Target(NamedTuple):
     map_version: int
     boot: int
     peer: int
-    """Boot ids: of the node, and of another."""
+    """The boot ids of the target node (`boot`) and of another node (`peer`)."""
     large: tuple[str, int]
     small: tuple[str, int]
-    """Keys of the node with their shards: one has a megabyte. Nobody may change them."""
+    """Two keys on the node with their shards; `large` has a 1 MiB value. No attack may change them."""
 
     def keys(self, role: str = CLIENT) -> CurveKeys:
         return read_secrets(self.secret)[0].connector_keys(role)
 
-    def frame(self, message: tuple[Any, ...], sender: int = SOMEBODY) -> bytes:
+    def frame(self, message: tuple[Any, ...], sender: int = SENDER_ID) -> bytes:
         return messages.encode(message, self.cluster, sender, 0, self.map_version)
 
-    def request(self, op: int, name: tuple[str, int], sender: int = SOMEBODY) -> bytes:
+    def request(self, op: int, name: tuple[str, int], sender: int = SENDER_ID) -> bytes:
         columns = [name[1]], [name[0]], None if op == operations.GET else ["forged"]
         return self.frame(messages.Request(1, 1, 1, 0, now_ms() + 60_000, op, None, *columns, 0, None, None), sender)
 
 
 def dial(endpoint: str, keys: CurveKeys | None) -> Socket:
-    """A connection that holds up its sender when the other side is slow."""
+    """Open a connection that blocks the sender when the peer is slow."""
     dealer = sockets.dealer(sockets.process_context())
     dealer.set(zmq.SNDHWM, 100)
     dealer.set(zmq.RCVHWM, 100)
@@ -70,7 +70,7 @@ def dial(endpoint: str, keys: CurveKeys | None) -> Socket:
 
 
 def pour(dealers: list[Socket], frames: Iterable[bytes], *, may_get: bool = True) -> None:
-    """Send frames as fast as they are taken. Unless it `may_get` answers, any but a refusal is a success."""
+    """Send frames as fast as they are accepted. Unless `may_get` is set, any reply but a refusal counts as access."""
     for frame in frames:
         for dealer in dealers:
             if dealer.poll(10, zmq.POLLOUT):
@@ -83,7 +83,7 @@ def pour(dealers: list[Socket], frames: Iterable[bytes], *, may_get: bool = True
 
 
 def wrong_keys(target: Target) -> None:
-    """Handshakes in a loop: without a secret, with another, with only the public key, and as ZeroMQ 2 did them."""
+    """Repeat handshakes without a secret, with a wrong secret, with only the public key, and in ZeroMQ 2 format."""
     other = Secret.new().connector_keys(CLIENT)
     hello = target.frame(messages.Hello(0))
     for keys in cycle((None, other, other._replace(listener=target.keys().listener))):
@@ -98,7 +98,7 @@ def wrong_keys(target: Target) -> None:
 
 
 def _hold(target: Target, words: bytes) -> None:
-    """Have 2,000 connections that have said this. The node ends each after three seconds, so they are renewed."""
+    """Keep 2,000 connections open that have sent `words`. The node closes each after three seconds, so renew them."""
     held: deque[socket.socket] = deque()
     while True:
         with suppress(OSError):
@@ -110,18 +110,18 @@ def _hold(target: Target, words: bytes) -> None:
 
 
 def half_open(target: Target) -> None:
-    """2,000 connections that never end their handshake."""
-    _hold(target, CURVE_GREETING)
+    """Hold 2,000 connections that never finish their handshake."""
+    _hold(target, CURVE_HANDSHAKE)
 
 
 def fat_handshakes(target: Target) -> None:
-    """The same, each with all but the last byte of a megabyte."""
-    _hold(target, CURVE_GREETING + b"\x06" + (2**20).to_bytes(8) + bytes(2**20 - 1))
+    """Hold 2,000 unfinished handshakes, each one byte short of a 1 MiB frame."""
+    _hold(target, CURVE_HANDSHAKE + b"\x06" + (2**20).to_bytes(8) + bytes(2**20 - 1))
 
 
 def forged_frames(target: Target) -> None:
-    """With a client's key: proofs of death, drains, joins, leases, batches, in its own name and in a member's."""
-    write = messages.WritesPart(SOMEBODY, 1, 0, None, [target.small[1]], [2**62], [target.small[0]], ["forged"])
+    """Send node and admin messages with a client's CURVE key, under the attacker's own id and under a member's."""
+    write = messages.WritesPart(SENDER_ID, 1, 0, None, [target.small[1]], [2**62], [target.small[0]], ["forged"])
     head = wire.encode_header(wire.BATCH, target.cluster, target.peer, 0, target.map_version)
     batch = head + wire.STREAM.pack(1, 0) + messages.packed_parts([write])
     forged = (
@@ -133,25 +133,25 @@ def forged_frames(target: Target) -> None:
         messages.Lease(1, 0),
         messages.Fragment(1, 0, 2, batch),
     )
-    frames = [batch, *(target.frame(one, sender) for one in forged for sender in (SOMEBODY, target.peer))]
+    frames = [batch, *(target.frame(one, sender) for one in forged for sender in (SENDER_ID, target.peer))]
     pour([dial(target.node, target.keys()), dial(target.manager, target.keys())], cycle(frames), may_get=False)
 
 
 def writing_reader(target: Target) -> None:
-    """With a read-only key: every kind of write."""
+    """Send every kind of write with a read-only CURVE key."""
     frames = [target.request(op, target.small) for op in operations.WRITES]
     pour([dial(target.node, target.keys(READER))], cycle(frames), may_get=False)
 
 
 def malformed_frames(target: Target) -> None:
-    """With a client's key: noise, and arrays that announce gigabytes."""
-    head = wire.encode_header(wire.REQUEST, target.cluster, SOMEBODY, 0, target.map_version)
+    """Send random bytes and arrays that announce gigabytes, with a client's CURVE key."""
+    head = wire.encode_header(wire.REQUEST, target.cluster, SENDER_ID, 0, target.map_version)
     frames = [os.urandom(100), head + os.urandom(100), head + b"\xdd\x00\x01\x00\x00" * 20_000]
     pour([dial(target.node, target.keys()), dial(target.manager, target.keys())], cycle(frames), may_get=False)
 
 
 def endless_message(target: Target) -> None:
-    """With a client's key: a message of gigabytes, in parts."""
+    """Send a multipart message of several gigabytes, with a client's CURVE key."""
     part = zmq.Frame(bytes(2**20))
     with dial(target.node, target.keys()) as dealer:
         while True:
@@ -161,7 +161,7 @@ def endless_message(target: Target) -> None:
 
 
 def countless_parts(target: Target) -> None:
-    """With a client's key: messages of 450,000 empty parts, which stay just below the bound."""
+    """Send messages of 450,000 empty parts, just below the limit, with a client's CURVE key."""
     while True:
         with dial(target.node, target.keys()) as dealer, suppress(zmq.Again):
             dealer.send_multipart([b""] * 450_000)
@@ -169,7 +169,7 @@ def countless_parts(target: Target) -> None:
 
 
 def pinging_flood(target: Target) -> None:
-    """With a client's key: a flood with ZeroMQ's own heartbeats in it, and then a broken connection."""
+    """Send a flood mixed with ZeroMQ heartbeats and then drop the connection, with a client's CURVE key."""
     hello = target.frame(messages.Hello(0))
     for endpoint in cycle((target.node, target.manager)):
         with sockets.dealer(sockets.process_context()) as dealer:
@@ -182,10 +182,10 @@ def pinging_flood(target: Target) -> None:
 
 
 def flood(target: Target) -> None:
-    """With a client's key: requests and questions for the map as fast as it can, each under another name."""
+    """Flood a node with requests and map pulls from ever new sender ids, with a client's CURVE key."""
 
     def frames() -> Iterable[bytes]:
-        for sender in count(SOMEBODY):
+        for sender in count(SENDER_ID):
             yield target.request(operations.PUT_IF_ABSENT, target.small, sender)
             yield target.request(operations.GET, target.small, sender)
             yield messages.encode(messages.MapPull(), 0, sender, 0, 0)
@@ -194,15 +194,15 @@ def flood(target: Target) -> None:
 
 
 def greeting_flood(target: Target) -> None:
-    """With a client's key: the same with greetings of the manager, each of which asks for the whole map."""
+    """Flood the manager with HELLOs that each request the whole map, with a client's CURVE key."""
     pour(
         [dial(target.manager, target.keys())],
-        (messages.encode(messages.Hello(0), 0, one, 0, 0) for one in count(SOMEBODY)),
+        (messages.encode(messages.Hello(0), 0, one, 0, 0) for one in count(SENDER_ID)),
     )
 
 
 def deaf_reader(target: Target) -> None:
-    """With a client's key: asks for a megabyte a thousand times a second, and reads nothing."""
+    """Request 1 MiB a thousand times per second and never read, with a client's CURVE key."""
     with dial(target.node, target.keys()) as dealer:
         while True:
             dealer.send(target.request(operations.GET, target.large))
@@ -210,7 +210,7 @@ def deaf_reader(target: Target) -> None:
 
 
 def connecting_loop(target: Target) -> None:
-    """With a client's key: a new client for each write."""
+    """Open a new client for each write."""
     while True:
         with Client(target.manager, secret=target.secret) as kv:
             kv.put(target.small[0], "forged", if_absent=True)

@@ -17,10 +17,10 @@ MISSING: Final = "there is no Chromium here (apt install chromium)"
 
 @contextmanager
 def browsing(address: str | None, **options: Any) -> Iterator[tuple[Page, list[str]]]:
-    """The page, and all that has gone wrong in it so far. No name but 127.0.0.1 can be looked up."""
+    """Open a page, and yield it with the list of its errors. Only 127.0.0.1 can be resolved."""
     assert address is not None
     flags = ["--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1", "--no-proxy-server", "--disable-gpu"]
-    with sync_playwright() as driver, TemporaryDirectory(dir="/tmp") as short:  # for the path of a socket
+    with sync_playwright() as driver, TemporaryDirectory(dir="/tmp") as short:  # socket paths must be short
         browser = driver.chromium.launch(executable_path=CHROMIUM, args=flags, env={**os.environ, "TMPDIR": short})
         try:
             options.setdefault("viewport", {"width": 1360, "height": 960})

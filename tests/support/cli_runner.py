@@ -1,4 +1,4 @@
-"""Makes click's test runner behave alike in all supported versions of click."""
+"""Make click's test runner behave the same in all supported versions of click."""
 
 from functools import partialmethod
 from inspect import signature

@@ -1,7 +1,7 @@
-"""Client processes that read and write without pause, remember how long each call took, and check what they read.
+"""Client processes that read and write continuously, record each call's latency, and check every read.
 
-Each process has its own keys, so it knows what every read must return. It puts a key, then gets it, one operation in a
-call. Times are from the monotonic clock, which all processes of a machine share.
+Each process has its own keys, so it knows what every read must return. It alternates single puts and gets. Times are
+from the monotonic clock, which all processes of a machine share.
 """
 
 from __future__ import annotations
@@ -17,8 +17,9 @@ from zkv import Client, ZkvError
 
 
 class Written:
-    """What one client has put, to check reads against. A key must have the newest acknowledged value, or one whose put
-    had an unknown outcome, because that put may take effect at any time."""
+    """The writes of one client, against which reads are checked. A key must have the last acknowledged value, or the
+    value of a put with an unknown outcome, which may take effect at any time.
+    """
 
     def __init__(self) -> None:
         self._newest: dict[str, str] = {}
@@ -35,7 +36,7 @@ class Written:
         self._newest[key] = value
 
     def lost(self, kv: Client, *keys: str) -> int:
-        """How many of these keys have a wrong value; without `keys`, how many of all. Raises ZkvError."""
+        """Count the given keys (by default all) that have a wrong value. Raises ZkvError."""
         names = keys or tuple(self._newest)
         return sum(
             key in self._newest and value != self._newest[key] and value not in self._unsure.get(key, ())
@@ -45,7 +46,7 @@ class Written:
 
 @dataclass
 class Report:
-    """What one process saw."""
+    """The results of one process."""
 
     calls: list[tuple[float, float]] = field(default_factory=list)
     """(when it began, how long it took) of each call, in seconds."""
@@ -62,7 +63,7 @@ class Load:
         self._reports = reports
 
     def latencies_ms(self, began_s: float, ended_s: float) -> list[float]:
-        """Latencies of the calls that were in progress between two moments, sorted."""
+        """Return the sorted latencies of the calls that were in flight between two times."""
         calls = (call for report in self._reports for call in report.calls)
         return sorted(1000 * took for start, took in calls if start + took >= began_s and start <= ended_s)
 

@@ -21,7 +21,7 @@ DAEMONS: Final = {"slurm": "slurmd", "ssh": "sshd"}
 
 
 class Trial:
-    """The cluster that runs on a site, and what was measured on it."""
+    """A cluster that runs on a `Site`, and its measurements."""
 
     def __init__(self, site: Site) -> None:
         self.site = site
@@ -41,13 +41,13 @@ class Trial:
             return link.status()
 
     def is_healthy(self, nodes: int, without: str = "") -> bool:
-        """Whether so many nodes are up and hold shards, and not the one with this boot id."""
+        """Return whether the cluster is healthy with `nodes` nodes holding shards, none with the boot id `without`."""
         status = self.health()
         up = [node["boot"] for node in status["nodes"] if node["state"] == "up" and node["backups"]]
         return status["health"] == "healthy" and len(up) == nodes and without not in up
 
     def strike(self, what: str, name: str, fault: Callable[[dict[str, Any]], Any], nodes: int) -> None:
-        """Do something to a node, and wait until the cluster is healthy without that process."""
+        """Inject a fault into a node, and wait until the cluster is healthy without that process."""
         node, began_s = self.node(name), time.monotonic()
         fault(node)
         until(lambda: self.is_healthy(nodes, node["boot"]), f"healthy after {what}")
@@ -70,7 +70,7 @@ class Trial:
 
 
 def torment_on_slurm(trial: Trial) -> None:
-    """Three nodes."""
+    """Cancel a step, take a machine down and cancel a job, in a cluster of three nodes."""
     run = trial.site.run
     with trial.under_load():
         trial.strike("step cancelled", "server2", lambda node: run(f"scancel {node['job']}"), 3)
@@ -80,7 +80,7 @@ def torment_on_slurm(trial: Trial) -> None:
 
 
 def torment_over_ssh(trial: Trial) -> None:
-    """Five nodes."""
+    """Kill a node, partition the leader's host and reconnect it under a new address, in a cluster of five nodes."""
     site = trial.site
 
     def bring_back(node: dict[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""What experiments measure with: calls at a steady rate, percentiles of latencies, processor time, memory."""
+"""Measurement helpers: open-loop calls, latency percentiles, CPU time and resident memory."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from typing import Any, Final
 FRACTIONS: Final = (0.1, 0.25, 0.5, 0.75, 0.9, 0.95, 0.98, 0.99, 0.995, 0.999, 1.0)
 """The fractions whose percentiles `curve` returns."""
 TICKS_PER_S: Final = 100
-"""Unit of the processor times in /proc/PID/stat."""
+"""Unit of the CPU times in /proc/PID/stat."""
 
 
 def percentile(ordered: Sequence[float], fraction: float) -> float:
-    """A percentile of sorted figures; `fraction` 0.99 gives the p99."""
+    """Return a percentile of sorted figures; `fraction` 0.99 gives the p99."""
     return ordered[min(len(ordered) - 1, int(len(ordered) * fraction))] if ordered else float("nan")
 
 
 def paced(call: Callable[[], Any], per_s: float, seconds: float) -> list[float]:
-    """Make calls at a steady rate. Returns their latencies in order, in milliseconds from when each call was due.
+    """Make calls at a steady rate. Return their latencies in milliseconds, measured from when each call was due.
 
-    So if a call takes long, the time for which later calls have to wait counts, too, as it would for a user.
+    A slow call therefore also counts against the calls that it delays, as it would for a user.
     """
     clock, took_ms = time.perf_counter, []
     began_s = clock()
@@ -36,7 +36,7 @@ def paced(call: Callable[[], Any], per_s: float, seconds: float) -> list[float]:
 
 
 def summary(took_ms: Sequence[float]) -> dict[str, float]:
-    """Median, p99 and maximum of latencies."""
+    """Return the median, p99 and maximum of latencies."""
     ordered = sorted(took_ms)
     figures = {
         "p50_ms": percentile(ordered, 0.5),
@@ -47,18 +47,18 @@ def summary(took_ms: Sequence[float]) -> dict[str, float]:
 
 
 def curve(took_ms: Sequence[float]) -> list[list[float]]:
-    """A distribution as [[fraction, milliseconds], …], for drawing."""
+    """Return a distribution as [[fraction, milliseconds], …], for drawing."""
     ordered = sorted(took_ms)
     return [[fraction, round(percentile(ordered, fraction), 3)] for fraction in FRACTIONS]
 
 
 def median_of(rows: Sequence[dict[str, float]], name: str) -> float:
-    """The median of one figure over runs."""
+    """Return the median of one figure over runs."""
     return round(statistics.median(row[name] for row in rows), 3)
 
 
 def cpu_s(pids: Iterable[int]) -> float:
-    """Processor time that processes have used so far, all of them together, in seconds."""
+    """Return the total CPU time that the processes have used, in seconds."""
     ticks = 0
     for pid in pids:
         fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
@@ -67,6 +67,6 @@ def cpu_s(pids: Iterable[int]) -> float:
 
 
 def rss_bytes(pid: int) -> int:
-    """Resident memory of a process."""
+    """Return the resident memory of a process."""
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     return next(int(line.split()[1]) * 1024 for line in lines if line.startswith("VmRSS:"))

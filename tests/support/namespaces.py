@@ -1,12 +1,12 @@
-"""A cluster in which each process has its own network namespace, so that a partition happens in the network itself.
+"""Run each process of a cluster in its own network namespace, so that partitions happen in the network itself.
 
-A pair of virtual interfaces connects each namespace (`ip netns`) with a bridge: `eth0` in the namespace, and a port of
-the bridge, which is in a namespace of its own. A port that is taken off the bridge is a silent partition: `eth0` stays
-up, but no packet arrives. The machine's own network gets no interface and no address.
+A veth pair connects each namespace (`ip netns`) to a bridge, which has a namespace of its own. Removing a port from the
+bridge is a silent partition: `eth0` stays up, but no packet arrives. The machine's own network gets no interface and no
+address.
 
-`missing` says what this machine lacks for that. Namespaces are called zkv-PID-NAME after the process that made them.
-They are removed at the end of the `with` block. If a process was killed, the next one that makes namespaces removes
-them.
+`missing` reports what the machine lacks for this. Namespaces are named zkv-PID-NAME after the process that created
+them, and are removed at the end of the `with` block. If that process is killed, the next one that creates namespaces
+removes them.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ _CLONE_NEWNET: Final = 0x40000000
 
 
 def missing() -> str | None:
-    """Why this machine cannot have a `Network`; None if it can."""
+    """Return the reason why this machine cannot create a `Network`, or None if it can."""
     if not sys.platform.startswith("linux"):
         return "network namespaces are Linux's"
     if shutil.which("ip") is None:
@@ -88,7 +88,7 @@ class Network(Closing):
             raise
 
     def path_of(self, name: str) -> Path:
-        """The file of a namespace. Its last part is the name that `ip` uses."""
+        """Return the file of a namespace. Its last part is the name that `ip` uses."""
         return RUN / (self._prefix + name)
 
     def add(self, name: str) -> None:
@@ -108,11 +108,11 @@ class Network(Closing):
         return name in self._numbers
 
     def address_of(self, name: str) -> str:
-        """The IPv4 address of a namespace."""
+        """Return the IPv4 address of a namespace."""
         return f"{SUBNET}.{self._renumbered.get(name, self._numbers[name])}"
 
     def renumber(self, name: str) -> None:
-        """Give a namespace an address that nobody has had."""
+        """Give a namespace an address that has not been used before."""
         self._renumbered[name] = max(self._renumbered.values(), default=100) + 1
         ip("-n", self.path_of(name).name, "address", "flush", "dev", "eth0")
         ip("-n", self.path_of(name).name, "address", "add", f"{self.address_of(name)}/24", "dev", "eth0")
@@ -126,7 +126,7 @@ class Network(Closing):
         ip("-n", self.path_of(BRIDGE).name, "link", "set", f"port{self._numbers[name]}", "master", BRIDGE)
 
     def command(self, name: str, command: Sequence[str]) -> list[str]:
-        """The command line that runs `command` in a namespace. `ip` replaces itself by the command, so the process is
+        """Return the command line that runs `command` in a namespace. `ip` replaces itself by the command, so the process is
         the same."""
         return ["ip", "netns", "exec", self.path_of(name).name, *command]
 
@@ -157,11 +157,11 @@ class Network(Closing):
 
 
 class NamespacedCluster(Closing):
-    """A manager and `server1` … `serverN`, each in a namespace of its own, started as on several machines.
+    """A manager and `server1` to `serverN`, each in its own namespace, started as if on separate machines.
 
-    It has those methods of `LocalCluster` that the experiments here use. Clients have to be in a namespace, too: `with
-    network.entered(CLIENTS)`. Like a launcher, it tells the manager which nodes it has killed. The network must exist
-    for longer than the cluster.
+    It implements the methods of `LocalCluster` that tests and experiments need. Clients must be in a namespace too:
+    `with network.entered(CLIENTS)`. Like a launcher, it tells the manager which nodes it has killed. The network must
+    outlive the cluster.
     """
 
     def __init__(
@@ -199,42 +199,42 @@ class NamespacedCluster(Closing):
 
     @property
     def names(self) -> list[str]:
-        """Names of all nodes, including those that have ended."""
+        """The names of all nodes, including those that have exited."""
         return list(self._boots)
 
     def client(self, **options: Any) -> Client:
-        """A new client, which the caller closes."""
+        """Return a new client, which the caller closes."""
         return Client(self.manager, **options)
 
     def kill(self, name: str) -> None:
-        """SIGKILL; returns when the manager knows of the death."""
+        """Send SIGKILL to a node and report its death to the manager."""
         self._processes[name].kill()
         self._processes[name].wait()
         self._link.report_dead(self._boots[name])
 
     def pause(self, name: str) -> None:
-        """SIGSTOP."""
+        """Send SIGSTOP to a node."""
         self._processes[name].send_signal(signal.SIGSTOP)
         self._unheard.add(name)
 
     def resume(self, name: str) -> None:
-        """SIGCONT."""
+        """Send SIGCONT to a node."""
         self._processes[name].send_signal(signal.SIGCONT)
         self._unheard.discard(name)
 
     def partition(self, name: str) -> None:
-        """Cut a node off from everybody, silently and both ways."""
+        """Silently partition a node from all other processes, in both directions."""
         self._network.cut(name)
         self._cut.add(name)
 
     def reconnect(self) -> None:
-        """End all partitions."""
+        """Heal all partitions."""
         for name in sorted(self._cut):
             self._network.mend(name)
         self._cut.clear()
 
     def add(self, *, wait: bool = True, zone: str = "") -> str:
-        """Start one more node. Returns its name."""
+        """Start one more node. Return its name."""
         name = f"server{len(self._boots) + 1}"
         if name not in self._network:
             self._network.add(name)
@@ -252,7 +252,7 @@ class NamespacedCluster(Closing):
         return name
 
     def drain(self, name: str, *, wait: bool = True, timeout_s: float = 60.0) -> None:
-        """Empty a node, then let it go; with `wait` it returns when that is done."""
+        """Drain a node. With `wait`, return when it has left."""
         deadline_s = time.monotonic() + timeout_s
         self._link.drain(name)
         for left in poll_until_drained(self._link, name) if wait else ():
@@ -260,11 +260,11 @@ class NamespacedCluster(Closing):
                 raise TimedOut(f"{name} still holds {left} copies after {timeout_s:g} s", outcome_unknown=False)
 
     def health(self) -> dict[str, Any]:
-        """What the manager says of the cluster."""
+        """Return the manager's status of the cluster."""
         return self._link.status()
 
     def wait_healthy(self, timeout_s: float = 30.0) -> dict[str, Any]:
-        """Wait until it is healthy, with everything where it should be, as the manager sees it."""
+        """Wait until the manager reports the cluster healthy and balanced."""
         deadline_s = time.monotonic() + timeout_s
         status: dict[str, Any] = {}
         for status in poll_until_settled(self._link, self._known, healthy=True):
@@ -273,7 +273,7 @@ class NamespacedCluster(Closing):
         return status
 
     def close(self) -> None:
-        """End everything; returns when no process is left."""
+        """Stop all processes and wait for them to exit."""
         for process in self._processes.values():
             process.send_signal(signal.SIGCONT)  # a stopped process does not react to SIGTERM
         self._stack.close()
@@ -290,7 +290,7 @@ class NamespacedCluster(Closing):
         return ready
 
     def _known(self) -> list[dict[str, Any]]:
-        """The node processes, in the form that `settling` takes."""
+        """Return the node processes in the form that `poll_until_settled` takes."""
         return [
             {
                 "boot": f"{boot:016x}",
@@ -310,7 +310,7 @@ def remove_abandoned() -> None:
 
 
 def ip(*arguments: str) -> str:
-    """What `ip` prints. Raises OSError with what it complains of."""
+    """Run `ip` and return its output. Raises OSError with its error message."""
     done = subprocess.run(["ip", *arguments], capture_output=True, text=True, check=False)
     if done.returncode:
         raise OSError(f"ip {' '.join(arguments)}: {done.stderr.strip() or f'status {done.returncode}'}")

@@ -1,9 +1,9 @@
-"""Starts the processes of an experiment, and ends them however the `with` block ends, also by Ctrl-C.
+"""Start child processes for a test or experiment, and stop them however the `with` block exits, including by Ctrl-C.
 
-`Children` runs other programs, such as servers. On Linux they end even if the experiment is killed. The output of each
-goes to a file in a temporary directory. If a program does not start, the error shows the last lines of this file.
+`Children` runs other programs, such as servers. On Linux they are killed even if the parent is killed. The output of
+each goes to a file in a temporary directory. If a program does not start, the error shows the last lines of this file.
 
-`running` and `working` run a function of the experiment in other processes, and communicate with it through a pipe.
+`running` and `working` run a Python function in other processes and communicate with it through a pipe.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from zkv.launcher.processes import child_environment
 READY_S: Final = 20.0
 """How long a program may take until it is ready."""
 END_S: Final = 5.0
-"""How long processes may take to end by themselves."""
+"""How long processes may take to exit before they are killed."""
 ANSWER_S: Final = 60.0
 """How long to wait for a message from a function in another process."""
 _PR_SET_PDEATHSIG: Final = 1
@@ -43,7 +43,7 @@ class Closing(ABC):
 
     @abstractmethod
     def close(self) -> None:
-        """End everything. May be called again."""
+        """Release all resources. This is idempotent."""
 
     def __enter__(self) -> Self:
         return self
@@ -56,7 +56,7 @@ class Closing(ABC):
 
 
 def free_ports(count: int) -> list[int]:
-    """Different TCP ports on which nobody listens."""
+    """Return distinct TCP ports that are not in use."""
     with ExitStack() as stack:
         return [stack.enter_context(socket.create_server((HOST, 0))).getsockname()[1] for _ in range(count)]
 
@@ -67,8 +67,9 @@ def _die_with_parent() -> None:
 
 
 class Children(Closing):
-    """A context manager that ends the programs started with it. Use it in the main thread: the kernel kills a child
-    when the thread that started it ends."""
+    """A context manager that stops the programs started with it. Use it in the main thread: the kernel kills a child
+    when the thread that started it exits.
+    """
 
     def __init__(self) -> None:
         self._temporary = tempfile.TemporaryDirectory(prefix="experiment-")
@@ -89,7 +90,7 @@ class Children(Closing):
                 cwd=self.directory,
                 env=child_environment(),
                 pass_fds=pass_fds,
-                process_group=0,  # Ctrl-C reaches only the experiment, which then ends its children
+                process_group=0,  # Ctrl-C reaches only the parent, which then stops its children
                 preexec_fn=_die_with_parent,
             )
         self._processes[name] = process
@@ -98,7 +99,7 @@ class Children(Closing):
     def start_ready(
         self, name: str, command: Sequence[str], *, stdin: bool = False
     ) -> tuple[subprocess.Popen[bytes], str]:
-        """Start a program that takes `--ready-fd`. Returns its process, and the line that it wrote there when it was
+        """Start a program that takes `--ready-fd`. Return its process, and the line that it wrote there when it was
         ready."""
         ours, theirs = os.pipe()
         with os.fdopen(ours, "rb") as ready:
@@ -126,7 +127,7 @@ class Children(Closing):
                 time.sleep(0.02)
 
     def close(self) -> None:
-        """End all programs, with SIGKILL if they do not end in time; returns when none is left."""
+        """Stop all programs, with SIGKILL if they do not exit in time, and wait for them."""
         for process in self._processes.values():
             process.terminate()
         deadline_s = time.monotonic() + END_S
@@ -142,7 +143,7 @@ class Children(Closing):
         self._temporary.cleanup()
 
     def _failed(self, name: str) -> RuntimeError:
-        """The exception for a program that did not start, with the last lines of its output."""
+        """Return the exception for a program that did not start, with the last lines of its output."""
         last = self._log(name).read_text(errors="replace").splitlines()[-5:]
         return RuntimeError(f"{name} did not become ready; its last words: {' / '.join(last) or 'none'}")
 
@@ -153,8 +154,9 @@ class Children(Closing):
 # --- functions in processes of their own ----------------------------------------------------------------------------
 
 Work = Callable[..., None]
-"""A function that runs in another process. It gets its end of a pipe, then its arguments. It need not catch EOFError,
-which means that the experiment has ended."""
+"""A function that runs in another process. It receives its end of a pipe and then its arguments. It need not catch
+EOFError, which means that the parent has finished.
+"""
 
 
 class _Failure(NamedTuple):
@@ -162,7 +164,7 @@ class _Failure(NamedTuple):
 
 
 def spawn(work: Work, *arguments: Any) -> tuple[Any, Connection]:
-    """Start `work(its end of a pipe, *arguments)` in a new process. Returns the process and our end of the pipe."""
+    """Start `work(its end of a pipe, *arguments)` in a new process. Return the process and our end of the pipe."""
     context = get_context("spawn")
     ours, theirs = context.Pipe()
     process = context.Process(target=_run, args=(work, theirs, *arguments), daemon=True)
@@ -172,17 +174,17 @@ def spawn(work: Work, *arguments: Any) -> tuple[Any, Connection]:
 
 
 def _run(work: Work, end: Connection, *arguments: Any) -> None:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # on Ctrl-C the experiment ends this process
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # on Ctrl-C the parent stops this process
     try:
         work(end, *arguments)
     except (EOFError, BrokenPipeError):
-        pass  # the experiment is over
+        pass  # the parent has finished
     except Exception as error:  # noqa: BLE001 - whatever it is, the experiment tells it
         end.send(_Failure(f"{type(error).__name__}: {error}"))
 
 
 def answer(end: Connection, wait_s: float = ANSWER_S) -> Any:
-    """The next message from a process. Raises RuntimeError if the process failed, or sends nothing in time."""
+    """Return the next message from a process. Raises RuntimeError if the process failed, or sends nothing in time."""
     if not end.poll(wait_s):
         raise RuntimeError(f"a client process has not answered for {wait_s:g} s")
     try:

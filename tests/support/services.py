@@ -1,6 +1,7 @@
-"""Real etcd, sshd and Slurm for experiments and tests, with all their files in a temporary directory.
+"""Real etcd, sshd and Slurm for tests and experiments, with all their files in a temporary directory.
 
-The machines of `ClusterRecords` are network namespaces, so their daemons listen on the usual ports, and nobody else reaches them.
+The machines of a `Site` are network namespaces, so their daemons can use the standard ports and are unreachable from
+outside.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ PartitionName=main Nodes=ALL Default=YES State=UP
 
 
 def missing(program: str) -> str | None:
-    """What to install for one of `PACKAGES`; None: it is there."""
+    """Return an installation hint for one of `PACKAGES`, or None if it is installed."""
     return None if shutil.which(program) else f"there is no {program} here (apt install {PACKAGES[program]})"
 
 
@@ -67,7 +68,7 @@ def until(holds: Callable[[], Any], what: str) -> Any:
 def start_etcd(
     children: Children, members: int = 3, host: str = "127.0.0.1", scheme: str = "http", flags: Sequence[str] = ()
 ) -> tuple[str, list[subprocess.Popen[bytes]]]:
-    """Returns what --state takes, once it answers, and the processes."""
+    """Start etcd and wait until it responds. Return the URL for --state and the processes."""
     ports = free_ports(2 * members)
     peers = {f"etcd{place}": f"http://127.0.0.1:{ports.pop()}" for place in range(members)}
     processes = []
@@ -88,7 +89,9 @@ def start_etcd(
 
 
 class Site(Closing):
-    """Machines with sshd or slurmd, and one to log in to. The calling thread is on that one until `close`."""
+    """Machines that run sshd or slurmd, and a login machine. The calling thread is on the login machine until
+    `close`.
+    """
 
     def __init__(self, daemon: str, hosts: Sequence[str]) -> None:
         self.hosts = hosts
@@ -107,7 +110,7 @@ class Site(Closing):
             self._stack = stack.pop_all()
 
     def run(self, command: str, status: int | None = 0) -> str:
-        """What a command prints in a shell. Raises RuntimeError if it ends with another status."""
+        """Run a shell command and return its output. Raises RuntimeError if its exit status is not `status`."""
         done = subprocess.run(
             ["bash", "-c", f"exec 2>&1 < /dev/null\n{command}"],
             cwd=self.home,
@@ -122,14 +125,14 @@ class Site(Closing):
         return done.stdout
 
     def pids(self, host: str) -> list[int]:
-        """All that runs on a machine."""
+        """Return the pids of all processes on a machine."""
         return [int(pid) for pid in namespaces.ip("netns", "pids", self.network.path_of(host).name).split()]
 
     def power_off(self, *hosts: str) -> None:
-        """Kill all that was started on these machines."""
+        """Kill all processes on these machines."""
         for pid in {pid for host in hosts for pid in self.pids(host)} - {os.getpid()}:
             with suppress(OSError):
-                if b"resource_tracker" not in Path(f"/proc/{pid}/cmdline").read_bytes():  # that is this process's
+                if b"resource_tracker" not in Path(f"/proc/{pid}/cmdline").read_bytes():  # the tracker is our own
                     os.kill(pid, signal.SIGKILL)
 
     def close(self) -> None:
@@ -163,7 +166,7 @@ class Site(Closing):
         until(lambda: not self.run("; ".join(f"ssh {host} true" for host in self.hosts), None), "sshd lets in")
 
     def publish_addresses(self) -> None:
-        """What DNS does elsewhere."""
+        """Write the machines' current addresses to the ssh configuration, in place of DNS."""
         lines = [f"IdentityFile {self.home}/key", f"UserKnownHostsFile {self.home}/known_hosts", "UpdateHostKeys no"]
         lines += ["KexAlgorithms curve25519-sha256"]
         lines += [f"Host {host}\n  HostName {self.network.address_of(host)}" for host in self.hosts]

@@ -20,11 +20,11 @@ MANAGERS: Final = ("manager1", "manager2", "manager3")
 FAULTS: Final = ("killed", "stopped", "cut off", "cut off from nodes")
 NODES: Final = 4
 SPAN_S: Final = 2.0
-"""For how long calls are looked at, before a fault and after it."""
+"""Length of the measurement windows before and after a fault."""
 
 
 class Cluster(Closing):
-    """The calling thread is in the namespace of the nodes until `close`."""
+    """Three managers, etcd and four nodes. The calling thread is in the nodes' namespace until `close`."""
 
     def __init__(self, shards: int = 1024) -> None:
         self._shards, self._starts = shards, 0
@@ -66,7 +66,7 @@ class Cluster(Closing):
         return next(name for name in MANAGERS if self.endpoints[name] == endpoint)
 
     def strike(self, name: str, fault: str) -> Callable[[], Any]:
-        """Returns what mends it."""
+        """Inject a fault into a process. Return a function that repairs it."""
         if fault == "killed":
             self.processes[name].kill()
             return partial(self.start, name)
@@ -89,7 +89,9 @@ class Cluster(Closing):
 
 
 def depose(cluster: Cluster, fault: str, node: str = "", span_s: float = 0.0) -> tuple[float, float]:
-    """Strike the leader, and kill `node` with it. Returns when that was, and when another leader answered."""
+    """Inject a fault into the leader, kill `node` too, and repair both. Return the times of the fault and of the new
+    leader's first reply.
+    """
     leader = cluster.leader()
     began_s = time.monotonic()
     mend = cluster.strike(leader, fault)
