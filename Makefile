@@ -70,7 +70,7 @@ audit: $(STAMP) ## Look for known vulnerabilities in these versions (asks pypi.o
 release: $(STAMP) ## Build dist/, and try it in empty environments (PYTHONS="3.11 3.14"; else all that are here)
 	@$(PY) launch/release.py $(PYTHONS)
 
-bench: $(STAMP) ## Run every experiment, write results/ (about an hour; has a use for redis-server)
+bench: $(STAMP) ## Run the experiments, replace results/ (about an hour; uses redis-server if installed)
 	@$(INSTALL) --editable '.[experiments]'
 	@$(PY) experiments/speed/throughput.py
 	@$(PY) experiments/speed/throughput.py --part rounds

@@ -91,8 +91,8 @@ def trial(keys: int, pace_s: float) -> list[dict[str, Any]]:
 
 
 def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """Return the values that the report quotes: the worst of the last three trials."""
-    trials = [record["rows"] for record in records[-3:]]
+    """Return the values that the report quotes: the worst of the trials."""
+    trials = [record["rows"] for record in records]
     _, join, _, every = trials[-1]
 
     def worst(name: str, *steps: int) -> float:

@@ -33,31 +33,31 @@ LIMIT_MS: Final = 300_000.0
 VALUE: Final = "x" * 100
 
 
-class LargeWorld(SimCluster):
+class LargeCluster(SimCluster):
     """A simulated cluster that skips the invariant checks after each step, which are too slow at this size."""
 
     def step_process(self, process: Process) -> None:
         process.step()
 
 
-def preload(world: SimCluster, keys: int) -> None:
+def preload(cluster: SimCluster, keys: int) -> None:
     """Insert the same entries into the stores of all replicas of each shard."""
     names = [f"key{number:09d}" for number in range(keys)]
-    assert world.manager_state is not None
-    for counter, (key, shard) in enumerate(zip(names, shards_of(names, world.settings.shards), strict=True), start=1):
+    assert cluster.manager_state is not None
+    for counter, (key, shard) in enumerate(zip(names, shards_of(names, cluster.settings.shards), strict=True), start=1):
         version = (1 << wire.COUNTER_BITS) + counter
         entry = pack_entry(version, VALUE, 0)
-        for boot in world.manager_state.map.shards[shard].replicas:
-            store = world.by_boot[boot].core.state.store
+        for boot in cluster.manager_state.map.shards[shard].replicas:
+            store = cluster.by_boot[boot].core.state.store
             store.tables[shard][key] = entry
             store.positions[shard] = store.committed[shard] = version
-    for process in world.nodes.values():
+    for process in cluster.nodes.values():
         process.core.primary.counter = keys
 
 
-def sent(world: SimCluster) -> tuple[int, int]:
+def sent(cluster: SimCluster) -> tuple[int, int]:
     """Return the entries and bytes sent to learners so far."""
-    locals_ = [process.core.state for process in world.by_boot.values()]
+    locals_ = [process.core.state for process in cluster.by_boot.values()]
     return sum(local.fill_keys for local in locals_), sum(local.fill_bytes for local in locals_)
 
 
@@ -66,17 +66,17 @@ def held_by(process: NodeProcess) -> int:
     return process.core.state.store.count()
 
 
-def settle(world: SimCluster) -> float:
+def settle(cluster: SimCluster) -> float:
     """Run until the cluster is healthy and no shard is moving. Return the virtual time that this took, in seconds."""
-    began_ms = since_ms = world.clock.now_ms
+    began_ms = since_ms = cluster.clock.now_ms
     version = -1
-    while world.clock.now_ms - began_ms < LIMIT_MS:
-        world.run(world.clock.now_ms + world.settings.heartbeat_ms)
-        status = world.manager.core.status()
+    while cluster.clock.now_ms - began_ms < LIMIT_MS:
+        cluster.run(cluster.clock.now_ms + cluster.settings.heartbeat_ms)
+        status = cluster.manager.core.status()
         whole = status["health"] == "healthy" and not status["moving"]["shards"] and not status["draining"]
-        if not whole or world.manager.core.scheduler.is_planning or status["map_version"] != version:
-            version, since_ms = status["map_version"], world.clock.now_ms
-        elif world.clock.now_ms - since_ms >= 2 * REBALANCE_TICKS * world.settings.heartbeat_ms:
+        if not whole or cluster.manager.core.scheduler.is_planning or status["map_version"] != version:
+            version, since_ms = status["map_version"], cluster.clock.now_ms
+        elif cluster.clock.now_ms - since_ms >= 2 * REBALANCE_TICKS * cluster.settings.heartbeat_ms:
             return (since_ms - began_ms) / 1000
     raise TimeoutError(f"cluster did not stabilise: {status['health']}, {status['moving']}")
 
@@ -99,28 +99,28 @@ def main(nodes: int, shards: int, keys: int, scatter_width: int) -> None:
         lease_ms=3000,
     )
     started_s = time.monotonic()
-    world = LargeWorld(1, settings)
-    rows: list[dict[str, Any]] = [{"step": "formation", "took_s": round(settle(world), 1)}]
-    preload(world, keys)
+    cluster = LargeCluster(1, settings)
+    rows: list[dict[str, Any]] = [{"step": "formation", "took_s": round(settle(cluster), 1)}]
+    preload(cluster, keys)
     click.echo(f"formed and loaded after {time.monotonic() - started_s:.0f} s of wall-clock time")
 
-    victim = world.nodes["server7"]
-    least, before = held_by(victim), sent(world)
-    world.crash_node(victim.name)
-    rows.append(row("death of one", settle(world), world, before, least))
+    victim = cluster.nodes["server7"]
+    least, before = held_by(victim), sent(cluster)
+    cluster.crash_node(victim.name)
+    rows.append(row("death of one", settle(cluster), cluster, before, least))
     click.echo(rows[-1])
 
-    before = sent(world)
-    newcomer = world.start_node(f"server{nodes + 1}")
-    took_s = settle(world)
-    rows.append(row("join of one", took_s, world, before, held_by(newcomer)))
+    before = sent(cluster)
+    newcomer = cluster.start_node(f"server{nodes + 1}")
+    took_s = settle(cluster)
+    rows.append(row("join of one", took_s, cluster, before, held_by(newcomer)))
     click.echo(rows[-1])
 
-    leaving = world.nodes["server9"]
-    least, before = held_by(leaving), sent(world)
-    world.send_admin("drain", name=leaving.name, force=False)
-    world.run(world.clock.now_ms + 100.0)
-    rows.append(row("drain of one", settle(world), world, before, least))
+    leaving = cluster.nodes["server9"]
+    least, before = held_by(leaving), sent(cluster)
+    cluster.send_admin("drain", name=leaving.name, force=False)
+    cluster.run(cluster.clock.now_ms + 100.0)
+    rows.append(row("drain of one", settle(cluster), cluster, before, least))
     click.echo(rows[-1])
     record(
         "large",
@@ -133,9 +133,9 @@ def main(nodes: int, shards: int, keys: int, scatter_width: int) -> None:
     )
 
 
-def row(step: str, took_s: float, world: SimCluster, before: tuple[int, int], least: int) -> dict[str, Any]:
+def row(step: str, took_s: float, cluster: SimCluster, before: tuple[int, int], least: int) -> dict[str, Any]:
     """Return the figures of one step."""
-    after = sent(world)
+    after = sent(cluster)
     return {
         "step": step,
         "took_s": round(took_s, 1),

@@ -99,7 +99,7 @@ def main(nodes: int, shards: int, replicas: int, runs: int) -> None:
                 f"{plan.bound.primaries:.2f} primaries from the ideal"
             )
             world = {"nodes": nodes, "shards": shards, "replicas": replicas, "kind": kind, "change": change}
-            record("planning", **world, runs=runs, **figures)
+            record("planning", key=("nodes", "kind", "change"), **world, runs=runs, **figures)
 
 
 if __name__ == "__main__":

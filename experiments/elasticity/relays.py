@@ -18,7 +18,7 @@ from typing import Any
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.elasticity.large import LargeWorld, settle
+from experiments.elasticity.large import LargeCluster, settle
 from experiments.shared.record import experiment, record
 from zkv.core.mapsync import relay_tree
 from zkv.core.protocol import wire
@@ -28,7 +28,7 @@ from zkv.core.settings import ClusterSettings
 
 def traffic(nodes: int) -> dict[str, int]:
     """Simulate one cluster and return its map traffic and timings."""
-    world = LargeWorld(1, ClusterSettings(nodes=nodes // 10, replicas=3, shards=16 * nodes))
+    cluster = LargeCluster(1, ClusterSettings(nodes=nodes // 10, replicas=3, shards=16 * nodes))
     sent: Counter[str] = Counter()
 
     def count(kind: Any, sender: Any, receiver: Any, message: Any) -> bool:
@@ -38,19 +38,19 @@ def traffic(nodes: int) -> dict[str, int]:
             sent[sender.pid] += len(message[1])
         return False
 
-    settle(world)
-    world.interceptor = count
+    settle(cluster)
+    cluster.interceptor = count
     for number in range(nodes // 10, nodes):
-        world.start_node(f"server{number + 1}")
-    grown_ms = round(1000 * settle(world))
-    figures = {"all_bytes": sent.total(), "manager_bytes": sent.pop(world.manager.pid)}
+        cluster.start_node(f"server{number + 1}")
+    grown_ms = round(1000 * settle(cluster))
+    figures = {"all_bytes": sent.total(), "manager_bytes": sent.pop(cluster.manager.pid)}
     figures |= {"busiest_bytes": max(sent.values(), default=0), "grown_ms": grown_ms}
-    silent = set(list(world.map.members)[:2])
+    silent = set(list(cluster.map.members)[:2])
     for boot in silent:
-        world.by_boot[boot].pause()
-    while any(not silent.isdisjoint(shard.replicas) for shard in world.map.shards):
-        world.run(world.clock.now_ms + 10)
-    return figures | {"healed_ms": round(1000 * settle(world))}
+        cluster.by_boot[boot].pause()
+    while any(not silent.isdisjoint(shard.replicas) for shard in cluster.map.shards):
+        cluster.run(cluster.clock.now_ms + 10)
+    return figures | {"healed_ms": round(1000 * settle(cluster))}
 
 
 @experiment(__doc__)
@@ -66,7 +66,7 @@ def main(sizes: tuple[int, ...]) -> None:
             vars(relay_tree).update(limits)
             figures = traffic(nodes)
             click.echo(f"{nodes} nodes, {side} relays: {figures}")
-            record("relays", nodes=nodes, side=side, **figures)
+            record("relays", key=("nodes", "side"), nodes=nodes, side=side, **figures)
 
 
 if __name__ == "__main__":

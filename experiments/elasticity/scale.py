@@ -23,8 +23,8 @@ from typing import Any, Final
 import click
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.shared.crowd import Crowd
 from experiments.shared.record import experiment, record
+from experiments.shared.stub_cluster import StubCluster
 from zkv.core.manager.shards.scheduler import candidates
 from zkv.core.placement.rearrange import rearrange
 from zkv.core.protocol import wire
@@ -39,74 +39,77 @@ def median_ms(call: Callable[[], object]) -> float:
     return round(1000 * statistics.median(timeit.repeat(call, timer=time.process_time, repeat=3, number=1)), 1)
 
 
-def steady(crowd: Crowd) -> dict[str, float]:
+def steady(cluster: StubCluster) -> dict[str, float]:
     """Return the cost per second of a cluster in which nothing changes."""
-    crowd.begin()
-    crowd.run(STEADY_MS)
-    assert not crowd.sums["deltas"]
-    took_s = (crowd.now_ms - crowd.began_ms) / 1000
-    rates = {name: round(crowd.sums[name] / took_s) for name in ("manager_us", "heard_bytes", "sent_bytes")}
-    return {**rates, "longest_ms": round(crowd.longest_ms, 1)}
+    cluster.begin()
+    cluster.run(STEADY_MS)
+    assert not cluster.sums["deltas"]
+    took_s = (cluster.now_ms - cluster.began_ms) / 1000
+    rates = {name: round(cluster.sums[name] / took_s) for name in ("manager_us", "heard_bytes", "sent_bytes")}
+    return {**rates, "longest_ms": round(cluster.longest_ms, 1)}
 
 
-def change(crowd: Crowd) -> dict[str, float]:
+def change(cluster: StubCluster) -> dict[str, float]:
     """Wait until the current change is complete and return its cost."""
-    crowd.settle()
-    map = crowd.manager.map
+    cluster.settle()
+    map = cluster.manager.map
     assert all(len({map.members[boot].host for boot in shard.replicas}) == 3 for shard in map.shards)
-    return {"took_ms": round(crowd.changed_ms - crowd.began_ms), "longest_ms": round(crowd.longest_ms), **crowd.sums}
+    return {
+        "took_ms": round(cluster.changed_ms - cluster.began_ms),
+        "longest_ms": round(cluster.longest_ms),
+        **cluster.sums,
+    }
 
 
-def lose_a_host(crowd: Crowd) -> dict[str, float]:
+def lose_a_host(cluster: StubCluster) -> dict[str, float]:
     """Make all nodes of one host stop responding and return the cost of healing."""
-    manager = crowd.manager
+    manager = cluster.manager
     others = candidates(one for one in manager.map.members.values() if one.host != LOST)
     sets = [shard.replicas for shard in manager.map.shards]
     plan_ms = median_ms(lambda: rearrange(others, sets, 3, manager.settings.scatter_width))
-    crowd.begin()
-    crowd.silent = {boot for boot, one in manager.map.members.items() if one.host == LOST}
-    held = [number for number, boots in enumerate(sets) if not crowd.silent.isdisjoint(boots)]
-    while any(not crowd.silent.isdisjoint(manager.map.shards[number].replicas) for number in held):
-        crowd.run(10.0)
-    return {"plan_ms": plan_ms, "taken_over_ms": round(crowd.changed_ms - crowd.began_ms), **change(crowd)}
+    cluster.begin()
+    cluster.silent = {boot for boot, one in manager.map.members.items() if one.host == LOST}
+    held = [number for number, boots in enumerate(sets) if not cluster.silent.isdisjoint(boots)]
+    while any(not cluster.silent.isdisjoint(manager.map.shards[number].replicas) for number in held):
+        cluster.run(10.0)
+    return {"plan_ms": plan_ms, "taken_over_ms": round(cluster.changed_ms - cluster.began_ms), **change(cluster)}
 
 
 def grow(nodes: int, within_ms: float) -> dict[str, float]:
     """Grow a cluster from a tenth of `nodes` to `nodes` and return the cost."""
-    crowd = Crowd(nodes // 10, NODE_SHARDS * nodes)
-    crowd.begin()
-    crowd.add(nodes - nodes // 10, within_ms)
-    return change(crowd) | {"map_bytes": len(wire.pack(crowd.manager.map.to_wire()))}
+    cluster = StubCluster(nodes // 10, NODE_SHARDS * nodes)
+    cluster.begin()
+    cluster.add(nodes - nodes // 10, within_ms)
+    return change(cluster) | {"map_bytes": len(wire.pack(cluster.manager.map.to_wire()))}
 
 
 def formed(nodes: int) -> dict[str, Any]:
     """Measure a cluster that starts with all its nodes."""
-    crowd = Crowd(nodes, NODE_SHARDS * nodes)
+    cluster = StubCluster(nodes, NODE_SHARDS * nodes)
     return {
-        "formation": change(crowd) | {"map_bytes": len(wire.pack(crowd.manager.map.to_wire()))},
-        "status_ms": median_ms(crowd.manager.status),
-        "awake": steady(crowd),
-        "host": lose_a_host(crowd),
+        "formation": change(cluster) | {"map_bytes": len(wire.pack(cluster.manager.map.to_wire()))},
+        "status_ms": median_ms(cluster.manager.status),
+        "awake": steady(cluster),
+        "host": lose_a_host(cluster),
     }
 
 
 def rest(nodes: int) -> dict[str, float]:
     """Measure a cluster in idle mode."""
-    crowd = Crowd(nodes, NODE_SHARDS * nodes)
-    crowd.run(100.0)
-    crowd.has_clients = False
-    crowd.settle()
-    return steady(crowd)
+    cluster = StubCluster(nodes, NODE_SHARDS * nodes)
+    cluster.run(100.0)
+    cluster.has_clients = False
+    cluster.settle()
+    return steady(cluster)
 
 
 @experiment(__doc__)
 @click.option("--nodes", "sizes", multiple=True, type=click.IntRange(50, 4096), default=(100, 250, 500, 1000))
-@click.option("--label", default="relays", show_default=True, help="Name of the curve in the figure.")
-def main(sizes: tuple[int, ...], label: str) -> None:
+def main(sizes: tuple[int, ...]) -> None:
     for nodes in sizes:
         figures = formed(nodes) | {"rest": rest(nodes), "at_once": grow(nodes, 0.0), "in_turn": grow(nodes, 10_000.0)}
         click.echo("\n  ".join([f"{nodes} nodes:", *(f"{name}: {value}" for name, value in figures.items())]))
-        record("scale", label=label, nodes=nodes, shards=NODE_SHARDS * nodes, **figures)
+        record("scale", key=("nodes",), nodes=nodes, shards=NODE_SHARDS * nodes, **figures)
 
 
 if __name__ == "__main__":

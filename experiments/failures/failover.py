@@ -251,7 +251,7 @@ def main(part: str, kills: int, stops: int, partitions: int, per_s: float, keys:
     if part != "trials":
         found = timeline(settings, namespaces=lack is None)
         click.echo(told_of(found))
-        record("failover", part="timeline", quick=quick, settings=settings._asdict(), **found)
+        record("failover", key=("part", "fault"), part="timeline", quick=quick, settings=settings._asdict(), **found)
     lost = 0
     for series in (
         Series("SIGKILL of a primary", kills, "kill", True, 1.5, KILL_LIMITS_MS),
@@ -264,7 +264,7 @@ def main(part: str, kills: int, stops: int, partitions: int, per_s: float, keys:
             found = run(series)
             lost += found["lost"]
             click.echo(told(found))
-            record("failover", part="trials", quick=quick, **found)
+            record("failover", key=("part", "fault"), part="trials", quick=quick, **found)
     sys.exit(1 if lost else 0)
 
 

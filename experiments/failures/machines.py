@@ -40,7 +40,7 @@ def main(engines: tuple[str, ...]) -> None:
             (torment_over_ssh if on == "ssh" else torment_on_slurm)(trial)
             site.run("zkv-launch stop")
         click.echo(f"{on}: {json.dumps(trial.figures)}")
-        record("machines", on=on, **trial.figures)
+        record("machines", key=("on",), on=on, **trial.figures)
         if trial.figures["lost"] or trial.figures["errors"]:
             sys.exit(1)
 

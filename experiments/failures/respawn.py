@@ -63,18 +63,15 @@ def trial(victims: list[str], keys: int) -> dict[str, Any]:
 
 def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
     """Return the values that the report quotes. Each record is one trial."""
-    rows = [
-        one for one in records if (one["commit"], one["command"]) == (records[-1]["commit"], records[-1]["command"])
-    ]
-    healed_s = [took_s for row in rows for took_s in row["healed_s"]]
+    healed_s = [took_s for row in records for took_s in row["healed_s"]]
     return {
-        "respawn_trials": f"{len(rows)}",
-        "respawn_whole": f"{sum(row['whole'] for row in rows)}",
+        "respawn_trials": f"{len(records)}",
+        "respawn_whole": f"{sum(row['whole'] for row in records)}",
         "respawn_healed_least": f"{min(healed_s):.1f} s",
         "respawn_healed_most": f"{max(healed_s):.1f} s",
-        "respawn_acknowledged": f"{sum(row['acknowledged'] for row in rows):,}",
-        "respawn_lost": f"{sum(row['lost'] + row['missing'] for row in rows)}",
-        "respawn_errors": f"{sum(row['errors'] for row in rows)}",
+        "respawn_acknowledged": f"{sum(row['acknowledged'] for row in records):,}",
+        "respawn_lost": f"{sum(row['lost'] + row['missing'] for row in records)}",
+        "respawn_errors": f"{sum(row['errors'] for row in records)}",
     }
 
 

@@ -174,9 +174,7 @@ class Model:
     def _send(self, request: Request) -> None:
         request.attempt += 1
         self.tries += 1
-        timeout_ms = (
-            min(ATTEMPT_MS * 2 ** (request.attempt - 1), ATTEMPT_MAX_MS) if self.retries.pauses else ATTEMPT_MS
-        )
+        timeout_ms = min(ATTEMPT_MS * 2 ** (request.attempt - 1), ATTEMPT_MAX_MS) if self.retries.pauses else ATTEMPT_MS
         self._at(self.now_ms + timeout_ms, self._time_out, request)
         node = self._nodes[request.node]
         queue = node.again if self.rule.new_first and request.attempt > 1 else node.new

@@ -211,7 +211,13 @@ def main(names: tuple[str, ...]) -> None:
         for test, why in failed.items():
             print(f"  {test}: {why}")
         record(
-            "suites", suite=name, version=version(SUITES[name].package), passed=passed, failed=failed, skipped=skipped
+            "suites",
+            key=("suite",),
+            suite=name,
+            version=version(SUITES[name].package),
+            passed=passed,
+            failed=failed,
+            skipped=skipped,
         )
     sys.exit(unexplained > 0)
 

@@ -64,7 +64,9 @@ class Seconds(click.ParamType):  # type: ignore[type-arg]  # generic only since 
         match = re.fullmatch(r"(\d+\.?\d*|\.\d+)(ms|s|m|h|)", value)
         seconds = float(match[1]) * self.UNITS[match[2]] if match else 0.0
         if not 0.001 <= seconds <= 86400:
-            self.fail(f"invalid time {value!r}: give a time from 1ms to 24h, such as 60s, 0.5s, 500ms or 2m", param, ctx)
+            self.fail(
+                f"invalid time {value!r}: give a time from 1ms to 24h, such as 60s, 0.5s, 500ms or 2m", param, ctx
+            )
         return seconds
 
 
@@ -203,13 +205,13 @@ def measured(
     with ExitStack() as stack:
         cluster, file = cluster_of(stack, nodes, replicas, shard_map, churn)
         load = Load(settings, cluster.manager)
-        gone_back = Churn(file, cluster.manager, settings.seed) if churn else None
+        churner = Churn(file, cluster.manager, settings.seed) if churn else None
         gc.collect()
         gc.freeze()  # existing objects are not traversed while latencies are measured
         show = stack.enter_context(progress("load", "requests"))
-        with gone_back or nullcontext(), asyncio.Runner(loop_factory=exact_loop) as runner:
+        with churner or nullcontext(), asyncio.Runner(loop_factory=exact_loop) as runner:
             runner.run(load.run(show))
-        return load, cluster.names, gone_back
+        return load, cluster.names, churner
 
 
 @experiment(__doc__)
@@ -229,8 +231,10 @@ def measured(
 @click.option(
     "--churn",
     is_flag=True,
-    help=("Remove replicas from FILE and put them back during the run. FILE is restored at the end. Without "
-"--shard-map, a temporary file is used."),
+    help=(
+        "Remove replicas from FILE and put them back during the run. FILE is restored at the end. Without "
+        "--shard-map, a temporary file is used."
+    ),
 )
 @click.option("--seed", type=int, default=1, show_default=True, help="Seed for the sequence of keys.")
 @click.option("--quick", is_flag=True, help=f"Run for at most {QUICK_S:g} seconds.")
@@ -248,23 +252,24 @@ def main(
     if not round(settings.get_qps * settings.duration_s) + round(settings.set_qps * settings.duration_s):
         raise click.UsageError("the run would send no requests: raise --get-qps, --set-qps or --duration")
     try:
-        load, names, gone_back = measured(settings, nodes, replicas, shard_map, churn)
+        load, names, churner = measured(settings, nodes, replicas, shard_map, churn)
     except (ZkvError, LaunchError, OSError) as error:
         raise click.ClickException(str(error)) from None
     verdict = judge(load.puts, load.gets)
     click.echo(report(load, verdict))
     churned: dict[str, Any] | None = None
-    if gone_back is not None:
-        churned = {"removed": gone_back.removed, "put_back": gone_back.put_back, "followed_ms": gone_back.followed_ms}
-        longest_ms = max(gone_back.followed_ms, default=0.0)
+    if churner is not None:
+        churned = {"removed": churner.removed, "put_back": churner.put_back, "followed_ms": churner.followed_ms}
+        longest_ms = max(churner.followed_ms, default=0.0)
         click.echo(
-            (f"Replicas were removed {gone_back.removed} times and put back {gone_back.put_back} times; the cluster "
-f"followed within {longest_ms:.0f} ms")
+            f"Replicas were removed {churner.removed} times and put back {churner.put_back} times; the cluster "
+            f"followed within {longest_ms:.0f} ms"
         )
     for story in verdict.stories:
         click.echo(f"wrong: {story}", err=True)
     record(
         "stress",
+        key=("settings", "shard_map", "with_churn"),
         quick=quick,
         nodes=len(names),
         replicas=replicas if shard_map is None else None,
@@ -277,6 +282,7 @@ f"followed within {longest_ms:.0f} ms")
         gets_with_value=verdict.found,
         margin_ms=MARGIN_MS,
         qps=round(sum(load.requests.values()) / load.tally.seconds, 6),
+        with_churn=churn,
         churn=churned,
         **load.tally.figures(),
     )

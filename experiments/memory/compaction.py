@@ -85,7 +85,7 @@ class Timed(Compactor):
             self.own_ms.append(self.took_ms[-1] - 1000 * waited_s)
 
 
-def cleaning(keys: int, size: int, batch: int, seconds: float) -> dict[str, Any]:
+def compaction(keys: int, size: int, batch: int, seconds: float) -> dict[str, Any]:
     """Run one load and return the WAL size and compaction pauses."""
     (port,) = free_ports(1)
     manager, largest, look_ms = f"tcp://127.0.0.1:{port}", 0, 0.0
@@ -132,15 +132,15 @@ def start(keys: int, batch: int) -> dict[str, Any]:
 
 
 @experiment(__doc__)
-@click.option("--part", type=click.Choice(["cleaning", "starts"]), default="cleaning", show_default=True)
+@click.option("--part", type=click.Choice(["compaction", "starts"]), default="compaction", show_default=True)
 @click.option("--seconds", default=20.0, show_default=True, help="compaction: how long keys are overwritten.")
 @click.option("--keys", default=1_000_000, show_default=True, help="starts: number of keys.")
 @click.option("--batch", default=1000, show_default=True, help="starts: keys in a call.")
 def main(part: str, seconds: float, keys: int, batch: int) -> None:
     gc_tuning.configure()
-    for figures in [start(keys, batch)] if part == "starts" else (cleaning(*load, seconds) for load in LOADS):
+    for figures in [start(keys, batch)] if part == "starts" else (compaction(*load, seconds) for load in LOADS):
         click.echo("\n".join(f"{name.replace('_', ' ')}: {figure}" for name, figure in figures.items()) + "\n")
-        record("compaction", part=part, **figures)
+        record("compaction", key=("part", "value_bytes", "batch"), part=part, **figures)
 
 
 if __name__ == "__main__":

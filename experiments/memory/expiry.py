@@ -83,8 +83,8 @@ class Flow(NamedTuple):
 
     @classmethod
     def of(cls, settings: Settings) -> Flow:
-        """Return the flow for these settings. Half of the writes expire, `expiring_per_s`; the other half are overwritten
-        before."""
+        """Return the flow for these settings. Half of the writes expire, `expiring_per_s`; the other half are
+        overwritten before."""
         space = settings.keys * 4 // 3
         return cls(space, space / (2 * settings.expiring_per_s), settings.seed)
 
@@ -304,7 +304,9 @@ def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
 @click.option("--part", type=click.Choice(["lag", "writes", "all"]), default="all", show_default=True)
 @click.option("--keys", default=1_000_000, show_default=True, help="Keys with a TTL.")
 @click.option("--expiring-per-s", default=5000, show_default=True, help="How many of them expire each second.")
-@click.option("--seconds", default=6.0, show_default=True, help="Length of each measurement; lag runs ten times as long.")
+@click.option(
+    "--seconds", default=6.0, show_default=True, help="Length of each measurement; lag runs ten times as long."
+)
 @click.option("--runs", default=3, show_default=True, help="Clusters of each kind.")
 @click.option("--singles-per-s", default=200, show_default=True)
 @click.option("--batches-per-s", default=50, show_default=True, help=f"Batches of {BATCH} keys per second.")
@@ -320,7 +322,7 @@ def main(part: str, quick: bool, **options: Any) -> None:
         for name, figure in found.items():
             if name != "samples":
                 click.echo(f"{name.replace('_', ' ')}: {figure}")
-        record("expiry", part="lag", quick=quick, settings=settings._asdict(), **found)
+        record("expiry", key=("part",), part="lag", quick=quick, settings=settings._asdict(), **found)
         wrong = found["reads_at_expiry_wrong"] + found["reads_before_expiry_wrong"]
         good &= found["lag_p99_ms_worst"] <= LAG_LIMIT_MS and not wrong
     if part in ("writes", "all"):
@@ -329,7 +331,7 @@ def main(part: str, quick: bool, **options: Any) -> None:
             click.echo(f"{what}: p99 {found[f'{what}_p99_ms']} ms, {found[f'{what}_p99_times']} times")
             good &= found[f"{what}_p99_times"] <= P99_TIMES
         click.echo(f"an idle node, ms of CPU time per second: {found['idle_cpu_ms_per_s']}")
-        record("expiry", part="writes", quick=quick, settings=settings._asdict(), **found)
+        record("expiry", key=("part",), part="writes", quick=quick, settings=settings._asdict(), **found)
     sys.exit(0 if good else 1)
 
 

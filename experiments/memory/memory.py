@@ -330,7 +330,7 @@ def main(part: str, quick: bool, **options: Any) -> None:
     good = True
 
     def note(name: str, found: dict[str, Any]) -> None:
-        record("memory", part=name, quick=quick, settings=settings._asdict(), **found)
+        record("memory", key=("part",), part=name, quick=quick, settings=settings._asdict(), **found)
 
     if part in ("bytes", "all"):
         found = measure_bytes(settings)

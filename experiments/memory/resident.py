@@ -33,7 +33,7 @@ def main(limit_mib: int, names: tuple[str, ...]) -> None:
         figures = run(WORKLOADS[name], limit)
         peak, account = figures["peak_bytes"] // MIB, figures["account_bytes"] // MIB
         print(f"{name}: peak {peak} MiB of {bound // MIB} allowed, entries {account} MiB, {figures['wrong']} wrong")
-        record("resident", workload=name, limit_bytes=limit, bound_bytes=bound, **figures)
+        record("resident", key=("workload",), workload=name, limit_bytes=limit, bound_bytes=bound, **figures)
         failed |= figures["peak_bytes"] > bound or figures["wrong"] > 0
     sys.exit(int(failed))
 

@@ -420,8 +420,10 @@ def failover_timeline(drawn: Figure, line: Line) -> None:
         )
     settings = line["settings"]
     drawn.suptitle(
-        (f"{settings['per_s']:g} operations per second on {settings['keys']:,} keys "
-"(red: fault; grey: until healthy and balanced)"),
+        (
+            f"{settings['per_s']:g} operations per second on {settings['keys']:,} keys "
+            "(red: fault; grey: until healthy and balanced)"
+        ),
         fontsize=10,
     )
 
@@ -452,14 +454,14 @@ def failover_interruptions(drawn: Figure, line: Line) -> None:
 
 
 def moment_of(line: Line) -> Hashable:
-    """When a trial ended: each has a line of its own."""
+    """Return the time of a trial, which identifies its line."""
     return line["when"]
 
 
 @figure("respawn", each=moment_of)
 def respawn(drawn: Figure, line: Line) -> None:
     axes = drawn.subplots()
-    lines = [one for one in line["lines"] if (one["commit"], one["command"]) == (line["commit"], line["command"])]
+    lines = line["lines"]
     bars(
         axes,
         ["+".join(name.removeprefix("server") for name in one["victims"]) for one in lines],
@@ -497,9 +499,7 @@ def striping(drawn: Figure, line: Line) -> None:
     latency.legend(ncols=2, loc="upper center", fontsize=7)
     fatal = [100 * count / rows[0]["pairs"] for count in medians("fatal_pairs")]
     lost = [100 * part for part in medians("lost_part")]
-    bars(
-        risk, names, {"pairs that lose data": (fatal, RED), "keys that such a pair loses": (lost, GREY)}, "{:.0f}"
-    )
+    bars(risk, names, {"pairs that lose data": (fatal, RED), "keys that such a pair loses": (lost, GREY)}, "{:.0f}")
     risk.set_ylabel("%")
     risk.set_title("two simultaneous crashes")
     risk.set_ylim(0, risk.get_ylim()[1] * 1.25)
@@ -561,20 +561,15 @@ SCALE_CURVES: Final = (
     ("Growing tenfold at once, s", "at_once", "took_ms", 1e3),
 )
 """Title, part of the line, figure, divisor."""
-SCALE_STATES: Final = {"before": ("at first", GREY), "now": ("with slices", ORANGE), "relays": ("with relays", BLUE)}
 
 
-@figure("scale", size=(8.4, 7.0), each=lambda line: (line["label"], line["nodes"]))
+@figure("scale", size=(8.4, 7.0), each=lambda line: line["nodes"])
 def scale(drawn: Figure, line: Line) -> None:
     """Draw the manager's costs by cluster size. The axes are linear, so superlinear growth bends upwards."""
     lines = sorted(line["lines"], key=lambda one: one["nodes"])
     for axes, (title, part, name, divisor) in zip(drawn.subplots(3, 3).flat, SCALE_CURVES, strict=True):
-        for label in sorted({one["label"] for one in lines}):
-            points = [(one["nodes"], one[part][name] / divisor) for one in lines if one["label"] == label]
-            legend, color = SCALE_STATES.get(label, (label, GREEN))
-            axes.plot(*zip(*points, strict=True), marker=".", color=color, label=legend)
+        axes.plot([one["nodes"] for one in lines], [one[part][name] / divisor for one in lines], marker=".", color=BLUE)
         axes.set(title=title, xlabel="nodes", xlim=(0, None), ylim=(0, 1.1 * axes.get_ylim()[1]))
-    drawn.axes[0].legend()
 
 
 # --- throughput -----------------------------------------------------------------------------------------------------
@@ -671,8 +666,10 @@ def throughput(drawn: Figure, line: Line) -> None:
         axes.set_title(CLIENTS[client])
     legend(drawn, sides_of(lines))
     drawn.suptitle(
-        (f"Half puts, half gets on {line['nodes']} nodes; {fewest} client process{'es' * (fewest > 1)}; median and "
-f"range of {line['runs']} interleaved runs"),
+        (
+            f"Half puts, half gets on {line['nodes']} nodes; {fewest} client process{'es' * (fewest > 1)}; median and "
+            f"range of {line['runs']} interleaved runs"
+        ),
         fontsize=10,
     )
 

@@ -1,5 +1,8 @@
-"""Makes the command of an experiment, appends its results to results/, and reads them: JSON lines with the command,
-commit, machine, versions and time."""
+"""Define the command of an experiment, and write and read its results.
+
+Each experiment has one file in results/, which holds the current run of each configuration. A line is a JSON object
+with the measurements and the command, commit, machine, versions and time. Older runs are in the git history.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ import platform
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,6 +22,9 @@ ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "results"
 NO_RECORD: Final = "--no-record"
 
+_written: set[str] = set()
+"""The lines that this process has recorded. They belong to one run, so they never replace each other."""
+
 
 def _commit() -> str:
     command = ["git", "-C", str(ROOT), "rev-parse", "--short", "HEAD"]
@@ -27,19 +33,19 @@ def _commit() -> str:
 
 
 def experiment(text: str | None) -> Callable[[Callable[..., None]], click.Command]:
-    """Return the decorated function is the script's command; `text` is what --help says."""
+    """Return a decorator that makes a function the command of a script, with `text` as its help."""
     option = click.Option(
-        [f"--record/{NO_RECORD}"], default=True, expose_value=False, help="Whether figures are appended to results/."
+        [f"--record/{NO_RECORD}"], default=True, expose_value=False, help="Save the results in results/."
     )
     return click.command(help=text, params=[option])
 
 
 class Damaged(Exception):
-    """A file of results/ cannot be read; the text says which, and where."""
+    """A file in results/ cannot be parsed."""
 
 
 def recorded(name: str) -> list[dict[str, Any]]:
-    """All results of an experiment, the newest last. Raises Damaged."""
+    """Return the recorded lines of an experiment, oldest first. Raises Damaged."""
     file = RESULTS / f"{name}.jsonl"
     lines = []
     for number, text in enumerate(file.read_text().splitlines() if file.exists() else (), 1):
@@ -47,12 +53,16 @@ def recorded(name: str) -> list[dict[str, Any]]:
             lines.append(json.loads(text))
         except ValueError as error:
             where = f"line {number} of results/{file.name}"
-            raise Damaged(f"{where} is cut off or damaged ({error}): delete it, or take it from git") from None
+            raise Damaged(f"{where} is truncated or damaged ({error}): delete it or restore it from git") from None
     return lines
 
 
-def record(name: str, **figures: Any) -> None:
-    """Append one result to the file of that name in results/, unless the command says --no-record."""
+def record(name: str, *, key: Sequence[str] = (), **figures: Any) -> None:
+    """Save one result in the experiment's file, unless the command line has --no-record.
+
+    `key` names the fields that identify a configuration. The result replaces the lines of earlier runs that have the
+    same values in these fields, or all of them if there is no key. A quick run never replaces a full run.
+    """
     if NO_RECORD in sys.argv:
         return
     import msgpack
@@ -73,5 +83,19 @@ def record(name: str, **figures: Any) -> None:
         },
         **figures,
     }
-    with (RESULTS / f"{name}.jsonl").open("a") as file:
-        file.write(json.dumps(line) + "\n")
+    _replace(name, json.loads(json.dumps(line)), key)  # the round trip makes tuples comparable with recorded lists
+
+
+def _replace(name: str, line: dict[str, Any], key: Sequence[str]) -> None:
+    lines = recorded(name)
+    previous = [
+        old
+        for old in lines
+        if json.dumps(old) not in _written and all(old.get(field) == line.get(field) for field in key)
+    ]
+    if line.get("quick") and not all(old.get("quick") for old in previous):
+        return
+    _written.add(json.dumps(line))
+    partial = RESULTS / f"{name}.partial"
+    partial.write_text("".join(json.dumps(one) + "\n" for one in (*lines, line) if one not in previous))
+    partial.replace(RESULTS / f"{name}.jsonl")

@@ -150,8 +150,8 @@ class RedisServers(Closing):
         return len(ranges) == self.masters and all(len(one) == 3 + self.replicas for one in ranges)
 
     def _has_all(self, number: int) -> bool:
-        """Return whether a replica has caught up with its master. Both are asked, because the master hears from it only once a
-        second."""
+        """Return whether a replica has caught up with its master. Both are asked, because the master hears from it only
+        once a second."""
         master = self._links[number % self.masters].info("replication")
         replica = self._links[number].info("replication")
         return bool(

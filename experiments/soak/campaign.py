@@ -31,8 +31,8 @@ QUOTED: Final = {"killed": "kills", "paused": "pauses", "cut_off": "nodes cut of
 
 
 def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """Return the values that the report quotes, from the longest recorded run."""
-    newest = max(records, key=lambda record: (round(record["seconds"] / 60), record["when"]))
+    """Return the values that the report quotes."""
+    newest = records[-1]
     found = {f"campaign_{name}": f"{newest[name]:,}" for name in ("operations", "faults", "unknown")}
     found |= {f"campaign_{name}": f"{newest[name]:,}" for name in ("lost", "stale", "doubled", "other")}
     found["campaign_minutes"] = f"{newest['seconds'] / 60:.0f} minutes"
@@ -51,7 +51,7 @@ def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
 def main(minutes: float, quick: bool, seed: int | None, per_s: float) -> None:
     figures = run_chaos_test(QUICK_MINUTES if quick else minutes, seed, per_s)
     click.echo(format_report(figures))
-    record("campaign", **figures)
+    record("campaign", quick=quick, **figures)
     sys.exit(1 if figures["violations"] else 0)
 
 

@@ -31,16 +31,16 @@ QUICK_MINUTES: Final = 0.5
 
 
 def quotes(records: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """Return the values that the report quotes, from the recorded run with the most seeds."""
-    most = max(records, key=lambda record: record["seeds"])
+    """Return the values that the report quotes."""
+    newest = records[-1]
     return {
-        "prove_minutes": f"{most['seconds'] / 60:.0f} minutes",
-        "prove_seeds": f"{most['seeds']:,}",
-        "prove_hours": f"{most['simulated_hours']:.1f} hours",
-        "prove_operations": f"{most['operations']:,}",
-        "prove_faults": f"{sum(most['faults'].values()):,}",
-        "prove_violations": f"{most['violations']:,}",
-        "prove_rules": f"{len(most['rules'])} of {len(most['rules']) + len(most['rules_not_exercised'])}",
+        "prove_minutes": f"{newest['seconds'] / 60:.0f} minutes",
+        "prove_seeds": f"{newest['seeds']:,}",
+        "prove_hours": f"{newest['simulated_hours']:.1f} hours",
+        "prove_operations": f"{newest['operations']:,}",
+        "prove_faults": f"{sum(newest['faults'].values()):,}",
+        "prove_violations": f"{newest['violations']:,}",
+        "prove_rules": f"{len(newest['rules'])} of {len(newest['rules']) + len(newest['rules_not_exercised'])}",
     }
 
 
@@ -57,7 +57,7 @@ def main(minutes: float, quick: bool) -> None:
     for name in ("seeds", "simulated_hours", "operations", "violations"):
         click.echo(f"{name.replace('_', ' ')}: {figures[name]:,}")
     click.echo(f"rules exercised: {len(figures['rules'])} of {len(RULE_COUNTERS)}")
-    record("prove", **figures)
+    record("prove", quick=quick, **figures)
     sys.exit(done.returncode)
 
 

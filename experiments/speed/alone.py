@@ -196,7 +196,9 @@ def main(commit: str, rounds: int, wanted: str) -> None:
                     print(f", target {aim:g}: {'reached' if median >= aim else 'MISSED'}", end="")
                 print(flush=True)
                 figures[name] = round(median, 3)
-            record("alone", before=commit, row=row.name, rounds=rounds, times_as_fast=figures, aims=row.aims)
+            record(
+                "alone", key=("row",), before=commit, row=row.name, rounds=rounds, times_as_fast=figures, aims=row.aims
+            )
 
 
 if __name__ == "__main__":

@@ -137,10 +137,10 @@ class FloorClient(_Dealers):
         return found
 
 
-class _Loose:
+class _Pending:
     """Operations of coroutines that wait for the next message of their kind to their node."""
 
-    __slots__ = ("futures", "keys", "shards", "in_flight", "values")
+    __slots__ = ("futures", "in_flight", "keys", "shards", "values")
 
     def __init__(self) -> None:
         self.in_flight = 0
@@ -160,8 +160,8 @@ class AsyncFloorClient(_Dealers):
     def __init__(self, endpoints: Sequence[str]) -> None:
         super().__init__(endpoints)
         self._loop = asyncio.get_running_loop()
-        self._loose = {(node, kind): _Loose() for node in range(len(endpoints)) for kind in (GET, PUT)}
-        self._in_flight: dict[int, tuple[_Loose, list[asyncio.Future[Any]]]] = {}
+        self._pending = {(node, kind): _Pending() for node in range(len(endpoints)) for kind in (GET, PUT)}
+        self._in_flight: dict[int, tuple[_Pending, list[asyncio.Future[Any]]]] = {}
         self._scheduled = False
         self._descriptors: list[Any] = [socket.getsockopt(zmq.FD) for socket in self._dealers]
         for descriptor in self._descriptors:
@@ -183,12 +183,12 @@ class AsyncFloorClient(_Dealers):
 
     def _ask(self, kind: int, key: str, value: Any) -> asyncio.Future[Any]:
         shard = shard_of(key, SHARDS)
-        loose = self._loose[self._primaries[shard], kind]
+        pending = self._pending[self._primaries[shard], kind]
         future = self._loop.create_future()
-        loose.shards.append(shard)
-        loose.keys.append(key)
-        loose.values.append(value)
-        loose.futures.append(future)
+        pending.shards.append(shard)
+        pending.keys.append(key)
+        pending.values.append(value)
+        pending.futures.append(future)
         self._schedule()
         return future
 
@@ -211,20 +211,20 @@ class AsyncFloorClient(_Dealers):
             self._send()
 
     def _send(self) -> None:
-        for (node, kind), loose in self._loose.items():
-            if not loose.keys or loose.in_flight >= SHARED_WINDOW:
+        for (node, kind), pending in self._pending.items():
+            if not pending.keys or pending.in_flight >= SHARED_WINDOW:
                 continue
             self._number += 1
-            values = loose.values if kind == PUT else None
-            frame = pack((kind, self._number, pack_u16(loose.shards), loose.keys, values))
-            self._in_flight[self._number] = loose, loose.futures
-            loose.in_flight += 1
-            loose.clear()
+            values = pending.values if kind == PUT else None
+            frame = pack((kind, self._number, pack_u16(pending.shards), pending.keys, values))
+            self._in_flight[self._number] = pending, pending.futures
+            pending.in_flight += 1
+            pending.clear()
             self._dealers[node].send(frame, zmq.NOBLOCK)
 
     def _answered(self, number: int, values: Sequence[Any] | None) -> None:
-        loose, futures = self._in_flight.pop(number)
-        loose.in_flight -= 1
+        pending, futures = self._in_flight.pop(number)
+        pending.in_flight -= 1
         for future, value in zip(futures, values or [None] * len(futures), strict=True):
             if not future.done():
                 future.set_result(value)

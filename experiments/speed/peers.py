@@ -24,14 +24,14 @@ from experiments.speed.floor import FloorServers
 from experiments.speed.sides import (
     TIMEOUT_S,
     Awaited,
-    FloorFace,
+    FloorStoreClient,
     Get,
     Open,
     Put,
-    RedisFace,
+    RedisStoreClient,
     Servers,
-    ZkvFace,
     ZkvServers,
+    ZkvStoreClient,
 )
 from tests.support.processes import Children, free_ports
 from zkv.launcher.ports import HOST
@@ -65,7 +65,7 @@ class MemcachedServers(Open):
         """Do nothing: there are no replicas."""
 
 
-class MemcachedFace(Open):
+class MemcachedStoreClient(Open):
     """pymemcache. A put waits until the server has it: by default pymemcache does not."""
 
     def __init__(self, address: Sequence[tuple[str, int]]) -> None:
@@ -117,7 +117,7 @@ def _end_with_parent(parent: int) -> None:
     threading.Thread(target=watch, daemon=True).start()
 
 
-class ManagerDictFace(Open):
+class ManagerDictStoreClient(Open):
     """A proxy of the dict. It puts many in one call, but gets one by one."""
 
     def __init__(self, proxy: Any) -> None:
@@ -158,8 +158,8 @@ class Peer(NamedTuple):
 
     servers: Callable[[int, int], Servers]
     """Starts the servers, given the number of nodes, and of copies of each key."""
-    face: Callable[[Any], Any]
-    """Makes a client, a `Face`, for an address."""
+    store_client: Callable[[Any], Any]
+    """Makes a client, a `StoreClient`, for an address."""
     clients: frozenset[str]
     """Which kinds of clients it has."""
     missing: Callable[[], str] = _nothing
@@ -169,16 +169,16 @@ class Peer(NamedTuple):
 
 
 PEERS: Final[dict[str, Peer]] = {
-    "zkv": Peer(ZkvServers, ZkvFace, frozenset(CLIENTS)),
-    "floor": Peer(FloorServers, FloorFace, frozenset(CLIENTS)),
+    "zkv": Peer(ZkvServers, ZkvStoreClient, frozenset(CLIENTS)),
+    "floor": Peer(FloorServers, FloorStoreClient, frozenset(CLIENTS)),
     "redis": Peer(
         lambda nodes, copies: redis_servers.RedisServers(nodes, copies - 1),
-        RedisFace,
+        RedisStoreClient,
         frozenset(CLIENTS),
         redis_servers.missing,
     ),
-    "memcached": Peer(MemcachedServers, MemcachedFace, frozenset((ONE, BATCHED)), memcached_missing),
-    "manager-dict": Peer(ManagerDict, ManagerDictFace, frozenset((ONE, BATCHED)), slow_batches=True),
+    "memcached": Peer(MemcachedServers, MemcachedStoreClient, frozenset((ONE, BATCHED)), memcached_missing),
+    "manager-dict": Peer(ManagerDict, ManagerDictStoreClient, frozenset((ONE, BATCHED)), slow_batches=True),
 }
 """By name, in the order in which they are measured."""
 

@@ -133,8 +133,10 @@ def main(
         rows = report(copies, found)
         record(
             "redis_py",
+            key=("replicas", "cases"),
             nodes=nodes,
             replicas=copies,
+            cases=None if set(cases) == set(CASES) else sorted(cases),
             runs=runs,
             seconds=seconds,
             seed=seed,

@@ -25,7 +25,7 @@ Awaited = tuple[Callable[[str, Any], Coroutine[Any, Any, Any]], Callable[[str], 
 """put and get of an asynchronous client."""
 
 
-class Face(Protocol):
+class StoreClient(Protocol):
     """A context manager: a client of a cluster. It is closed with the block."""
 
     put: Put
@@ -57,7 +57,7 @@ class Servers(Protocol):
         """Wait until no copy lags behind, so that this does not slow down the next measurement."""
 
 
-class Side(Face, Protocol):
+class Side(StoreClient, Protocol):
     """A context manager that starts a cluster and connects to it; it ends with the block."""
 
     put_on_all: Put
@@ -96,7 +96,7 @@ class ZkvServers(Open):
         """Do nothing: acknowledged writes are already on all replicas."""
 
 
-class ZkvFace(Open):
+class ZkvStoreClient(Open):
     """`zkv.Client`, and `zkv.AsyncClient`."""
 
     def __init__(self, manager: str) -> None:
@@ -123,7 +123,7 @@ class ZkvFace(Open):
             yield kv.put, kv.get
 
 
-class ZkvSide(ZkvFace):
+class ZkvSide(ZkvStoreClient):
     """zkv: every write is on all copies when it returns."""
 
     behind_s = 0.0
@@ -145,7 +145,7 @@ class ZkvSide(ZkvFace):
         return 0
 
 
-class FloorFace(FloorClient):
+class FloorStoreClient(FloorClient):
     """The floor's clients."""
 
     def __init__(self, endpoints: Sequence[str]) -> None:
@@ -158,7 +158,7 @@ class FloorFace(FloorClient):
             yield kv.put, kv.get
 
 
-class RedisFace(Open):
+class RedisStoreClient(Open):
     """redis-py, with hiredis."""
 
     def __init__(self, address: tuple[str, int]) -> None:
@@ -201,7 +201,7 @@ class RedisFace(Open):
             yield client.set, client.get
 
 
-class RedisSide(RedisFace):
+class RedisSide(RedisStoreClient):
     """Redis Cluster through redis-py: a write is on its master when it returns, replicas follow."""
 
     behind_s = 0.0

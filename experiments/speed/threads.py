@@ -70,7 +70,16 @@ def main(nodes: tuple[int, ...], copies: int, threads: int, runs: int, seconds: 
                 gain = statistics.median(second / first for first, second in pairs)
                 figures[kind] = {"one": round(one), "many": round(many), "times": round(gain, 2)}
                 print(f"{count} nodes, {kind}: one thread {one:,.0f}, {threads} {many:,.0f} per second: {gain:.2f}×")
-        record("threads", nodes=count, copies=copies, threads=threads, runs=runs, seconds=seconds, **figures)
+        record(
+            "threads",
+            key=("nodes",),
+            nodes=count,
+            copies=copies,
+            threads=threads,
+            runs=runs,
+            seconds=seconds,
+            **figures,
+        )
 
 
 if __name__ == "__main__":

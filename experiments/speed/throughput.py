@@ -33,7 +33,7 @@ import click
 sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
 from experiments.shared.record import experiment, record
 from experiments.speed.peers import ASYNCIO, BATCHED, CLIENTS, ONE, PEERS, Peer, present, versions
-from experiments.speed.throughput_clients import Crew, Task, done
+from experiments.speed.throughput_clients import ClientPool, Task, done
 from experiments.speed.throughput_rounds import rounds
 from experiments.speed.throughput_table import Rates, show, summary
 from zkv.cli.common.live import progress
@@ -80,11 +80,11 @@ def compare(clients: tuple[str, ...], processes: tuple[int, ...], names: list[st
         for number, (copies, _, name) in enumerate(turns):
             told(number, len(turns))
             peer = PEERS[name]
-            with peer.servers(nodes, copies) as servers, Crew(peer, servers.address, max(processes)) as crew:
+            with peer.servers(nodes, copies) as servers, ClientPool(peer, servers.address, max(processes)) as pool:
                 for task in tasks_for(peer, clients, settings):
                     for count in processes:
                         servers.settle()
-                        rate = crew.ops_per_s(task, count)
+                        rate = pool.ops_per_s(task, count)
                         rates[copies, task.client, count].setdefault(name, []).append(rate)
                         counts[name, task.client, count] = done(task, count)
         told(len(turns), len(turns))
@@ -102,6 +102,7 @@ def compare(clients: tuple[str, ...], processes: tuple[int, ...], names: list[st
         show(title, found, "ops/s", asked)
         record(
             "throughput",
+            key=("part", "client", "figure", "processes", "replicas"),
             part="operations",
             client=client,
             processes=count,

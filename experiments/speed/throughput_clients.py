@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from experiments.shared.filling import key_of, value_of
 from experiments.speed.peers import ASYNCIO, BATCHED, ONE, PIPELINED, Peer
-from experiments.speed.sides import Awaited, Face, Open
+from experiments.speed.sides import Awaited, Open, StoreClient
 from tests.support.processes import answer, running
 
 GETS: Final = "gets"
@@ -68,9 +68,9 @@ def _items(task: Task, first: int, count: int) -> list[tuple[str, bytes]]:
     return [(key_of(number), value_of(number, task.value_bytes)) for number in range(first, first + count)]
 
 
-def one(face: Face, task: Task, first: int, ready: Ready) -> Ran:
+def one(store_client: StoreClient, task: Task, first: int, ready: Ready) -> Ran:
     """Alternate puts and gets of the same key, one at a time."""
-    put, get = face.put, face.get
+    put, get = store_client.put, store_client.get
     items = _items(task, first, task.operations // 2)
     for key, value in items[:WARM_OPERATIONS]:
         put(key, value)
@@ -83,11 +83,11 @@ def one(face: Face, task: Task, first: int, ready: Ready) -> Ran:
     return began_s, time.monotonic()
 
 
-def gets(face: Face, task: Task, first: int, ready: Ready) -> Ran:
+def gets(store_client: StoreClient, task: Task, first: int, ready: Ready) -> Ran:
     """Make single gets. All keys have the same value, because the echo server has only one."""
     keys, value = [key_of(number) for number in range(first, first + WARM_OPERATIONS)], value_of(0, task.value_bytes)
-    get = face.get
-    face.put_batch(dict.fromkeys(keys, value))
+    get = store_client.get
+    store_client.put_batch(dict.fromkeys(keys, value))
     for key in keys:
         _check(get(key) == value)
     ready()
@@ -97,9 +97,9 @@ def gets(face: Face, task: Task, first: int, ready: Ready) -> Ran:
     return began_s, time.monotonic()
 
 
-def puts(face: Face, task: Task, first: int, ready: Ready) -> Ran:
+def puts(store_client: StoreClient, task: Task, first: int, ready: Ready) -> Ran:
     """Make single puts, and check the values afterwards."""
-    put = face.put
+    put = store_client.put
     items = _items(task, first, task.operations)
     for key, value in items[:WARM_OPERATIONS]:
         put(key, value)
@@ -108,7 +108,7 @@ def puts(face: Face, task: Task, first: int, ready: Ready) -> Ran:
     for key, value in items:
         put(key, value)
     ended_s = time.monotonic()
-    _check(face.get_batch([key for key, _ in items]) == [value for _, value in items])
+    _check(store_client.get_batch([key for key, _ in items]) == [value for _, value in items])
     return began_s, ended_s
 
 
@@ -120,52 +120,52 @@ def _batches(task: Task, first: int, size: int) -> list[dict[str, bytes]]:
     ]
 
 
-def batched(face: Face, task: Task, first: int, ready: Ready) -> Ran:
+def batched(store_client: StoreClient, task: Task, first: int, ready: Ready) -> Ran:
     """Alternate between putting and getting `step` keys per call."""
     batches = _batches(task, first, task.step)
-    face.put_batch(batches[0])
-    _check(face.get_batch(list(batches[0])) == list(batches[0].values()))
+    store_client.put_batch(batches[0])
+    _check(store_client.get_batch(list(batches[0])) == list(batches[0].values()))
     ready()
     began_s = time.monotonic()
     answers = []
     for batch in batches:
-        face.put_batch(batch)
-        answers.append(face.get_batch(list(batch)))
+        store_client.put_batch(batch)
+        answers.append(store_client.get_batch(list(batch)))
     ended_s = time.monotonic()
     for batch, found in zip(batches, answers, strict=True):
         _check(found == list(batch.values()))
     return began_s, ended_s
 
 
-def pipelined(face: Face, task: Task, first: int, ready: Ready) -> Ran:
+def pipelined(store_client: StoreClient, task: Task, first: int, ready: Ready) -> Ran:
     """Run pipelines of `step` alternating puts and gets. Each reads what the previous pipeline wrote."""
     batches = _batches(task, first, max(1, task.step // 2))
     asked = [list(batch)[: len(next_)] for batch, next_ in zip([batches[0], *batches], batches, strict=False)]
-    face.put_batch(batches[0])
-    face.mixed_batch(batches[0], asked[0])
+    store_client.put_batch(batches[0])
+    store_client.mixed_batch(batches[0], asked[0])
     ready()
     began_s = time.monotonic()
-    answers = [face.mixed_batch(batch, keys) for batch, keys in zip(batches, asked, strict=True)]
+    answers = [store_client.mixed_batch(batch, keys) for batch, keys in zip(batches, asked, strict=True)]
     ended_s = time.monotonic()
     for keys, found, batch in zip(asked, answers, [batches[0], *batches], strict=False):
         _check(found == [batch[key] for key in keys])
     return began_s, ended_s
 
 
-def coroutines(face: Face, task: Task, first: int, ready: Ready) -> Ran:
+def coroutines(store_client: StoreClient, task: Task, first: int, ready: Ready) -> Ran:
     """Alternate puts and gets from coroutines that share a client, each with one operation in flight."""
-    return asyncio.run(_coroutines(face, task, first, ready, clients=1))
+    return asyncio.run(_coroutines(store_client, task, first, ready, clients=1))
 
 
-def many(face: Face, task: Task, first: int, ready: Ready) -> Ran:
+def many(store_client: StoreClient, task: Task, first: int, ready: Ready) -> Ran:
     """Do the same as `coroutines`, with one client each. zkv's clients in one event loop still share a connection."""
-    return asyncio.run(_coroutines(face, task, first, ready, clients=task.coroutines))
+    return asyncio.run(_coroutines(store_client, task, first, ready, clients=task.coroutines))
 
 
-async def _coroutines(face: Face, task: Task, first: int, ready: Ready, *, clients: int) -> Ran:
+async def _coroutines(store_client: StoreClient, task: Task, first: int, ready: Ready, *, clients: int) -> Ran:
     async with AsyncExitStack() as stack:
         connections = task.coroutines // clients
-        opened = [await stack.enter_async_context(face.asynchronous(connections)) for _ in range(clients)]
+        opened = [await stack.enter_async_context(store_client.asynchronous(connections)) for _ in range(clients)]
         each = max(1, task.operations // 2 // task.coroutines)
         items = [_items(task, first + each * worker, each) for worker in range(task.coroutines)]
 
@@ -190,9 +190,9 @@ def _large(first: int) -> list[tuple[str, bytes]]:
     return [(key_of(number), value_of(number, LARGE_BYTES)) for number in range(first, first + LARGE_KEYS)]
 
 
-def large_puts(face: Face, task: Task, first: int, ready: Ready) -> Ran:
+def large_puts(store_client: StoreClient, task: Task, first: int, ready: Ready) -> Ran:
     """Make single puts of 1 MB, and check the values afterwards."""
-    items, put = _large(first), face.put
+    items, put = _large(first), store_client.put
     for key, value in LARGE_WARM * items:
         put(key, value)
     ready()
@@ -201,15 +201,15 @@ def large_puts(face: Face, task: Task, first: int, ready: Ready) -> Ran:
         put(*items[number % LARGE_KEYS])
     ended_s = time.monotonic()
     for key, value in items:
-        _check(face.get(key) == value)
+        _check(store_client.get(key) == value)
     return began_s, ended_s
 
 
-def large_gets(face: Face, task: Task, first: int, ready: Ready) -> Ran:
+def large_gets(store_client: StoreClient, task: Task, first: int, ready: Ready) -> Ran:
     """Make single gets of 1 MB. The time for checking them is not counted."""
-    items, get = _large(first), face.get
+    items, get = _large(first), store_client.get
     for key, value in LARGE_WARM * items:
-        face.put(key, value)
+        store_client.put(key, value)
         _check(get(key) == value)
     ready()
     began_s = time.monotonic()
@@ -223,7 +223,7 @@ def large_gets(face: Face, task: Task, first: int, ready: Ready) -> Ran:
     return began_s, time.monotonic() - comparing_s
 
 
-WORK: Final[dict[str, Callable[[Face, Task, int, Ready], Ran]]] = {
+WORK: Final[dict[str, Callable[[StoreClient, Task, int, Ready], Ran]]] = {
     ONE: one,
     PIPELINED: pipelined,
     BATCHED: batched,
@@ -244,13 +244,13 @@ def done(task: Task, processes: int) -> int:
     return processes * each.operations
 
 
-class Crew(Open):
+class ClientPool(Open):
     """A context manager: client processes of one peer, which do tasks."""
 
     def __init__(self, peer: Peer, address: Any, processes: int) -> None:
         self._tasks = 0
         with ExitStack() as stack:
-            members = (running(_work, peer.face, address, number) for number in range(processes))
+            members = (running(_work, peer.store_client, address, number) for number in range(processes))
             self._ends = [stack.enter_context(member) for member in members]
             for end in self._ends:
                 answer(end)
@@ -271,7 +271,7 @@ class Crew(Open):
         return done(task, processes) / (max(ended for _, ended in ran) - min(began for began, _ in ran))
 
 
-def _work(end: Connection, open_face: Callable[[Any], Face], address: Any, number: int) -> None:
+def _work(end: Connection, open_store_client: Callable[[Any], StoreClient], address: Any, number: int) -> None:
     """Receive tasks and send the start and finish time of each. Runs in a client process."""
 
     def ready() -> None:
@@ -280,10 +280,10 @@ def _work(end: Connection, open_face: Callable[[Any], Face], address: Any, numbe
         end.send(None)
         end.recv()
 
-    with open_face(address) as face:
+    with open_store_client(address) as store_client:
         end.send("ready")
         while True:
             task, turn = end.recv()
             first = SHARE * (number + 1) + SHARE // 1000 * turn
-            end.send(WORK[task.client](face, task, first, ready))
+            end.send(WORK[task.client](store_client, task, first, ready))
             gc.unfreeze()

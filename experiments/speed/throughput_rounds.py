@@ -25,7 +25,7 @@ from experiments.speed.throughput_clients import (
     MANY,
     PUTS,
     SHARE,
-    Crew,
+    ClientPool,
     Task,
 )
 from experiments.speed.throughput_table import Rates, show, summary
@@ -122,10 +122,13 @@ def rounds(names: list[str], settings: dict[str, Any]) -> None:
         for number, (copies, _, name) in enumerate(turns):
             told(number, len(turns))
             peer = sides[name]
-            with peer.servers(settings["nodes"], copies) as servers, Crew(peer, servers.address, PROCESSES) as crew:
+            with (
+                peer.servers(settings["nodes"], copies) as servers,
+                ClientPool(peer, servers.address, PROCESSES) as pool,
+            ):
                 for task, processes in _tasks(name, settings):
                     servers.settle()
-                    rate = crew.ops_per_s(task, processes)
+                    rate = pool.ops_per_s(task, processes)
                     if task.client in (LARGE_GETS, LARGE_PUTS):
                         rate *= LARGE_BYTES / MB
                     rates[task.client, copies].setdefault(name, []).append(rate)
@@ -137,6 +140,7 @@ def rounds(names: list[str], settings: dict[str, Any]) -> None:
         operations = OPERATIONS[figure] // (QUICK_PART if settings["quick"] and not large else 1)
         record(
             "throughput",
+            key=("part", "client", "figure", "processes", "replicas"),
             part="rounds",
             figure=figure,
             processes=PROCESSES if figure == MANY else 1,

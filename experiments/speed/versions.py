@@ -3,22 +3,17 @@
 from __future__ import annotations
 
 import os
-import statistics
 import subprocess
 import sys
-import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
 import click
 
-sys.path.insert(0, str(Path(__file__).parents[2]))  # import from this repository, not from an installed zkv
-from experiments.shared.record import ROOT, experiment, record
+from experiments.shared.record import ROOT
 
 CLIENT: Final = Path(__file__).with_name("versions_client.py")
-CALLS: Final = {"get": 200, "put": 200, "mget of 1000": 10, "mput of 1000": 10}
-"""Call -> how often it is made in a turn."""
 
 
 class Version:
@@ -55,30 +50,3 @@ def unpack(commit: str, home: str) -> None:
     if packed.returncode:
         raise click.BadParameter(f"unknown commit {commit!r}", param_hint="COMMIT")
     subprocess.run(["tar", "-x", "-C", home], input=packed.stdout, check=True)
-
-
-@experiment(__doc__)
-@click.argument("commit")
-@click.option("--nodes", default=1, show_default=True)
-@click.option("--copies", default=1, show_default=True)
-@click.option("--rounds", default=60, show_default=True)
-def main(commit: str, nodes: int, copies: int, rounds: int) -> None:
-    figures = {}
-    with ExitStack() as stack:
-        home = stack.enter_context(tempfile.TemporaryDirectory(prefix="zkv-versions-"))
-        unpack(commit, home)
-        versions = [Version(stack, place, nodes, copies) for place in (Path(home), ROOT)]
-        for call, count in CALLS.items():
-            ratios = []
-            for number in range(rounds):
-                first = number % 2  # each begins half of the rounds
-                took_s = {at: versions[at].seconds(call, count) for at in (first, 1 - first)}
-                ratios.append(took_s[0] / took_s[1])
-            low, median, high = statistics.quantiles(ratios)
-            figures[call] = round(median, 3)
-            print(f"{call}: {median:.2f} times as fast as at {commit} (half of the rounds: {low:.2f} to {high:.2f})")
-    record("versions", before=commit, nodes=nodes, copies=copies, rounds=rounds, times_as_fast=figures)
-
-
-if __name__ == "__main__":
-    main()

@@ -39,7 +39,6 @@ async def coroutines(kv: Any, count: int) -> None:
 
 def calls_of(kv: Client) -> dict[str, Callable[[int], Any]]:
     """Return, by name, functions that make a given number of calls."""
-    everything = dict.fromkeys(KEYS, VALUE)
 
     def repeated(call: Callable[[str], Any]) -> Callable[[int], None]:
         def calls(count: int) -> None:
@@ -51,8 +50,6 @@ def calls_of(kv: Client) -> dict[str, Callable[[int], Any]]:
     return {
         "get": repeated(kv.get),
         "put": repeated(lambda key: kv.put(key, VALUE)),
-        "mget of 1000": repeated(lambda _: kv.mget(KEYS)),
-        "mput of 1000": repeated(lambda _: kv.mput(everything)),
         "put of 1 MB": repeated(lambda key: kv.put(key[:4], LARGE)),
     }
 

@@ -7,19 +7,10 @@ from pathlib import Path
 import pytest
 
 from experiments import report
-from experiments.shared import record
 
 
 def test_report_is_up_to_date() -> None:
     assert report.REPORT.read_text() == report.report(), "make report"
-
-
-def test_a_line_that_was_cut_off_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(record, "RESULTS", tmp_path)
-    (tmp_path / "failover.jsonl").write_text('{"when": "today"}\n{"when": "to')
-    with pytest.raises(record.Damaged, match=r"^line 2 of results/failover\.jsonl is cut off"):
-        record.recorded("failover")
-    assert record.recorded("other") == []
 
 
 def test_report_figures_are_drawn_from_results() -> None:

@@ -115,4 +115,4 @@ def test_throughput_compares_zkv_with_floor_for_each_client() -> None:
 def test_throughput_rejects_more_replicas_than_nodes() -> None:
     done = throughput("--nodes", "3", "--replicas", "4")
     assert done.returncode == 2
-    assert done.stderr.splitlines()[-1] == "Error: 3 nodes hold at most as many copies, not 4"
+    assert done.stderr.splitlines()[-1] == "Error: --replicas 4 exceeds --nodes 3"

@@ -96,5 +96,5 @@ def test_newest_with_each_returns_one_line_per_configuration(results: Path) -> N
 def test_figure_without_results_is_skipped() -> None:
     needed("matplotlib")
     for name in figures.DRAWINGS:
-        assert f"{figures.image(name)!r}".startswith(f"{name}: left out")
+        assert f"{figures.image(name)!r}".startswith(f"{name}: skipped")
     assert f"{figures.table([('a', 'b')])!r}" == "not measured yet"

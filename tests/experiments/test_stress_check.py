@@ -120,14 +120,14 @@ def test_correct_history_has_no_wrong_results(seed: int) -> None:
 @pytest.mark.parametrize("seed", range(20))
 def test_injected_wrong_results_are_counted(seed: int) -> None:
     run = Register(seed)
-    planted = set()
+    injected = set()
     for number in run.rng.sample(range(len(run.gets)), 8):
         get = run.gets[number]
         others = [put.value for put in run.puts if put.key != get.key or put.sent_ms > get.done_ms]
         run.gets[number] = get._replace(found=run.rng.choice([*others, "never set"]))
-        planted.add(number)
+        injected.add(number)
     verdict = check.judge(run.puts, run.gets, margin_ms=MARGIN_MS)
-    assert verdict.wrong == len(planted)
+    assert verdict.wrong == len(injected)
     assert len(verdict.stories) == check.STORIES
 
 
@@ -161,8 +161,8 @@ def test_removing_node_from_placement_keeps_last_replica() -> None:
 def test_churn_rejects_single_replica_and_leftover_copy(tmp_path: Path) -> None:
     file = tmp_path / "map.json"
     file.write_text(churn.written(churn.ring(2, 1, 4)))
-    with pytest.raises(ValueError, match="one replica for each shard"):
+    with pytest.raises(ValueError, match="--churn"):
         churn.Churn(file, "tcp://127.0.0.1:1", 1)
     (tmp_path / "map.json.original").touch()
-    with pytest.raises(ValueError, match="a run that was killed"):
+    with pytest.raises(ValueError, match=r"map\.json\.original"):
         churn.Churn(file, "tcp://127.0.0.1:1", 1)

@@ -126,8 +126,8 @@ class Network(Closing):
         ip("-n", self.path_of(BRIDGE).name, "link", "set", f"port{self._numbers[name]}", "master", BRIDGE)
 
     def command(self, name: str, command: Sequence[str]) -> list[str]:
-        """Return the command line that runs `command` in a namespace. `ip` replaces itself by the command, so the process is
-        the same."""
+        """Return the command line that runs `command` in a namespace. `ip` replaces itself by the command, so the
+        process is the same."""
         return ["ip", "netns", "exec", self.path_of(name).name, *command]
 
     @contextmanager

@@ -94,7 +94,7 @@ def depose(cluster: Cluster, fault: str, node: str = "", span_s: float = 0.0) ->
     """
     leader = cluster.leader()
     began_s = time.monotonic()
-    mend = cluster.strike(leader, fault)
+    repair = cluster.strike(leader, fault)
     if node:
         cluster.strike(node, "killed")
     until(lambda: cluster.leader() != leader, "another manager leads")
@@ -102,7 +102,7 @@ def depose(cluster: Cluster, fault: str, node: str = "", span_s: float = 0.0) ->
     if node:
         until(lambda: sum(one["state"] == "up" for one in cluster.link.status()["nodes"]) < NODES, "it is missed")
     time.sleep(max(0.0, began_s + span_s - time.monotonic()))
-    mend()
+    repair()
     if node:
         cluster.start(node)
     cluster.settle()

@@ -37,7 +37,7 @@ LIMIT_MS: Final = 300_000.0
 LOAD: Final = Load(10**6, 3 * 10**8, 10**9, 500, 4 * 10**8, 10**10, cluster_ms=WALL_MS)
 
 
-class Crowd:
+class StubCluster:
     """A formed cluster of `nodes` stub nodes. `sums` holds the counters since `begin`."""
 
     def __init__(self, nodes: int, shards: int) -> None:
