@@ -32,7 +32,7 @@ def traffic(nodes: int) -> dict[str, int]:
     sent: Counter[str] = Counter()
 
     def count(kind: Any, sender: Any, receiver: Any, message: Any) -> bool:
-        if message[0] == PUBLISH and not receiver.core.contact.map_endpoint:
+        if message[0] == PUBLISH and not receiver.core.manager_link.map_endpoint:
             return True  # a real node has not subscribed yet
         if kind in (wire.MAP, wire.MAP_DELTA, wire.FRAGMENT):
             sent[sender.pid] += len(message[1])

@@ -170,7 +170,8 @@ def main(puts: int, deaths: int, cut_ms: float, seed: int, quick: bool) -> None:
         seed=seed,
         latency=figures,
         curves={ack: curve(took) for ack, took in took_ms.items()},
-        **series,
+        killed=series["killed"],
+        cut_off=series["cut_off"],
     )
     sys.exit(1 if any(one["lost"] for of in series.values() for one in of["all"]) else 0)
 

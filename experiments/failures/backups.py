@@ -22,7 +22,7 @@ import tempfile
 import threading
 import time
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import click
 from click.testing import CliRunner
@@ -168,7 +168,13 @@ def main(copies: int, replicas: int, seed: int, quick: bool) -> None:
         f"{copies - failed} of {copies} copies restored, {wrong} of {checked:,} keys wrong; {written:,} writes, "
         f"{compacted} segments compacted, some during {compacting} of the copies"
     )
-    figures = {"failed": failed, "wrong": wrong, "checked": checked, "written": written, "compacted": compacted}
+    figures: dict[str, Any] = {
+        "failed": failed,
+        "wrong": wrong,
+        "checked": checked,
+        "written": written,
+        "compacted": compacted,
+    }
     record("backups", quick=quick, copies=copies, nodes=NODES, replicas=replicas, compacting=compacting, **figures)
     sys.exit(1 if failed or not (compacting or quick) else 0)
 

@@ -80,7 +80,7 @@ def main(count: int) -> None:
     operations, number = 1000, 200
     of_batches = memory_of(batches(number, operations)) / (number * operations)
     swapped = memory_of(swaps(400, 1024 * 1024))
-    figures = {
+    figures: dict[str, Any] = {
         "bytes_a_client_with_one_put": round(one),
         "bytes_a_client_with_one_incr": round(incremented),
         "bytes_an_operation_in_batches_of_1000": round(of_batches, 1),

@@ -22,7 +22,7 @@ import sys
 import time
 from pathlib import Path
 from statistics import median
-from typing import Final
+from typing import Any, Final
 from urllib.request import ProxyHandler, build_opener
 
 import click
@@ -82,7 +82,11 @@ def main(rounds: int) -> None:
         }
         for way in WAYS[1:]
     }
-    figures = {"ratios": ratios, "web_ms_a_second": round(1000 * web_s / rounds / SECONDS), "rounds": rounds}
+    figures: dict[str, Any] = {
+        "ratios": ratios,
+        "web_ms_a_second": round(1000 * web_s / rounds / SECONDS),
+        "rounds": rounds,
+    }
     click.echo(json.dumps(figures, indent=1))
     record("watched", **figures)
 
